@@ -46,6 +46,8 @@ pub(crate) struct Kinesis {
     epoch: AtomicI64,
     /// Responses have no `Date`.
     hides_its_time: AtomicBool,
+    /// The next page lacks its iterator.
+    omits_iterator: AtomicBool,
     state: Mutex<State>,
     /// Learns of the dead letters.
     oracle: Mutex<Option<Arc<Mutex<Oracle>>>>,
@@ -122,6 +124,7 @@ impl Kinesis {
             clock,
             epoch: AtomicI64::new(EPOCH),
             hides_its_time: AtomicBool::new(false),
+            omits_iterator: AtomicBool::new(false),
             state: Mutex::new(state),
             oracle: Mutex::default(),
             consumers: Mutex::default(),
@@ -258,6 +261,11 @@ impl Kinesis {
     /// Makes the last page of a shard name its children.
     pub(crate) fn name_children(&self) {
         lock(&self.state).names_children = true;
+    }
+
+    /// Makes the next response to a read lack its iterator, as if the shard had no more records.
+    pub(crate) fn omit_next_iterator(&self) {
+        self.omits_iterator.store(true, Ordering::Relaxed);
     }
 
     /// Deletes the stream and creates another one under its name.
@@ -412,6 +420,7 @@ impl Kinesis {
                 let next = Some(self.iterator(&place));
                 return Ok(Fetched { records: Records::default(), next, behind: Some(behind), children: Vec::new() });
             }
+            let omits_iterator = self.omits_iterator.swap(false, Ordering::Relaxed);
             let Shard { closed, records, trimmed, .. } = &state.shards[&place.shard];
             let Some(index) = place.index else {
                 let behind = state.retention.map(|retention| i64::try_from(retention.as_millis()).unwrap());
@@ -429,7 +438,7 @@ impl Kinesis {
             let children = named.into_iter().flatten().filter(|(_, shard)| shard.parents.contains(&place.shard));
             Ok(Fetched {
                 records: Records::copied(&records[index..upto]).unwrap(),
-                next: (!ends).then(|| self.iterator(&next)),
+                next: (!ends && !omits_iterator).then(|| self.iterator(&next)),
                 behind: Some(behind),
                 children: children.map(listed).collect(),
             })

@@ -84,7 +84,7 @@ async fn an_urgent_listing_is_retried_within_a_second() {
     parent.ack();
     assert!(matches!(error(&mut subscription).await, KinesisError::List { .. }));
     assert!(matches!(error(&mut subscription).await, KinesisError::List { .. }));
-    assert_eq!((next(&mut subscription).await.sequence_number().as_str(), harness.millis()), ("b0", 5_500));
+    assert_eq!((next(&mut subscription).await.sequence_number().as_str(), harness.millis()), ("b0", 6_500));
 }
 
 // L5

@@ -45,8 +45,7 @@ impl SdkService {
         limit: u32,
     ) -> Result<Fetched, ServiceFailure> {
         let fetched = self.fetch(stream, iterator, limit).await?;
-        // The end of a shard has a lag. A response without any field is no end: it would end a shard that still takes
-        // records.
+        // The end of a shard has a lag. A response without any field is no end: a closed shard may still hold records.
         let Fetched { records, next, behind, children } = &fetched;
         if records.is_empty() && next.is_none() && behind.is_none() && children.is_empty() {
             return Err(self.incomplete(Action::GetRecords, "next iterator"));

@@ -109,13 +109,10 @@ impl Reader {
                 Cursor::Lost
             }
             Some(_) => mem::replace(&mut self.cursor, Cursor::Lost),
-            None if self.shard.view().is_closed() || !children.is_empty() => Cursor::End(children),
-            // An event without a continuation and without children, of a shard that no listing shows as closed, makes
-            // no sense. It must not end a shard that still takes records.
             None => {
-                self.context.wakeups.check_stream_now();
+                // `received` checks whether this is the end. If it is not, the next subscription has to wait.
                 self.last_subscription.began = Some(Instant::now());
-                Cursor::Lost
+                Cursor::End(children)
             }
         };
         self.last_subscription.continuation = continuation;

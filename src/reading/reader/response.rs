@@ -64,6 +64,12 @@ impl Reader {
             // At the tip of a closed shard, the reader still has to see its end. After a full page there may be more:
             // some servers compare arrival times, which the records of one request share.
             Cursor::At(_) if is_at_tip && !is_full && !is_closed && self.stops_at_tip(asked_at) => Cursor::Tip,
+            // A response without an iterator and without children, of a shard that no listing shows as closed, makes no
+            // sense. It must not end a shard that still takes records.
+            Cursor::End(children) if children.is_empty() && !is_closed => {
+                self.context.wakeups.check_stream_now();
+                Cursor::Lost
+            }
             next => next,
         };
         let (count, bytes, held_bytes) = (records.len(), records.bytes(), held_bytes(&records));
