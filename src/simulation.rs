@@ -77,3 +77,4 @@ mod store_failures;
 mod storm;
 mod suspended_host;
 mod tolerant;
+mod unconfirmed_takes;

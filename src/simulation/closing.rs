@@ -135,45 +135,6 @@ async fn a_failing_store_while_closing_is_reported_and_blocks_nobody_forever() {
     assert!(harness.millis() <= 40_100, "{}", harness.millis());
 }
 
-// L9
-#[tokio::test(start_paused = true)]
-async fn closing_releases_a_lease_whose_take_lost_its_response() {
-    let lost = || StoreError::new("no answer");
-    for fault in [Fault::LoseAnswer(lost()), Fault::Fail(lost())] {
-        let harness = Harness::new(&["a", "b"]);
-        let me = harness.instance("me");
-        me.table.script.plan(Rule::on(TableOp::Take).of("a"), fault);
-        let subscription = me.subscribe(latest()).await;
-        assert!(subscription.close().await.is_clean());
-        assert_eq!(me.table.log("a"), ["Take me", "Take me", "Release"]);
-        assert_eq!((harness.owner("a").await, harness.owner("b").await), (String::new(), String::new()));
-        assert!(harness.millis() < 10);
-    }
-}
-
-// L9, E2
-#[tokio::test(start_paused = true)]
-async fn closing_does_not_release_a_lease_that_another_instance_took() {
-    let harness = Harness::new(&["a"]);
-    let me = harness.instance("me");
-    me.table.script.plan(Rule::on(TableOp::Take), Fault::Fail(StoreError::new("no answer")));
-    let subscription = me.subscribe(latest()).await;
-    harness.steal("a", "other").await;
-    assert!(subscription.close().await.is_clean());
-    assert_eq!((me.table.log("a"), harness.owner("a").await.as_str()), (vec!["Take me".to_owned(); 2], "other"));
-}
-
-// L9
-#[tokio::test(start_paused = true)]
-async fn a_hanging_take_delays_closing_by_one_renew_interval() {
-    let harness = Harness::new(&["a"]);
-    let me = harness.instance("me");
-    me.table.script.plan(Rule::on(TableOp::Take).always(), Fault::Hang);
-    let subscription = me.subscribe(latest()).await;
-    assert!(subscription.close().await.is_clean());
-    assert_eq!((me.table.log("a"), harness.millis() / 100), (vec!["Take me".to_owned(); 2], 2 * 30));
-}
-
 // X1
 #[tokio::test(start_paused = true)]
 async fn a_deleted_stream_ends_the_subscription_after_an_error_that_says_so() {

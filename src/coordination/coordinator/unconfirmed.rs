@@ -4,6 +4,9 @@
 //! lease table shows what became of the take. On closing there is no next read, and a lease that was taken after all
 //! would stand idle for its time to live. The second take is either applied, or refused with the row that shows the
 //! first one. The instance releases the lease in both cases, and a write that is still on its way arrives too late.
+//!
+//! **A lease that was renewed is not released.** Nobody renews after a take without a response. So another process with
+//! the same owner id holds that lease (E4).
 
 use std::{mem, sync::Arc};
 
@@ -13,7 +16,7 @@ use tokio::time::Instant;
 use super::{CALLS_AT_ONCE, Coordinator};
 use crate::{
     error::chain::Chain,
-    lease::{Held, Lease, Take, Write},
+    lease::{Held, Lease, Seen, Take, Write},
     state::shard::Shard,
     util::clock::BothClocks,
 };
@@ -49,8 +52,11 @@ impl Coordinator {
     }
 }
 
-/// Whether the row is as this take leaves it.
+/// Whether the row is as this take leaves it, apart from a request of another instance.
 fn was_left_by(take: &Take, row: &Lease) -> bool {
-    let before = take.seen.map_or(0, |seen| seen.epoch);
-    row.owner.as_ref() == Some(&take.owner) && take.epoch_before(before).checked_add(1) == Some(row.epoch)
+    let before = take.seen.unwrap_or(Seen::new(0, 0));
+    let writes = 1 + u64::from(row.wanted_by.is_some());
+    row.owner.as_ref() == Some(&take.owner)
+        && take.epoch_before(before.epoch).checked_add(1) == Some(row.epoch)
+        && before.counter.checked_add(writes) == Some(row.counter)
 }
