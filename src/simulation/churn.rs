@@ -170,8 +170,15 @@ impl Churn {
             self.finished.entry(shard).or_insert(now);
         }
         let old = self.finished.iter().filter(|(_, since)| now >= **since + KEPT);
-        if let Some(oldest) = old.map(|(shard, _)| shard.clone()).find(|shard| self.forgotten.insert(shard.clone())) {
+        if let Some(oldest) = old.map(|(shard, _)| shard).find(|shard| self.is_oldest_of_its_line(shard)).cloned() {
             self.kinesis.forget(&oldest);
+            self.forgotten.insert(oldest);
         }
+    }
+
+    /// Whether the stream keeps this shard and none of its parents. Parents close first, so their retention ends first.
+    fn is_oldest_of_its_line(&self, shard: &str) -> bool {
+        !self.forgotten.contains(shard)
+            && lock(&self.oracle).parents(shard).iter().all(|parent| self.forgotten.contains(parent))
     }
 }

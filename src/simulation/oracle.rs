@@ -198,6 +198,10 @@ impl Oracle {
         !self.models[shard].epochs.is_empty()
     }
 
+    pub(crate) fn parents(&self, shard: &str) -> &[String] {
+        &self.models[shard].parents
+    }
+
     pub(crate) fn open_shards(&self) -> Vec<String> {
         self.models.iter().filter(|(_, model)| !model.closed).map(|(shard, _)| shard.clone()).collect()
     }
