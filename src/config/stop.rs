@@ -52,6 +52,12 @@ impl StopPoint {
         }
     }
 
+    /// Whether only a response without records shows the tip. A shard may have been split just before a stop time,
+    /// and after its last listing. Only the next response then shows its end, and its children have to be read.
+    pub(crate) fn needs_empty_response(&self) -> bool {
+        matches!(self, Self::Time(_))
+    }
+
     /// Refuses a start that is not before the stop.
     pub(crate) fn check_start(&self, start: Option<&Position>) -> Result<(), KinesisError> {
         match (self, start) {

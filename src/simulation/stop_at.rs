@@ -112,6 +112,23 @@ async fn a_stop_in_the_future_is_waited_for() {
     ten_of_fifteen_records_are_read(horizon(), 15_000).await;
 }
 
+// Z3, H2
+#[tokio::test(start_paused = true)]
+async fn a_replay_reads_the_children_of_a_split_that_no_listing_has_shown_by_the_stop_time() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.end_with_an_empty_page();
+    let reading = replay(&harness, "bounded", horizon().poll_interval(seconds(8)).stop_at(at(5)));
+    let writing = async {
+        sleep(seconds(4)).await;
+        harness.kinesis.put("a", 1);
+        harness.kinesis.split("a", ["b", "c"]);
+        harness.kinesis.put("b", 1);
+    };
+    let ((names, upto), ()) = futures::future::join(reading, writing).await;
+    assert_eq!(names, ["a0", "b0"]);
+    assert_eq!(upto, ["a:a0!", "b:b0", "c:-"]);
+}
+
 // Z3, R11: an event may wait until the reader takes it, and then says nothing about the tip
 #[tokio::test(start_paused = true)]
 async fn a_stop_in_the_future_is_waited_for_with_enhanced_fan_out() {

@@ -10,6 +10,7 @@ use crate::{
     config::{
         position::{Checkpoint, Origin},
         settings::Aggregates,
+        stop::StopPoint,
     },
     error::work::Work,
     kinesis::{Fetched, Records},
@@ -60,10 +61,11 @@ impl Reader {
         self.shard.set_not_found(false);
         let is_closed = self.shard.view().is_closed();
         let is_at_tip = behind.map_or(records.is_empty(), |behind| behind.is_zero());
+        // At the tip of a closed shard, the reader still has to see its end. After a full page there may be more: some
+        // servers compare arrival times, which the records of one request share.
+        let has_read_all = is_at_tip && !is_full && !is_closed && !self.must_confirm_stop(&records, asked_at);
         self.cursor = match next {
-            // At the tip of a closed shard, the reader still has to see its end. After a full page there may be more:
-            // some servers compare arrival times, which the records of one request share.
-            Cursor::At(_) if is_at_tip && !is_full && !is_closed && self.stops_at_tip(asked_at) => Cursor::Tip,
+            Cursor::At(_) if has_read_all && self.stops_at_tip(asked_at) => Cursor::Tip,
             // A response without an iterator and without children, of a shard that no listing shows as closed, makes no
             // sense. It must not end a shard that still takes records.
             Cursor::End(children) if children.is_empty() && !is_closed => {
@@ -72,7 +74,7 @@ impl Reader {
             }
             next => next,
         };
-        let (count, bytes, held_bytes) = (records.len(), records.bytes(), held_bytes(&records));
+        let (bytes, held_bytes) = (records.bytes(), held_bytes(&records));
         let last = records.last_sequence_number().map(SequenceNumber::from);
         remove_settled(&mut records, &self.resume);
         self.shard.count(|counts| counts.answered(Instant::now(), records.bytes(), behind));
@@ -85,10 +87,7 @@ impl Reader {
             self.suspect_position(behind).await;
             return ReadStep::Again;
         };
-        // A full page may have left records behind where the service does not say how far behind it is, and the reader
-        // still has to see the end of a closed shard.
-        let at_tip = is_at_tip && limit.is_some_and(|limit| count < limit as usize) && !is_closed;
-        self.read_done(limit, ReadOutcome::Page { bytes, at_tip });
+        self.read_done(limit, ReadOutcome::Page { bytes, at_tip: has_read_all });
         let settled = settled_user_records(&records, &self.resume);
         self.resume = Origin::After(last);
         self.read_since_placed = true;
@@ -129,6 +128,13 @@ impl Reader {
     pub(super) fn stops_at_tip(&self, asked_at: Instant) -> bool {
         let now = self.context.service_clock.at_least(asked_at);
         self.context.stop.get().is_some_and(|stop| stop.is_at_tip(now))
+    }
+
+    /// Whether reading would stop after these records, but one more response has to confirm the tip.
+    fn must_confirm_stop(&self, records: &Records, asked_at: Instant) -> bool {
+        !records.is_empty()
+            && self.context.stop.get().is_some_and(StopPoint::needs_empty_response)
+            && self.stops_at_tip(asked_at)
     }
 
     /// The page as the settings want aggregated records, without the settled user records of its first record (R12).
