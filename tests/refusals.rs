@@ -5,7 +5,7 @@
 use std::{error::Error, net::TcpListener};
 
 use aws_config::{BehaviorVersion, Region, SdkConfig};
-use aws_credential_types::provider::{SharedCredentialsProvider, future::ProvideCredentials as Providing};
+use aws_credential_types::provider::SharedCredentialsProvider;
 use aws_sdk_kinesis::{
     error::{ProvideErrorMetadata, SdkError},
     operation::describe_stream_summary::DescribeStreamSummaryError,
@@ -14,7 +14,7 @@ use kinesis_stream::{
     Action, ConnectedKinesisBroker, ErrorClass, FailureKind, KinesisBroker, KinesisError, KinesisPosition,
     KinesisStream, Outgoing, Subscription,
 };
-use kinesis_stream_support::{AwsError, Emulator, Harness, Op, chain};
+use kinesis_stream_support::{AwsError, Emulator, Harness, Op, ScriptedCredentials, chain};
 use tokio::time::{Duration, timeout};
 
 const STREAM: &str = "stream";
@@ -144,33 +144,20 @@ async fn connecting_fails_with_an_endpoint_that_is_not_a_url() {
     assert!(what == "endpoint" && problem.contains("localhost:4566"), "{error}");
 }
 
-/// A provider without credentials, as on a machine without a profile.
-#[derive(Debug)]
-struct Empty;
-
-impl aws_credential_types::provider::ProvideCredentials for Empty {
-    fn provide_credentials<'a>(&'a self) -> Providing<'a>
-    where
-        Self: 'a,
-    {
-        let none = aws_credential_types::provider::error::CredentialsError::not_loaded("no profile, no environment");
-        Providing::ready(Err(none))
-    }
-}
-
 // L3
 #[tokio::test]
 async fn unavailable_credentials_fail_the_start_before_any_call_is_sent() {
     let kinesis = kinesis().await;
     kinesis.faults().clear();
-    let config = config(&kinesis.endpoint()).credentials_provider(SharedCredentialsProvider::new(Empty)).build();
+    let failing = ScriptedCredentials::new().fail_first(usize::MAX);
+    let config = config(&kinesis.endpoint()).credentials_provider(SharedCredentialsProvider::new(failing)).build();
     let broker = KinesisBroker::from_config(config).connect().await.unwrap();
     // The start waits for credentials for a minute.
     tokio::time::pause();
     let error = refusal(&broker, STREAM).await;
     is_fit(&error);
     assert!(matches!(error, KinesisError::Denied { .. }), "{error}");
-    assert!(chain(&error).contains("no profile, no environment"), "{}", chain(&error));
+    assert!(chain(&error).contains("the login has expired"), "{}", chain(&error));
     assert_eq!(kinesis.faults().count(Op::DescribeStreamSummary), 0);
 }
 

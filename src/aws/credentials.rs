@@ -244,9 +244,8 @@ impl Error for LoadError {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
     use aws_config::{retry::RetryConfig, timeout::TimeoutConfig};
+    use kinesis_stream_support::ScriptedCredentials;
     use tokio::time::sleep;
 
     use super::*;
@@ -257,45 +256,12 @@ mod tests {
         kinesis::{Listing, SdkService, Service},
     };
 
-    /// A provider that takes time, fails first, and hands out credentials of this life.
-    #[derive(Clone, Debug, Default)]
-    struct Scripted {
-        takes: Duration,
-        failures: usize,
-        /// The load that panics.
-        panics: Option<usize>,
-        life: Option<Duration>,
-        begun: Arc<AtomicUsize>,
-    }
-
-    impl ProvideCredentials for Scripted {
-        fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
-        where
-            Self: 'a,
-        {
-            let nth = self.begun.fetch_add(1, Ordering::Relaxed);
-            future::ProvideCredentials::new(async move {
-                sleep(self.takes).await;
-                assert_ne!(self.panics, Some(nth), "the provider panics");
-                if nth < self.failures {
-                    return Err(CredentialsError::not_loaded("the session has ended"));
-                }
-                let expiry = self.life.map(|life| UNIX_EPOCH + Duration::from_millis(unix_now()) + life);
-                Ok(Credentials::new(format!("key{nth}"), "secret", None, expiry, "scripted"))
-            })
-        }
-    }
-
-    fn unix_now() -> u64 {
-        u64::try_from(clock::unix_millis()).unwrap()
-    }
-
     fn seconds(seconds: f64) -> Duration {
         Duration::from_secs_f64(seconds)
     }
 
     /// Kinesis with these credentials, where one attempt may take a second.
-    fn service(provider: &Scripted, answers: usize) -> SdkService {
+    fn service(provider: &ScriptedCredentials, answers: usize) -> SdkService {
         let canned = Canned::new(vec![(200, "{}"); answers]);
         let timeouts = TimeoutConfig::builder().operation_attempt_timeout(seconds(1.0)).build();
         let provider = SharedCredentialsProvider::new(provider.clone());
@@ -336,80 +302,80 @@ mod tests {
     // L3
     #[tokio::test(start_paused = true)]
     async fn credentials_that_the_service_refuses_are_loaded_again() {
-        let provider = Scripted::default();
+        let provider = ScriptedCredentials::new();
         let answers = [(400, r#"{"__type":"ExpiredTokenException","message":"no"}"#), (200, "{}"), (200, "{}")];
         let config =
             Canned::new(answers).config().credentials_provider(SharedCredentialsProvider::new(provider.clone()));
         let service = SdkService::new(&config.retry_config(RetryConfig::disabled()).build(), WireFormat::Json);
         let refused = service.list(Listing::Stream("s")).await.unwrap_err();
-        assert_eq!((refused.kind(), provider.begun.load(Ordering::Relaxed)), (FailureKind::Credentials, 1));
+        assert_eq!((refused.kind(), provider.loads()), (FailureKind::Credentials, 1));
         sleep(seconds(10.0)).await;
         for _ in 0..2 {
             service.list(Listing::Stream("s")).await.unwrap();
             sleep(seconds(1.0)).await;
         }
-        assert_eq!(provider.begun.load(Ordering::Relaxed), 2);
+        assert_eq!(provider.loads(), 2);
     }
 
     // L3
     #[tokio::test(start_paused = true)]
     async fn a_load_that_takes_longer_than_an_attempt_is_begun_once_and_finished() {
         for takes in [1.1, 3.5] {
-            let provider = Scripted { takes: seconds(takes), ..Scripted::default() };
+            let provider = ScriptedCredentials::new().delay(seconds(takes));
             let (service, start) = (service(&provider, 2), Instant::now());
             service.list(Listing::Stream("s")).await.unwrap();
             assert_eq!(start.elapsed().as_millis(), seconds(takes).as_millis());
             service.list(Listing::Stream("s")).await.unwrap();
-            assert_eq!(provider.begun.load(Ordering::Relaxed), 1);
+            assert_eq!(provider.loads(), 1);
         }
     }
 
     // L3
     #[tokio::test(start_paused = true)]
     async fn a_load_survives_the_calls_that_wait_for_it() {
-        let provider = Scripted { takes: seconds(3.5), ..Scripted::default() };
+        let provider = ScriptedCredentials::new().delay(seconds(3.5));
         let (service, start) = (service(&provider, 4), Instant::now());
         for _ in 0..3 {
             timeout(seconds(1.0), service.list(Listing::Stream("s"))).await.unwrap_err();
         }
         service.list(Listing::Stream("s")).await.unwrap();
-        assert_eq!((start.elapsed().as_millis(), provider.begun.load(Ordering::Relaxed)), (3_500, 1));
+        assert_eq!((start.elapsed().as_millis(), provider.loads()), (3_500, 1));
     }
 
     // L3
     #[tokio::test(start_paused = true)]
     async fn a_failed_load_is_a_failure_that_says_so_and_the_next_call_loads_again() {
-        let provider = Scripted { takes: seconds(1.5), failures: 2, ..Scripted::default() };
+        let provider = ScriptedCredentials::new().delay(seconds(1.5)).fail_first(2);
         let service = service(&provider, 1);
         for _ in 0..2 {
             let failed = service.list(Listing::Stream("s")).await.unwrap_err();
             assert_eq!(failed.kind(), FailureKind::Credentials);
             let text = Chain(&failed).to_string();
             assert!(text.starts_with("kinesis:ListShards failed in us-east-1: no credentials: "), "{text}");
-            assert!(text.ends_with("the session has ended"), "{text}");
+            assert!(text.ends_with("the login has expired"), "{text}");
         }
         service.list(Listing::Stream("s")).await.unwrap();
-        assert_eq!(provider.begun.load(Ordering::Relaxed), 3);
+        assert_eq!(provider.loads(), 3);
     }
 
     // L3
     #[tokio::test(start_paused = true)]
     async fn a_load_that_hangs_is_named_and_begun_again_after_two_minutes() {
-        let provider = Scripted { takes: seconds(100_000.0), ..Scripted::default() };
+        let provider = ScriptedCredentials::new().delay(seconds(100_000.0));
         let credentials = BackgroundCredentials::new(SharedCredentialsProvider::new(provider.clone()));
         let late = credentials.ready(seconds(60.0)).await.unwrap_err();
         assert_eq!(Chain(&late).to_string(), "no credentials: the credentials are still being loaded after 60s");
         let text = Chain(&credentials.ready(seconds(90.0)).await.unwrap_err()).to_string();
         assert!(text.contains("120"), "{text}");
-        assert_eq!(provider.begun.load(Ordering::Relaxed), 1);
+        assert_eq!(provider.loads(), 1);
         credentials.ready(seconds(1.0)).await.unwrap_err();
-        assert_eq!(provider.begun.load(Ordering::Relaxed), 2);
+        assert_eq!(provider.loads(), 2);
     }
 
     // L3
     #[tokio::test(start_paused = true)]
     async fn a_refresh_keeps_no_call_waiting() {
-        let provider = Scripted { takes: seconds(1.5), life: Some(seconds(3_600.0)), ..Scripted::default() };
+        let provider = ScriptedCredentials::new().delay(seconds(1.5)).expire_after(seconds(3_600.0));
         let service = service(&provider, 100);
         service.list(Listing::Stream("s")).await.unwrap();
         sleep(seconds(3_400.0)).await;
@@ -419,28 +385,28 @@ mod tests {
             assert_eq!(start.elapsed(), Duration::ZERO, "after {second} s");
             sleep(seconds(1.0)).await;
         }
-        assert_eq!(provider.begun.load(Ordering::Relaxed), 2);
+        assert_eq!(provider.loads(), 2);
     }
 
     // L3
     #[tokio::test(start_paused = true)]
     async fn calls_at_the_same_time_share_one_load() {
-        let provider = Scripted { takes: seconds(2.0), ..Scripted::default() };
+        let provider = ScriptedCredentials::new().delay(seconds(2.0));
         let service = service(&provider, 10);
         let calls = (0..10).map(|_| service.list(Listing::Stream("s")));
         futures::future::try_join_all(calls).await.unwrap();
-        assert_eq!(provider.begun.load(Ordering::Relaxed), 1);
+        assert_eq!(provider.loads(), 1);
     }
 
     // L3
     #[tokio::test(start_paused = true)]
     async fn credentials_are_refreshed_also_after_a_refresh_that_panicked() {
-        let provider = Scripted { panics: Some(1), ..Scripted::default() };
+        let provider = ScriptedCredentials::new().panic_at(2);
         let service = service(&provider, 10);
         for _ in 0..3 {
             service.list(Listing::Stream("s")).await.unwrap();
             sleep(ENDLESS).await;
         }
-        assert_eq!(provider.begun.load(Ordering::Relaxed), 3);
+        assert_eq!(provider.loads(), 3);
     }
 }

@@ -13,10 +13,7 @@ use super::{
 use crate::{
     connection::{BrokerId, Connection},
     delivery::Delivery,
-    error::{
-        KinesisError,
-        service::{FailureKind, StoreError},
-    },
+    error::{KinesisError, service::FailureKind},
     simulation::harness::{
         Harness, Instance, error, horizon, item, latest, millis, name, names, next, seconds, take, within,
     },

@@ -28,7 +28,7 @@ use minicbor::{
 };
 use serde_json::{Map, Value};
 
-use crate::wire::{BODY_LIMIT, JSON};
+use crate::wire::{BODY_LIMIT, JSON, RawBody};
 
 /// The content type of both directions.
 pub const CONTENT_TYPE: &str = "application/x-amz-cbor-1.1";
@@ -57,6 +57,10 @@ async fn translated(request: Request, next: Next) -> Result<Response, StatusCode
     let response = next.run(Request::from_parts(head, Body::from(json.to_string()))).await;
 
     let (mut head, body) = response.into_parts();
+    if head.extensions.get::<RawBody>().is_some() {
+        rename(&mut head.headers, CBOR);
+        return Ok(Response::from_parts(head, body));
+    }
     let body = to_bytes(body, usize::MAX).await.map_err(|_| StatusCode::BAD_GATEWAY)?;
     let Ok(json) = serde_json::from_slice(&body) else {
         return Ok(Response::from_parts(head, Body::from(body)));

@@ -2,7 +2,8 @@
 //!
 //! - [`Emulator`]: a Kinesis in this process. [`Harness`]: the same helpers for any server. They create, split and
 //!   merge streams, put records and read them back.
-//! - [`Faults`]: calls fail, wait, hang or get an edited response. Every call is logged.
+//! - [`Faults`]: calls fail, wait, hang, lose their connection or get an edited response. Every call is logged.
+//! - [`ScriptedCredentials`]: credentials that load slowly, fail to load or expire.
 //! - `DynamoDb`: a DynamoDB in this process, for lease tables. It needs the feature `dynamodb`.
 //!
 //! This test reads a stream while a shard is split and reads are throttled:
@@ -51,6 +52,7 @@
 
 #[doc(hidden)]
 pub mod cbor;
+mod credentials;
 #[cfg(feature = "dynamodb")]
 mod dynamodb;
 mod emulator;
@@ -65,6 +67,7 @@ mod wire;
 #[cfg(feature = "dynamodb")]
 pub use self::dynamodb::{DYNAMODB_VARIABLE, DynamoDb, Written};
 pub use self::{
+    credentials::ScriptedCredentials,
     emulator::{Builder, Emulator},
     faults::{AwsError, Call, Faults, Rule},
     harness::{ENDPOINT_VARIABLE, Harness, PREFIX_VARIABLE, Stored, unique},

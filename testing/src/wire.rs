@@ -1,10 +1,13 @@
 //! Requests and responses of the Kinesis protocol (JSON 1.1 over HTTP), with buffered bodies.
 
+use std::io;
+
 use axum::{
     body::{Body, Bytes, to_bytes},
     http::{HeaderValue, StatusCode, header, request, response},
     response::{IntoResponse, Response},
 };
+use futures::stream;
 use serde_json::Value;
 
 use crate::op::Op;
@@ -108,6 +111,24 @@ impl IntoResponse for WireResponse {
 /// Builds a response.
 pub(crate) fn answer(status: StatusCode, body: impl Into<Body>) -> Response {
     (status, [(header::CONTENT_TYPE, JSON)], body.into()).into_response()
+}
+
+/// Marks a response whose body must reach the client as it is.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RawBody;
+
+/// The response with another body, which no layer translates.
+pub(crate) fn with_raw_body(response: Response, body: Body) -> Response {
+    let (mut head, _) = response.into_parts();
+    head.headers.remove(header::CONTENT_LENGTH);
+    head.extensions.insert(RawBody);
+    Response::from_parts(head, body)
+}
+
+/// Has the server close the connection. If a body fails at once, the server does not send the head either.
+pub(crate) fn disconnect() -> Response {
+    let reset = Err::<Bytes, _>(io::Error::from(io::ErrorKind::ConnectionReset));
+    with_raw_body(Response::default(), Body::from_stream(stream::iter([reset])))
 }
 
 fn json(body: &Bytes) -> Value {

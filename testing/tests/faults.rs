@@ -3,14 +3,15 @@
 #![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
 
 use aws_sdk_kinesis::{
-    error::ProvideErrorMetadata,
+    Client,
+    error::{ProvideErrorMetadata, SdkError},
     primitives::Blob,
     types::{
         PutRecordsRequestEntry,
         ShardIteratorType::{self, TrimHorizon},
     },
 };
-use kinesis_stream_testing::{AwsError, Call, Emulator, Op};
+use kinesis_stream_testing::{AwsError, Call, Emulator, Faults, Op};
 use serde_json::json;
 use tokio::time::{Duration, Instant, timeout};
 
@@ -206,4 +207,26 @@ async fn the_log_holds_target_time_and_body_of_every_call() {
     assert_eq!(last.body()["ShardIterator"], other.as_str());
     faults.clear();
     assert_eq!(faults.count(Op::GetRecords), 0);
+}
+
+#[tokio::test]
+async fn a_dropped_connection_has_no_response_and_no_effect_in_the_server_and_in_the_client() {
+    let (kinesis, in_client) = (two_shards().await, Faults::default());
+    let config = kinesis.client().config().to_builder().http_client(in_client.http_client());
+    for (faults, client) in [(kinesis.faults(), kinesis.client()), (&in_client, Client::from_conf(config.build()))] {
+        faults.on(Op::PutRecord).first(1).disconnect();
+        let put = client.put_record().stream_name("s").partition_key("k").explicit_hash_key("0").data(Blob::new("x"));
+        let error = put.send().await.unwrap_err();
+        assert!(matches!(error, SdkError::DispatchFailure(_)), "{error:?}");
+        assert_eq!(kinesis.records("s", SHARD).await.len(), 0);
+    }
+}
+
+#[tokio::test]
+async fn a_replaced_body_reaches_the_client_as_it_is() {
+    let kinesis = two_shards().await;
+    kinesis.faults().on(Op::ListShards).replace_body(b"\xff<html>");
+    let error = kinesis.client().list_shards().stream_name("s").send().await.unwrap_err();
+    let response = error.raw_response().unwrap();
+    assert_eq!((response.status().as_u16(), response.body().bytes()), (200, Some(&b"\xff<html>"[..])));
 }

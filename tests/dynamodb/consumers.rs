@@ -1,7 +1,7 @@
 //! Consumers on the lease table, and the calls that they cost.
 
-use kinesis_stream::{Checkpoint, Delivery, DynamoDbLeaseStore, ErrorClass, LeaseStore, Subscription};
-use kinesis_stream_support::{AwsError, Call, Emulator, Faults, Op};
+use kinesis_stream::{Checkpoint, Commit, Delivery, DynamoDbLeaseStore, ErrorClass, LeaseStore, Subscription};
+use kinesis_stream_support::{AwsError, Call, Emulator, Faults, Op, ScriptedCredentials};
 use tokio::time::Duration;
 
 use crate::{
@@ -33,6 +33,25 @@ async fn record_after_errors(subscription: &mut Subscription) -> Delivery {
             Ok(delivery) => return delivery,
             Err(error) => assert_eq!(error.class(), ErrorClass::Transient, "{error}"),
         }
+    }
+}
+
+// L3, L4
+#[tokio::test]
+async fn a_consumer_starts_with_credentials_that_load_slowly_or_fail_at_first() {
+    let slow = |millis| ScriptedCredentials::new().delay(Duration::from_millis(millis));
+    for (credentials, loads) in [(slow(1_100), 1), (slow(3_500), 1), (slow(0).fail_first(2), 3)] {
+        let (kinesis, table) = (kinesis(1).await, LeaseTable::embedded().await);
+        put(&kinesis, 0..5).await;
+        let config = aws_config::from_env().region("us-east-1").credentials_provider(credentials.clone()).load().await;
+        let store = DynamoDbLeaseStore::from_config(&*table.name, config).unwrap().endpoint(table.server.endpoint());
+        let mut subscription = reading(&kinesis, &store, patient()).await;
+        for expected in ["0", "1", "2", "3", "4"] {
+            let delivery = record_after_errors(&mut subscription).await;
+            assert_eq!(text(&delivery), expected);
+            assert_eq!(delivery.commit().await.unwrap(), Commit::Stored);
+        }
+        assert_eq!(credentials.loads(), loads);
     }
 }
 

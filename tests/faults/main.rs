@@ -12,6 +12,7 @@ mod connections;
 mod iterators;
 mod leases;
 mod reads;
+mod responses;
 #[path = "../wire/mod.rs"]
 mod wire;
 

@@ -238,11 +238,8 @@ impl fmt::Debug for ClientSource {
 
 #[cfg(test)]
 mod tests {
-    use aws_credential_types::{
-        Credentials,
-        provider::{ProvideCredentials, future},
-    };
-    use tokio::time::{Instant, sleep};
+    use kinesis_stream_support::ScriptedCredentials;
+    use tokio::time::Instant;
 
     use super::*;
     use crate::{
@@ -251,26 +248,11 @@ mod tests {
         lease::{DynamoDbLeaseStore, LeaseStore},
     };
 
-    /// Credentials that take this long to load.
-    #[derive(Debug)]
-    struct Slow(Duration);
-
-    impl ProvideCredentials for Slow {
-        fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
-        where
-            Self: 'a,
-        {
-            future::ProvideCredentials::new(async {
-                sleep(self.0).await;
-                Ok(Credentials::new("key", "secret", None, None, "slow"))
-            })
-        }
-    }
-
     /// Serves one scan of an empty table.
     fn slow_config(takes: Duration) -> SdkConfig {
         let canned = Canned::new([(200, r#"{"Items":[],"Count":0,"ScannedCount":0}"#)]);
-        canned.config().credentials_provider(SharedCredentialsProvider::new(Slow(takes))).build()
+        let slow = ScriptedCredentials::new().delay(takes);
+        canned.config().credentials_provider(SharedCredentialsProvider::new(slow)).build()
     }
 
     fn store(takes: Duration) -> DynamoDbLeaseStore {

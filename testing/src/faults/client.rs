@@ -68,7 +68,7 @@ impl FaultyConnector {
             .layer(from_fn_with_state(self.faults, layer));
         let response = layered.oneshot(request).await.unwrap_or_else(|never| match never {});
         let (head, body) = response.into_parts();
-        let body = to_bytes(body, usize::MAX).await.map_err(other)?;
+        let body = to_bytes(body, usize::MAX).await.map_err(|error| ConnectorError::io(error.into()))?;
         HttpResponse::try_from(Response::from_parts(head, SdkBody::from(body))).map_err(other)
     }
 }

@@ -2,7 +2,7 @@
 
 use axum::{
     extract::{Request, State},
-    http::StatusCode,
+    http::{StatusCode, header},
     middleware::Next,
     response::{IntoResponse, Response},
 };
@@ -44,6 +44,7 @@ async fn before(rule: &Rule, asked: &mut WireRequest) -> Option<Response> {
         Action::Delay(time) => tokio::time::sleep(*time).await,
         Action::Hold => rule.lifted().await,
         Action::Hang => std::future::pending().await,
+        Action::Disconnect => return Some(wire::disconnect()),
         Action::FailEntries(places, error) => {
             let mut request_json = asked.json();
             if let Some(count) = partial::take_out(&mut request_json, places) {
@@ -52,7 +53,7 @@ async fn before(rule: &Rule, asked: &mut WireRequest) -> Option<Response> {
             }
             asked.rewrite(&request_json);
         }
-        Action::ApplyThenFail(_) | Action::Edit(_) => {}
+        Action::ApplyThenFail(_) | Action::Edit(_) | Action::ReplaceBody(_) | Action::Date(_) => {}
     }
     None
 }
@@ -73,6 +74,8 @@ async fn after(rule: &Rule, response: Response, entries: usize) -> Result<Respon
             edited(response, |body| partial::report(body, places, *error)).await
         }
         Action::Edit(change) => edited(response, &**change).await,
+        Action::ReplaceBody(body) => Ok(wire::with_raw_body(response, body.clone().into())),
+        Action::Date(date) => Ok(([(header::DATE, date.clone())], response).into_response()),
         _ => Ok(response),
     }
 }

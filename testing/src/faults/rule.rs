@@ -7,8 +7,11 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::SystemTime,
 };
 
+use aws_smithy_types::{DateTime, date_time::Format};
+use axum::{body::Bytes, http::HeaderValue};
 use serde_json::Value;
 use tokio::{sync::watch, time::Duration};
 
@@ -86,6 +89,28 @@ impl Scope {
     /// The call is never answered and has no effect. Lifting the rule spares only later calls.
     pub fn hang(self) -> Rule {
         self.install(Action::Hang)
+    }
+
+    /// The connection closes without a response. The call has no effect.
+    pub fn disconnect(self) -> Rule {
+        self.install(Action::Disconnect)
+    }
+
+    /// The call takes effect, and the body of its response is exactly these bytes, in JSON and in CBOR. The status and
+    /// the content type stay.
+    pub fn replace_body(self, body: impl Into<Vec<u8>>) -> Rule {
+        self.install(Action::ReplaceBody(body.into().into()))
+    }
+
+    /// The `Date` header of the server's response tells this time, in whole seconds. The clock of the client then seems
+    /// wrong. The arrival times of records stay: change them with [`edit`](Self::edit).
+    ///
+    /// # Panics
+    /// The year is not between 1 and 9999.
+    pub fn date(self, time: SystemTime) -> Rule {
+        let date = DateTime::from_secs(DateTime::from(time).secs()).fmt(Format::HttpDate);
+        let date = date.expect("the year is between 1 and 9999");
+        self.install(Action::Date(date.try_into().expect("a date is ASCII")))
     }
 
     /// If the call succeeds, `change` edits its response.
@@ -205,6 +230,9 @@ pub(super) enum Action {
     Delay(Duration),
     Hold,
     Hang,
+    Disconnect,
+    ReplaceBody(Bytes),
+    Date(HeaderValue),
     Edit(Arc<dyn Fn(&mut Value) + Send + Sync>),
 }
 
@@ -219,6 +247,9 @@ impl fmt::Debug for Action {
             Self::Delay(time) => f.debug_tuple("Delay").field(time).finish(),
             Self::Hold => f.write_str("Hold"),
             Self::Hang => f.write_str("Hang"),
+            Self::Disconnect => f.write_str("Disconnect"),
+            Self::ReplaceBody(body) => f.debug_struct("ReplaceBody").field("bytes", &body.len()).finish(),
+            Self::Date(date) => f.debug_tuple("Date").field(date).finish(),
             Self::Edit(_) => f.write_str("Edit"),
         }
     }
