@@ -7,7 +7,10 @@
 
 use std::{
     fmt, mem,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use tokio::{
@@ -43,6 +46,8 @@ pub(super) struct SinkShared {
     /// Wakes flushes and senders that wait for room. Everything before this ticket is settled. No code changes it while
     /// it holds the lock of the state, because those who wait take that lock.
     settled: Watched<u64>,
+    /// How many failed records no handle was left to report.
+    unreported: AtomicU64,
 }
 
 impl SinkShared {
@@ -55,6 +60,7 @@ impl SinkShared {
             connection,
             work: Notify::new(),
             settled: Watched::new(0),
+            unreported: AtomicU64::new(0),
         })
     }
 
@@ -158,9 +164,24 @@ impl SinkShared {
         KinesisError::Interrupted { stream: Arc::clone(&self.stream) }
     }
 
+    /// Logs failures that no handle can report. Only the first is a warning: an outage fails thousands of records.
     fn warn(&self, failures: impl IntoIterator<Item = PublishError>) {
         for failure in failures {
-            tracing::warn!(stream = %self.stream, error = %Chain(&failure), "a record was not published, and its sink is dropped");
+            let (stream, error) = (&self.stream, Chain(&failure));
+            if self.unreported.fetch_add(1, Ordering::Relaxed) == 0 {
+                tracing::warn!(%stream, %error, "a record was not published, and its sink is dropped");
+            } else {
+                tracing::debug!(%stream, %error, "another record of a dropped sink was not published");
+            }
+        }
+    }
+}
+
+impl Drop for SinkShared {
+    fn drop(&mut self) {
+        let records = *self.unreported.get_mut();
+        if records > 1 {
+            tracing::warn!(stream = %self.stream, records, "a dropped sink has ended with unpublished records");
         }
     }
 }

@@ -106,3 +106,17 @@ async fn the_end_of_a_forward_waits_for_the_records_after_a_flush_that_had_begun
     source.forward(sink(&put_service, to())).await.unwrap();
     assert_eq!(put_service.texts(), ["0", "1"]);
 }
+
+// P3, L8
+#[tokio::test(start_paused = true)]
+async fn a_dropped_sink_logs_its_first_failure_and_then_a_count() {
+    let logged = CapturedLogs::new();
+    let put_service = PutService::new(|_, _| Outcome::Refused(FailureKind::Denied));
+    let mut sink = sink(&put_service, to().linger(seconds(60)));
+    send(&mut sink, records("abcde")).await;
+    drop(sink);
+    sleep(seconds(2)).await;
+    assert_eq!(logged.with("a record was not published").len(), 1);
+    let ended = logged.with("a dropped sink has ended with unpublished records");
+    assert!(matches!(&ended[..], [line] if line.ends_with("records=5")), "{ended:?}");
+}
