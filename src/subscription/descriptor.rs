@@ -122,8 +122,8 @@ impl KinesisStream {
 
     /// Where to begin in a shard without a checkpoint; a shard with a checkpoint continues there. The default is
     /// [`latest`](KinesisPosition::latest), so that a new consumer is not flooded with old records. The children of a
-    /// split or merge are always read from their first record. A timestamp that is ahead of the service's clock by a
-    /// minute or more is refused.
+    /// split or merge are read from their first record, or from the timestamp if that is later. A timestamp that is
+    /// ahead of the service's clock by a minute or more is refused.
     pub fn initial_position(mut self, position: KinesisPosition) -> Self {
         self.settings.initial_position = Some(position);
         self
@@ -631,6 +631,9 @@ impl KinesisStream {
     /// The most shards that this instance reads at the same time: at least 1, without a limit by default. If no
     /// instance has room for a shard, no instance reads it:
     /// [`SubscriptionStats::unowned`](crate::SubscriptionStats::unowned) counts these shards, and a warning is logged.
+    ///
+    /// Under [`latest`](KinesisPosition::latest), a shard that was never read begins at the start of the instance that
+    /// takes it. A timestamp as the [`initial_position`](Self::initial_position) gives all shards the same start.
     pub fn max_leases(mut self, shards: usize) -> Self {
         self.settings.max_leases = shards;
         self

@@ -157,3 +157,19 @@ async fn a_deleted_stream_ends_its_subscription_after_one_error_that_says_so() {
     assert_eq!(error.class(), ErrorClass::Fatal);
     assert!(subscription.next().await.is_none());
 }
+
+// X3
+#[tokio::test]
+async fn debug_of_a_delivery_and_its_record_shows_no_key_header_value_or_payload() {
+    let harness = Harness::from_env();
+    let stream = &stream(&harness, "debug", 1).await;
+    let broker = instance(&harness, &MemoryLeaseStore::new()).await;
+    let outgoing = Outgoing::new("secret key", "secret payload").header("token", "secret value");
+    broker.publisher().publish(stream, outgoing).await.unwrap();
+    let mut subscription = broker.subscribe(quick(stream)).await.unwrap();
+    let delivery = record(&mut subscription).await;
+    let number = delivery.sequence_number().to_string();
+    for shown in [format!("{delivery:?}"), format!("{:?}", delivery.into_parts().0)] {
+        assert!(shown.contains(&number) && !shown.contains("secret"), "{shown}");
+    }
+}
