@@ -162,7 +162,9 @@ impl Coordinator {
                 // Another program knows no requests, and may fail on a row that changed.
                 let can_move = would_take.contains(shard) && !row.is_foreign;
                 let request = if can_move { HandOverRequest::None } else { HandOverRequest::Unmovable };
-                (owner != me).then_some(HeldShard { shard, owner, request })
+                // Other instances count the rows of a twin for this owner id (E4). If this one did not, shards could
+                // move for ever, and no twin would keep a lease for long enough to be noticed.
+                (owner != me || !self.ownership.has(row)).then_some(HeldShard { shard, owner, request })
             }
             (None, Some(requester)) => (requester != me).then_some(HeldShard {
                 shard,

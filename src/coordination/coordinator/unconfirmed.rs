@@ -5,8 +5,8 @@
 //! would stand idle for its time to live. The second take is either applied, or refused with the row that shows the
 //! first one. The instance releases the lease in both cases, and a write that is still on its way arrives too late.
 //!
-//! **A lease that was renewed is not released.** Nobody renews after a take without a response. So another process with
-//! the same owner id holds that lease (E4).
+//! **A row with further writes is not released.** Another process with the same owner id may renew it (E4). If none
+//! does, the lease expires. Before that process's first write, the row cannot tell the two takes apart.
 
 use std::{mem, sync::Arc};
 

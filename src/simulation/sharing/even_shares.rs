@@ -251,3 +251,19 @@ async fn an_instance_gets_its_share_although_the_rows_change_while_it_reads_them
     sleep(seconds(120)).await;
     assert_eq!(harness.shares().await, shares([("A", 4), ("B", 4)]));
 }
+
+// E4, E5
+#[tokio::test(start_paused = true)]
+async fn the_leases_of_a_process_with_the_same_owner_id_count_towards_the_share() {
+    let harness = Harness::new(&["a", "b", "c"]);
+    harness.steal("a", "one").await;
+    harness.steal("b", "two").await;
+    harness.steal("c", "three").await;
+    let _subscription = harness.instance("me").subscribe(horizon()).await;
+    harness.steal("b", "one").await;
+    harness.steal("c", "me").await;
+    harness.until(7_000).await;
+    for shard in ["a", "b", "c"] {
+        assert_eq!(harness.row(shard).await.unwrap().wanted_by, None, "{shard}");
+    }
+}
