@@ -3,6 +3,9 @@
 use super::{Fleet, Leaving, STEP, STUCK_AFTER, node::Node};
 use crate::{simulation::oracle::Counts, types::close_report::CloseReport, util::mutex::lock};
 
+/// The timeout of a call on Kinesis, in milliseconds.
+const LONGEST_CALL: u64 = 30_000;
+
 impl Fleet {
     /// Ends all faults; workers stop giving records back. Returns how long it takes until all work is done.
     pub(super) fn recover(&mut self) -> u64 {
@@ -57,11 +60,12 @@ impl Fleet {
     }
 
     /// How long it takes until the shares are even. They must stay so for longer than other instances may take to see
-    /// the lease of a stopped instance expire.
+    /// the lease of a stopped instance expire. A call from the time of the faults may still time out, and its reader
+    /// then gives up. So that time counts only once all such calls are over.
     pub(super) fn settle(&mut self) -> u64 {
         let (begun, expiry) = (self.clock.millis(), self.consumers.longest_ttl() + 5_000);
-        let mut even_since = None;
-        while even_since.is_none_or(|since| self.clock.millis() < since + expiry) {
+        let (calls_end, mut even_since) = (begun + LONGEST_CALL, None);
+        while even_since.is_none_or(|since| self.clock.millis() < calls_end.max(since) + expiry) {
             assert!(self.clock.millis() < begun + STUCK_AFTER, "not even: {:?}", self.shares());
             self.make_room();
             self.pass(500);
