@@ -14,6 +14,7 @@
 //! - [`slow_reads`]: whether the shard lags because its reads ask for few records,
 //! - [`refused_position`]: whether the service does not accept a checkpoint,
 //! - [`settled_record`]: the record of the checkpoint, which the first read brings once more,
+//! - [`shard_end`]: whether a response without a next iterator is the end of its shard,
 //! - [`stuck_iterator`]: detects a checkpoint older than the retention, whose iterator never finds records,
 //! - [`feed`]: one subscription to a shard: buffers an event, and ends if it is silent or not drained,
 //! - [`refusals`]: what it means that the service refuses a subscription,
@@ -29,5 +30,6 @@ pub(crate) mod reader;
 pub(crate) mod refusals;
 pub(crate) mod refused_position;
 pub(crate) mod settled_record;
+pub(crate) mod shard_end;
 pub(crate) mod slow_reads;
 pub(crate) mod stuck_iterator;

@@ -77,4 +77,5 @@ mod store_failures;
 mod storm;
 mod suspended_host;
 mod tolerant;
+mod unconfirmed_ends;
 mod unconfirmed_takes;

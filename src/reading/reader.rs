@@ -30,6 +30,7 @@ use crate::{
         pacing::Pace,
         place::{self, Opened, Place},
         refused_position::RefusedPosition,
+        shard_end::UnconfirmedEnds,
         slow_reads::SlowReads,
         stuck_iterator::StuckIterator,
     },
@@ -94,6 +95,7 @@ pub(crate) struct Reader {
     last_subscription: LastSubscription,
     /// Reads in a row whose iterator had expired.
     expired: u32,
+    unconfirmed_ends: UnconfirmedEnds,
     /// How many bytes the next read may bring.
     forecast: Forecast,
     /// A record was read under this lease, so its row holds a checkpoint.
@@ -145,6 +147,7 @@ impl Reader {
             failed_calls: FailedCalls::default(),
             last_subscription: LastSubscription::default(),
             expired: 0,
+            unconfirmed_ends: UnconfirmedEnds::default(),
             forecast,
             has_checkpoint: false,
             placed_at: Instant::now(),

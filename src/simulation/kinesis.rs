@@ -46,8 +46,6 @@ pub(crate) struct Kinesis {
     epoch: AtomicI64,
     /// Responses have no `Date`.
     hides_its_time: AtomicBool,
-    /// The next page lacks its iterator.
-    omits_iterator: AtomicBool,
     state: Mutex<State>,
     /// Learns of the dead letters.
     oracle: Mutex<Option<Arc<Mutex<Oracle>>>>,
@@ -71,6 +69,8 @@ struct State {
     names_children: bool,
     /// The last page of a shard holds no records.
     ends_empty: bool,
+    /// How many of the next pages lack their iterator.
+    omitted_iterators: usize,
     /// Shards that listings do not show.
     hidden: BTreeSet<ShardId>,
     /// How many shards a page of a listing holds.
@@ -114,6 +114,7 @@ impl Kinesis {
             iterators_live: Duration::from_mins(5),
             names_children: false,
             ends_empty: false,
+            omitted_iterators: 0,
             hidden: BTreeSet::new(),
             page: usize::MAX,
             shards,
@@ -124,7 +125,6 @@ impl Kinesis {
             clock,
             epoch: AtomicI64::new(EPOCH),
             hides_its_time: AtomicBool::new(false),
-            omits_iterator: AtomicBool::new(false),
             state: Mutex::new(state),
             oracle: Mutex::default(),
             consumers: Mutex::default(),
@@ -263,9 +263,9 @@ impl Kinesis {
         lock(&self.state).names_children = true;
     }
 
-    /// Makes the next response to a read lack its iterator, as if the shard had no more records.
-    pub(crate) fn omit_next_iterator(&self) {
-        self.omits_iterator.store(true, Ordering::Relaxed);
+    /// Makes this many pages lack their iterator, as if the shard had no more records.
+    pub(crate) fn omit_iterators(&self, pages: usize) {
+        lock(&self.state).omitted_iterators = pages;
     }
 
     /// Deletes the stream and creates another one under its name.
@@ -420,7 +420,8 @@ impl Kinesis {
                 let next = Some(self.iterator(&place));
                 return Ok(Fetched { records: Records::default(), next, behind: Some(behind), children: Vec::new() });
             }
-            let omits_iterator = self.omits_iterator.swap(false, Ordering::Relaxed);
+            let omits_iterator = state.omitted_iterators > 0;
+            state.omitted_iterators -= usize::from(omits_iterator);
             let Shard { closed, records, trimmed, .. } = &state.shards[&place.shard];
             let Some(index) = place.index else {
                 let behind = state.retention.map(|retention| i64::try_from(retention.as_millis()).unwrap());

@@ -296,16 +296,3 @@ async fn a_late_shard_end_does_not_pass_undelivered_records() {
     let NextOp::Send(op) = shard.next_op(now, false) else { panic!("nothing to send") };
     assert_eq!(op.store_op, StoreOp::Release);
 }
-
-// H2
-#[tokio::test(start_paused = true)]
-async fn an_open_shard_does_not_end_with_a_response_that_lacks_its_iterator() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 2);
-    harness.kinesis.omit_next_iterator();
-    let mut subscription = harness.instance("me").subscribe(horizon()).await;
-    take(&mut subscription, 2).await.into_iter().for_each(Delivery::ack);
-    sleep(seconds(5)).await;
-    harness.kinesis.put("a", 1);
-    assert_eq!(name(&next(&mut subscription).await), "a2");
-}

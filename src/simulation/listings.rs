@@ -104,7 +104,8 @@ async fn a_shard_end_during_a_listing_triggers_another_listing_at_once() {
     assert!(parent.commit().await.is_ok());
     assert!(matches!(error(&mut subscription).await, KinesisError::List { .. }));
     let child = next(&mut subscription).await;
-    assert_eq!((name(&child), harness.millis()), ("b0", 14_000));
+    // The listing at 14 s confirms the end, and the pauses of the reader since 11 s add up to 3.1 s.
+    assert_eq!((name(&child), harness.millis()), ("b0", 14_100));
     assert_eq!(me.service.script.times_of(ServiceOp::ListShards)[1..3], [seconds(10), seconds(14)]);
 }
 

@@ -77,14 +77,16 @@ async fn an_urgent_listing_is_retried_within_a_second() {
     assert!(matches!(error(&mut subscription).await, KinesisError::List { .. }));
     let parent = next(&mut subscription).await;
     assert_eq!(harness.millis(), 2_000);
+    // A listing shows the parent as closed, and none shows its children yet.
+    harness.kinesis.close("a");
+    sleep(millis(11_500)).await;
     harness.kinesis.split("a", ["b", "c"]);
     harness.kinesis.put("b", 1);
-    sleep(millis(1_500)).await;
     me.service.fail(Rule::on(ServiceOp::ListShards).times(2), FailureKind::Throttled);
     parent.ack();
     assert!(matches!(error(&mut subscription).await, KinesisError::List { .. }));
     assert!(matches!(error(&mut subscription).await, KinesisError::List { .. }));
-    assert_eq!((next(&mut subscription).await.sequence_number().as_str(), harness.millis()), ("b0", 6_500));
+    assert_eq!((next(&mut subscription).await.sequence_number().as_str(), harness.millis()), ("b0", 15_500));
 }
 
 // L5

@@ -98,6 +98,7 @@ impl Coordinator {
                 let shards = Arc::clone(&self.shards);
                 let denied = |shard_id: &ShardId| shards.get(shard_id).is_some_and(|shard| shard.view().is_not_found());
                 self.removed.extend(self.shard_list.list(listed, (begun, now), denied));
+                self.mark_closed_shards();
             }
             Err(error) if error.class() == ErrorClass::Fatal => {
                 context.fail(error);
@@ -115,6 +116,12 @@ impl Coordinator {
         let returning = self.shards.all().iter().filter(|shard| shard.clear_gave_up()).count();
         self.has_new_shards |= self.shard_list.changes() != before;
         (is_awaited || self.has_new_shards || returning > 0).then_some(now)
+    }
+
+    /// Tells readers that their shards are closed. The end of a shard must not wait for a slow lease table (H2).
+    fn mark_closed_shards(&self) {
+        let closed = self.shard_list.takeable().filter(|listed| listed.closed);
+        closed.filter_map(|listed| self.shards.get(&listed.id)).for_each(|shard| shard.set_closed());
     }
 
     /// The stream was deleted and created again: the coordinator starts over (H7).

@@ -75,6 +75,19 @@ impl Reader {
         }
     }
 
+    /// Handles an empty response that ends a shard which is listed as open. Asks for a listing, and opens the shard
+    /// again after a pause.
+    pub(super) fn doubt_end(&mut self, action: Action) -> ReadStep {
+        self.cursor = Cursor::Lost;
+        self.context.wakeups.check_stream_now();
+        self.pace.read_done(Instant::now(), ReadOutcome::Failed(self.unconfirmed_ends.count()));
+        if let Some(failures) = self.unconfirmed_ends.failures() {
+            let problem = "the response ends the shard without children, and no listing shows the shard as closed";
+            self.report(ServiceFailure::new(action, FailureKind::Unreadable, problem), failures, false);
+        }
+        ReadStep::Again
+    }
+
     /// Counts an error. Gives up if that helps, or at once if this reader cannot continue.
     pub(super) fn failed(&mut self, failure: ServiceFailure, sent_at: Instant, cannot_go_on: bool) -> ReadStep {
         let (kind, now) = (failure.kind(), Instant::now());

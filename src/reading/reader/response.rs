@@ -12,13 +12,14 @@ use crate::{
         settings::Aggregates,
         stop::StopPoint,
     },
-    error::work::Work,
+    error::{service::Action, work::Work},
     kinesis::{Fetched, Records},
     reading::{
         giving_up::FailedCalls,
         pacing::ReadOutcome,
         place::Place,
         settled_record::{remove_settled, settled_user_records},
+        shard_end::{EndEvidence, UnconfirmedEnds},
     },
     state::{
         page::{HeldBytes, Page},
@@ -55,23 +56,19 @@ impl Reader {
         let Arrival { mut records, next, behind, limit, asked_at } = arrival;
         let is_full = limit.is_some_and(|limit| records.len() >= limit as usize);
         let next = if self.cut_at_stop(&mut records) { Cursor::Tip } else { next };
-        (self.failed_calls, self.expired, self.placed_at) = (FailedCalls::default(), 0, Instant::now());
-        self.context.read_health.good_read();
-        self.context.succeeded(Work::ReadShards);
-        self.shard.set_not_found(false);
         let is_closed = self.shard.view().is_closed();
         let is_at_tip = behind.map_or(records.is_empty(), |behind| behind.is_zero());
+        let is_unconfirmed_end = is_unconfirmed_end(&next, is_closed, !records.is_empty() && !is_at_tip);
+        if is_unconfirmed_end && records.is_empty() {
+            return self.doubt_end(limit.map_or(Action::SubscribeToShard, |_| Action::GetRecords));
+        }
+        self.note_good_read();
         // At the tip of a closed shard, the reader still has to see its end. After a full page there may be more: some
         // servers compare arrival times, which the records of one request share.
         let has_read_all = is_at_tip && !is_full && !is_closed && !self.must_confirm_stop(&records, asked_at);
         self.cursor = match next {
             Cursor::At(_) if has_read_all && self.stops_at_tip(asked_at) => Cursor::Tip,
-            // A response without an iterator and without children, of a shard that no listing shows as closed, makes no
-            // sense. It must not end a shard that still takes records.
-            Cursor::End(children) if children.is_empty() && !is_closed => {
-                self.context.wakeups.check_stream_now();
-                Cursor::Lost
-            }
+            Cursor::End(_) if is_unconfirmed_end => Cursor::Lost,
             next => next,
         };
         let (bytes, held_bytes) = (records.bytes(), held_bytes(&records));
@@ -87,7 +84,7 @@ impl Reader {
             self.suspect_position(behind).await;
             return ReadStep::Again;
         };
-        self.read_done(limit, ReadOutcome::Page { bytes, at_tip: has_read_all });
+        self.read_done(limit, ReadOutcome::Page { bytes, at_tip: has_read_all && !is_unconfirmed_end });
         let settled = settled_user_records(&records, &self.resume);
         self.resume = Origin::After(last);
         self.read_since_placed = true;
@@ -114,6 +111,15 @@ impl Reader {
             Ok(()) => ReadStep::Page(Box::new(page)),
             Err(GenerationOver) => ReadStep::Stopped,
         }
+    }
+
+    /// Ends every run of failures.
+    fn note_good_read(&mut self) {
+        (self.failed_calls, self.expired, self.placed_at) = (FailedCalls::default(), 0, Instant::now());
+        self.unconfirmed_ends = UnconfirmedEnds::default();
+        self.context.read_health.good_read();
+        self.context.succeeded(Work::ReadShards);
+        self.shard.set_not_found(false);
     }
 
     /// Removes the records from the stop on. True if the stop is here.
@@ -163,6 +169,12 @@ impl Reader {
         }
         Ok(())
     }
+}
+
+/// Whether a response has no next place, although its shard may have more records.
+fn is_unconfirmed_end(next: &Cursor, is_closed: bool, may_have_more: bool) -> bool {
+    let Cursor::End(children) = next else { return false };
+    !EndEvidence { names_children: !children.is_empty(), is_closed, may_have_more }.confirms_end()
 }
 
 /// How far a response is behind the tip of its shard.

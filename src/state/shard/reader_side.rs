@@ -81,6 +81,11 @@ impl Shard {
         self.context.wakeups.pass_now();
     }
 
+    /// Notes that a listing shows the shard as closed.
+    pub(crate) fn set_closed(&self) {
+        self.write(|inner| inner.service.is_closed = true);
+    }
+
     /// Notes whether the service says that the shard does not exist.
     pub(crate) fn set_not_found(&self, is_not_found: bool) {
         self.write(|inner| inner.service.is_not_found = is_not_found);
