@@ -275,13 +275,15 @@ impl Oracle {
         {
             self.violations.push(format!("{what}: {} has it since {} ms", other.owner, other.taken_at));
         }
+        // A later owner may have settled the next records, and the service may have trimmed them since.
+        let may_skip = epoch < model.newest() && *index <= model.trimmed;
         let Some(current) = model.epochs.get_mut(&epoch) else {
             return self.violations.push(format!("{what}: no such lease"));
         };
         if attempt == 1 {
             self.counts.repeats += usize::from(!first_time);
             self.counts.handed_over_twice += usize::from(!first_time && current.handed_over);
-            if current.next != *index || current.ended {
+            if *index < current.next || *index > current.next && !may_skip || current.ended {
                 self.violations.push(format!("{what}: {} is next, ended: {}", current.next, current.ended));
             }
             current.next = index + 1;

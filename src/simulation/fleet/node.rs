@@ -13,14 +13,14 @@ use tokio::{
 
 use super::super::{scripted_service::ScriptedService, worker::Worker};
 use crate::{
-    config::position::KinesisPosition,
+    config::position::{Checkpoint, KinesisPosition},
     error::KinesisError,
     kinesis::Service,
     lease::LeaseStore,
     simulation::{harness::seconds, network::NetworkedTable},
     state::{
         context::{Identity, SubscriptionContext},
-        stats::ShardState,
+        stats::{ShardState, ShardStats},
     },
     subscription::{close::Closer, descriptor::KinesisStream, seek::Seeker, start, stats_handle::StatsHandle},
     types::close_report::CloseReport,
@@ -132,11 +132,15 @@ impl Node {
         (self.fast_until, self.stopped_until) = (0, 0);
     }
 
-    /// How many shards it reads or still drains.
+    /// How many shards it reads or still drains. A shard whose end is stored only waits for its release.
     pub(super) fn holds(&self) -> usize {
         let Some((_, stats, _)) = &*lock(&self.handles) else { return 0 };
-        let holds = |state| matches!(state, ShardState::Reading | ShardState::Draining);
-        stats.snapshot().shards.iter().filter(|shard| holds(shard.state)).count()
+        let holds = |shard: &&ShardStats| match shard.state {
+            ShardState::Reading => true,
+            ShardState::Draining => !matches!(shard.checkpoint, Some((Checkpoint::ShardEnd, _))),
+            _ => false,
+        };
+        stats.snapshot().shards.iter().filter(holds).count()
     }
 
     /// Whether its worker has ended. Fails if it panicked.
