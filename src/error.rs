@@ -138,6 +138,8 @@ pub enum KinesisError {
     /// A read of one shard failed. The reader retries after one second. After eleven failures in a row, or a minute of
     /// them, it gives the shard up if another instance can take it. Otherwise it continues with growing pauses. No
     /// record is lost.
+    ///
+    /// It also reports a server that keeps ending a shard which is listed as open. The reader keeps that shard.
     #[error(
         "stream {stream}, shard {shard}: a read failed ({failures} in a row; {})",
         if *.gave_up { "the reader gave up; a new one starts at the next listing" } else { "the reader retries" }

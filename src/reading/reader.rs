@@ -95,6 +95,7 @@ pub(crate) struct Reader {
     last_subscription: LastSubscription,
     /// Reads in a row whose iterator had expired.
     expired: u32,
+    /// Empty responses in a row that ended the shard although it is listed as open.
     unconfirmed_ends: UnconfirmedEnds,
     /// How many bytes the next read may bring.
     forecast: Forecast,

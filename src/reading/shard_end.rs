@@ -13,7 +13,7 @@ use crate::util::backoff::doubled;
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
-/// How many unconfirmed ends in a row are no error. Their pauses add up to 12.7 s, and listings lag by less.
+/// How many unconfirmed ends in a row are no error. Their pauses add up to 12.7 s, time for several listings.
 const UNREPORTED: u32 = 7;
 
 /// What is known about a response without a next iterator.
@@ -33,7 +33,7 @@ impl EndEvidence {
     }
 }
 
-/// Unconfirmed ends in a row, without a record between them.
+/// Unconfirmed ends in a row, without a good read between them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct UnconfirmedEnds(u32);
 

@@ -48,7 +48,7 @@ async fn a_hanging_take_delays_closing_by_one_renew_interval() {
 
 // L9, E5
 #[tokio::test(start_paused = true)]
-async fn closing_releases_such_a_lease_after_another_instance_asked_for_it() {
+async fn closing_releases_an_unconfirmed_lease_after_another_instance_asked_for_it() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
     me.table.script.plan(Rule::on(TableOp::Take), Fault::LoseAnswer(StoreError::new("no answer")));

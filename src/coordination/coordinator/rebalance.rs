@@ -65,8 +65,8 @@ impl Coordinator {
         }
         let held: Vec<HeldShard<'_>> =
             pass.rows.iter().filter_map(|row| self.held_shard(row, would_take, pass.now)).collect();
-        // Of this instance's own leases, `held` contains only those that others requested. Some may have been released
-        // since the rows were read.
+        // Under this owner id, `held` contains only the leases that others requested, and those of a twin. Some may
+        // have been released since the rows were read.
         let mine = held.iter().filter(|held| *held.owner == *context.owner);
         let given: BTreeSet<&ShardId> = mine.map(|held| held.shard).collect();
         let shards = self.shards.all();
