@@ -5,13 +5,15 @@
 //! cargo bench --bench read -- --only ack --record-bytes 100 --shards 4 --rounds 30        # one row, for a profiler
 //! ```
 //!
-//! A canned Kinesis answers from another process, as fast as bytes can be copied. A round reads all of its shards to
-//! their ends in each of these ways:
+//! A canned Kinesis answers from another process, as fast as bytes can be copied. With `--formatted` it formats each
+//! record instead, so that a fast reader has to wait for it. A round reads all of its shards to their ends in each of
+//! these ways:
 //!
 //! - **bare**: a task for each shard that calls GetRecords with the iterator of the previous response, retries off;
 //! - **ack**: a subscription whose consumer, one task, calls [`Delivery::ack`] on every record;
 //! - **commit**: the same with [`Delivery::commit`], 64 at a time, on a store in memory;
 //! - **batches**: the same with [`batches`](Subscription::batches) of a page each, with one commit per batch;
+//! - **json**: as **ack**, in JSON instead of CBOR;
 //! - **pushed**: as **ack**, with enhanced fan-out: the endpoint pushes the pages as events;
 //! - **deaggregate**: as **ack**, with the same user records in aggregates of up to 50 KiB, as the Kinesis Producer
 //!   Library writes them.
@@ -35,12 +37,12 @@ use std::{io, iter, process};
 
 use aws_sdk_kinesis::Client;
 use clap::{Parser, ValueEnum};
-use kinesis_stream::{ConnectedKinesisBroker, prelude::*};
+use kinesis_stream::{ConnectedKinesisBroker, KinesisBroker, WireFormat, prelude::*};
 use kinesis_stream_support::canned::{self, Canned, Process};
 use tokio::{runtime, time::Duration};
 
 use self::{
-    cost::{Cost, Result, STREAM, clients, print_table},
+    cost::{Cost, Result, STREAM, clients, config, print_table},
     reading::{ack, bare, ending, look, records, subscribed, title},
 };
 
@@ -67,6 +69,9 @@ struct Options {
     /// How many pages all shards have together. Each has at least one.
     #[arg(long, default_value_t = 192)]
     pages: usize,
+    /// The endpoint formats each record, and does not copy its pages from a template.
+    #[arg(long)]
+    formatted: bool,
     /// The threads of the runtime.
     #[arg(long, default_value_t = 2)]
     threads: usize,
@@ -88,6 +93,7 @@ enum Way {
     Ack,
     Commit,
     Batches,
+    Json,
     Pushed,
     Deaggregate,
 }
@@ -107,7 +113,9 @@ fn main() -> Result<()> {
     let runtime = runtime::Builder::new_multi_thread().worker_threads(options.threads).enable_all().build()?;
     for &record_bytes in &options.record_bytes {
         for &shards in &options.shards {
-            runtime.block_on(compare(&options, ending(shards, record_bytes, options.pages)))?;
+            let canned =
+                Canned { formats_each_record: options.formatted, ..ending(shards, record_bytes, options.pages) };
+            runtime.block_on(compare(&options, canned))?;
         }
     }
     Ok(())
@@ -130,7 +138,7 @@ async fn compare(options: &Options, canned: Canned) -> Result<()> {
             }
         }
     }
-    println!("\n{}:", title(&canned));
+    println!("\n{}{}:", title(&canned), if canned.formats_each_record { "; formatted" } else { "" });
     print_table(ways, &costs, records(&canned));
     Ok(())
 }
@@ -140,6 +148,7 @@ struct Setup {
     canned: Canned,
     client: Client,
     broker: ConnectedKinesisBroker,
+    in_json: ConnectedKinesisBroker,
     /// The endpoint with the same user records in aggregates.
     aggregated: (Canned, ConnectedKinesisBroker),
     _processes: [Process; 2],
@@ -150,12 +159,14 @@ impl Setup {
         let aggregated = in_aggregates(canned);
         let processes = [canned.spawn()?, aggregated.spawn()?];
         let (client, broker) = clients(processes[0].endpoint()).await?;
+        let in_json = KinesisBroker::from_config(config(processes[0].endpoint())).wire_format(WireFormat::Json);
+        let in_json = in_json.connect().await?;
         let aggregated = (aggregated, clients(processes[1].endpoint()).await?.1);
-        Ok(Self { canned, client, broker, aggregated, _processes: processes })
+        Ok(Self { canned, client, broker, in_json, aggregated, _processes: processes })
     }
 
     async fn measure(&self, way: Way) -> Result<Cost> {
-        let Self { canned, client, broker, aggregated, .. } = self;
+        let Self { canned, client, broker, in_json, aggregated, .. } = self;
         let all = records(canned);
         let stream = || KinesisStream::new(STREAM);
         let run = async {
@@ -167,6 +178,7 @@ impl Setup {
                     let size = canned.records_per_page;
                     subscribed(broker, stream(), canned, |subscription| batches(subscription, size, all)).await
                 }
+                Way::Json => subscribed(in_json, stream(), canned, |subscription| ack(subscription, all)).await,
                 Way::Pushed => {
                     let pushed = stream().fan_out(FanOut::arn(CONSUMER));
                     subscribed(broker, pushed, canned, |subscription| ack(subscription, all)).await

@@ -1,4 +1,5 @@
-//! A Kinesis that answers from templates, as fast as bytes can be copied, for benchmarks.
+//! A Kinesis that answers from templates, as fast as bytes can be copied, for benchmarks. It can also format each
+//! record, as a service does.
 //!
 //! It serves one stream under any name. It has the operations of a reader, polling or with enhanced fan-out, and
 //! `PutRecords`, which stores nothing and reports the first shard for every record. Sequence numbers grow along each
@@ -51,6 +52,9 @@ pub struct Canned {
     /// Extra time for each response, like network latency, in whole milliseconds. Any number of responses can wait at
     /// the same time.
     pub latency: Duration,
+    /// Whether it formats each record of each page, with a key and a time of its own. A response then takes several
+    /// times longer than one from a template, so that a fast reader waits for it.
+    pub formats_each_record: bool,
 }
 
 impl Default for Canned {
@@ -63,6 +67,7 @@ impl Default for Canned {
             user_records: 1,
             pages: None,
             latency: Duration::ZERO,
+            formats_each_record: false,
         }
     }
 }
@@ -75,13 +80,13 @@ impl Canned {
     }
 }
 
-/// Six numbers: shards, records per page, bytes per record, pages (0 for an endless shard), milliseconds of latency,
-/// and user records per record.
+/// Seven numbers: shards, records per page, bytes per record, pages (0 for an endless shard), milliseconds of latency,
+/// user records per record, and 1 to format each record.
 impl fmt::Display for Canned {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { shards, records_per_page, record_bytes, user_records, pages, latency } = self;
-        let (pages, latency) = (pages.unwrap_or(0), latency.as_millis());
-        write!(f, "{shards} {records_per_page} {record_bytes} {pages} {latency} {user_records}")
+        let Self { shards, records_per_page, record_bytes, user_records, pages, latency, formats_each_record } = self;
+        let (pages, latency, formats) = (pages.unwrap_or(0), latency.as_millis(), u8::from(*formats_each_record));
+        write!(f, "{shards} {records_per_page} {record_bytes} {pages} {latency} {user_records} {formats}")
     }
 }
 
@@ -100,6 +105,7 @@ impl FromStr for Canned {
             pages: number()?.filter(|pages| *pages > 0),
             latency: number()?.map_or(default.latency, |millis| Duration::from_millis(millis as u64)),
             user_records: number()?.unwrap_or(default.user_records),
+            formats_each_record: number()? == Some(1),
         })
     }
 }
@@ -114,7 +120,8 @@ mod tests {
         let ending = Canned { pages: Some(7), ..endless };
         let slow = Canned { latency: Duration::from_millis(20), ..endless };
         let aggregated = Canned { user_records: 50, ..endless };
-        for canned in [endless, ending, slow, aggregated] {
+        let formatting = Canned { formats_each_record: true, ..endless };
+        for canned in [endless, ending, slow, aggregated, formatting] {
             assert_eq!(canned.to_string().parse(), Ok(canned));
         }
     }

@@ -1,4 +1,5 @@
-//! The pages of `GetRecords`: a template, made once, into which each page writes its sequence numbers.
+//! The pages of `GetRecords`: a template, made once, into which each page writes its sequence numbers, or
+//! records that are formatted one by one.
 
 use std::ops::Range;
 
@@ -10,11 +11,55 @@ use serde_json::json;
 /// The number of digits of a sequence number, the same as in the service.
 const DIGITS: usize = 56;
 
+/// When the first record of a shard arrived, in Unix milliseconds.
+const ARRIVED_AT: u64 = 1_517_363_399_650;
+
 /// The format of a request and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
     Json,
     Cbor,
+}
+
+impl Format {
+    /// What follows the sequence number of a record.
+    fn end_of_record(self) -> &'static [u8] {
+        if self == Self::Json { br#""}"# } else { b"\xff" }
+    }
+
+    /// A response before its records, with the field that tells how to go on, and after them.
+    fn ends(self, next: Option<(&str, String)>) -> (Vec<u8>, Vec<u8>) {
+        let page = match next {
+            Some((name, next)) => json!({ "MillisBehindLatest": 0, name: next, "Records": [] }),
+            None => json!({ "MillisBehindLatest": 0, "ChildShards": [], "Records": [] }),
+        };
+        // The records come last.
+        let mut head = if self == Self::Json { page.to_string().into_bytes() } else { cbor::from_json(&page) };
+        let tail = head.split_off(head.len() - 2);
+        (head, tail)
+    }
+}
+
+/// The response with the records at these positions of a shard, without a template.
+pub(super) fn formatted(
+    format: Format,
+    shard: usize,
+    positions: Range<usize>,
+    data: &[u8],
+    next: Option<(&str, String)>,
+) -> Vec<u8> {
+    let (mut answer, tail) = format.ends(next);
+    for (i, position) in positions.enumerate() {
+        let (key, millis) = (format!("key-{position:06}"), ARRIVED_AT + position as u64);
+        answer.extend_from_slice(&match format {
+            Format::Json => json_record(i, &key, &base64::encode(data), millis),
+            Format::Cbor => cbor_record(&key, data, millis),
+        });
+        answer.extend_from_slice(sequence_number(shard, position).as_bytes());
+        answer.extend_from_slice(format.end_of_record());
+    }
+    answer.extend_from_slice(&tail);
+    answer
 }
 
 /// The records of a page, with room for their sequence numbers.
@@ -34,14 +79,14 @@ impl Template {
         let mut numbers = Vec::new();
         for i in 0..records {
             let key = format!("key-{:06}", i % keys);
-            let (before, after) = match format {
-                Format::Json => (json_record(i, &key, &encoded), &br#""}"#[..]),
-                Format::Cbor => (cbor_record(&key, data), &b"\xff"[..]),
+            let before = match format {
+                Format::Json => json_record(i, &key, &encoded, ARRIVED_AT),
+                Format::Cbor => cbor_record(&key, data, ARRIVED_AT),
             };
             text.extend_from_slice(&before);
             numbers.push(text.len()..text.len() + DIGITS);
             text.resize(text.len() + DIGITS, b'0');
-            text.extend_from_slice(after);
+            text.extend_from_slice(format.end_of_record());
         }
         Self { format, text, numbers }
     }
@@ -54,13 +99,7 @@ impl Template {
 
     /// The response with this page of this shard, and the field that tells how to go on.
     pub(super) fn fill(&self, shard: usize, page: usize, next: Option<(&str, String)>) -> Vec<u8> {
-        let head = match next {
-            Some((name, next)) => json!({ "MillisBehindLatest": 0, name: next, "Records": [] }),
-            None => json!({ "MillisBehindLatest": 0, "ChildShards": [], "Records": [] }),
-        };
-        // The records come last, and go between the two ends.
-        let mut head = if self.format == Format::Json { head.to_string().into_bytes() } else { cbor::from_json(&head) };
-        let tail = head.split_off(head.len() - 2);
+        let (head, tail) = self.format.ends(next);
         let mut answer = Vec::with_capacity(head.len() + self.text.len() + 2);
         let start = head.len();
         answer.extend_from_slice(&head);
@@ -74,9 +113,9 @@ impl Template {
 }
 
 /// A record up to its sequence number.
-fn json_record(index: usize, key: &str, data: &str) -> Vec<u8> {
+fn json_record(index: usize, key: &str, data: &str, millis: u64) -> Vec<u8> {
     let comma = if index == 0 { "" } else { "," };
-    let time = "1517363399.65";
+    let time = format!("{}.{:03}", millis / 1_000, millis % 1_000);
     format!(
         r#"{comma}{{"ApproximateArrivalTimestamp":{time},"PartitionKey":"{key}","Data":"{data}","SequenceNumber":""#
     )
@@ -84,10 +123,10 @@ fn json_record(index: usize, key: &str, data: &str) -> Vec<u8> {
 }
 
 /// The same in CBOR.
-fn cbor_record(key: &str, data: &[u8]) -> Vec<u8> {
+fn cbor_record(key: &str, data: &[u8], millis: u64) -> Vec<u8> {
     let mut e = Encoder::new(Vec::new());
     let mut write = || {
-        e.begin_map()?.str("ApproximateArrivalTimestamp")?.tag(IanaTag::Timestamp)?.u64(1_517_363_399_650)?;
+        e.begin_map()?.str("ApproximateArrivalTimestamp")?.tag(IanaTag::Timestamp)?.u64(millis)?;
         e.str("PartitionKey")?.str(key)?.str("Data")?.bytes(data)?.str("SequenceNumber").map(drop)
     };
     write().expect("memory takes everything");
@@ -133,6 +172,20 @@ mod tests {
         let number = sequence_number(3, 1_000_001);
         assert_eq!(number.len(), DIGITS);
         assert_eq!(position(&number), Some(1_000_001));
+    }
+
+    #[test]
+    fn a_formatted_page_has_the_same_records_in_both_formats() {
+        let page = |format| formatted(format, 3, 1_000..1_002, b"hi", Some(("NextShardIterator", "3/1".to_owned())));
+        let json: serde_json::Value = serde_json::from_slice(&page(Format::Json)).unwrap();
+        let second = json!({
+            "ApproximateArrivalTimestamp": 1_517_363_400.651,
+            "PartitionKey": "key-001001",
+            "Data": "aGk=",
+            "SequenceNumber": sequence_number(3, 1_001),
+        });
+        assert_eq!((&json["Records"][1], &json["NextShardIterator"]), (&second, &json!("3/1")));
+        assert_eq!(cbor::to_json(&page(Format::Cbor)).unwrap(), json);
     }
 
     #[test]

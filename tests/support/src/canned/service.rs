@@ -25,7 +25,7 @@ use tokio::time::sleep;
 
 use super::{
     Canned, Tally,
-    page::{Format, Template, position, sequence_number},
+    page::{Format, Template, formatted, position, sequence_number},
     tally::Count,
 };
 
@@ -72,6 +72,8 @@ async fn handle(State(service): State<Arc<Service>>, request: Request) -> Respon
 #[derive(Debug)]
 pub(super) struct Service {
     canned: Canned,
+    /// The data of a record that is formatted.
+    data: Vec<u8>,
     json: Template,
     cbor: Template,
     /// The number of records put so far.
@@ -84,17 +86,31 @@ pub(super) struct Service {
 impl Service {
     pub(super) fn new(canned: Canned, json: Template, cbor: Template) -> Self {
         let [listings, iterators, reads] = [const { Count::new() }; 3];
-        Self { canned, json, cbor, put: AtomicUsize::new(0), listings, iterators, reads }
+        Self { canned, data: canned.data(), json, cbor, put: AtomicUsize::new(0), listings, iterators, reads }
     }
 
     /// An endless page for each shard. Only the first `busy` ones have records.
     pub(super) fn first_pages(&self, format: Format, busy: usize) -> impl Iterator<Item = Vec<u8>> {
-        let template = if format == Format::Json { &self.json } else { &self.cbor };
+        let template = self.template(format);
         let empty = Template::new(format, 0, &[], 1);
         (0..self.canned.shards).map(move |shard| {
             let template = if shard < busy { template } else { &empty };
             template.fill(shard, 0, Some((ITERATOR, format!("{shard}/0"))))
         })
+    }
+
+    fn template(&self, format: Format) -> &Template {
+        if format == Format::Json { &self.json } else { &self.cbor }
+    }
+
+    /// The response with this page of this shard, and the field that tells how to go on.
+    fn records(&self, format: Format, shard: usize, page: usize, next: Option<(&str, String)>) -> Vec<u8> {
+        if self.canned.formats_each_record {
+            let records = self.canned.records_per_page;
+            formatted(format, shard, page * records..(page + 1) * records, &self.data, next)
+        } else {
+            self.template(format).fill(shard, page, next)
+        }
     }
 
     fn count(&self, op: Op) -> Option<&Count> {
@@ -122,7 +138,7 @@ impl Service {
         let request_json = match (format, op) {
             (Format::Json, Op::PutRecords) => return Some(self.put(body).into_bytes()),
             (Format::Cbor, Op::PutRecords) => return self.put_in_cbor(body).ok(),
-            (Format::Cbor, Op::GetRecords) => return self.read(&self.cbor, &cbor::to_json(body).ok()?),
+            (Format::Cbor, Op::GetRecords) => return self.read(format, &cbor::to_json(body).ok()?),
             (Format::Cbor, _) => cbor::to_json(body).ok()?,
             (Format::Json, _) => serde_json::from_slice(body).unwrap_or_default(),
         };
@@ -131,7 +147,7 @@ impl Service {
             Op::DescribeStreamSummary => self.describe(&request_json),
             Op::ListShards => self.list(&request_json),
             Op::GetShardIterator => self.place(&request_json)?,
-            Op::GetRecords => return self.read(&self.json, &request_json),
+            Op::GetRecords => return self.read(format, &request_json),
             _ => return None,
         };
         Some(if format == Format::Cbor { cbor::from_json(&answer) } else { answer.to_string().into_bytes() })
@@ -204,7 +220,7 @@ impl Service {
         let event = move |page| {
             let last = sequence_number(shard, (page + 1) * service.canned.records_per_page - 1);
             let next = (page + 1 < pages).then_some((CONTINUATION, last));
-            encode_subscribe_event(&service.json.fill(shard, page, next), "application/json")
+            encode_subscribe_event(&service.records(Format::Json, shard, page, next), "application/json")
         };
         let frames = iter::once(encode_initial_response()).chain((page..pages).map(event));
         Some(Body::from_stream(stream::iter(frames.map(Ok::<_, Infallible>))))
@@ -244,11 +260,11 @@ impl Service {
         Ok(e.into_writer())
     }
 
-    fn read(&self, template: &Template, request_json: &Value) -> Option<Vec<u8>> {
+    fn read(&self, format: Format, request_json: &Value) -> Option<Vec<u8>> {
         let PagePosition { shard, page } = PagePosition::parse(request_json["ShardIterator"].as_str()?)?;
         let pages = self.canned.pages.unwrap_or(usize::MAX);
         let next = (page + 1 < pages).then(|| (ITERATOR, PagePosition { shard, page: page + 1 }.to_string()));
-        Some(if page < pages { template.fill(shard, page, next) } else { template.empty() })
+        Some(if page < pages { self.records(format, shard, page, next) } else { self.template(format).empty() })
     }
 }
 
