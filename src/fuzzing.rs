@@ -34,13 +34,14 @@ pub fn dead_letter(data: &[u8]) {
     dead_letters::fuzz(data);
 }
 
-/// R1: a response of GetRecords in CBOR, of any content, is an error or has records that can be read.
+/// R1: a response of GetRecords of any content, in CBOR or JSON, is an error or has records that can be read.
 ///
 /// # Panics
 ///
 /// If a record lies outside of the response.
 pub fn get_records(body: &[u8]) {
     kinesis::fuzz_get_records(body);
+    kinesis::fuzz_json_page(body);
 }
 
 /// P3: a response of PutRecord or PutRecords in CBOR, of any content, is an error or has results.

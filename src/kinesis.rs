@@ -4,9 +4,11 @@
 //! - `answers`: the values that its calls return.
 //! - `records`: the records of one response, in one buffer.
 //! - `put_result`: what a response says about one published record.
-//! - `sdk`: [`SdkService`], which makes the calls with the AWS SDK. Besides `aws` and `cbor`, no other code knows the
-//!   SDK's types for Kinesis.
+//! - `sdk`: [`SdkService`], which makes the calls with the AWS SDK. Besides `aws`, `cbor` and `json`, no other code
+//!   knows the SDK's types for Kinesis.
 //! - `cbor`: the bodies of the calls that carry records, in CBOR instead of the SDK's JSON.
+//! - `json`: pages of records in JSON, read before the SDK sees them.
+//! - `body`: collects the body of a response.
 //! - `fan_out`: the calls of enhanced fan-out, as a trait of their own. `sdk/fan_out` makes them.
 //! - `malformed`: records with a field that does not parse.
 //! - `describes`: how the subscriptions of a connection share the account's quota of DescribeStreamSummary.
@@ -21,18 +23,18 @@
 //! against an emulator behind a layer of injected faults.
 
 mod answers;
+mod body;
 mod cbor;
 mod date_header;
 pub(crate) mod describes;
 mod fan_out;
+mod json;
 mod malformed;
 mod put_result;
 mod records;
 mod sdk;
 mod service;
 
-#[cfg(fuzzing)]
-pub(crate) use self::cbor::{fuzz_get_records, fuzz_put_records};
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use self::fan_out::FanOutService;
 pub(crate) use self::{
@@ -41,4 +43,9 @@ pub(crate) use self::{
     records::{RawRecord, RecordView, Records},
     sdk::SdkService,
     service::{Listing, PutEntry, Service},
+};
+#[cfg(fuzzing)]
+pub(crate) use self::{
+    cbor::{fuzz_get_records, fuzz_put_records},
+    json::fuzz_json_page,
 };

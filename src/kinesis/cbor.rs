@@ -7,8 +7,8 @@
 //!
 //! - `format`: which format the connection speaks, and when it changes to JSON.
 //! - `exchange`: the interceptor that replaces the body of a request and reads the response.
-//! - `body`: collects the body of a response.
 //! - `get_records`: reads the response of GetRecords.
+//! - `ordinary`: reads a record in the form that the service writes, faster.
 //! - `put_records`: PutRecord and PutRecords.
 //! - `items`: the parts of CBOR that all of them read and write.
 //!
@@ -17,11 +17,11 @@
 //! RFC 8949, by which tag 1 means seconds. Lengths are definite or not
 //! ([`SdkCborGenerator`](https://github.com/aws/aws-sdk-java-v2/blob/master/core/protocols/aws-cbor-protocol/src/main/java/software/amazon/awssdk/protocols/cbor/internal/SdkCborGenerator.java)).
 
-mod body;
 mod exchange;
 mod format;
 mod get_records;
 mod items;
+mod ordinary;
 mod put_records;
 
 pub(super) use self::{

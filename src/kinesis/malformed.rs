@@ -4,7 +4,8 @@
 //! delivered instead: a partition key with replacement characters, without an arrival time, with its data as it came.
 //! Only a record without a sequence number fails its page, since no checkpoint can name it.
 //!
-//! `cbor` reads every response like this. JSON is the SDK's to read, and comes here if the SDK refuses it.
+//! `cbor` reads every response like this. `json` leaves such a page to the SDK, and it comes here if the SDK
+//! refuses it.
 
 use std::sync::{Arc, Mutex};
 

@@ -112,6 +112,7 @@ impl Records {
     }
 
     /// The data of the record at this index, for a look at it.
+    #[inline]
     pub(crate) fn data(&self, index: usize) -> Option<&[u8]> {
         self.entries.get(index).map(|entry| &self.buffer[entry.data.range()])
     }
@@ -137,6 +138,7 @@ impl Records {
     }
 
     /// The record at this index.
+    #[inline]
     pub(crate) fn get(&self, index: usize) -> Option<RecordView<'_>> {
         let entry = self.entries.get(index)?;
         Some(RecordView {
@@ -193,11 +195,12 @@ impl RecordsBuilder {
     }
 
     /// A builder for copied records.
-    fn with_capacity(records: usize, bytes: usize) -> Self {
+    pub(super) fn with_capacity(records: usize, bytes: usize) -> Self {
         Self { response: Bytes::new(), copied: Vec::with_capacity(bytes), entries: Vec::with_capacity(records) }
     }
 
     /// The last `len` bytes of the response before this position.
+    #[inline]
     pub(super) fn before(position: usize, len: usize) -> Result<Span, TooLarge> {
         let end = u32::try_from(position).map_err(|_| TooLarge)?;
         Ok(Span { start: end.saturating_sub(u32::try_from(len).map_err(|_| TooLarge)?), end })
@@ -209,6 +212,14 @@ impl RecordsBuilder {
         Self::before(self.response.len() + self.copied.len(), bytes.len())
     }
 
+    /// Copies the bytes that this Base64 stands for. None if it is malformed, or too large.
+    pub(super) fn decode(&mut self, base64: &[u8]) -> Option<Span> {
+        let start = self.copied.len();
+        base64_simd::STANDARD.decode_append(base64, &mut self.copied).ok()?;
+        Self::before(self.response.len() + self.copied.len(), self.copied.len() - start).ok()
+    }
+
+    #[inline]
     pub(super) fn push(&mut self, entry: RecordSpans) {
         self.entries.push(entry);
     }

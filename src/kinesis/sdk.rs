@@ -277,7 +277,7 @@ fn at(call: GetShardIteratorFluentBuilder, origin: &Origin) -> GetShardIteratorF
 }
 
 /// Rounds, because the SDK reads `1700000000.123` as the floating-point number just below it.
-fn millis(time: &DateTime) -> Option<i64> {
+pub(super) fn millis(time: &DateTime) -> Option<i64> {
     let millis = (i64::from(time.subsec_nanos()) + 500_000) / 1_000_000;
     time.secs().checked_mul(1_000)?.checked_add(millis)
 }

@@ -5,7 +5,7 @@
 //! makes its typed error of it.
 
 use std::{
-    fmt, mem,
+    fmt,
     sync::{Arc, Mutex},
 };
 
@@ -28,8 +28,8 @@ use futures::FutureExt;
 use http_body_util::BodyExt;
 use minicbor::{Encoder, decode};
 
-use super::{CONTENT_TYPE, body, format::is_cbor, items};
-use crate::util::mutex::lock;
+use super::{CONTENT_TYPE, format::is_cbor, items};
+use crate::{kinesis::body, util::mutex::lock};
 
 /// An operation whose requests and responses this library writes and reads itself.
 pub(in crate::kinesis) trait Operation: Send + Sync + 'static {
@@ -110,15 +110,14 @@ impl<O: Operation> Intercept for Exchange<O> {
         config: &mut ConfigBag,
     ) -> Result<(), BoxError> {
         let response = context.response_mut();
-        if is_cbor(response) {
-            let length = response.headers().get("content-length").and_then(|length| length.parse().ok());
-            let body = mem::replace(response.body_mut(), SdkBody::taken());
-            *response.body_mut() = if response.status().is_success() {
-                config.interceptor_state().store_put(SharedResponseDeserializer::new(self.clone()));
-                body::in_one_part(body, length)
-            } else {
-                body::error_as_json(body)
-            };
+        if !is_cbor(response) {
+            return Ok(());
+        }
+        if response.status().is_success() {
+            config.interceptor_state().store_put(SharedResponseDeserializer::new(self.clone()));
+            body::replace(response, |body| body);
+        } else {
+            body::replace(response, |body| items::texts_as_json(&body).to_string().into());
         }
         Ok(())
     }

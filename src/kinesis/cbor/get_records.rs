@@ -8,7 +8,8 @@ use minicbor::{Decoder, data::Type, decode::Error};
 
 use super::{
     exchange::Operation,
-    items::{Time, integer, is_null, list, map, short_text, text, unchecked},
+    items::{Time, integer, is_null, list, map, text, unchecked},
+    ordinary,
 };
 use crate::{
     kinesis::{
@@ -87,6 +88,13 @@ impl<'b> PageReader<'b> {
     }
 
     fn record(&mut self, d: &mut Decoder<'b>) -> Result<(), Error> {
+        let Some((record, end)) = ordinary::record(d.input(), d.position()) else { return self.any_record(d) };
+        self.records.push(record);
+        d.set_position(end);
+        Ok(())
+    }
+
+    fn any_record(&mut self, d: &mut Decoder<'b>) -> Result<(), Error> {
         let (mut data, mut partition_key, mut sequence_number, mut arrived_at) = (Span::default(), None, None, None);
         map(d, |d, name| {
             let start = d.position();
@@ -132,10 +140,6 @@ impl<'b> PageReader<'b> {
     }
 
     fn text(&mut self, d: &mut Decoder<'b>) -> Result<Option<Span>, Error> {
-        if let Some(text) = short_text(d) {
-            str::from_utf8(text).map_err(|error| Error::custom(error).at(d.position()))?;
-            return slice(d, text.len()).map(Some);
-        }
         match d.datatype()? {
             Type::String => {
                 let len = d.str()?.len();

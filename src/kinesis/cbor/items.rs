@@ -152,8 +152,11 @@ impl Time {
         while d.datatype()? == Type::Tag {
             d.tag()?;
         }
-        let value = integer(d)?;
-        Ok(if (1..EARLIEST_MILLIS).contains(&value) { Self::Seconds(value) } else { Self::Millis(value) })
+        integer(d).map(Self::of)
+    }
+
+    pub(super) fn of(value: i64) -> Self {
+        if (1..EARLIEST_MILLIS).contains(&value) { Self::Seconds(value) } else { Self::Millis(value) }
     }
 
     pub(super) fn millis(self) -> i64 {

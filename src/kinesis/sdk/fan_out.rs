@@ -31,6 +31,7 @@ use crate::{
         Call,
         date_header::ResponseTime,
         fan_out::{ConsumerRef, ConsumerStatus, FanOutService, Pushed, PushedEvents, RegisteredConsumer, Subscribed},
+        json::EventReader,
         malformed::{self, MalformedLog},
     },
     position::Origin,
@@ -87,16 +88,16 @@ impl FanOutService for SdkService {
     fn subscribe<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId, origin: &'a Origin) -> Call<'a, Subscribed> {
         Box::pin(async move {
             self.ready(Action::SubscribeToShard).await?;
-            let time = ResponseTime::default();
+            let (time, reader) = (ResponseTime::default(), EventReader::default());
             let call = self.client.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
             let call = call.starting_position(starting_position(origin)?).customize().interceptor(time.clone());
-            let call = call.config_override(self.subscription_overrides());
+            let call = call.interceptor(reader.clone()).config_override(self.subscription_overrides());
             let Ok(answer) = timeout(FIRST_FRAME, call.send()).await else {
                 let detail = format!("no answer within {FIRST_FRAME:?}");
                 return Err(ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, detail));
             };
             let output = answer.map_err(|error| self.failed(Action::SubscribeToShard, error))?;
-            Ok(Subscribed { events: events(output, self.malformed.clone()), now: time.get() })
+            Ok(Subscribed { events: events(output, reader, self.malformed.clone()), now: time.get() })
         })
     }
 
@@ -149,14 +150,14 @@ fn starting_position(origin: &Origin) -> Result<StartingPosition, ServiceFailure
 
 /// The events of a subscription. Kinds of events that this version does not know are passed over. The SDK reads nothing
 /// after an error, so the subscription also ends after an event with a malformed record.
-fn events(output: SubscribeToShardOutput, log: MalformedLog) -> PushedEvents {
-    let next = async |open: Option<(SubscribeToShardOutput, MalformedLog)>| {
-        let (mut output, log) = open?;
+fn events(output: SubscribeToShardOutput, reader: EventReader, log: MalformedLog) -> PushedEvents {
+    let next = async |open: Option<(SubscribeToShardOutput, EventReader, MalformedLog)>| {
+        let (mut output, reader, log) = open?;
         loop {
             return match output.event_stream.recv().await {
                 Ok(None) => None,
                 Ok(Some(SubscribeToShardEventStream::SubscribeToShardEvent(event))) => {
-                    Some((pushed(event), Some((output, log))))
+                    Some((reader.event().map_or_else(|| pushed(event), Ok), Some((output, reader, log))))
                 }
                 Ok(Some(_)) => continue,
                 Err(error) => {
@@ -166,7 +167,7 @@ fn events(output: SubscribeToShardOutput, log: MalformedLog) -> PushedEvents {
             };
         }
     };
-    stream::unfold(Some((output, log)), next).boxed()
+    stream::unfold(Some((output, reader, log)), next).boxed()
 }
 
 /// The event that the SDK refused, if nothing but fields of its records is wrong with it.
@@ -222,9 +223,14 @@ fn code(error: &SubscribeToShardEventStreamError) -> &str {
 #[cfg(test)]
 mod tests {
     use aws_sdk_kinesis::types::error as sent;
+    use aws_smithy_eventstream::frame::write_message_to;
+    use aws_smithy_types::event_stream::{Header, HeaderValue, Message};
 
     use super::*;
     use crate::{aws::canned::Canned, config::wire_format::WireFormat, types::id::SequenceNumber};
+
+    /// The SDK refuses an ARN that is none before it sends anything.
+    const ARN: &str = "arn:aws:kinesis:us-east-1:123456789012:stream/orders/consumer/alerts:1700000000";
 
     // R11
     #[test]
@@ -255,6 +261,59 @@ mod tests {
         }
     }
 
+    /// What a subscription yields for this body: the payloads and children of each event, or the kind of its failure.
+    async fn yielded(frames: &[Vec<u8>]) -> Vec<String> {
+        let canned = Canned::of([(200, "application/vnd.amazon.eventstream", frames.concat())]);
+        let service = SdkService::new(&canned.config().build(), WireFormat::Json);
+        let subscribed = service.subscribe(ARN, &"shard".into(), &Origin::Latest).await.unwrap();
+        let told = |event: Result<Pushed, ServiceFailure>| match event {
+            Ok(Pushed { records, children, .. }) => {
+                let data = (0..records.len()).map(|index| str::from_utf8(records.data(index).unwrap()).unwrap());
+                data.chain(children.iter().map(|child| child.id.as_str())).collect::<Vec<_>>().join(" ")
+            }
+            Err(failure) => format!("{:?}", failure.kind()),
+        };
+        subscribed.events.map(told).collect().await
+    }
+
+    fn frame(message_type: &'static str, name: &'static str, payload: &str) -> Vec<u8> {
+        let header = |name: String, value: &'static str| Header::new(name, HeaderValue::String(value.into()));
+        let headers = vec![header(":message-type".into(), message_type), header(format!(":{message_type}-type"), name)];
+        let mut frame = Vec::new();
+        write_message_to(&Message::new_from_parts(headers, payload.to_owned()), &mut frame).unwrap();
+        frame
+    }
+
+    fn page(data: &str, more: &str) -> Vec<u8> {
+        let page = format!(r#"{{"Records":[{{"SequenceNumber":"1","Data":"{data}"}}]{more}}}"#);
+        frame("event", "SubscribeToShardEvent", &page)
+    }
+
+    // R1, R11
+    #[tokio::test]
+    async fn events_keep_their_order_whoever_reads_them() {
+        let frames = [
+            page("YQ==", ""),
+            frame("event", "Unknown", r#"{"Records":[{"SequenceNumber":"1","Data":"eA=="}]}"#),
+            page("Yg==", r#","ChildShards":[{"ShardId":"child"}]"#),
+            page("Yw==", ""),
+            frame("exception", "KMSThrottlingException", r#"{"message":"slow"}"#),
+            page("ZA==", ""),
+        ];
+        assert_eq!(yielded(&frames).await, ["a", "b child", "c", "Throttled"]);
+    }
+
+    // R11
+    #[tokio::test]
+    async fn a_frame_that_is_cut_or_damaged_is_a_broken_connection() {
+        let (whole, mut damaged) = (page("YQ==", ""), page("Yg==", ""));
+        let data = damaged.len() - 12;
+        damaged[data] ^= 1;
+        for broken in [whole[..whole.len() - 1].to_vec(), whole[..3].to_vec(), damaged] {
+            assert_eq!(yielded(&[whole.clone(), broken]).await, ["a", "Unreachable"]);
+        }
+    }
+
     // R2, R11
     #[tokio::test]
     async fn a_subscription_starts_at_each_origin_and_a_refusal_is_typed() {
@@ -265,15 +324,13 @@ mod tests {
             (Origin::At(SequenceNumber::from("7").into()), r#"{"Type":"AT_SEQUENCE_NUMBER","SequenceNumber":"7"}"#),
             (Origin::After("7".into()), r#"{"Type":"AFTER_SEQUENCE_NUMBER","SequenceNumber":"7"}"#),
         ];
-        // The SDK refuses an ARN that is none before it sends anything.
-        let arn = "arn:aws:kinesis:us-east-1:123456789012:stream/orders/consumer/alerts:1700000000";
         for (origin, position) in table {
             let canned = Canned::new([(400, r#"{"__type":"InvalidArgumentException","message":"no"}"#)]);
             let service = SdkService::new(&canned.config().build(), WireFormat::Json);
-            let refused = service.subscribe(arn, &"shard".into(), &origin).await.unwrap_err();
+            let refused = service.subscribe(ARN, &"shard".into(), &origin).await.unwrap_err();
             assert_eq!(refused.kind(), FailureKind::InvalidPosition);
             let asked = format!(
-                r#"SubscribeToShard {{"ConsumerARN":"{arn}","ShardId":"shard","StartingPosition":{position}}}"#
+                r#"SubscribeToShard {{"ConsumerARN":"{ARN}","ShardId":"shard","StartingPosition":{position}}}"#
             );
             assert_eq!(canned.requests(), [asked]);
         }

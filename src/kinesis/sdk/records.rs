@@ -24,6 +24,7 @@ use crate::{
     kinesis::{
         Fetched, Put, PutEntry, RawRecord, Records,
         cbor::{self, Exchange, Operation, refuses_cbor},
+        json::ResponseReader,
         malformed,
         put_result::PutResult,
     },
@@ -81,13 +82,14 @@ impl SdkService {
                 Exchanged::Refused => {}
             }
         }
-        let sent = call.customize().config_override(self.once.clone()).send().await;
+        let reader = ResponseReader::default();
+        let sent = call.customize().config_override(self.once.clone()).interceptor(reader.clone()).send().await;
         if let Some(fetched) = self.mended(&sent) {
             return Ok(fetched);
         }
         let output = sent.map_err(|error| self.failed(Action::GetRecords, error))?;
         self.format.answered_in_json();
-        fetched(output)
+        reader.page().map_or_else(|| fetched(output), Ok)
     }
 
     /// The response in JSON that the SDK refused, if nothing but fields of its records is wrong with it.

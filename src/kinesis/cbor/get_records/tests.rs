@@ -1,4 +1,4 @@
-use minicbor::Encoder;
+use minicbor::{Encoder, data::IanaTag};
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
@@ -138,6 +138,54 @@ fn a_record_with_a_malformed_field_is_read() {
         assert_eq!((all(&answer.fetched.records), answer.has_malformed), (vec![record], true), "{field:x?}");
     }
     assert!(!read(GOLDEN).unwrap().has_malformed);
+}
+
+/// A record with each field, in a map with a length or without.
+fn ordinary_record(data: &[u8], has_length: bool) -> Vec<u8> {
+    let mut e = Encoder::new(Vec::new());
+    if has_length { e.map(5) } else { e.begin_map() }.unwrap();
+    e.str("Data").unwrap().bytes(data).unwrap().str("PartitionKey").unwrap().str("key").unwrap();
+    e.str("SequenceNumber").unwrap().str(NUMBER).unwrap().str("EncryptionType").unwrap().str("KMS").unwrap();
+    e.str("ApproximateArrivalTimestamp").unwrap().tag(IanaTag::Timestamp).unwrap().i64(1_787_036_486_712).unwrap();
+    if !has_length {
+        e.end().unwrap();
+    }
+    e.into_writer()
+}
+
+/// Whether the patterns read this record. If they do, the decoder has to read the same, and find nothing odd.
+fn is_ordinary(record: Vec<u8>) -> bool {
+    let Some((spans, end)) = ordinary::record(&record, 0) else { return false };
+    let body = Bytes::from(record);
+    let (mut fast, mut any, mut d) = (RecordsBuilder::new(body.clone()), PageReader::new(&body), Decoder::new(&body));
+    fast.push(spans);
+    any.any_record(&mut d).unwrap();
+    assert_eq!((all(&fast.finish()), end), (all(&any.records.finish()), d.position()));
+    assert!(!any.has_seconds && !any.has_malformed);
+    true
+}
+
+// R1
+#[test]
+fn a_record_of_any_size_is_ordinary() {
+    for size in [0, 23, 24, 255, 256, 65_535, 65_536] {
+        assert!([true, false].iter().all(|has_length| is_ordinary(ordinary_record(&vec![7; size], *has_length))));
+    }
+}
+
+// R1
+#[test]
+fn patterns_and_decoder_agree_whichever_byte_of_a_record_is_damaged() {
+    for whole in [true, false].map(|has_length| ordinary_record(b"abc", has_length)) {
+        for at in 0..whole.len() {
+            assert!(!is_ordinary(whole[..at].to_vec()), "{at}");
+            for byte in 0..=u8::MAX {
+                let mut damaged = whole.clone();
+                damaged[at] = byte;
+                is_ordinary(damaged);
+            }
+        }
+    }
 }
 
 proptest! {

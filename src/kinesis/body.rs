@@ -1,0 +1,35 @@
+//! The body of a response, collected into one buffer.
+
+use std::mem;
+
+use aws_sdk_kinesis::{config::http::HttpResponse, error::BoxError};
+use aws_smithy_types::body::SdkBody;
+use bytes::Bytes;
+use futures::stream;
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+
+/// The most memory that is reserved for the length that a response claims. The largest page has 10 MiB of data.
+const LARGEST_RESERVE: usize = 12 << 20;
+
+/// Replaces the body with one part: what `change` makes of all of it.
+///
+/// Each part that arrives is copied and dropped at once. The SDK alone would keep all parts until the last one, so that
+/// the HTTP client needs new memory for each of them.
+pub(super) fn replace(response: &mut HttpResponse, change: impl FnOnce(Bytes) -> Bytes + Send + Sync + 'static) {
+    let length = response.headers().get("content-length").and_then(|length| length.parse::<usize>().ok());
+    let reserve = length.unwrap_or_default().min(LARGEST_RESERVE);
+    let body = mem::replace(response.body_mut(), SdkBody::taken());
+    let part = async move { collected(body, reserve).await.map(change).map(Frame::data) };
+    *response.body_mut() = SdkBody::from_body_1_x(StreamBody::new(stream::once(part)));
+}
+
+async fn collected(mut body: SdkBody, reserve: usize) -> Result<Bytes, BoxError> {
+    let mut buffer = Vec::with_capacity(reserve);
+    while let Some(part) = body.frame().await {
+        if let Ok(data) = part?.into_data() {
+            buffer.extend_from_slice(&data);
+        }
+    }
+    Ok(buffer.into())
+}

@@ -1,0 +1,94 @@
+//! A record as the service writes it, read by patterns of bytes. The decoder, which takes every form that CBOR allows,
+//! needs several times as long for a small record. It reads all other records.
+
+use super::items::Time;
+use crate::kinesis::records::{RecordSpans, RecordsBuilder, Span};
+
+/// The record at this position of a response, and the position behind it. None if it is in any other form, or malformed.
+#[inline]
+pub(super) fn record(body: &[u8], position: usize) -> Option<(RecordSpans, usize)> {
+    let mut input = Input { rest: body.get(position..)?, end: body.len() };
+    // A map has a number of members, or ends with a mark.
+    let members = match input.take()? {
+        [0xbf] => None,
+        [head @ 0xa0..=0xb7] => Some(head - 0xa0),
+        _ => return None,
+    };
+    let (mut data, mut partition_key, mut sequence_number, mut arrived_at) = (Span::default(), None, None, None);
+    let mut read = 0_u8;
+    while members.map_or_else(|| !input.skips(b"\xff"), |members| read < members) {
+        read = read.checked_add(1)?;
+        if input.skips(b"\x64Data") {
+            data = input.string(BYTES).and_then(|bytes| input.span(bytes))?;
+        } else if input.skips(b"\x6cPartitionKey") {
+            partition_key = Some(input.text()?);
+        } else if input.skips(b"\x6eSequenceNumber") {
+            sequence_number = Some(input.text()?);
+        } else if input.skips(b"\x78\x1bApproximateArrivalTimestamp\xc1\x1b") {
+            let Time::Millis(millis) = Time::of(u64::from_be_bytes(input.take()?).try_into().ok()?) else {
+                return None;
+            };
+            arrived_at = Some(millis);
+        } else if input.skips(b"\x6eEncryptionType") {
+            input.text()?;
+        } else {
+            return None;
+        }
+    }
+    Some((RecordSpans { data, partition_key, sequence_number: sequence_number?, arrived_at }, input.position()))
+}
+
+/// The major types of a byte string and a text, as they stand in a head.
+const BYTES: u8 = 0x40;
+const TEXT: u8 = 0x60;
+
+/// What is left of a response.
+struct Input<'b> {
+    rest: &'b [u8],
+    /// The length of the response.
+    end: usize,
+}
+
+impl<'b> Input<'b> {
+    fn position(&self) -> usize {
+        self.end - self.rest.len()
+    }
+
+    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let taken;
+        (taken, self.rest) = self.rest.split_first_chunk()?;
+        Some(*taken)
+    }
+
+    /// Skips these bytes if they come next.
+    #[inline]
+    fn skips<const N: usize>(&mut self, bytes: &[u8; N]) -> bool {
+        self.rest.strip_prefix(bytes).map(|rest| self.rest = rest).is_some()
+    }
+
+    /// A string of this major type, in one piece.
+    #[inline]
+    fn string(&mut self, major: u8) -> Option<&'b [u8]> {
+        let [head] = self.take()?;
+        let len = match head ^ major {
+            len @ 0..24 => usize::from(len),
+            24 => usize::from(u8::from_be_bytes(self.take()?)),
+            25 => usize::from(u16::from_be_bytes(self.take()?)),
+            26 => usize::try_from(u32::from_be_bytes(self.take()?)).ok()?,
+            _ => return None,
+        };
+        self.rest.split_off(..len)
+    }
+
+    #[inline]
+    fn text(&mut self) -> Option<Span> {
+        self.string(TEXT)
+            .filter(|text| text.is_ascii() || str::from_utf8(text).is_ok())
+            .and_then(|text| self.span(text))
+    }
+
+    /// Where the bytes lie that were just read.
+    fn span(&self, bytes: &[u8]) -> Option<Span> {
+        RecordsBuilder::before(self.position(), bytes.len()).ok()
+    }
+}

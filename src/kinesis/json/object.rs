@@ -1,0 +1,62 @@
+//! Objects and texts that borrow from their JSON. `serde_derive` would write this, and add to every build.
+
+use std::{borrow::Cow, fmt};
+
+use serde_core::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
+
+/// A value that the members of an object fill in.
+pub(super) trait Members<'j>: Default {
+    /// Reads or skips the value of the member with this name.
+    fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<(), A::Error>;
+}
+
+/// An object whose names have no escapes.
+pub(super) struct Object<T>(pub(super) T);
+
+impl<'j, T: Members<'j>> Deserialize<'j> for Object<T> {
+    fn deserialize<D: Deserializer<'j>>(json: D) -> Result<Self, D::Error> {
+        json.deserialize_map(Self(T::default()))
+    }
+}
+
+impl<'j, T: Members<'j>> Visitor<'j> for Object<T> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'j>>(mut self, mut members: A) -> Result<Self, A::Error> {
+        while let Some(name) = members.next_key()? {
+            self.0.read(name, &mut members)?;
+        }
+        Ok(self)
+    }
+}
+
+/// A text, which is copied only if it has escapes.
+pub(super) struct Text<'j>(pub(super) Cow<'j, str>);
+
+impl<'j> Deserialize<'j> for Text<'j> {
+    fn deserialize<D: Deserializer<'j>>(json: D) -> Result<Self, D::Error> {
+        json.deserialize_str(TextVisitor)
+    }
+}
+
+struct TextVisitor;
+
+impl<'j> Visitor<'j> for TextVisitor {
+    type Value = Text<'j>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a text")
+    }
+
+    fn visit_borrowed_str<E: Error>(self, text: &'j str) -> Result<Text<'j>, E> {
+        Ok(Text(text.into()))
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Text<'j>, E> {
+        Ok(Text(text.to_owned().into()))
+    }
+}
