@@ -53,7 +53,12 @@ impl BothClocks {
     /// How long the host was suspended between an earlier reading and this one. Zero if it was not.
     pub(crate) fn suspended_since(self, earlier: Self) -> Duration {
         let wall = u64::try_from(self.wall_millis.saturating_sub(earlier.wall_millis)).unwrap_or_default();
-        let gap = Duration::from_millis(wall).saturating_sub(self.monotonic - earlier.monotonic);
+        let wall = Duration::from_millis(wall);
+        // This is asked once per delivery.
+        if wall < SLACK {
+            return Duration::ZERO;
+        }
+        let gap = wall.saturating_sub(self.monotonic - earlier.monotonic);
         if gap >= SLACK { gap } else { Duration::ZERO }
     }
 

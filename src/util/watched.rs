@@ -64,9 +64,8 @@ impl<T> Watched<T> {
     /// Cancel safe: it only reads the value.
     pub(crate) async fn wait_for<R>(&self, find: impl Fn(&T) -> Option<R>) -> Option<R> {
         loop {
+            // It sees each `notify_waiters` from now on, also before it is polled.
             let notified = self.0.changed.notified();
-            tokio::pin!(notified);
-            notified.as_mut().enable();
             {
                 let state = lock(&self.0.state);
                 let found = find(&state.value);

@@ -53,6 +53,7 @@ pub(crate) fn encode(headers: &[(String, Bytes)], payload: Bytes) -> Result<Byte
 
 /// The headers and the payload of a blob, both as slices of it. A blob that is no envelope is all payload. A blob
 /// without the magic costs one comparison.
+#[inline]
 pub(crate) fn decode(blob: Bytes) -> (Headers, Bytes) {
     match parse(&blob) {
         Some((headers, payload)) => (Headers::new(headers), payload),
@@ -82,6 +83,7 @@ impl Headers {
     }
 }
 
+#[inline]
 fn parse(blob: &Bytes) -> Option<(Vec<(String, Bytes)>, Bytes)> {
     if !blob.starts_with(MAGIC) {
         return None;
