@@ -150,6 +150,11 @@ impl<T> BatchBuilder<T> {
         displaced.is_some() || waiting.closed.is_some()
     }
 
+    /// Whether adding a record runs code of the user, which may take any time.
+    pub(super) fn calls_the_user(&self) -> bool {
+        self.weights.is_some() || self.keys.is_some()
+    }
+
     /// The oldest open batch, if there is no room for another one.
     fn oldest_at_the_bound(&self) -> Option<usize> {
         let (most, _) = self.keys.as_ref()?;

@@ -17,7 +17,7 @@ use std::{
     fmt,
     hash::Hash,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -107,6 +107,15 @@ struct Filling<T, E> {
     timer: Timer,
     /// The subscription whose reads these batches set. None behind other combinators.
     context: Option<Arc<SubscriptionContext>>,
+}
+
+impl<T, E> Filling<T, E> {
+    /// Tells the subscription whether the next poll follows the last one at once, so that it need not read the clock.
+    fn set_filling(&self, is_filling: bool) {
+        if let Some(context) = &self.context {
+            context.gauges.is_filling_batch.store(is_filling, Ordering::Relaxed);
+        }
+    }
 }
 
 impl<S, T, E> Batches<S, T, E> {
@@ -227,6 +236,7 @@ where
         let mut this = self.project();
         let (filling, flush) = (this.filling, FlushRequests::from_now());
         let mut has_closed = filling.builder.has_closed(&is_free);
+        filling.set_filling(false);
         let supply = loop {
             if filling.ended || has_closed {
                 break if filling.ended { Supply::Stopped } else { Supply::Flowing };
@@ -237,6 +247,7 @@ where
                         delivery.check_batch_size(filling.builder.size);
                     }
                     has_closed = filling.builder.add(delivery) && filling.builder.has_closed(&is_free);
+                    filling.set_filling(!filling.builder.calls_the_user());
                 }
                 Poll::Ready(Some(Err(error))) => {
                     if this.source.size_hint().1 != Some(0) {

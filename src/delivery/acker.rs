@@ -136,6 +136,7 @@ impl Acker {
         }
     }
 
+    #[inline]
     pub(super) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: RecordHolder, attempts: u32) -> Self {
         let delivered = DeliveredRecord {
             is_regrouped: false,

@@ -91,6 +91,7 @@ impl<T> Payload<T> {
 }
 
 impl Delivery {
+    #[inline]
     pub(crate) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: Kept, attempts: u32) -> Self {
         Self { payload: Payload::KEPT, acker: Acker::new(shard, ticket, epoch, RecordHolder::Whole(record), attempts) }
     }

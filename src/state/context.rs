@@ -107,6 +107,8 @@ pub(crate) struct Gauges {
     pub(crate) pending_work: AtomicUsize,
     /// The stream has ended because a bounded read reached its stop.
     pub(crate) reached_stop: AtomicBool,
+    /// The last record went into a batch, and the stream is polled again at once, without code of the user in between.
+    pub(crate) is_filling_batch: AtomicBool,
 }
 
 impl SubscriptionContext {

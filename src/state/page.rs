@@ -165,6 +165,7 @@ impl Page {
     }
 
     /// The next entry. Its position comes from [`peek`](Self::peek).
+    #[inline]
     pub(crate) fn take(&mut self, position: ExtendedSequenceNumber) -> Option<PageEntry> {
         if let Some(open) = &mut self.open {
             let entry = open.take(self.deaggregation.hash_keys);

@@ -23,6 +23,7 @@ pub(crate) enum PageEntry {
 
 impl PageEntry {
     /// An entry for a whole record. `aggregate`: what it holds, if it is an aggregated one.
+    #[inline]
     pub(super) fn new(record: RecordView<'_>, sequence_number: SequenceNumber, aggregate: Option<Contents>) -> Self {
         let RecordView { data, partition_key, arrived_at } = record;
         let partition_key = partition_key.map(Box::from);

@@ -41,7 +41,7 @@ mod write_rate;
 
 pub(crate) use crate::state::shard::{
     backpressure::Backpressure,
-    consumer_side::{HandOut, PendingCommit, ReturnOutcome},
+    consumer_side::{ClockReading, HandOut, PendingCommit, ReturnOutcome},
     counts::ShardCounts,
     inner::{GenerationOver, Shard, ShardOpening},
     lease_term::GRAIN,

@@ -59,6 +59,7 @@ impl SinkWatch {
         lock(&self.breaker).suspects(first)
     }
 
+    #[inline]
     pub(crate) fn admitted(&self, now: Instant) -> Admitted {
         if self.is_failing.load(Relaxed) { lock(&self.breaker).admitted(now) } else { Admitted::ALL }
     }

@@ -176,6 +176,7 @@ impl Tracker {
     }
 
     /// Numbers the next record.
+    #[inline]
     pub(crate) fn hand_out(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) -> Ticket {
         let offset = self.next;
         self.next += 1;

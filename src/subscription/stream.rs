@@ -30,7 +30,7 @@ use crate::{
         events::{Event, Redelivery, Returned},
         page::Page,
         page_entry::PageEntry,
-        shard::{HandOut, Shard, Shards},
+        shard::{ClockReading, HandOut, Shard, Shards},
     },
     status::stats::SubscriptionStats,
     subscription::{
@@ -96,6 +96,8 @@ pub struct Subscription {
     told: Option<ErrorClass>,
     /// [`LONGEST_BUSY`] after the first poll since the stream was last pending.
     busy_until: Option<Instant>,
+    /// When the last item was delivered, if that was a record of the current page.
+    delivered_at: Option<Instant>,
     last_verdicts: LastVerdicts,
     ended: bool,
 }
@@ -123,6 +125,7 @@ impl Subscription {
             has_redelivered: false,
             told: None,
             busy_until: None,
+            delivered_at: None,
             last_verdicts: LastVerdicts::default(),
             ended: false,
         }
@@ -188,7 +191,8 @@ impl Subscription {
             return Poll::Pending;
         }
         loop {
-            let now = Instant::now();
+            let reading = self.read_clock();
+            let now = reading.time();
             if now > *self.busy_until.get_or_insert_with(|| now + LONGEST_BUSY) {
                 self.busy_until = None;
                 cx.waker().wake_by_ref();
@@ -206,9 +210,10 @@ impl Subscription {
                 return event;
             }
             if self.current.is_some() && admitted.new {
-                if let record @ Poll::Ready(_) = self.poll_record(now) {
+                if let record @ Poll::Ready(_) = self.poll_record(reading) {
                     self.has_redelivered = false;
                     self.note(&record, admitted);
+                    self.delivered_at = Some(now).filter(|_| self.current.is_some() && self.told.is_none());
                     return record;
                 }
                 continue;
@@ -221,6 +226,12 @@ impl Subscription {
             }
             ready!(self.poll_idle(cx, admitted, now));
         }
+    }
+
+    /// The records of a page that go into a batch in one go share one reading.
+    fn read_clock(&mut self) -> ClockReading {
+        let shared = self.delivered_at.take().filter(|_| self.context.gauges.is_filling_batch.load(Ordering::Relaxed));
+        shared.map_or_else(|| ClockReading::New(Instant::now()), ClockReading::Shared)
     }
 
     /// Waits until there may be something to yield, and ends a bounded read that is done.
@@ -348,12 +359,12 @@ impl Subscription {
 
     /// The next record of the current page. Pending if there is none, if none may be handed out now, or if it is too
     /// old.
-    fn poll_record(&mut self, now: Instant) -> Poll<Option<Item>> {
+    fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
         let Some((shard, page)) = &mut self.current else { return Poll::Pending };
         let position = page.peek();
-        let out = position
-            .as_ref()
-            .map_or(HandOut::Stale, |position| shard.hand_out(page.generation(), position, page.arrived_at(), now));
+        let out = position.as_ref().map_or(HandOut::Stale, |position| {
+            shard.hand_out_at(page.generation(), position, page.arrived_at(), reading)
+        });
         let HandOut::Out(ticket, epoch) = out else {
             if let Some((shard, page)) = self.current.take()
                 && out == HandOut::NotNow
@@ -368,7 +379,7 @@ impl Subscription {
             self.current = None;
         }
         match entry {
-            PageEntry::Plain(record) => match self.too_old(&record, now) {
+            PageEntry::Plain(record) => match self.too_old(&record, reading.time()) {
                 None => Poll::Ready(Some(Ok(Delivery::new(shard, ticket, epoch, record, 1)))),
                 Some(becomes) => {
                     self.pass_over_new(&shard, ticket, record, becomes);

@@ -46,6 +46,22 @@ pub(crate) enum HandOut {
     Stale,
 }
 
+/// The time at which a record is delivered.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ClockReading {
+    /// It was just read.
+    New(Instant),
+    /// That of the record before it in its page. Nobody sees either of them before their batch is yielded.
+    Shared(Instant),
+}
+
+impl ClockReading {
+    pub(crate) fn time(self) -> Instant {
+        let (Self::New(time) | Self::Shared(time)) = self;
+        time
+    }
+}
+
 /// What settling some records came to.
 #[derive(Clone, Copy, Debug)]
 struct Settled {
@@ -96,6 +112,7 @@ impl Shard {
     }
 
     /// Delivers the next record of a page.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn hand_out(
         &self,
         generation: u64,
@@ -103,8 +120,23 @@ impl Shard {
         arrived_at: Option<i64>,
         now: Instant,
     ) -> HandOut {
+        self.hand_out_at(generation, number, arrived_at, ClockReading::New(now))
+    }
+
+    /// The same, perhaps without a look at the clocks.
+    #[inline]
+    pub(crate) fn hand_out_at(
+        &self,
+        generation: u64,
+        number: &ExtendedSequenceNumber,
+        arrived_at: Option<i64>,
+        reading: ClockReading,
+    ) -> HandOut {
+        let now = reading.time();
         let out = self.write(|inner| {
-            self.notice_suspension(inner, now);
+            if let ClockReading::New(now) = reading {
+                self.notice_suspension(inner, now);
+            }
             let ShardInner { term: Some(term), tracker, full, .. } = inner else { return HandOut::Stale };
             if tracker.generation() != generation || term.is_leaving() {
                 return HandOut::Stale;
@@ -436,9 +468,9 @@ impl PendingCommit {
             Self::Waiting { progress, upto, failures } => (progress, upto, failures),
         };
         let is_decided = |seen: &StoredProgress| seen.upto >= upto || seen.failures - before >= FAILURES_BEFORE_ERROR;
+        let decided = progress.wait_for(|seen| is_decided(seen).then(|| seen.clone())).await;
         // None means that the lease term is over: its final progress counts.
-        let _ = progress.wait_for(|seen| is_decided(seen).then_some(())).await;
-        let seen = progress.read(Clone::clone);
+        let seen = decided.unwrap_or_else(|| progress.read(Clone::clone));
         if seen.upto >= upto {
             return Ok(Commit::Stored);
         }
