@@ -1,0 +1,124 @@
+//! The buffers of dropped pages, kept for the next responses.
+//!
+//! **Why.** glibc's allocator returns large blocks to the system, and each 4 KiB of the next response is then a page
+//! fault. A reader that is behind gets one full page after another, so the buffer of the last one fits.
+
+use std::{
+    collections::VecDeque,
+    fmt, mem,
+    sync::{Arc, Mutex, Weak},
+};
+
+use bytes::Bytes;
+
+use crate::util::mutex::lock;
+
+/// The allocator keeps smaller blocks itself.
+const SMALLEST: usize = 128 << 10;
+
+/// The most bytes that are kept.
+const MOST_BYTES: usize = 8 << 20;
+
+/// The oldest buffer comes first.
+type Spares = Mutex<VecDeque<Vec<u8>>>;
+
+/// The spare buffers of one connection. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct SpareBuffers(Arc<Spares>);
+
+impl SpareBuffers {
+    /// An empty buffer for this many bytes, and at most an eighth more. If no spare one fits, the oldest one is freed,
+    /// so that a reader that has caught up keeps none.
+    pub(super) fn take(&self, bytes: usize) -> Vec<u8> {
+        let capacity = if bytes < SMALLEST { bytes } else { bytes.next_multiple_of(bytes.next_power_of_two() / 16) };
+        let fits = |buffer: &Vec<u8>| buffer.capacity() == capacity;
+        let spare = {
+            let mut spares = lock(&self.0);
+            let newest = spares.iter().rposition(fits);
+            spares.remove(newest.unwrap_or(0))
+        };
+        spare.filter(fits).unwrap_or_else(|| Vec::with_capacity(capacity))
+    }
+
+    /// The bytes of a buffer, which comes back here with their last slice.
+    pub(super) fn lend(&self, buffer: Vec<u8>) -> Bytes {
+        if buffer.capacity() < SMALLEST {
+            return buffer.into();
+        }
+        Bytes::from_owner(Lent { buffer, spares: Arc::downgrade(&self.0) })
+    }
+}
+
+impl fmt::Debug for SpareBuffers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SpareBuffers").finish_non_exhaustive()
+    }
+}
+
+struct Lent {
+    buffer: Vec<u8>,
+    spares: Weak<Spares>,
+}
+
+impl AsRef<[u8]> for Lent {
+    fn as_ref(&self) -> &[u8] {
+        &self.buffer
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        let Some(spares) = self.spares.upgrade() else { return };
+        let mut spares = lock(&spares);
+        if spares.iter().map(Vec::capacity).sum::<usize>() + self.buffer.capacity() <= MOST_BYTES {
+            self.buffer.clear();
+            spares.push_back(mem::take(&mut self.buffer));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn kept(buffers: &SpareBuffers) -> usize {
+        lock(&buffers.0).len()
+    }
+
+    #[test]
+    fn a_buffer_comes_back_empty_with_its_last_slice() {
+        let buffers = SpareBuffers::default();
+        let mut buffer = buffers.take(MIB - 100);
+        buffer.extend_from_slice(b"abc");
+        let address = buffer.as_ptr();
+        let slice = buffers.lend(buffer).slice(1..);
+        assert_eq!((&slice[..], kept(&buffers)), (&b"bc"[..], 0));
+        drop(slice);
+        assert_eq!(kept(&buffers), 1);
+        let again = buffers.take(MIB - 200);
+        assert_eq!((again.as_ptr(), again.len(), kept(&buffers)), (address, 0, 0));
+    }
+
+    // A5
+    #[test]
+    fn few_bytes_are_kept_and_small_responses_free_them() {
+        let buffers = SpareBuffers::default();
+        drop([MIB; 20].map(|bytes| buffers.lend(buffers.take(bytes))));
+        assert_eq!(kept(&buffers), MOST_BYTES / MIB);
+        for _ in 0..MOST_BYTES / MIB {
+            drop(buffers.lend(buffers.take(100)));
+        }
+        assert_eq!(kept(&buffers), 0);
+    }
+
+    // A5
+    #[test]
+    fn a_buffer_is_at_most_an_eighth_too_large() {
+        for bytes in [0, 100, SMALLEST, SMALLEST + 1, MIB - 1, MIB + 1, 10 * MIB] {
+            let capacity = SpareBuffers::default().take(bytes).capacity();
+            assert!((bytes..=bytes + bytes / 8).contains(&capacity), "{bytes}: {capacity}");
+        }
+    }
+}
