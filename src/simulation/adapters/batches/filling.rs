@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 
 use kinesis_stream_support::Rng;
 use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
@@ -13,7 +13,23 @@ use crate::simulation::model::kinesis::Kinesis;
 use crate::{
     simulation::model::harness::{Harness, horizon, latest, millis, name, names, range, seconds, take},
     subscription::Subscription,
+    util::clock::suspended,
 };
+
+// E3
+#[tokio::test(start_paused = true)]
+async fn a_suspension_between_two_batches_of_one_page_holds_the_second_back_until_a_renewal() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 6);
+    let mut batches = batches(&harness.instance("me"), horizon(), 2).await.keep_read_limit();
+    assert_eq!(timed(&harness, &mut batches).await.0, range("a", 0..2));
+    let second = batches.next().now_or_never().unwrap().unwrap().unwrap();
+    assert_eq!(batch_names(&second), range("a", 2..4));
+    second.ack();
+    suspended::for_millis(30_000);
+    assert!(batches.next().now_or_never().is_none());
+    assert_eq!(timed(&harness, &mut batches).await.0[0], "a4");
+}
 
 // R7
 #[tokio::test(start_paused = true)]
