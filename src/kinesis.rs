@@ -8,7 +8,7 @@
 //!   knows the SDK's types for Kinesis.
 //! - `cbor`: the bodies of the calls that carry records, in CBOR instead of the SDK's JSON.
 //! - `json`: pages of records in JSON, read before the SDK sees them.
-//! - `body`: collects the body of a response.
+//! - `body`: collects the body of a response. `spare_buffers`: into a buffer that was used before.
 //! - `fan_out`: the calls of enhanced fan-out, as a trait of their own. `sdk/fan_out` makes them.
 //! - `malformed`: records with a field that does not parse.
 //! - `describes`: how the subscriptions of a connection share the account's quota of DescribeStreamSummary.
@@ -34,6 +34,7 @@ mod put_result;
 mod records;
 mod sdk;
 mod service;
+mod spare_buffers;
 
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use self::fan_out::FanOutService;

@@ -9,6 +9,8 @@ use futures::stream;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 
+use super::spare_buffers::SpareBuffers;
+
 /// The most memory that is reserved for the length that a response claims. The largest page has 10 MiB of data.
 const LARGEST_RESERVE: usize = 12 << 20;
 
@@ -16,20 +18,24 @@ const LARGEST_RESERVE: usize = 12 << 20;
 ///
 /// Each part that arrives is copied and dropped at once. The SDK alone would keep all parts until the last one, so that
 /// the HTTP client needs new memory for each of them.
-pub(super) fn replace(response: &mut HttpResponse, change: impl FnOnce(Bytes) -> Bytes + Send + Sync + 'static) {
+pub(super) fn replace(
+    response: &mut HttpResponse,
+    buffers: SpareBuffers,
+    change: impl FnOnce(Bytes) -> Bytes + Send + Sync + 'static,
+) {
     let length = response.headers().get("content-length").and_then(|length| length.parse::<usize>().ok());
     let reserve = length.unwrap_or_default().min(LARGEST_RESERVE);
     let body = mem::replace(response.body_mut(), SdkBody::taken());
-    let part = async move { collected(body, reserve).await.map(change).map(Frame::data) };
+    let part = async move { collected(body, &buffers, reserve).await.map(change).map(Frame::data) };
     *response.body_mut() = SdkBody::from_body_1_x(StreamBody::new(stream::once(part)));
 }
 
-async fn collected(mut body: SdkBody, reserve: usize) -> Result<Bytes, BoxError> {
-    let mut buffer = Vec::with_capacity(reserve);
+async fn collected(mut body: SdkBody, buffers: &SpareBuffers, reserve: usize) -> Result<Bytes, BoxError> {
+    let mut buffer = buffers.take(reserve);
     while let Some(part) = body.frame().await {
         if let Ok(data) = part?.into_data() {
             buffer.extend_from_slice(&data);
         }
     }
-    Ok(buffer.into())
+    Ok(buffers.lend(buffer))
 }

@@ -31,7 +31,7 @@ use crate::{
     error::service::{Action, CallTarget, FailureKind, ServiceFailure},
     kinesis::{
         Call, Described, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutEntry, Service, StreamStatus,
-        cbor::Format, date_header::ResponseTime, malformed::MalformedLog,
+        cbor::Format, date_header::ResponseTime, malformed::MalformedLog, spare_buffers::SpareBuffers,
     },
     position::Origin,
     types::id::{SequenceNumber, ShardId},
@@ -68,6 +68,8 @@ pub(crate) struct SdkService {
     /// The format of the calls that carry records.
     format: Format,
     malformed: MalformedLog,
+    /// For the responses of GetRecords.
+    buffers: SpareBuffers,
 }
 
 impl SdkService {
@@ -92,7 +94,17 @@ impl SdkService {
         let client = Client::from_conf(builder.build());
         let once = Config::builder().retry_config(RetryConfig::disabled());
         let (format, malformed) = (Format::new(format), MalformedLog::default());
-        Self { client, once, own_clients, credentials, proxy, target, format, malformed }
+        Self {
+            client,
+            once,
+            own_clients,
+            credentials,
+            proxy,
+            target,
+            format,
+            malformed,
+            buffers: SpareBuffers::default(),
+        }
     }
 
     /// A failed call. It names the region and the endpoint, and if no response came, the proxy.

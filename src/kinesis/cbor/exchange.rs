@@ -29,7 +29,10 @@ use http_body_util::BodyExt;
 use minicbor::{Encoder, decode};
 
 use super::{CONTENT_TYPE, format::is_cbor, items};
-use crate::{kinesis::body, util::mutex::lock};
+use crate::{
+    kinesis::{body, spare_buffers::SpareBuffers},
+    util::mutex::lock,
+};
 
 /// An operation whose requests and responses this library writes and reads itself.
 pub(in crate::kinesis) trait Operation: Send + Sync + 'static {
@@ -58,11 +61,12 @@ pub(in crate::kinesis) trait Operation: Send + Sync + 'static {
 pub(in crate::kinesis) struct Exchange<O: Operation> {
     operation: Arc<O>,
     answer: Arc<Mutex<Option<O::Answer>>>,
+    buffers: SpareBuffers,
 }
 
 impl<O: Operation> Clone for Exchange<O> {
     fn clone(&self) -> Self {
-        Self { operation: Arc::clone(&self.operation), answer: Arc::clone(&self.answer) }
+        Self { operation: Arc::clone(&self.operation), answer: Arc::clone(&self.answer), buffers: self.buffers.clone() }
     }
 }
 
@@ -75,7 +79,12 @@ impl<O: Operation> fmt::Debug for Exchange<O> {
 
 impl<O: Operation> Exchange<O> {
     pub(in crate::kinesis) fn new(operation: O) -> Self {
-        Self { operation: Arc::new(operation), answer: Arc::default() }
+        Self { operation: Arc::new(operation), answer: Arc::default(), buffers: SpareBuffers::default() }
+    }
+
+    /// Collects the response in one of these buffers.
+    pub(in crate::kinesis) fn with_buffers(self, buffers: &SpareBuffers) -> Self {
+        Self { buffers: buffers.clone(), ..self }
     }
 
     /// The answer. None if the call failed, or was answered in JSON.
@@ -115,9 +124,9 @@ impl<O: Operation> Intercept for Exchange<O> {
         }
         if response.status().is_success() {
             config.interceptor_state().store_put(SharedResponseDeserializer::new(self.clone()));
-            body::replace(response, |body| body);
+            body::replace(response, self.buffers.clone(), |body| body);
         } else {
-            body::replace(response, |body| items::texts_as_json(&body).to_string().into());
+            body::replace(response, self.buffers.clone(), |body| items::texts_as_json(&body).to_string().into());
         }
         Ok(())
     }

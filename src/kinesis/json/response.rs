@@ -10,24 +10,31 @@ use bytes::Bytes;
 
 use super::{EMPTY_PAGE, page};
 use crate::{
-    kinesis::{Fetched, body},
+    kinesis::{Fetched, body, spare_buffers::SpareBuffers},
     util::mutex::lock,
 };
 
 /// One call. Clones share the page.
-#[derive(Clone, Debug, Default)]
-pub(in crate::kinesis) struct ResponseReader(Arc<Mutex<Option<Fetched>>>);
+#[derive(Clone, Debug)]
+pub(in crate::kinesis) struct ResponseReader {
+    page: Arc<Mutex<Option<Fetched>>>,
+    buffers: SpareBuffers,
+}
 
 impl ResponseReader {
+    pub(in crate::kinesis) fn new(buffers: &SpareBuffers) -> Self {
+        Self { page: Arc::default(), buffers: buffers.clone() }
+    }
+
     /// The page. None if the call failed, or if the SDK got the response as it came.
     pub(in crate::kinesis) fn page(&self) -> Option<Fetched> {
-        lock(&self.0).take()
+        lock(&self.page).take()
     }
 
     /// Returns what the SDK is to read.
     fn read(&self, body: Bytes) -> Bytes {
         let Some(page) = page::fetched(&body) else { return body };
-        *lock(&self.0) = Some(page);
+        *lock(&self.page) = Some(page);
         EMPTY_PAGE.into()
     }
 }
@@ -46,7 +53,7 @@ impl Intercept for ResponseReader {
         let response = context.response_mut();
         if response.status().is_success() {
             let reader = self.clone();
-            body::replace(response, move |body| reader.read(body));
+            body::replace(response, self.buffers.clone(), move |body| reader.read(body));
         }
         Ok(())
     }

@@ -62,7 +62,7 @@ impl SdkService {
         let arn = Named::new(stream).arn;
         let call = self.client.get_records().set_stream_arn(arn).shard_iterator(iterator).limit(saturated(limit));
         if self.format.is_cbor() {
-            let exchange = Exchange::new(cbor::GetRecords);
+            let exchange = Exchange::new(cbor::GetRecords).with_buffers(&self.buffers);
             let call = call.clone().customize().config_override(self.once.clone()).interceptor(exchange.clone());
             let sent = call.send().await;
             if let Some(fetched) = self.mended(&sent) {
@@ -82,7 +82,7 @@ impl SdkService {
                 Exchanged::Refused => {}
             }
         }
-        let reader = ResponseReader::default();
+        let reader = ResponseReader::new(&self.buffers);
         let sent = call.customize().config_override(self.once.clone()).interceptor(reader.clone()).send().await;
         if let Some(fetched) = self.mended(&sent) {
             return Ok(fetched);
