@@ -123,7 +123,7 @@ impl<T> Delivery<T> {
 
     /// The partition key. `None` if the server distributes the records over the shards and the producer set no key.
     pub fn partition_key(&self) -> Option<&str> {
-        self.acker.delivered.record.partition_key.as_deref()
+        self.acker.delivered.record.partition_key()
     }
 
     /// The name of its stream.
@@ -451,7 +451,7 @@ impl<T> Delivery<T> {
         let record = Record {
             payload: payload.take(&acker.delivered.record.payload),
             headers: acker.delivered.record.headers.clone(),
-            partition_key: acker.delivered.record.partition_key.clone(),
+            partition_key: acker.delivered.record.partition_key().map(Box::from),
             stream: Arc::clone(&acker.delivered.shard.context.stream),
             shard: acker.delivered.shard.id.clone(),
             sequence_number: acker.delivered.record.sequence_number.clone(),

@@ -191,7 +191,8 @@ mod tests {
             let key = units.iter().map(|unit| format!("\\u{unit:04x}")).collect::<Vec<_>>().concat();
             let body = format!(r#"{{"Records":[{{"SequenceNumber":"1","PartitionKey":"{key}"}}]}}"#);
             let records = fetched(body.as_bytes()).unwrap().records;
-            prop_assert_eq!(records.get(0).unwrap().partition_key.unwrap(), String::from_utf16_lossy(&units));
+            let record = records.get(0).unwrap();
+            prop_assert_eq!(record.key().unwrap(), String::from_utf16_lossy(&units));
         }
     }
 }

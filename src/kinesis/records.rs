@@ -51,13 +51,21 @@ pub(crate) struct TooLarge;
 
 /// One of the [`Records`], without its sequence number.
 #[derive(Debug)]
-pub(crate) struct RecordView<'a> {
+pub(crate) struct RecordView {
     /// A slice of the buffer.
     pub(crate) data: Bytes,
-    /// The service leaves it out if the stream itself distributes records over its shards.
-    pub(crate) partition_key: Option<&'a str>,
+    /// Valid text, and a slice as well. The service leaves it out if the stream itself distributes records over its
+    /// shards.
+    pub(crate) partition_key: Option<Bytes>,
     /// Roughly when the record arrived, in Unix milliseconds.
     pub(crate) arrived_at: Option<i64>,
+}
+
+#[cfg(test)]
+impl RecordView {
+    pub(crate) fn key(&self) -> Option<&str> {
+        self.partition_key.as_deref().map(|key| str::from_utf8(key).unwrap())
+    }
 }
 
 /// A record with separate allocations, as the SDK returns it.
@@ -139,11 +147,11 @@ impl Records {
 
     /// The record at this index.
     #[inline]
-    pub(crate) fn get(&self, index: usize) -> Option<RecordView<'_>> {
+    pub(crate) fn get(&self, index: usize) -> Option<RecordView> {
         let entry = self.entries.get(index)?;
         Some(RecordView {
             data: self.buffer.slice(entry.data.range()),
-            partition_key: entry.partition_key.map(|key| self.text(key)),
+            partition_key: entry.partition_key.map(|key| self.buffer.slice(key.range())),
             arrived_at: entry.arrived_at,
         })
     }
@@ -256,12 +264,9 @@ mod tests {
         let records = Records::copied(&[raw("abc", Some("k"), "1"), raw("", None, "2")]).unwrap();
         assert_eq!((records.len(), records.bytes(), records.last_sequence_number()), (2, 4, Some("2")));
         let first = records.get(0).unwrap();
-        assert_eq!(
-            (&first.data[..], first.partition_key, records.sequence_number(0)),
-            (&b"abc"[..], Some("k"), Some("1"))
-        );
+        assert_eq!((&first.data[..], first.key(), records.sequence_number(0)), (&b"abc"[..], Some("k"), Some("1")));
         let second = records.get(1).unwrap();
-        assert_eq!((second.data.len(), second.partition_key, second.arrived_at), (0, None, Some(7)));
+        assert_eq!((second.data.len(), second.key(), second.arrived_at), (0, None, Some(7)));
         assert!(records.get(2).is_none());
         assert_eq!(records.positions().collect::<Vec<_>>(), [("1", Some(7)), ("2", Some(7))]);
         let mut cut = records.clone();

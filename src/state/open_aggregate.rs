@@ -28,13 +28,13 @@ pub(super) fn entries(user_records: u64) -> u64 {
 }
 
 /// Whether a user record of this aggregated record does not belong to these hash keys.
-pub(super) fn has_foreign(record: &RecordView<'_>, hash_keys: HashKeys) -> bool {
+pub(super) fn has_foreign(record: &RecordView, hash_keys: HashKeys) -> bool {
     UserRecords::new(&record.data).any(|user| !hash_keys.has(&user.partition_key, user.explicit_hash_key.as_deref()))
 }
 
 impl OpenAggregate {
     /// A record with this many user records, without those before `first`.
-    pub(super) fn new(sequence_number: SequenceNumber, record: &RecordView<'_>, user_records: u64, first: u64) -> Self {
+    pub(super) fn new(sequence_number: SequenceNumber, record: &RecordView, user_records: u64, first: u64) -> Self {
         let mut open = Self {
             sequence_number,
             arrived_at: record.arrived_at,
@@ -68,7 +68,7 @@ impl OpenAggregate {
         PageEntry::Plain(Kept {
             payload,
             headers,
-            partition_key: Some(user_record.partition_key),
+            partition_key: Some(String::from(user_record.partition_key).into()),
             sequence_number: self.sequence_number.clone(),
             arrived_at: self.arrived_at,
             aggregated: Some(Box::new(Aggregated { sub_sequence_number, explicit_hash_key })),

@@ -24,10 +24,10 @@ pub(crate) enum PageEntry {
 impl PageEntry {
     /// An entry for a whole record. `aggregate`: what it holds, if it is an aggregated one.
     #[inline]
-    pub(super) fn new(record: RecordView<'_>, sequence_number: SequenceNumber, aggregate: Option<Contents>) -> Self {
+    pub(super) fn new(record: RecordView, sequence_number: SequenceNumber, aggregate: Option<Contents>) -> Self {
         let RecordView { data, partition_key, arrived_at } = record;
-        let partition_key = partition_key.map(Box::from);
         if let Some(aggregate) = aggregate {
+            let partition_key = partition_key.map(|key| String::from_utf8_lossy(&key).into());
             let lacks_keys = !aggregate.has_all_keys;
             return Self::Aggregated { sequence_number, partition_key, data, lacks_keys };
         }

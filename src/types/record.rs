@@ -222,7 +222,8 @@ impl<T: fmt::Debug> fmt::Debug for Record<T> {
 pub(crate) struct Kept {
     pub(crate) payload: Bytes,
     pub(crate) headers: Headers,
-    pub(crate) partition_key: Option<Box<str>>,
+    /// Valid text, and like the payload a slice of the page.
+    pub(crate) partition_key: Option<Bytes>,
     pub(crate) sequence_number: SequenceNumber,
     pub(crate) arrived_at: Option<i64>,
     /// One empty pointer for a plain record.
@@ -240,9 +241,13 @@ impl fmt::Debug for Kept {
 }
 
 impl Kept {
+    pub(crate) fn partition_key(&self) -> Option<&str> {
+        str::from_utf8(self.partition_key.as_ref()?).ok()
+    }
+
     /// The bytes of its payload, key and headers.
     pub(crate) fn bytes(&self) -> usize {
-        let key = self.partition_key.as_ref().map_or(0, |key| key.len());
+        let key = self.partition_key.as_ref().map_or(0, Bytes::len);
         let headers: usize = self.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
         self.payload.len() + key + headers
     }
@@ -254,12 +259,18 @@ impl Kept {
     /// A copy for a record that waits, perhaps for long. The payload of a delivery is a slice of its page and holds all
     /// of it in memory.
     pub(crate) fn detached(&self) -> Self {
-        Self { payload: Bytes::copy_from_slice(&self.payload), headers: self.headers.detached(), ..self.clone() }
+        Self {
+            payload: Bytes::copy_from_slice(&self.payload),
+            headers: self.headers.detached(),
+            partition_key: self.partition_key.as_deref().map(Bytes::copy_from_slice),
+            ..self.clone()
+        }
     }
 
     /// The whole record, as it is delivered.
     pub(crate) fn into_record(self, stream: Arc<str>, shard: ShardId) -> Record {
-        let Self { payload, headers, partition_key, sequence_number, arrived_at, aggregated } = self;
+        let partition_key = self.partition_key().map(Box::from);
+        let Self { payload, headers, sequence_number, arrived_at, aggregated, .. } = self;
         Record { payload, headers, partition_key, stream, shard, sequence_number, arrived_at, aggregated }
     }
 }
@@ -275,5 +286,28 @@ pub(crate) fn system_time(unix_millis: i64) -> Option<SystemTime> {
         SystemTime::UNIX_EPOCH.checked_sub(distance)
     } else {
         SystemTime::UNIX_EPOCH.checked_add(distance)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // A5
+    #[test]
+    fn a_detached_record_holds_no_slice_of_its_page() {
+        let page = Bytes::from(b"keydatavalue".to_vec());
+        let kept = Kept {
+            payload: page.slice(3..7),
+            headers: Headers::from_iter([("name", page.slice(7..))]),
+            partition_key: Some(page.slice(..3)),
+            sequence_number: "1".into(),
+            arrived_at: None,
+            aggregated: None,
+        };
+        let detached = kept.detached();
+        drop(kept);
+        assert!(page.is_unique());
+        assert_eq!((detached.partition_key(), &detached.payload[..]), (Some("key"), &b"data"[..]));
     }
 }

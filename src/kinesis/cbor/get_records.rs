@@ -225,7 +225,9 @@ pub(crate) fn fuzz(body: &[u8]) {
     assert!(records.len() <= body.len(), "a record has some bytes");
     let numbers = (0..records.len()).filter_map(|index| records.sequence_number(index));
     assert_eq!(numbers.count(), records.len());
-    let size = |record: RecordView<'_>| record.data.len() + record.partition_key.map_or(0, str::len);
+    let size = |record: RecordView| {
+        record.data.len() + record.partition_key.map_or(0, |key| str::from_utf8(&key).expect("a key is text").len())
+    };
     let bytes: usize = (0..records.len()).filter_map(|index| records.get(index)).map(size).sum();
     assert_eq!(bytes, records.bytes());
 }

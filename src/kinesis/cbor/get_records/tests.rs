@@ -10,7 +10,7 @@ type Read = (Vec<u8>, Option<String>, String, Option<i64>);
 fn all(records: &Records) -> Vec<Read> {
     let record = |index| {
         let (record, number) = (records.get(index).unwrap(), records.sequence_number(index).unwrap());
-        (record.data.to_vec(), record.partition_key.map(str::to_owned), number.to_owned(), record.arrived_at)
+        (record.data.to_vec(), record.key().map(str::to_owned), number.to_owned(), record.arrived_at)
     };
     (0..records.len()).map(record).collect()
 }

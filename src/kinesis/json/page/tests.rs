@@ -11,7 +11,7 @@ type Read = (Vec<u8>, Option<String>, String, Option<i64>);
 fn all(records: &Records) -> Vec<Read> {
     let record = |(index, (number, arrived_at)): (usize, (&str, _))| {
         let record = records.get(index).unwrap();
-        (record.data.to_vec(), record.partition_key.map(str::to_owned), number.to_owned(), arrived_at)
+        (record.data.to_vec(), record.key().map(str::to_owned), number.to_owned(), arrived_at)
     };
     records.positions().enumerate().map(record).collect()
 }

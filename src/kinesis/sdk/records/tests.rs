@@ -25,8 +25,8 @@ async fn a_page_is_read_even_if_optional_fields_are_missing() {
     assert_eq!((fetched.next.as_deref(), fetched.behind), (Some("next"), Some(0)));
     let [first, second] = [0, 1].map(|index| fetched.records.get(index).unwrap());
     assert_eq!((first.data.as_ref(), fetched.records.sequence_number(0)), (&b"abc"[..], Some("1")));
-    assert_eq!((first.partition_key, first.arrived_at), (Some("k"), Some(1_700_000_000_123)));
-    assert_eq!((second.data.len(), second.partition_key, second.arrived_at), (0, None, None));
+    assert_eq!((first.key(), first.arrived_at), (Some("k"), Some(1_700_000_000_123)));
+    assert_eq!((second.data.len(), second.key(), second.arrived_at), (0, None, None));
 
     let end = service.read("s", "next", u32::MAX).await.unwrap();
     assert_eq!((end.records.len(), end.next, end.behind), (0, None, Some(0)));
