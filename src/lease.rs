@@ -30,6 +30,7 @@ mod embedded;
 mod memory;
 mod next_count;
 mod quiet_mark;
+mod renewal;
 mod same_stream;
 
 #[cfg(feature = "dynamodb")]
@@ -40,7 +41,7 @@ pub(crate) use self::dynamodb::fuzz_row as fuzz_dynamodb_row;
 pub use self::embedded::EmbeddedLeaseStore;
 #[cfg(all(fuzzing, feature = "embedded"))]
 pub(crate) use self::embedded::fuzz_row as fuzz_embedded_row;
-pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark};
+pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark, renewal::Renewal};
 pub(crate) use self::{quiet_mark::quiet_until, same_stream::is_same_stream};
 
 /// The consumer, stream and shard that a lease belongs to. Cheap to clone.
@@ -96,8 +97,11 @@ pub struct Lease {
     /// For how long the last owner's lease lives after a write, so that instances with a shorter time to live wait as
     /// long. None if the owner did not say.
     pub ttl: Option<Duration>,
-    /// What [`LeaseStore::renew_quiet`] stored last. None by default.
+    /// What [`LeaseStore::renew_with`] stored last as the mark of an idle shard. None by default.
     pub quiet: Option<QuietMark>,
+    /// The throughput of the shard in bytes a second, smoothed, where a record counts as at least 1 KiB. None unless
+    /// its last owner balances by throughput. A take replaces it with [`Take::weight`].
+    pub weight: Option<u64>,
 }
 
 /// All rows of one consumer and stream, as [`LeaseStore::read_leases`] returns them.
@@ -211,6 +215,8 @@ pub struct Take {
     /// [`resume_from`](crate::KinesisStream::resume_from) holds a higher epoch than the row: see
     /// [`epoch_before`](Self::epoch_before).
     pub epoch_above: u64,
+    /// Kept in the row: see [`Lease::weight`]. None removes the weight of the last owner.
+    pub weight: Option<u64>,
 }
 
 /// The state of a row on which a write is conditional.
@@ -243,6 +249,7 @@ impl Take {
             forget_checkpoint: false,
             since: None,
             epoch_above: 0,
+            weight: None,
         }
     }
 
@@ -286,6 +293,12 @@ impl Take {
     #[must_use]
     pub fn with_epoch_above(self, epoch_above: u64) -> Self {
         Self { epoch_above, ..self }
+    }
+
+    /// Sets [`weight`](Self#structfield.weight).
+    #[must_use]
+    pub fn with_weight(self, weight: Option<u64>) -> Self {
+        Self { weight, ..self }
     }
 
     /// The epoch to which the store adds one: that of the row (0 if there is no row), or
@@ -338,6 +351,7 @@ impl Lease {
             is_foreign: false,
             ttl: None,
             quiet: None,
+            weight: None,
         }
     }
 
@@ -389,6 +403,12 @@ impl Lease {
         Self { quiet, ..self }
     }
 
+    /// Sets [`weight`](Self#structfield.weight).
+    #[must_use]
+    pub fn with_weight(self, weight: Option<u64>) -> Self {
+        Self { weight, ..self }
+    }
+
     /// Whether the row belongs to the stream that was created at this time, in Unix milliseconds, and not to another
     /// one of its name. Whole seconds and milliseconds of one time count as equal, and an unknown time fits any.
     #[must_use]
@@ -417,6 +437,13 @@ pub enum Write<T = ()> {
     Applied(T),
     /// The condition did not hold and nothing was written. Here is the row as it stands; none if there is no row.
     Refused(Option<Lease>),
+}
+
+/// Whether a read must show every write that was applied before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    Strong,
+    Eventual,
 }
 
 /// The future of a call on a store.
@@ -481,6 +508,18 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// [`read_streams`](Self::read_streams), eventually consistent: each row may be as it was a short time ago.
+    ///
+    /// The library calls it while a fleet is at rest, to see that this is still so. It reads consistently before it acts
+    /// on anything. A store implements it if such a read is cheaper. By default it calls `read_streams`.
+    fn read_stale<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        self.read_streams(consumer, streams)
+    }
+
     /// Makes `take.owner` the holder and increases the epoch by one, if the row is as `take.seen` says (absent if that
     /// is none). It makes no difference whether the row was held or free. Returns the new row.
     ///
@@ -488,20 +527,22 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// gives the checkpoint: an old row keeps its own unless [`Take::forget_checkpoint`] is set, and a row without one
     /// gets [`Take::since`].
     /// [`Lease::wanted_by`] is cleared; parents, creation time and time to live are those of the take. A store keeps
-    /// the time to live in milliseconds at least.
+    /// the time to live in milliseconds at least. A store that keeps weights takes that of the take, too.
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>>;
 
     /// Shows that the holder lives: increases the counter and changes nothing else. Conditional on owner and epoch.
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write>;
 
-    /// A [renewal](Self::renew) of an idle shard, which also stores the mark as [`Lease::quiet`]. Other writes may keep
-    /// the mark or remove it.
+    /// A [renewal](Self::renew) that stores more in the same step: a [checkpoint](Self::checkpoint), the mark of an idle
+    /// shard, and a weight, each if it is given.
     ///
-    /// A store may leave this out. By default it only renews. The next reader of an idle shard then reads through the
-    /// empty stretch again.
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        let _ = mark;
-        self.renew(held)
+    /// A store may leave this out. By default it stores only the checkpoint. The next reader of an idle shard then reads
+    /// through the empty stretch again, and instances balance by the number of shards.
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        match &renewal.checkpoint {
+            Some(checkpoint) => self.checkpoint(held, checkpoint),
+            None => self.renew(held),
+        }
     }
 
     /// Replaces the checkpoint, whatever it was: only the library knows the order of a shard. A store keeps the
@@ -550,6 +591,14 @@ impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
         (**self).read_streams(consumer, streams)
     }
 
+    fn read_stale<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        (**self).read_stale(consumer, streams)
+    }
+
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
         (**self).take(take)
     }
@@ -558,8 +607,8 @@ impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
         (**self).renew(held)
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        (**self).renew_quiet(held, mark)
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        (**self).renew_with(held, renewal)
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {

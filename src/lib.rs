@@ -233,7 +233,7 @@ pub use crate::{
         service::{Action, FailureKind, ServiceFailure, StoreError, StoreErrorKind},
     },
     lease::{
-        Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, QuietMark, Seen, StoreFuture, Take,
+        Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, QuietMark, Renewal, Seen, StoreFuture, Take,
         UnreadableLease, Write,
     },
     position::{Checkpoint, KinesisPosition, resume::SinkClaim, stream_shard::StreamShard},

@@ -116,7 +116,7 @@ impl OpenRequests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lease::LeaseKey;
+    use crate::lease::{LeaseKey, Seen};
 
     const ALL: Unobserved = Unobserved::Part(Duration::ZERO);
 
@@ -268,19 +268,8 @@ mod tests {
     }
 
     fn row(owner: &str, wanted_by: &str, epoch: u64) -> Lease {
-        Lease {
-            key: LeaseKey { consumer: "c".into(), stream: "s".into(), shard: "a".into() },
-            owner: Some(owner.into()),
-            epoch,
-            counter: epoch,
-            checkpoint: None,
-            parents: Vec::new(),
-            stream_created: None,
-            wanted_by: Some(wanted_by.into()),
-            is_foreign: false,
-            quiet: None,
-            ttl: None,
-        }
+        let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(epoch, epoch));
+        row.with_owner(Some(owner.into())).with_wanted_by(Some(wanted_by.into()))
     }
 
     #[test]

@@ -180,19 +180,7 @@ mod tests {
     const ALL: Unobserved = Unobserved::Part(Duration::ZERO);
 
     fn row(epoch: u64, counter: u64) -> Lease {
-        Lease {
-            key: LeaseKey { consumer: "c".into(), stream: "s".into(), shard: "a".into() },
-            owner: Some("other".into()),
-            epoch,
-            counter,
-            checkpoint: None,
-            parents: Vec::new(),
-            stream_created: None,
-            wanted_by: None,
-            is_foreign: false,
-            quiet: None,
-            ttl: None,
-        }
+        Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(epoch, counter)).with_owner(Some("other".into()))
     }
 
     fn seconds(n: u64) -> Duration {

@@ -38,7 +38,7 @@ use crate::{
         service::{StoreError, StoreErrorKind},
         work::Work,
     },
-    lease::{Lease, Write},
+    lease::{Lease, Renewal, Write},
     state::{
         context::SubscriptionContext,
         shard::{GRAIN, InFlightOp, NextOp, Shard, Shards, StoreOp},
@@ -319,11 +319,11 @@ impl Drop for EndOnDrop {
 
 /// Makes one call on the store.
 async fn call_store(context: &SubscriptionContext, op: &InFlightOp) -> Result<Write, StoreError> {
-    let (name, call) = match &op.store_op {
-        StoreOp::Save(checkpoint, _) => ("checkpoint", context.store.checkpoint(&op.held, checkpoint)),
-        StoreOp::Release => ("release", context.store.release(&op.held)),
-        StoreOp::Renew(None) => ("renew", context.store.renew(&op.held)),
-        StoreOp::Renew(Some(mark)) => ("renew", context.store.renew_quiet(&op.held, mark)),
+    let renewal = Renewal::default();
+    let (name, renewal) = match &op.store_op {
+        StoreOp::Release => return context.answer("release", context.store.release(&op.held)).await,
+        StoreOp::Save(checkpoint, _) => ("checkpoint", renewal.with_checkpoint(Some(checkpoint.clone()))),
+        StoreOp::Renew(mark) => ("renew", renewal.with_quiet(mark.clone())),
     };
-    context.answer(name, call).await
+    context.answer(name, context.store.renew_with(&op.held, &renewal)).await
 }

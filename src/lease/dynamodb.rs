@@ -29,7 +29,7 @@ mod take_id;
 mod write;
 
 use self::{
-    attribute::{OWNER, QUIET_MARK, WANTED_BY, text},
+    attribute::{OWNER, WANTED_BY, text},
     client::{ClientSource, StandardChain},
     counters::Counters,
     kcl_stream::KclStream,
@@ -40,7 +40,7 @@ use crate::{
     aws::config::{self, Access},
     error::KinesisError,
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, QuietMark, Seen, StoreFuture, Take, Write},
+    lease::{Consistency, Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
 };
 
@@ -277,7 +277,7 @@ impl LeaseStore for DynamoDbLeaseStore {
 
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         Box::pin(async move {
-            let mut of_each = self.scan(consumer, &[stream.into()]).await?;
+            let mut of_each = self.scan(consumer, &[stream.into()], Consistency::Strong).await?;
             of_each.pop().unwrap_or_else(|| Ok(Leases::default()))
         })
     }
@@ -287,7 +287,15 @@ impl LeaseStore for DynamoDbLeaseStore {
         consumer: &'a str,
         streams: &'a [Arc<str>],
     ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
-        Some(Box::pin(self.scan(consumer, streams)))
+        Some(Box::pin(self.scan(consumer, streams, Consistency::Strong)))
+    }
+
+    fn read_stale<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        Some(Box::pin(self.scan(consumer, streams, Consistency::Eventual)))
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
@@ -298,17 +306,12 @@ impl LeaseStore for DynamoDbLeaseStore {
         Box::pin(self.write_as(held, |write| write))
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as(held, |write| write.set(QUIET_MARK, text(mark.as_str()))))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        Box::pin(self.renew_lease(held, renewal))
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        Box::pin(async move {
-            checkpoint::check(checkpoint)?;
-            let ends = *checkpoint == Checkpoint::ShardEnd;
-            let write = |write| checkpoint::written(write, Some(checkpoint)).remove(ends.then_some(WANTED_BY));
-            self.write_as(held, write).await
-        })
+        Box::pin(async move { self.renew_lease(held, &Renewal::of(checkpoint)).await })
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
@@ -364,6 +367,8 @@ pub(crate) fn fuzz_row(mut bytes: &[u8]) {
         name::OPEN_AT_TIMESTAMP,
         name::OPEN_AT_INITIAL,
         name::QUIET_MARK,
+        name::WEIGHT,
+        name::WEIGHT_EPOCH,
     ];
     let mut item = name::Item::new();
     while let [name, kind, length, rest @ ..] = bytes {

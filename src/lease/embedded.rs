@@ -8,7 +8,7 @@ use std::{fmt, path::Path, sync::Arc};
 use self::{file::LeaseFile, rows::SyncNeed, worker::Worker};
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, QuietMark, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
 };
 
@@ -153,19 +153,16 @@ impl LeaseStore for EmbeddedLeaseStore {
         self.write(held, SyncNeed::Later, |_| ())
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        let mark = mark.clone();
-        self.write(held, SyncNeed::Later, |row| row.quiet = Some(mark))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        let need = if renewal.checkpoint.is_some() { SyncNeed::Now } else { SyncNeed::Later };
+        // One host has no load to share, so the file keeps no weights.
+        let renewal = renewal.clone().with_weight(None);
+        self.write(held, need, |row| renewal.apply_to(row))
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        let checkpoint = checkpoint.clone();
-        self.write(held, SyncNeed::Now, move |row| {
-            if checkpoint == Checkpoint::ShardEnd {
-                row.wanted_by = None;
-            }
-            row.checkpoint = Some(checkpoint);
-        })
+        let renewal = Renewal::of(checkpoint);
+        self.write(held, SyncNeed::Now, |row| renewal.apply_to(row))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

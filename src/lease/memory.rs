@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, QuietMark, Seen, StoreFuture, Take, Write, next_count::next_count},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Renewal, Seen, StoreFuture, Take, Write, next_count::next_count},
     position::Checkpoint,
     util::mutex::lock,
 };
@@ -100,6 +100,7 @@ impl LeaseStore for MemoryLeaseStore {
                 is_foreign: false,
                 ttl: take.ttl,
                 quiet: None,
+                weight: take.weight,
             };
             rows.insert(take.key.clone(), taken.clone());
             Ok(Write::Applied(taken))
@@ -110,17 +111,12 @@ impl LeaseStore for MemoryLeaseStore {
         self.write(held, |_| ())
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        self.write(held, |row| row.quiet = Some(mark.clone()))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        self.write(held, |row| renewal.clone().apply_to(row))
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.write(held, |row| {
-            row.checkpoint = Some(checkpoint.clone());
-            if *checkpoint == Checkpoint::ShardEnd {
-                row.wanted_by = None;
-            }
-        })
+        self.write(held, |row| Renewal::of(checkpoint).apply_to(row))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

@@ -10,7 +10,7 @@ const VERSION: &str = "quiet/1";
 /// Says that no record followed the checkpoint of a row until some time, so that the next reader of an idle shard need
 /// not walk the empty stretch again.
 ///
-/// A store keeps its text: see [`LeaseStore::renew_quiet`](crate::LeaseStore::renew_quiet). The text names the epoch
+/// A store keeps its text: see [`LeaseStore::renew_with`](crate::LeaseStore::renew_with). The text names the epoch
 /// and the checkpoint that it was written with, and counts with no others. So a store never has to remove it.
 ///
 /// ```

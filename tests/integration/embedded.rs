@@ -484,7 +484,7 @@ async fn a_quiet_mark_is_in_the_file_after_the_release() {
     let (folder, mark) = (Folder::new(), QuietMark::from("quiet/1 1 1767225600000 since 0 ms"));
     let store = EmbeddedLeaseStore::open(folder.file()).unwrap();
     store.take(&take(SHARD)).await.unwrap();
-    store.renew_quiet(&held(SHARD), &mark).await.unwrap();
+    store.renew_with(&held(SHARD), &kinesis_stream::Renewal::default().with_quiet(Some(mark.clone()))).await.unwrap();
     store.release(&held(SHARD)).await.unwrap();
     let copy = folder.0.join("copy.redb");
     fs::copy(folder.file(), &copy).unwrap();

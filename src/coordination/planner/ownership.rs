@@ -136,33 +136,11 @@ mod tests {
     const ALL: Unobserved = Unobserved::Part(Duration::ZERO);
 
     fn row(shard: &str, epoch: u64) -> Lease {
-        Lease {
-            key: LeaseKey { consumer: "c".into(), stream: "s".into(), shard: shard.into() },
-            owner: Some("twin".into()),
-            epoch,
-            counter: epoch,
-            checkpoint: None,
-            parents: Vec::new(),
-            stream_created: None,
-            wanted_by: None,
-            is_foreign: false,
-            quiet: None,
-            ttl: None,
-        }
+        Lease::new(LeaseKey::new("c", "s", shard), Seen::new(epoch, epoch)).with_owner(Some("twin".into()))
     }
 
     fn take(shard: &str, seen: Option<u64>) -> Take {
-        Take {
-            key: row(shard, 0).key,
-            owner: "twin".into(),
-            ttl: None,
-            seen: seen.map(|epoch| Seen { epoch, counter: epoch }),
-            parents: Vec::new(),
-            stream_created: None,
-            forget_checkpoint: false,
-            since: None,
-            epoch_above: 0,
-        }
+        Take::new(row(shard, 0).key, "twin").with_seen(seen.map(|epoch| Seen::new(epoch, epoch)))
     }
 
     // E4

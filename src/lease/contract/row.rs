@@ -109,6 +109,7 @@ pub(super) fn take(key: &LeaseKey, owner: &str, seen: Option<Seen>) -> Take {
         forget_checkpoint: false,
         since: None,
         epoch_above: 0,
+        weight: None,
     }
 }
 
@@ -125,6 +126,7 @@ pub(super) fn first(key: &LeaseKey, owner: &str) -> Lease {
         wanted_by: None,
         is_foreign: false,
         quiet: None,
+        weight: None,
         ttl: Some(TTL),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::row::{ONE, TWO, TestRow, after, user_record};
 use crate::{
-    lease::{Lease, LeaseStore, QuietMark, Write},
+    lease::{Lease, LeaseStore, QuietMark, Renewal, Take, Write},
     position::Checkpoint,
 };
 
@@ -11,6 +11,7 @@ const APPLIED: Write = Write::Applied(());
 pub(super) async fn run(store: &dyn LeaseStore) {
     every_applied_write_moves_the_counter_by_one(store).await;
     a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store).await;
+    a_weight_rides_on_a_checkpoint_and_ends_with_its_owner(store).await;
     a_checkpoint_survives_renewals_release_and_take(store).await;
     a_checkpoint_is_replaced_whatever_it_was(store).await;
     a_release_frees_the_row_and_keeps_everything_else(store).await;
@@ -50,13 +51,33 @@ async fn a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store: &dyn LeaseSt
     let row = TestRow::new(store, "a quiet mark");
     let held = row.taken(ONE).await;
     let (before, mark) = (row.lease().await, QuietMark::new(held.epoch, &after("5"), 7));
-    assert!(matches!(store.renew_quiet(&held, &mark).await, Ok(APPLIED)));
+    let renewal = Renewal::default().with_quiet(Some(mark.clone()));
+    assert!(matches!(store.renew_with(&held, &renewal).await, Ok(APPLIED)));
     let marked = row.lease().await;
     let quiet = marked.quiet.as_ref().map(|_| mark.clone());
     assert_eq!(marked, Lease { counter: before.counter + 1, quiet, ..before }, "it changes nothing else");
 
     assert_eq!(row.release(&held).await, APPLIED);
-    assert!(matches!(store.renew_quiet(&held, &mark).await, Ok(Write::Refused(Some(_)))));
+    assert!(matches!(store.renew_with(&held, &renewal).await, Ok(Write::Refused(Some(_)))));
+}
+
+async fn a_weight_rides_on_a_checkpoint_and_ends_with_its_owner(store: &dyn LeaseStore) {
+    let row = TestRow::new(store, "a weight");
+    let held = row.taken(ONE).await;
+    let (before, checkpoint) = (row.lease().await, Some(after("5")));
+    let renewal = Renewal::default().with_checkpoint(checkpoint.clone()).with_weight(Some(70_000));
+    assert!(matches!(store.renew_with(&held, &renewal).await, Ok(APPLIED)));
+    let weighed = row.lease().await;
+    let weight = weighed.weight.and(renewal.weight);
+    assert_eq!(weighed, Lease { counter: before.counter + 1, checkpoint, weight, ..before }, "it is one write");
+
+    assert_eq!(row.release(&held).await, APPLIED);
+    assert_eq!(row.lease().await.weight, weight, "a release keeps the weight");
+    for given in [Some(9), None] {
+        let take = Take::new(held.key.clone(), TWO).with_seen(Some(row.lease().await.seen())).with_weight(given);
+        assert!(matches!(store.take(&take).await, Ok(Write::Applied(_))));
+        assert_eq!(row.lease().await.weight, weight.and(given), "a take replaces the weight");
+    }
 }
 
 async fn a_checkpoint_survives_renewals_release_and_take(store: &dyn LeaseStore) {

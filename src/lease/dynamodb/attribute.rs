@@ -54,6 +54,10 @@ pub(super) const OPEN_AT_TIMESTAMP: &str = "openAtTimestamp";
 pub(super) const OPEN_AT_INITIAL: &str = "openAtInitialPosition";
 /// S, ours: a `QuietMark`.
 pub(super) const QUIET_MARK: &str = "quietMark";
+/// N, ours: bytes a second.
+pub(super) const WEIGHT: &str = "weight";
+/// N, ours: the epoch under which [`WEIGHT`] was written. Releases without weights keep both when they take a row.
+pub(super) const WEIGHT_EPOCH: &str = "weightEpoch";
 
 /// The value of [`ENTITY_TYPE`] for leases.
 pub(super) const LEASE: &str = "LEASE";

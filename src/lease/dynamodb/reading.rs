@@ -1,4 +1,4 @@
-//! The reads. All are consistent: they show every write that was applied before.
+//! The reads. All are strongly consistent, unless a scan is told otherwise.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     error::service::StoreError,
-    lease::{Lease, LeaseKey, Leases},
+    lease::{Consistency, Lease, LeaseKey, Leases},
 };
 
 /// How long one page of a scan may take, repeats included. A scan as a whole takes as long as its pages do.
@@ -29,6 +29,7 @@ impl DynamoDbLeaseStore {
         &self,
         consumer: &str,
         streams: &[Arc<str>],
+        consistency: Consistency,
     ) -> Result<Vec<Result<Leases, StoreError>>, StoreError> {
         let prefixes: Vec<_> = streams.iter().map(|stream| self.keys.prefix(consumer, stream)).collect();
         let mut leases: Vec<_> = prefixes.iter().map(|prefix| prefix.clone().map(|_| Leases::default())).collect();
@@ -36,7 +37,7 @@ impl DynamoDbLeaseStore {
         let Some(prefix) = usable.reduce(common_prefix) else { return Ok(leases) };
         let (prefix, mut from) = (Some(prefix).filter(|prefix| !prefix.is_empty()), None);
         for number in 1_u64.. {
-            let (rows, next) = self.page_in_time(prefix, from.clone(), number).await?;
+            let (rows, next) = self.page_in_time(prefix, from.clone(), number, consistency).await?;
             for row in rows.iter().map(|item| self.row(item)).filter(Row::is_lease) {
                 for (stream, leases) in streams.iter().zip(&mut leases) {
                     if let (Ok(leases), Some(shard)) = (leases, self.keys.shard(consumer, stream, row.key())) {
@@ -66,10 +67,11 @@ impl DynamoDbLeaseStore {
         prefix: Option<&str>,
         from: Option<Item>,
         number: u64,
+        consistency: Consistency,
     ) -> Result<(Vec<Item>, Option<Item>), StoreError> {
         let until = Instant::now() + PAGE_LIMIT;
         loop {
-            match timeout_at(until, self.page(prefix, from.clone())).await {
+            match timeout_at(until, self.page(prefix, from.clone(), consistency)).await {
                 Ok(Err(_)) if number > 1 && Instant::now() + PAGE_PAUSE < until => sleep(PAGE_PAUSE).await,
                 Ok(page) => return page,
                 Err(_) => {
@@ -83,10 +85,18 @@ impl DynamoDbLeaseStore {
     }
 
     /// One page of at most a megabyte before filtering, and the key at which the next page begins.
-    async fn page(&self, prefix: Option<&str>, from: Option<Item>) -> Result<(Vec<Item>, Option<Item>), StoreError> {
+    async fn page(
+        &self,
+        prefix: Option<&str>,
+        from: Option<Item>,
+        consistency: Consistency,
+    ) -> Result<(Vec<Item>, Option<Item>), StoreError> {
         let send = |client: Client| {
-            let mut call =
-                client.scan().table_name(&*self.table.name).consistent_read(true).set_exclusive_start_key(from.clone());
+            let mut call = client
+                .scan()
+                .table_name(&*self.table.name)
+                .consistent_read(consistency == Consistency::Strong)
+                .set_exclusive_start_key(from.clone());
             if let Some(prefix) = prefix {
                 call = call
                     .filter_expression("begins_with(#key, :prefix)")

@@ -9,7 +9,7 @@ use super::{
     attribute::{
         AT_TIMESTAMP, CHECKPOINT, COUNTER, ENTITY_TYPE, EPOCH, Item, KEY, LATEST, LEASE, MOST, OPEN_AT_INITIAL,
         OPEN_AT_SEQUENCE, OPEN_AT_TIMESTAMP, OWNER, PARENTS, QUIET_MARK, SHARD_END, STREAM_CREATED, SUB_SEQUENCE,
-        TAKE_ID, TRIM_HORIZON, TTL_MILLIS, WANTED_BY,
+        TAKE_ID, TRIM_HORIZON, TTL_MILLIS, WANTED_BY, WEIGHT, WEIGHT_EPOCH,
     },
     checkpoint::is_number,
     take_id,
@@ -74,7 +74,14 @@ impl<'a> Row<'a> {
             ttl: if self.has(TTL_MILLIS) { Some(Duration::from_millis(self.count(TTL_MILLIS)?)) } else { None },
             // A mark only saves time, so a malformed one does not hold the shard back.
             quiet: self.text(QUIET_MARK).ok().flatten().map(Into::into),
+            weight: self.weight(),
         })
+    }
+
+    /// The weight, if the last owner wrote it. A malformed one counts as none.
+    fn weight(&self) -> Option<u64> {
+        let is_current = self.count(WEIGHT_EPOCH).ok()? == self.count(EPOCH).ok()? && self.is_free_or_ours();
+        self.count(WEIGHT).ok().filter(|_| self.has(WEIGHT) && is_current)
     }
 
     /// The checkpoint, in the format of this library or of the KCL.
@@ -268,6 +275,27 @@ mod tests {
             let row = row.unwrap();
             assert_eq!(row.is_foreign, is_foreign, "{row:?}");
         }
+    }
+
+    // E8
+    #[test]
+    fn a_weight_counts_only_if_the_last_owner_wrote_it() {
+        let weight = |weight, epoch: u64, owner: &str| {
+            let taken = (TAKE_ID, text(take_id::new("a")));
+            let row = read([
+                (WEIGHT, weight),
+                (WEIGHT_EPOCH, number(7)),
+                (EPOCH, number(epoch)),
+                (OWNER, text(owner)),
+                taken,
+            ]);
+            row.unwrap().weight
+        };
+        assert_eq!(weight(number(900), 7, "a"), Some(900));
+        assert_eq!(weight(number(900), 8, "a"), None, "a release without weights took the row");
+        assert_eq!(weight(number(900), 7, "worker"), None, "the KCL took the row");
+        assert_eq!(weight(text("heavy"), 7, "a"), None);
+        assert_eq!(read([]).unwrap().weight, None);
     }
 
     #[test]

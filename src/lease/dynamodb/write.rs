@@ -11,8 +11,8 @@ use aws_sdk_dynamodb::{
 use super::{
     DynamoDbLeaseStore,
     attribute::{
-        CHECKPOINT_OWNER, COUNTER, EPOCH, Item, KEY, MOST, OWNER, PARENTS, SHARD_ID, STREAM_CREATED, STREAM_NAME,
-        SWITCHES, TAKE_ID, TTL_MILLIS, WANTED_BY, number, text,
+        CHECKPOINT_OWNER, COUNTER, EPOCH, Item, KEY, MOST, OWNER, PARENTS, QUIET_MARK, SHARD_ID, STREAM_CREATED,
+        STREAM_NAME, SWITCHES, TAKE_ID, TTL_MILLIS, WANTED_BY, WEIGHT, WEIGHT_EPOCH, number, text,
     },
     checkpoint,
     expression::{Expression, set_of},
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, Seen, Take, Write, next_count::next_count},
+    lease::{Held, Lease, LeaseKey, Renewal, Seen, Take, Write, next_count::next_count},
     position::Checkpoint,
     types::id::ShardId,
 };
@@ -59,9 +59,10 @@ impl DynamoDbLeaseStore {
             Some(seen) if switches => Expression::when_seen(seen),
             Some(seen) => Expression::when_seen(seen).when_free_or_of(&take.owner),
         };
-        let write = write
+        let epoch = self.next(&take.key, EPOCH, take.epoch_before(seen.epoch))?;
+        let write = weighed(write, take.weight, epoch)
             .set(OWNER, text(&*take.owner))
-            .set(EPOCH, number(self.next(&take.key, EPOCH, take.epoch_before(seen.epoch))?))
+            .set(EPOCH, number(epoch))
             .set(COUNTER, number(self.next(&take.key, COUNTER, seen.counter)?))
             .set(TAKE_ID, text(id))
             .set_or_remove(PARENTS, set_of(take.parents.iter().map(ShardId::as_str)))
@@ -91,6 +92,20 @@ impl DynamoDbLeaseStore {
         let held = Held { key: take.key.clone(), owner: Arc::clone(&take.owner), epoch: lease.epoch };
         self.counters.taken(&held, lease.counter);
         Ok(Write::Applied(lease))
+    }
+
+    pub(super) async fn renew_lease(&self, held: &Held, renewal: &Renewal) -> Result<Write, StoreError> {
+        renewal.checkpoint.iter().try_for_each(checkpoint::check)?;
+        let change = |mut write: Expression| {
+            if let Some(checkpoint) = &renewal.checkpoint {
+                write = checkpoint::written(write, Some(checkpoint));
+            }
+            if let Some(mark) = &renewal.quiet {
+                write = write.set(QUIET_MARK, text(mark.as_str()));
+            }
+            weighed(write, renewal.weight, held.epoch).remove(renewal.ends_shard().then_some(WANTED_BY))
+        };
+        self.write_as(held, change).await
     }
 
     /// A write of the holder, conditional on the counter of the last response. If only the counter differs, another
@@ -226,6 +241,11 @@ impl DynamoDbLeaseStore {
     pub(super) fn row<'a>(&'a self, item: &'a Item) -> Row<'a> {
         Row { table: &self.table.name, item, has_kcl_key: self.keys.suit_the_kcl() }
     }
+}
+
+fn weighed(write: Expression, weight: Option<u64>, epoch: u64) -> Expression {
+    let Some(weight) = weight else { return write };
+    write.set(WEIGHT, number(weight.min(MOST))).set(WEIGHT_EPOCH, number(epoch))
 }
 
 fn holds(row: &Lease, held: &Held) -> bool {

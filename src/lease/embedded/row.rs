@@ -170,35 +170,36 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn a_row_is_read_as_it_was_written(
-            names in any::<(Option<String>, Option<String>, Option<String>)>(),
-            numbers in any::<(u64, u64, Option<i64>, Option<u64>)>(),
-            checkpoint in checkpoints(),
-            parents in any::<Vec<String>>(),
-        ) {
-            let lease = Lease {
-                key: key(),
-                owner: names.0.map(Into::into),
-                epoch: numbers.0,
-                counter: numbers.1,
-                checkpoint,
-                parents: parents.into_iter().map(Into::into).collect(),
-                stream_created: numbers.2,
-                wanted_by: names.1.map(Into::into),
-                is_foreign: false,
-                ttl: numbers.3.map(Duration::from_millis),
-                quiet: names.2.as_deref().map(Into::into),
-            };
-            prop_assert_eq!(decode(&key(), &encode(&lease)), Ok(lease));
-        }
+            #[test]
+            fn a_row_is_read_as_it_was_written(
+                names in any::<(Option<String>, Option<String>, Option<String>)>(),
+                numbers in any::<(u64, u64, Option<i64>, Option<u64>)>(),
+                checkpoint in checkpoints(),
+                parents in any::<Vec<String>>(),
+            ) {
+                let lease = Lease {
+                    key: key(),
+                    owner: names.0.map(Into::into),
+                    epoch: numbers.0,
+                    counter: numbers.1,
+                    checkpoint,
+                    parents: parents.into_iter().map(Into::into).collect(),
+                    stream_created: numbers.2,
+                    wanted_by: names.1.map(Into::into),
+                    is_foreign: false,
+                    ttl: numbers.3.map(Duration::from_millis),
+    quiet: names.2.as_deref().map(Into::into),
+    weight: None,
+                };
+                prop_assert_eq!(decode(&key(), &encode(&lease)), Ok(lease));
+            }
 
-        #[test]
-        fn bytes_that_are_no_row_are_an_error_and_no_panic(bytes in any::<Vec<u8>>()) {
-            let _ = decode(&key(), &bytes);
-            let _ = decode(&key(), &[&[VERSION], bytes.as_slice()].concat());
+            #[test]
+            fn bytes_that_are_no_row_are_an_error_and_no_panic(bytes in any::<Vec<u8>>()) {
+                let _ = decode(&key(), &bytes);
+                let _ = decode(&key(), &[&[VERSION], bytes.as_slice()].concat());
+            }
         }
-    }
 
     // Users have files with these bytes: a change of this test means that version 1 can no longer be read.
     #[test]

@@ -98,6 +98,7 @@ impl<'txn> Rows<'txn> {
             is_foreign: false,
             ttl: take.ttl,
             quiet: None,
+            weight: None,
         };
         self.put(&taken, SyncNeed::Now)?;
         Ok(Write::Applied(taken))

@@ -132,6 +132,7 @@ impl Harness {
             forget_checkpoint: false,
             since: None,
             epoch_above: 0,
+            weight: None,
         };
         self.rows.take(&take).await.unwrap();
     }

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, QuietMark, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     simulation::random::oracle::RecordedTable,
     types::id::ShardId,
@@ -248,9 +248,10 @@ impl LeaseStore for NetworkedTable {
         self.write(TableOp::Renew, held, move |rows| at_once(rows.renew(&sending)))
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        let (sending, mark) = (held.clone(), mark.clone());
-        self.write(TableOp::Renew, held, move |rows| at_once(rows.renew_quiet(&sending, &mark)))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        let (sending, renewal) = (held.clone(), renewal.clone());
+        let op = if renewal.checkpoint.is_some() { TableOp::Checkpoint } else { TableOp::Renew };
+        self.write(op, held, move |rows| at_once(rows.renew_with(&sending, &renewal)))
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {

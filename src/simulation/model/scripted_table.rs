@@ -7,7 +7,7 @@ use futures::{FutureExt, future::join_all};
 use super::script::{Fault, Rule, Script};
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, QuietMark, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     types::id::ShardId,
 };
@@ -91,8 +91,12 @@ impl LeaseStore for ScriptedTable {
         self.call((TableOp::Renew, Some(&held.key.shard), String::new()), self.rows.renew(held))
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        self.call((TableOp::Renew, Some(&held.key.shard), String::new()), self.rows.renew_quiet(held, mark))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        let (op, what) = match &renewal.checkpoint {
+            Some(checkpoint) => (TableOp::Checkpoint, checkpoint.to_string()),
+            None => (TableOp::Renew, String::new()),
+        };
+        self.call((op, Some(&held.key.shard), what), self.rows.renew_with(held, renewal))
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {

@@ -9,7 +9,7 @@ use futures::FutureExt;
 
 use crate::{
     error::service::{StoreError, StoreErrorKind},
-    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, QuietMark, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     simulation::random::oracle::RecordedTable,
     types::id::ShardId,
@@ -102,8 +102,8 @@ impl<S: LeaseStore> LeaseStore for SpoilableTable<S> {
         self.write(&held.key, self.rows.renew(held))
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        self.write(&held.key, self.rows.renew_quiet(held, mark))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        self.write(&held.key, self.rows.renew_with(held, renewal))
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {

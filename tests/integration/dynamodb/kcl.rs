@@ -240,7 +240,10 @@ async fn a_quiet_mark_is_an_attribute_beside_the_checkpoint_and_a_malformed_one_
     let (_, held) = taken(&store, "one").await;
     store.checkpoint(&held, &after("4959")).await.unwrap();
     let mark = QuietMark::from("quiet/1 1 1767225600000 after 4959");
-    assert_eq!(store.renew_quiet(&held, &mark).await.unwrap(), Write::Applied(()));
+    assert_eq!(
+        store.renew_with(&held, &kinesis_stream::Renewal::default().with_quiet(Some(mark.clone()))).await.unwrap(),
+        Write::Applied(())
+    );
     let item = table.item(SHARD).await;
     assert_eq!((&item["checkpoint"], &item["quietMark"]), (&s("4959"), &s(mark.as_str())));
     assert_eq!(only(&store).await.quiet, Some(mark));

@@ -16,7 +16,7 @@ use futures::FutureExt;
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, QuietMark, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     util::mutex::lock,
 };
@@ -296,12 +296,14 @@ impl LeaseStore for ObservedTable {
         self.show(self.0.renew(held), |oracle, ()| oracle.renewed(held))
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        self.show(self.0.renew_quiet(held, mark), |oracle, ()| {
-            // The next reader opens at the time of the mark.
-            let until = mark.as_str().split(' ').nth(2).unwrap().parse().unwrap();
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        self.show(self.0.renew_with(held, renewal), |oracle, ()| {
+            // The next reader opens at the time of a mark.
+            let until = renewal.quiet.as_ref().map(|mark| mark.as_str().split(' ').nth(2).unwrap().parse().unwrap());
             oracle.renewed(held);
-            oracle.wrote(held.key.shard.as_str(), &held.owner, &Checkpoint::Since(until));
+            if let Some(place) = renewal.checkpoint.clone().or(until.map(Checkpoint::Since)) {
+                oracle.wrote(held.key.shard.as_str(), &held.owner, &place);
+            }
         })
     }
 

@@ -7,7 +7,7 @@ use futures::FutureExt;
 use super::Oracle;
 
 use crate::{
-    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, QuietMark, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     util::mutex::lock,
 };
@@ -65,9 +65,12 @@ impl LeaseStore for RecordedTable {
         })
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        self.show(self.rows.renew_quiet(held, mark), move |oracle, ()| {
-            oracle.holds(held);
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        self.show(self.rows.renew_with(held, renewal), move |oracle, ()| match &renewal.checkpoint {
+            Some(checkpoint) => oracle.stored(held, checkpoint),
+            None => {
+                oracle.holds(held);
+            }
         })
     }
 

@@ -1,0 +1,63 @@
+//! What a renewal can carry.
+
+use super::{Lease, QuietMark};
+use crate::position::Checkpoint;
+
+/// What [`LeaseStore::renew_with`](crate::LeaseStore::renew_with) stores. A part that is `None` stays as it is.
+///
+/// ```
+/// use kinesis_stream::{Checkpoint, Renewal};
+///
+/// let renewal = Renewal::default().with_checkpoint(Some(Checkpoint::Since(0))).with_weight(Some(4_096));
+/// assert_eq!(renewal.quiet, None);
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Renewal {
+    /// Stored as by [`LeaseStore::checkpoint`](crate::LeaseStore::checkpoint).
+    pub checkpoint: Option<Checkpoint>,
+    /// Stored as [`Lease::quiet`]. Other writes may keep the mark or remove it.
+    pub quiet: Option<QuietMark>,
+    /// Stored as [`Lease::weight`].
+    pub weight: Option<u64>,
+}
+
+impl Renewal {
+    /// Sets [`checkpoint`](Self#structfield.checkpoint).
+    #[must_use]
+    pub fn with_checkpoint(self, checkpoint: Option<Checkpoint>) -> Self {
+        Self { checkpoint, ..self }
+    }
+
+    /// Sets [`quiet`](Self#structfield.quiet).
+    #[must_use]
+    pub fn with_quiet(self, quiet: Option<QuietMark>) -> Self {
+        Self { quiet, ..self }
+    }
+
+    /// Sets [`weight`](Self#structfield.weight).
+    #[must_use]
+    pub fn with_weight(self, weight: Option<u64>) -> Self {
+        Self { weight, ..self }
+    }
+
+    /// The renewal that only stores this checkpoint.
+    pub(super) fn of(checkpoint: &Checkpoint) -> Self {
+        Self::default().with_checkpoint(Some(checkpoint.clone()))
+    }
+
+    /// Whether it stores the end of the shard, which also clears [`Lease::wanted_by`].
+    pub(super) fn ends_shard(&self) -> bool {
+        self.checkpoint == Some(Checkpoint::ShardEnd)
+    }
+
+    /// Changes all but the counter.
+    pub(super) fn apply_to(self, row: &mut Lease) {
+        if self.ends_shard() {
+            row.wanted_by = None;
+        }
+        row.checkpoint = self.checkpoint.or(row.checkpoint.take());
+        row.quiet = self.quiet.or(row.quiet.take());
+        row.weight = self.weight.or(row.weight);
+    }
+}
