@@ -57,6 +57,7 @@ pub(crate) struct Settings {
     pub(crate) renew_interval: Duration,
     pub(crate) list_interval: Duration,
     pub(crate) max_leases: usize,
+    pub(crate) balance_by_throughput: bool,
     pub(crate) patience: Duration,
     /// `stop_at`; for `stop_at_tip` it is LATEST.
     pub(crate) stop_at: Option<KinesisPosition>,
@@ -68,6 +69,11 @@ impl Settings {
     /// Whether the sink says where a shard begins, unless a seek or a forced start does.
     pub(crate) fn sink_decides(&self) -> bool {
         self.resume_from.is_some()
+    }
+
+    /// About how much of the past a weight remembers (E8).
+    pub(crate) fn weight_memory(&self) -> Duration {
+        10 * self.renew_interval
     }
 
     /// The interval at which the renewer checks every lease.
@@ -101,6 +107,7 @@ impl Default for Settings {
             renew_interval: Duration::from_secs(3),
             list_interval: Duration::from_secs(10),
             max_leases: usize::MAX,
+            balance_by_throughput: false,
             patience: Duration::from_mins(2),
             stop_at: None,
             must_reach_stop: false,

@@ -1,4 +1,4 @@
-//! Which leases to request from other instances, so that all instances hold about the same number. Pure, with the time
+//! Which leases to request from other instances, so that all instances have about the same share. Pure, with the time
 //! passed in.
 //!
 //! There is no leader. Every instance reads the same rows and applies the same rule to itself. A request marks the row,
@@ -14,6 +14,10 @@
 //! streams together. That leaves the stream as even as it was, so it never undoes the first rule, also not that of an
 //! instance which knows only the first. An instance counts the streams that it reads: all of its own leases, and at
 //! most all of another's. So each such move makes the totals more even, and the fleet comes to rest.
+//!
+//! **By throughput** (E8). A shard moves if its owner's load in all streams exceeds, by a margin, what this instance
+//! would have with it. Each move lowers the sum of the squared loads, so the fleet comes to rest. A shard that is hotter
+//! than a whole share ends up alone on its instance and stays there. No two shards are swapped.
 
 use std::{
     cmp::Reverse,
@@ -23,7 +27,12 @@ use std::{
 
 use tokio::time::{Duration, Instant};
 
-use crate::{coordination::expiry::Unobserved, lease::Lease, state::siblings::Shares, types::id::ShardId};
+use crate::{
+    coordination::expiry::Unobserved,
+    lease::Lease,
+    state::siblings::{Share, Shares},
+    types::id::ShardId,
+};
 
 /// A shard that a live instance holds.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +40,7 @@ pub(crate) struct HeldShard<'a> {
     pub(crate) shard: &'a ShardId,
     pub(crate) owner: &'a str,
     pub(crate) request: HandOverRequest<'a>,
+    pub(crate) load: u64,
 }
 
 /// Whether an instance requested the shard.
@@ -42,44 +52,104 @@ pub(crate) enum HandOverRequest<'a> {
     Unmovable,
 }
 
-/// The shards that `me` should request, and the shares of this stream once it has them. It holds or is about to hold
-/// `own` leases, and never wants more than `max_leases`. `elsewhere` are the shares of the other streams together.
-pub(crate) fn shards_to_request<'a>(
+/// What is made even.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Measure {
+    Leases,
+    /// With a margin in percent.
+    Load(u64),
+}
+
+/// The load of a shard with this weight. An idle shard costs a little, too, which spreads idle shards evenly and keeps
+/// single records from moving them. A row can hold anything, so the weight has a bound that no shard reaches.
+pub(crate) fn load_of(weight: u64) -> u64 {
+    512 + weight.min(1 << 30)
+}
+
+/// The shares of one stream, as one instance sees them.
+#[derive(Clone, Debug)]
+pub(crate) struct Balance<'a> {
     me: &'a str,
-    (own, max_leases): (usize, usize),
-    held: &[HeldShard<'a>],
-    elsewhere: &Shares,
-) -> (Vec<&'a ShardId>, Shares) {
-    let mut shares = BTreeMap::from([(me, own)]);
-    let mut movable: BTreeMap<&str, BTreeSet<&ShardId>> = BTreeMap::new();
-    for held in held {
-        shares.entry(held.owner).or_default();
-        let requester = match held.request {
-            HandOverRequest::By(requester) => requester,
-            HandOverRequest::None | HandOverRequest::Unmovable => held.owner,
-        };
-        *shares.entry(requester).or_default() += 1;
-        if held.request == HandOverRequest::None && held.owner != me {
-            movable.entry(held.owner).or_default().insert(held.shard);
+    shares: BTreeMap<&'a str, Share>,
+    /// The shards that may be requested of each owner, with their loads.
+    movable: BTreeMap<&'a str, BTreeMap<&'a ShardId, u64>>,
+    /// The shares of the other streams together.
+    elsewhere: &'a Shares,
+}
+
+impl<'a> Balance<'a> {
+    /// `me` holds or is about to hold `own`, besides what it has requested of `held`.
+    pub(crate) fn new(me: &'a str, own: Share, held: &[HeldShard<'a>], elsewhere: &'a Shares) -> Self {
+        let mut balance = Self { me, shares: BTreeMap::from([(me, own)]), movable: BTreeMap::new(), elsewhere };
+        for held in held {
+            balance.shares.entry(held.owner).or_default();
+            let requester = match held.request {
+                HandOverRequest::By(requester) => requester,
+                HandOverRequest::None | HandOverRequest::Unmovable => held.owner,
+            };
+            let share = balance.shares.entry(requester).or_default();
+            *share = *share + Share { leases: 1, load: held.load };
+            if held.request == HandOverRequest::None && held.owner != me {
+                balance.movable.entry(held.owner).or_default().insert(held.shard, held.load);
+            }
+        }
+        balance
+    }
+
+    /// Moves shards to this instance until it has its share or `max_leases`. Returns those that it must request.
+    pub(crate) fn even_out(&mut self, measure: Measure, max_leases: usize) -> Vec<&'a ShardId> {
+        let mut wanted = Vec::new();
+        while let Some((owner, shard)) = self.next_move(measure, max_leases) {
+            let load = self.movable.get_mut(owner).and_then(|shards| shards.remove(shard)).unwrap_or(0);
+            let moved = Share { leases: 1, load };
+            self.shares.entry(owner).and_modify(|share| *share = *share - moved);
+            self.shares.entry(self.me).and_modify(|share| *share = *share + moved);
+            wanted.push(shard);
+        }
+        wanted
+    }
+
+    /// The shard to request first, and its owner. None if this instance has its share.
+    pub(crate) fn next_move(&self, measure: Measure, max_leases: usize) -> Option<(&'a str, &'a ShardId)> {
+        match measure {
+            _ if self.shares[self.me].leases >= max_leases => None,
+            Measure::Leases => self.by_leases(),
+            Measure::Load(margin) => self.by_load(margin),
         }
     }
-    let mut wanted = Vec::new();
-    while shares[me] < max_leases {
-        let total = |owner: &str| shares[owner] + elsewhere.get(owner).copied().unwrap_or(0);
-        let has_more =
-            |owner| shares[owner] >= shares[me] + 2 || shares[owner] > shares[me] && total(owner) >= total(me) + 2;
-        let with_more = movable.iter_mut().filter(|(owner, shards)| has_more(**owner) && !shards.is_empty());
-        let Some((owner, shard)) = with_more
-            .min_by_key(|(owner, _)| (Reverse((shares[*owner], total(owner))), **owner))
-            .and_then(|(owner, shards)| Some((*owner, shards.pop_first()?)))
-        else {
-            break;
-        };
-        wanted.push(shard);
-        shares.entry(owner).and_modify(|share| *share -= 1);
-        shares.entry(me).and_modify(|share| *share += 1);
+
+    /// This instance, and those with a share in any stream.
+    pub(crate) fn members(&self) -> BTreeSet<&'a str> {
+        self.shares.keys().copied().chain(self.elsewhere.keys().map(|owner| &**owner)).collect()
     }
-    (wanted, shares.into_iter().map(|(owner, share)| (owner.into(), share)).collect())
+
+    pub(crate) fn into_shares(self) -> Shares {
+        self.shares.into_iter().map(|(owner, share)| (owner.into(), share)).collect()
+    }
+
+    fn total(&self, owner: &str) -> Share {
+        self.shares[owner] + self.elsewhere.get(owner).copied().unwrap_or_default()
+    }
+
+    fn by_leases(&self) -> Option<(&'a str, &'a ShardId)> {
+        let counts = |owner| (self.shares[owner].leases, self.total(owner).leases);
+        let (mine, my_total) = counts(self.me);
+        let has_more = |(leases, total)| leases >= mine + 2 || leases > mine && total >= my_total + 2;
+        let firsts = self.movable.iter().filter_map(|(owner, shards)| Some((*owner, *shards.keys().next()?)));
+        firsts.filter(|(owner, _)| has_more(counts(owner))).min_by_key(|(owner, _)| Reverse(counts(owner)))
+    }
+
+    /// Of the busiest owner that can give a shard, the one that comes closest to half the difference.
+    fn by_load(&self, margin: u64) -> Option<(&'a str, &'a ShardId)> {
+        let mine = self.total(self.me).load;
+        let best = self.movable.iter().filter_map(|(owner, shards)| {
+            let theirs = self.total(owner).load;
+            let fitting = shards.iter().filter(|(_, load)| (mine + **load) * (100 + margin) < theirs * 100);
+            let (shard, _) = fitting.min_by_key(|(_, load)| (theirs - mine).abs_diff(2 * **load))?;
+            Some((theirs, *owner, *shard))
+        });
+        best.min_by_key(|(theirs, ..)| Reverse(*theirs)).map(|(_, owner, shard)| (owner, shard))
+    }
 }
 
 /// What this instance requested and has not received yet, with the epoch of the row and since when.
@@ -143,17 +213,16 @@ mod tests {
                 "!" => HandOverRequest::Unmovable,
                 requester => HandOverRequest::By(requester),
             },
+            load: 0,
         });
         held.collect()
     }
 
     fn asks(me: &str, own: usize, max_leases: usize, text: &str) -> String {
         let fleet = fleet(text);
-        let wanted: Vec<String> = shards_to_request(me, (own, max_leases), &held(&fleet), &Shares::new())
-            .0
-            .into_iter()
-            .map(ToString::to_string)
-            .collect();
+        let (own, elsewhere) = (Share { leases: own, load: 0 }, Shares::new());
+        let wanted = Balance::new(me, own, &held(&fleet), &elsewhere).even_out(Measure::Leases, max_leases);
+        let wanted: Vec<&str> = wanted.into_iter().map(ShardId::as_str).collect();
         wanted.join(",")
     }
 
@@ -161,13 +230,15 @@ mod tests {
     #[test]
     fn a_difference_of_one_moves_a_shard_only_if_that_evens_the_totals() {
         let (shard, [me, other]) = (ShardId::new("a"), ["me", "other"]);
-        let held = [HeldShard { shard: &shard, owner: other, request: HandOverRequest::None }];
+        let held = [HeldShard { shard: &shard, owner: other, request: HandOverRequest::None, load: 0 }];
+        let share = |leases| Share { leases, load: 0 };
         // This instance's leases of the stream, its leases elsewhere, those of the other one, and whether it asks.
         for (own, mine, others, asks) in [(0, 0, 0, false), (0, 0, 1, true), (0, 3, 3, false), (1, 0, 9, false)] {
-            let elsewhere = Shares::from([(me.into(), mine), (other.into(), others)]);
-            let (wanted, shares) = shards_to_request(me, (own, usize::MAX), &held, &elsewhere);
+            let elsewhere = Shares::from([(me.into(), share(mine)), (other.into(), share(others))]);
+            let mut balance = Balance::new(me, share(own), &held, &elsewhere);
+            let wanted = balance.even_out(Measure::Leases, usize::MAX);
             assert_eq!(
-                (wanted.len(), shares[me]),
+                (wanted.len(), balance.into_shares()[me].leases),
                 (usize::from(asks), own + usize::from(asks)),
                 "{own}, {elsewhere:?}"
             );
@@ -201,6 +272,40 @@ mod tests {
         }
     }
 
+    // E8
+    #[test]
+    fn a_shard_moves_by_load_if_its_owner_had_more_than_the_requester_then_has() {
+        // The loads of this instance, of it and of A elsewhere, the shards of A and B, and the loads that it requests.
+        type Case = (&'static str, u64, [u64; 2], [&'static [u64]; 2], &'static [u64]);
+        let table: [Case; 9] = [
+            ("a hot shard, then the rest", 40, [0, 0], [&[200, 200, 200, 10], &[10, 10, 10, 10]], &[200, 10]),
+            ("an even fleet", 230, [0, 0], [&[200, 10, 10, 10], &[200, 10, 10, 10]], &[]),
+            ("within the margin", 210, [0, 0], [&[200, 10, 10, 10, 10, 10], &[]], &[]),
+            ("a shard above a share stays", 0, [0, 0], [&[900], &[10]], &[]),
+            ("its neighbours leave it", 20, [0, 0], [&[900, 10, 10], &[10, 10]], &[10, 10]),
+            ("closest to half the difference", 0, [0, 0], [&[10, 30, 50, 10], &[]], &[50]),
+            ("the busiest gives first", 0, [0, 0], [&[20, 20], &[50, 50]], &[50]),
+            ("the owner's other streams count", 0, [0, 500], [&[100], &[]], &[100]),
+            ("its own other streams count", 0, [500, 0], [&[100, 100], &[]], &[]),
+        ];
+        let ids: Vec<ShardId> = (0..9).map(|n| ShardId::new(n.to_string())).collect();
+        for (what, own, [mine, theirs], shards, expected) in table {
+            let loads = ["A", "B"]
+                .into_iter()
+                .zip(shards)
+                .flat_map(|(owner, loads)| loads.iter().map(move |load| (owner, *load)));
+            let held: Vec<_> = loads
+                .zip(&ids)
+                .map(|((owner, load), shard)| HeldShard { shard, owner, request: HandOverRequest::None, load })
+                .collect();
+            let share = |load| Share { leases: 1, load };
+            let elsewhere = Shares::from([("me".into(), share(mine)), ("A".into(), share(theirs))]);
+            let wanted = Balance::new("me", share(own), &held, &elsewhere).even_out(Measure::Load(15), usize::MAX);
+            let load = |shard: &ShardId| held[shard.as_str().parse::<usize>().unwrap()].load;
+            assert_eq!(wanted.into_iter().map(load).collect::<Vec<_>>(), expected, "{what}");
+        }
+    }
+
     /// Every instance requests, in an order that the seed gives, and every requested shard moves. Returns the shares
     /// and the number of moves.
     fn settle(mut owners: Vec<usize>, instances: usize, mut seed: u64) -> (Vec<usize>, usize) {
@@ -221,9 +326,13 @@ mod tests {
                         owner: &names[owners[n]],
                         request: requesters[n]
                             .map_or(HandOverRequest::None, |requester| HandOverRequest::By(&names[requester])),
+                        load: 0,
                     })
                     .collect();
-                for shard in shards_to_request(&names[me], (0, usize::MAX), &held, &Shares::new()).0 {
+                let elsewhere = Shares::new();
+                for shard in
+                    Balance::new(&names[me], Share::default(), &held, &elsewhere).even_out(Measure::Leases, usize::MAX)
+                {
                     requesters[shard.as_str().parse::<usize>().unwrap()] = Some(me);
                 }
             }

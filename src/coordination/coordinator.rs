@@ -32,7 +32,7 @@ use self::{listing_pages::Sightings, opener::Opener};
 use crate::{
     coordination::planner::{Action, FleetGauges, Input, ListingResult, Local, Planner, StartVerdict},
     error::{KinesisError, chain::Chain, service::StoreError, work::Work},
-    lease::{Lease, Leases},
+    lease::{Consistency, Lease, Leases},
     position::Plan,
     reading::read_ahead::Pages,
     state::{
@@ -185,7 +185,7 @@ impl Coordinator {
                 let listing = listing::list(Arc::clone(context), Arc::clone(&self.sightings), Instant::now());
                 self.listing = Some(listing.boxed());
             }
-            Action::ReadRows => self.rows = Some(read_rows(Arc::clone(context)).boxed()),
+            Action::ReadRows(consistency) => self.rows = Some(read_rows(Arc::clone(context), consistency).boxed()),
             Action::Open(steps) => {
                 let outcomes = self.opener.open_all(steps).await;
                 self.tell(Input::Opened(outcomes));
@@ -275,9 +275,9 @@ impl Coordinator {
     }
 }
 
-async fn read_rows(context: Arc<SubscriptionContext>) -> Result<Leases, StoreError> {
+async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) -> Result<Leases, StoreError> {
     context.warnings.log_repeats(&context.stream);
-    let rows = context.leases().await;
+    let rows = context.leases(consistency).await;
     match &rows {
         Ok(_) => context.succeeded(Work::ReadLeases),
         Err(error) => context.report_store("reading the leases", error.clone()),

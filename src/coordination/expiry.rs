@@ -93,6 +93,8 @@ struct LastSeen {
     /// The time to live that the owner named.
     ttl: Option<Duration>,
     since: Instant,
+    /// As `since`, with the time in which nobody looked.
+    changed_at: Instant,
     /// The holder has written to the row while this instance watched.
     is_alive: bool,
 }
@@ -131,6 +133,7 @@ impl ExpiryWatch {
                 wanted_by: row.wanted_by.clone(),
                 ttl: row.ttl,
                 since: before.map_or(now, |last| unobserved.leave_out(last.since, now)),
+                changed_at: before.map_or(now, |last| last.changed_at),
                 is_alive: last.is_some() && before.is_none_or(|last| last.is_alive),
             };
             (row.key.shard.clone(), last)
@@ -155,6 +158,11 @@ impl ExpiryWatch {
     pub(crate) fn is_unchanged_for(&self, shard: &ShardId, time: Duration, now: Instant) -> bool {
         let now = self.judged_at(now);
         self.seen.get(shard).is_some_and(|last| now >= last.since + time)
+    }
+
+    /// Whether the row is as it was this long ago, whether or not its owner could write meanwhile.
+    pub(crate) fn is_same_as(&self, shard: &ShardId, ago: Duration, now: Instant) -> bool {
+        self.seen.get(shard).is_some_and(|last| self.judged_at(now) >= last.changed_at + ago)
     }
 
     /// The time up to which the rows are known to stand still: when they were asked for.

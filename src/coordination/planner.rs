@@ -18,6 +18,7 @@
 //! - [`removed`]: which shards and rows no longer belong to the stream.
 //! - [`unreadable`] and [`unowned`]: what to say about shards that nobody reads.
 //! - [`schedule`] and [`requested_passes`]: when to list, and how soon a requested pass may follow.
+//! - [`rest`]: whether a cheaper read is enough.
 //! - [`start_verdict`]: whether `subscribe` returns, waits or fails.
 
 use std::{
@@ -34,8 +35,10 @@ pub(crate) use self::io::{
 use self::{
     requested_passes::RequestedPasses,
     resets::{RESET_LIMIT, Resets},
+    rest::Rest,
     scene::Knowledge,
     schedule::ListingSchedule,
+    sharing::Sharing,
     stream::{NewerStream, StreamState, Verdicts},
     table::LeaseTable,
     takes::Takes,
@@ -46,7 +49,7 @@ use crate::{
     config::settings::Settings,
     coordination::lineage::ShardVerdict,
     error::{KinesisError, chain::Chain, service::StoreError, work::Work},
-    lease::{Leases, is_same_stream},
+    lease::{Consistency, Leases, is_same_stream},
     position::start::Start,
     state::{context::Identity, shard::ShardView, siblings::Shares},
     types::id::ShardId,
@@ -57,6 +60,7 @@ mod ownership;
 mod removed;
 mod requested_passes;
 mod resets;
+mod rest;
 mod scene;
 mod schedule;
 mod sharing;
@@ -96,7 +100,7 @@ enum Stage {
 enum Pass {
     /// The next one begins at this time.
     Due(Instant),
-    Reading,
+    Reading(Consistency),
     /// The rows took so long that the last listing is out of date for a shard without a row. Without waiting for
     /// another one, a table that is always slow could miss the young listings again and again.
     AwaitsListing(Leases, Instant),
@@ -146,7 +150,8 @@ pub(crate) struct Planner {
     has_new_shards: bool,
     /// The last pass asked for shards.
     has_asked: bool,
-    shares: Shares,
+    sharing: Sharing,
+    rest: Rest,
     newer_stream: NewerStream,
     resets: Resets,
     listings: ListingSchedule,
@@ -166,7 +171,8 @@ impl Planner {
             notes: PassNotes::new(now, now),
             has_new_shards: false,
             has_asked: false,
-            shares: Shares::new(),
+            sharing: Sharing::default(),
+            rest: Rest::default(),
             newer_stream: NewerStream::default(),
             resets: Resets::new(starts.forced, now + 2 * settings.lease_ttl),
             listings: ListingSchedule::new(settings.list_interval, now),
@@ -213,7 +219,7 @@ impl Planner {
 
     /// The shares of the stream after the last pass, with what that has asked for.
     pub(crate) fn shares(&self) -> &Shares {
-        &self.shares
+        &self.sharing.shares
     }
 
     /// Enters an input.
@@ -238,7 +244,10 @@ impl Planner {
         if self.listings.due_at().is_some_and(|at| now >= at) {
             self.list();
         }
-        match mem::replace(&mut self.pass, Pass::Reading) {
+        if is_wanted {
+            self.rest = Rest::Busy;
+        }
+        match mem::replace(&mut self.pass, Pass::Reading(Consistency::Strong)) {
             Pass::Due(at) => self.pass_if_due(at, is_wanted, now),
             Pass::AwaitsListing(leases, until) if is_listing || now >= until => self.apply_rows(leases, local, now),
             // Rows that are about to come are younger than the event.
@@ -292,6 +301,7 @@ impl Planner {
             return self.actions.push_back(Action::SeekDone(Err(refused)));
         }
         self.resets.seek(to, now);
+        self.rest = Rest::Busy;
         self.actions.push_back(Action::AllRead(false));
         self.begin_pass(now);
     }
@@ -314,14 +324,39 @@ impl Planner {
 
     fn begin_pass(&mut self, now: Instant) {
         let begun_at = if self.stage == Stage::Running { now } else { self.listings.completed_at() };
-        (self.pass, self.notes, self.has_new_shards) = (Pass::Reading, PassNotes::new(begun_at, now), false);
-        self.actions.push_back(Action::ReadRows);
+        let consistency = self.rest.consistency();
+        (self.pass, self.notes) = (Pass::Reading(consistency), PassNotes::new(begun_at, now));
+        self.has_new_shards = false;
+        self.actions.push_back(Action::ReadRows(consistency));
+    }
+
+    /// Ends the pass if these rows, which may be stale, show that there is still nothing to do. Else it begins anew.
+    fn glance(&mut self, leases: Leases, local: &Local, now: Instant) {
+        if self.rest == Rest::Resting && self.known.table.has_same_owners(&leases) {
+            self.known.table.observe(leases, local, self.notes.asked_at, now);
+            if self.is_calm(local) {
+                self.listings.take_ended();
+                return self.end_pass();
+            }
+        }
+        self.rest = Rest::Busy;
+        self.begin_pass(now);
+    }
+
+    /// Whether a pass over the last rows would do nothing.
+    fn is_calm(&mut self, local: &Local) -> bool {
+        let (scene, mut takes) = (self.known.scene(local), Takes::default());
+        let is_quiet = self.stage == Stage::Running && self.resets.is_idle() && rest::is_undisturbed(scene);
+        let Some(verdicts) = is_quiet.then(|| self.verdicts(local)).flatten() else { return false };
+        takes.add_ready(scene, &verdicts, &self.resets);
+        takes.is_empty() && self.sharing.asks(scene, &takes.would_take).is_empty()
     }
 
     fn rows_came(&mut self, rows: Result<Leases, StoreError>, local: &Local, now: Instant) {
         let (shards, patience) = (&self.known.stream.shards, self.known.settings.renew_interval);
         let is_stale = || shards.takeable().any(|shard| !shards.was_seen_lately(&shard.id, now));
         match rows {
+            Ok(leases) if matches!(self.pass, Pass::Reading(Consistency::Eventual)) => self.glance(leases, local, now),
             Ok(leases) if now >= self.notes.asked_at + patience && is_stale() => {
                 self.pass = Pass::AwaitsListing(leases, now + patience);
                 if !self.listings.is_in_flight() {
@@ -330,6 +365,7 @@ impl Planner {
             }
             Ok(leases) => self.apply_rows(leases, local, now),
             Err(source) => {
+                self.rest = Rest::Busy;
                 let stream = Arc::clone(&self.known.identity.stream);
                 self.resets.rows_failed(KinesisError::Store {
                     stream,
@@ -457,8 +493,8 @@ impl Planner {
     fn tidy(&mut self, local: &Local, now: Instant) {
         let Pass::Opening(would_take) = &self.pass else { return };
         let scene = self.known.scene(local);
-        let (asks, shares) = sharing::asks(scene, would_take);
-        (self.has_asked, self.shares) = (!asks.is_empty(), shares);
+        let asks = self.sharing.asks(scene, would_take);
+        self.has_asked = !asks.is_empty();
         self.actions.push_back(Action::Ask(asks));
         if local.is_trial_due && local.count(ShardView::is_working) == 0 {
             self.actions.extend(would_take.first().cloned().map(Action::Trial));
@@ -479,6 +515,8 @@ impl Planner {
                 self.actions.push_back(Action::Forget(shard));
             }
         }
+        let is_calm = !self.has_asked && !self.notes.has_unconfirmed && self.is_calm(local);
+        self.rest.enter(is_calm, &self.known.settings, now);
         self.end_pass();
     }
 
@@ -492,8 +530,8 @@ impl Planner {
         self.actions.extend(self.resets.seek_result(&self.known.identity.stream, now).map(Action::SeekDone));
         // A lease may have expired meanwhile, because takes need time.
         let expires = self.known.table.next_expiry(self.known.table.read_at.max(self.notes.asked_at));
-        let mut next =
-            expires.into_iter().fold(schedule::on_cadence(local.cadence, self.read_interval(), now), Instant::min);
+        let interval = self.read_interval() * self.rest.intervals(self.known.scene(local));
+        let mut next = expires.into_iter().fold(schedule::on_cadence(local.cadence, interval, now), Instant::min);
         if self.notes.is_repeated {
             next = self.requested_passes.admit(now).map_or_else(|at| at.min(next), |()| now);
         }

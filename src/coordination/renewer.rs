@@ -319,7 +319,7 @@ impl Drop for EndOnDrop {
 
 /// Makes one call on the store.
 async fn call_store(context: &SubscriptionContext, op: &InFlightOp) -> Result<Write, StoreError> {
-    let renewal = Renewal::default();
+    let renewal = Renewal::default().with_weight(op.weight);
     let (name, renewal) = match &op.store_op {
         StoreOp::Release => return context.answer("release", context.store.release(&op.held)).await,
         StoreOp::Save(checkpoint, _) => ("checkpoint", renewal.with_checkpoint(Some(checkpoint.clone()))),

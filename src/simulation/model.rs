@@ -15,3 +15,4 @@ pub(super) mod script;
 pub(super) mod scripted_service;
 pub(super) mod scripted_table;
 pub(super) mod spoilable_table;
+pub(super) mod stale_reads;

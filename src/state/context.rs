@@ -21,7 +21,7 @@ use crate::{
         work::{Cure, Work},
     },
     kinesis::Service,
-    lease::{LeaseKey, LeaseStore, Leases, StoreFuture},
+    lease::{Consistency, LeaseKey, LeaseStore, Leases, StoreFuture},
     position::stop::StopPoint,
     state::{
         context::advice::GivenAdvice, dead_letter_queue::DeadLetterQueue, distribution::Distribution, events::Events,
@@ -176,9 +176,9 @@ impl SubscriptionContext {
     }
 
     /// All lease rows of this consumer and stream, in one call with those of its siblings.
-    pub(crate) async fn leases(&self) -> Result<Leases, StoreError> {
+    pub(crate) async fn leases(&self, consistency: Consistency) -> Result<Leases, StoreError> {
         let window = self.settings.renew_interval / 100;
-        self.in_time(self.siblings().read(&*self.store, (&self.consumer, &self.stream), window)).await
+        self.in_time(self.siblings().read(&*self.store, (&self.consumer, &self.stream), consistency, window)).await
     }
 
     /// All lease rows of this consumer and a stream.

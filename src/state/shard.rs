@@ -13,6 +13,7 @@
 //! - `backpressure`: how an adapter holds new records back,
 //! - `old_records`: what becomes of a record that is too old to be delivered,
 //! - `write_rate`: whether commits cost many writes,
+//! - `throughput`: the weight that renewals store,
 //! - `overdue`: a warning about a record that its consumer does not settle,
 //! - `store_side`: the steps of the coordinator, which opens and closes the shard, and of the renewer,
 //! - `shards`: all shards of the subscription.
@@ -36,6 +37,7 @@ mod reading_state;
 mod shards;
 mod store_op;
 mod store_side;
+mod throughput;
 mod view;
 mod write_rate;
 

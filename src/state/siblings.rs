@@ -1,11 +1,14 @@
 //! What the subscriptions of one instance share that have the same consumer and lease store (E7).
 //!
 //! **A shared read is as fresh as a separate one.** Subscriptions that ask at about the same time get their rows from
-//! one call, which begins after all of them have asked. Nothing is cached, so no lease can look older than it is.
+//! one call, which begins after all of them have asked. It is consistent if one of them needs that. Nothing is cached, so
+//! no lease can look older than it is.
 
 use std::{
     collections::BTreeMap,
     mem,
+    ops::{Add, Sub},
+    slice,
     sync::{Arc, Mutex},
 };
 
@@ -16,15 +19,45 @@ use tokio::{
 
 use crate::{
     error::service::StoreError,
-    lease::{LeaseStore, Leases},
+    lease::{Consistency, LeaseStore, Leases},
     util::mutex::lock,
 };
 
-/// How many leases each instance holds or has asked for.
-pub(crate) type Shares = BTreeMap<Arc<str>, usize>;
+/// What an instance holds or has asked for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Share {
+    pub(crate) leases: usize,
+    /// Their weights together; 0 in a stream that is not balanced by throughput (E8).
+    pub(crate) load: u64,
+}
 
-/// A stream, and where its rows go. None if the store reads one stream at a time.
-type Waiter = (Arc<str>, oneshot::Sender<Option<Result<Leases, StoreError>>>);
+impl Add for Share {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { leases: self.leases + other.leases, load: self.load + other.load }
+    }
+}
+
+impl Sub for Share {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self { leases: self.leases - other.leases, load: self.load - other.load }
+    }
+}
+
+/// The share of each instance.
+pub(crate) type Shares = BTreeMap<Arc<str>, Share>;
+
+/// A subscription that waits for its rows.
+#[derive(Debug)]
+struct Waiter {
+    stream: Arc<str>,
+    consistency: Consistency,
+    /// Gets none if the store reads one stream at a time.
+    rows: oneshot::Sender<Option<Result<Leases, StoreError>>>,
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -68,12 +101,13 @@ impl Siblings {
     pub(crate) fn with_shares(&self, stream: &Arc<str>, step: impl FnOnce(&Shares) -> Option<Shares>) {
         let SharesByStream { streams, total } = &mut *lock(&self.shares);
         for (owner, share) in streams.remove(stream).into_iter().flatten() {
-            total.entry(owner).and_modify(|total| *total -= share);
+            total.entry(owner).and_modify(|total| *total = *total - share);
         }
-        total.retain(|_, total| *total > 0);
+        total.retain(|_, total| total.leases > 0);
         if let Some(shares) = step(total) {
             for (owner, share) in &shares {
-                *total.entry(Arc::clone(owner)).or_default() += share;
+                let total = total.entry(Arc::clone(owner)).or_default();
+                *total = *total + *share;
             }
             streams.insert(Arc::clone(stream), shares);
         }
@@ -88,6 +122,7 @@ impl Siblings {
         &self,
         store: &dyn LeaseStore,
         (consumer, stream): (&str, &Arc<str>),
+        consistency: Consistency,
         window: Duration,
     ) -> Result<Leases, StoreError> {
         while self.cadence().is_some() {
@@ -95,7 +130,11 @@ impl Siblings {
             let leads = {
                 let mut gathering = lock(&self.gathering);
                 let leads = gathering.is_none();
-                gathering.get_or_insert_default().push((Arc::clone(stream), sender));
+                gathering.get_or_insert_default().push(Waiter {
+                    stream: Arc::clone(stream),
+                    consistency,
+                    rows: sender,
+                });
                 leads
             };
             if leads {
@@ -103,9 +142,15 @@ impl Siblings {
             }
             match rows.await {
                 Ok(Some(rows)) => return rows,
-                Ok(None) => break,
+                Ok(None) => return store.read_leases(consumer, stream).await,
                 Err(_) => {}
             }
+        }
+        if consistency == Consistency::Eventual
+            && let Some(read) = store.read_stale(consumer, slice::from_ref(stream))
+            && let Some(rows) = read.await?.pop()
+        {
+            return rows;
         }
         store.read_leases(consumer, stream).await
     }
@@ -115,15 +160,18 @@ impl Siblings {
         sleep(window).await;
         let waiters = lock(&self.gathering).as_mut().map(mem::take).unwrap_or_default();
         drop(gathering);
-        let (streams, senders): (Vec<_>, Vec<_>) = waiters.into_iter().unzip();
-        let rows = match store.read_streams(consumer, &streams) {
+        let streams: Vec<_> = waiters.iter().map(|waiter| Arc::clone(&waiter.stream)).collect();
+        let may_be_stale = waiters.iter().all(|waiter| waiter.consistency == Consistency::Eventual);
+        let read =
+            if may_be_stale { store.read_stale(consumer, &streams) } else { store.read_streams(consumer, &streams) };
+        let rows = match read {
             Some(read) => read.await.unwrap_or_else(|error| vec![Err(error); streams.len()]),
             None => Vec::new(),
         };
         let mut rows = rows.into_iter();
-        for sender in senders {
+        for waiter in waiters {
             // It fails only if that subscription no longer waits.
-            let _ = sender.send(rows.next());
+            let _ = waiter.rows.send(rows.next());
         }
     }
 }

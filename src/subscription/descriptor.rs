@@ -730,6 +730,27 @@ impl KinesisStream {
         self
     }
 
+    /// Shares the shards among the instances by their throughput instead of their number. Off by default.
+    ///
+    /// The [weight](crate::Lease::weight) of a shard is the bytes a second that were read in about the last ten
+    /// [renewal intervals](Self::renew_interval). Renewals and checkpoints store it, so it costs no write. An instance
+    /// asks for a shard if its owner has 15 % more load than the instance would have with the shard, and that has lasted
+    /// for twenty intervals or an instance has just joined or left. The loads of all streams of the consumer add up.
+    ///
+    /// Shards are counted as before while one of their owners lacks this setting, and on a store that keeps no weights,
+    /// such as a file.
+    ///
+    /// ```
+    /// use kinesis_stream::KinesisStream;
+    ///
+    /// let orders = KinesisStream::new("orders").balance_by_throughput();
+    /// # let _ = orders;
+    /// ```
+    pub fn balance_by_throughput(mut self) -> Self {
+        self.settings.balance_by_throughput = true;
+        self
+    }
+
     /// How long a failure that only a person can end stays a [`Transient`](crate::ErrorClass::Transient) error: 1 s to
     /// 24 h, 2 min by default. Such failures are a missing permission, a missing lease table or dead-letter stream, a
     /// table with another key, and a KMS key that cannot be used. After that the stream yields one

@@ -11,7 +11,7 @@ use crate::{
         work::{Cure, Work},
     },
     kinesis::ListedShard,
-    lease::{Lease, Leases, Take},
+    lease::{Consistency, Lease, Leases, Take},
     position::start::{OpeningPlace, Start},
     reading::reader::SinkDecides,
     state::{shard::ShardView, siblings::Shares},
@@ -82,7 +82,7 @@ impl Local {
 #[derive(Debug)]
 pub(crate) enum Action {
     List,
-    ReadRows,
+    ReadRows(Consistency),
     /// Take or move these shards, concurrently.
     Open(Vec<Step>),
     /// Ask the holders of these rows for their shards.

@@ -109,6 +109,11 @@ impl Resets {
         self.unplanned.push((to, ResetCause::Seek(now + RESET_LIMIT)));
     }
 
+    /// Whether nothing is left of any seek or forced start.
+    pub(super) fn is_idle(&self) -> bool {
+        self.unplanned.is_empty() && self.changes.is_empty() && self.sent.is_empty() && self.seek.is_none()
+    }
+
     pub(super) fn is_seeking(&self) -> bool {
         self.seek.is_some()
     }

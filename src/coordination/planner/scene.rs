@@ -58,6 +58,7 @@ impl Scene<'_> {
             .with_stream_created(self.stream.created)
             .with_forget_checkpoint(row.is_some() && forgets)
             .with_since(since)
+            .with_weight(self.settings.balance_by_throughput.then(|| row.and_then(|row| row.weight).unwrap_or(0)))
             .with_epoch_above(self.local.of(&shard.id).sink_epoch())
     }
 

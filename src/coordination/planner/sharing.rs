@@ -10,16 +10,26 @@
 //! **If the owner is dead, its lease expires as it would without the request.** The request moves the row's counter
 //! once, and `expiry` does not take that for a sign of life. If the owner lives and ignores the request, the request
 //! expires after `drain_timeout` plus a time to live, and the instance asks for another shard.
+//!
+//! **Weights count only if every owner writes them** (E8). An instance that counts shards would ask back what the others
+//! move by weight. An imbalance of weights must last before a shard moves, unless an instance has just joined or left. It
+//! is then evened out to well within the margin, so that noise does not reach the margin again.
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use tokio::time::{Duration, Instant};
+
 use super::{io::Action, scene::Scene, table::LeaseTable};
 use crate::{
-    coordination::balance::{HandOverRequest, HeldShard, shards_to_request},
+    coordination::balance::{Balance, HandOverRequest, HeldShard, Measure, load_of},
     lease::Lease,
-    state::siblings::Shares,
+    state::siblings::{Share, Shares},
     types::id::ShardId,
 };
+
+/// The margin at which loads count as uneven, and the one to which they are then evened out.
+const UNEVEN: Measure = Measure::Load(15);
+const EVEN: Measure = Measure::Load(5);
 
 /// The hand-over of every shard that another instance requested.
 pub(super) fn hand_overs(table: &LeaseTable) -> impl Iterator<Item = Action> {
@@ -29,19 +39,63 @@ pub(super) fn hand_overs(table: &LeaseTable) -> impl Iterator<Item = Action> {
     })
 }
 
-/// The rows whose leases this instance needs for the fleet to be even, and the shares of the stream once it has them.
-pub(super) fn asks(scene: Scene<'_>, would_take: &BTreeSet<ShardId>) -> (Vec<Lease>, Shares) {
-    let Scene { table, local, settings, .. } = scene;
-    let most = if table.holds_back(local).is_some() { 0 } else { settings.max_leases };
-    let held: Vec<HeldShard<'_>> = table.rows().filter_map(|row| held_shard(scene, row, would_take)).collect();
-    // Under this owner id, `held` contains only the leases that others requested, and those of a twin. Some may have
-    // been released since the rows were read.
-    let given: BTreeSet<&ShardId> =
-        held.iter().filter(|held| *held.owner == *table.me).map(|held| held.shard).collect();
-    let own = local.shards.iter().filter(|(shard, view)| view.is_share() && !given.contains(shard)).count();
-    let (mut wanted, shares) = shards_to_request(&table.me, (own, most), &held, &local.elsewhere);
-    wanted.sort();
-    (wanted.into_iter().filter_map(|shard| table.row(shard).cloned()).collect(), shares)
+/// The shares of the stream.
+#[derive(Debug, Default)]
+pub(super) struct Sharing {
+    /// After the last pass, with what that has asked for.
+    pub(super) shares: Shares,
+    imbalance: Imbalance,
+}
+
+/// Whether an imbalance of loads is more than noise.
+#[derive(Debug, Default)]
+struct Imbalance {
+    /// Since when every pass has found this instance below its share.
+    since: Option<Instant>,
+    /// The instances of the last pass, and when that last changed.
+    members: BTreeSet<String>,
+    changed_at: Option<Instant>,
+}
+
+impl Imbalance {
+    /// Enters a pass. Returns whether shards should move.
+    fn is_due(&mut self, is_uneven: bool, members: &BTreeSet<&str>, memory: Duration, now: Instant) -> bool {
+        if !self.members.iter().eq(members) {
+            (self.members, self.changed_at) = (members.iter().map(|&owner| owner.to_owned()).collect(), Some(now));
+        }
+        self.since = is_uneven.then(|| self.since.unwrap_or(now));
+        self.since.is_some_and(|since| now >= since + 2 * memory || self.changed_at.is_some_and(|at| now < at + memory))
+    }
+}
+
+impl Sharing {
+    /// The rows whose leases this instance needs for the fleet to be even.
+    pub(super) fn asks(&mut self, scene: Scene<'_>, would_take: &BTreeSet<ShardId>) -> Vec<Lease> {
+        let Scene { table, local, settings, .. } = scene;
+        let most = if table.holds_back(local).is_some() { 0 } else { settings.max_leases };
+        let mut held: Vec<HeldShard<'_>> = table.rows().filter_map(|row| held_shard(scene, row, would_take)).collect();
+        let weight = |shard: &ShardId| table.row(shard).and_then(|row| row.weight);
+        let is_weighed = settings.balance_by_throughput && held.iter().all(|held| weight(held.shard).is_some());
+        let load = |shard: &ShardId| if is_weighed { load_of(weight(shard).unwrap_or(0)) } else { 0 };
+        for held in &mut held {
+            held.load = load(held.shard);
+        }
+        // Under this owner id, `held` contains only the leases that others requested, and those of a twin. Some may have
+        // been released since the rows were read.
+        let given: BTreeSet<&ShardId> =
+            held.iter().filter(|held| *held.owner == *table.me).map(|held| held.shard).collect();
+        let own = local.shards.iter().filter(|(shard, view)| view.is_share() && !given.contains(shard));
+        let own = own.fold(Share::default(), |own, (shard, _)| own + Share { leases: 1, load: load(shard) });
+        let mut balance = Balance::new(&table.me, own, &held, &local.elsewhere);
+
+        let is_uneven = is_weighed && balance.next_move(UNEVEN, most).is_some();
+        let is_due = self.imbalance.is_due(is_uneven, &balance.members(), settings.weight_memory(), table.read_at);
+        let measure = if is_weighed { is_due.then_some(EVEN) } else { Some(Measure::Leases) };
+        let mut wanted = measure.map_or_else(Vec::new, |measure| balance.even_out(measure, most));
+        self.shares = balance.into_shares();
+        wanted.sort();
+        wanted.into_iter().filter_map(|shard| table.row(shard).cloned()).collect()
+    }
 }
 
 /// Who holds the shard of a row, or is about to. For this instance's own shards, the row counts only if another
@@ -51,22 +105,46 @@ fn held_shard<'a>(scene: Scene<'_>, row: &'a Lease, would_take: &BTreeSet<ShardI
     if row.is_ended() || !row.is_of_stream(scene.stream.created) || table.is_expired(shard) {
         return None;
     }
-    match (row.owner.as_deref(), row.wanted_by.as_deref()) {
+    let (owner, request) = match (row.owner.as_deref(), row.wanted_by.as_deref()) {
         (Some(owner), Some(requester)) if requester == me && table.is_overdue(shard) => {
-            Some(HeldShard { shard, owner, request: HandOverRequest::Unmovable })
+            (owner, HandOverRequest::Unmovable)
         }
-        (Some(owner), Some(requester)) => Some(HeldShard { shard, owner, request: HandOverRequest::By(requester) }),
-        (Some(owner), None) => {
-            // Another program knows no requests, and may fail on a row that changed.
-            let can_move = would_take.contains(shard) && !row.is_foreign;
-            let request = if can_move { HandOverRequest::None } else { HandOverRequest::Unmovable };
-            // Other instances count the rows of a twin for this owner id (E4). If this one did not, shards could move
-            // for ever, and no twin would keep a lease for long enough to be noticed.
-            (owner != me || !table.ownership.has(row)).then_some(HeldShard { shard, owner, request })
+        (Some(owner), Some(requester)) => (owner, HandOverRequest::By(requester)),
+        // Other instances count the rows of a twin for this owner id (E4). If this one did not, shards could move for
+        // ever, and no twin would keep a lease for long enough to be noticed.
+        (Some(owner), None) if owner == me && table.ownership.has(row) => return None,
+        // Another program knows no requests, and may fail on a row that changed.
+        (Some(owner), None) if would_take.contains(shard) && !row.is_foreign => (owner, HandOverRequest::None),
+        (Some(owner), None) => (owner, HandOverRequest::Unmovable),
+        (None, Some(requester)) if requester != me => (requester, HandOverRequest::By(requester)),
+        (None, _) => return None,
+    };
+    Some(HeldShard { shard, owner, request, load: 0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // E8
+    #[test]
+    fn an_imbalance_must_last_unless_the_members_have_just_changed() {
+        let (start, mut imbalance) = (Instant::now(), Imbalance::default());
+        // Seconds, the members, whether the loads are uneven, and whether shards move.
+        let table = [
+            (0, "a b", true, true),
+            (3, "a b", false, false),
+            (40, "a b", true, false),
+            (99, "a b", true, false),
+            (100, "a b", true, true),
+            (103, "a b", false, false),
+            (106, "a b", true, false),
+            (109, "a c", true, true),
+            (139, "a c", true, false),
+        ];
+        for (seconds, members, is_uneven, moves) in table {
+            let (members, now) = (members.split(' ').collect(), start + Duration::from_secs(seconds));
+            assert_eq!(imbalance.is_due(is_uneven, &members, Duration::from_secs(30), now), moves, "{seconds} s");
         }
-        (None, Some(requester)) => {
-            (requester != me).then_some(HeldShard { shard, owner: requester, request: HandOverRequest::By(requester) })
-        }
-        (None, None) => None,
     }
 }

@@ -141,6 +141,19 @@ impl LeaseTable {
         self.expiry.is_unchanged_for(shard, time, self.read_at)
     }
 
+    /// Whether the owner has missed a renewal.
+    pub(super) fn is_late(&self, shard: &ShardId) -> bool {
+        self.expiry.is_same_as(shard, self.renew_interval * 19 / 10, self.read_at)
+    }
+
+    /// Whether these are the last rows again, but for renewals and progress.
+    pub(super) fn has_same_owners(&self, leases: &Leases) -> bool {
+        let is_same = |new: &Lease| {
+            self.row(&new.key.shard).is_some_and(|old| (old.epoch, &old.owner) == (new.epoch, &new.owner))
+        };
+        leases.unreadable.is_empty() && leases.rows.len() == self.rows.len() && leases.rows.iter().all(is_same)
+    }
+
     /// Whether another instance holds the shard, and has been seen to write.
     pub(super) fn is_elsewhere(&self, shard: &ShardId) -> bool {
         self.row(shard).is_some_and(|row| self.is_anothers(row))

@@ -102,6 +102,11 @@ impl Takes {
         }
     }
 
+    /// Whether no shard waits to be opened.
+    pub(super) fn is_empty(&self) -> bool {
+        self.candidates.is_empty() && self.stale_sightings == 0 && !self.has_given_up
+    }
+
     /// Whether the shard has a row or was listed lately. Counts it if not.
     fn is_fresh(&mut self, Scene { stream, table, .. }: Scene<'_>, shard: &ListedShard) -> bool {
         let is_fresh = table.row(&shard.id).is_some() || stream.shards.was_seen_lately(&shard.id, table.read_at);

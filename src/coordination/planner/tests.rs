@@ -47,7 +47,7 @@ impl Driven {
             self.planner.handle(input, &Local::default(), self.now);
             while let Some(action) = self.planner.poll_action() {
                 match action {
-                    Action::ReadRows => inputs.push(Input::Rows(Ok(rows.split_whitespace().map(row).collect()))),
+                    Action::ReadRows(_) => inputs.push(Input::Rows(Ok(rows.split_whitespace().map(row).collect()))),
                     Action::Open(steps) => {
                         rounds.extend(
                             Some(steps.iter().map(text).collect::<Vec<_>>().join(" ")).filter(|t| !t.is_empty()),

@@ -7,8 +7,10 @@ mod even_shares;
 mod hand_over;
 mod lost_owners;
 mod outages;
+mod rest;
 mod slow_start;
 mod streams;
+mod throughput;
 mod unable;
 
 const EIGHT: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];

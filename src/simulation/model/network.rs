@@ -21,6 +21,7 @@ use super::{
     script::{Fault, Script},
     scripted_table::TableOp,
     spoilable_table::SpoilableTable,
+    stale_reads::StaleReads,
 };
 use crate::{
     error::service::StoreError,
@@ -90,6 +91,7 @@ pub(crate) struct NetworkedTable {
     rows: Arc<FleetTable>,
     pub(crate) script: Script<TableOp, StoreError>,
     state: Arc<Mutex<State>>,
+    stale: StaleReads,
 }
 
 #[derive(Debug)]
@@ -135,13 +137,20 @@ enum Outcome {
 
 impl NetworkedTable {
     /// `lag`: the upper bound for the time that a request, and a response, takes, in milliseconds.
-    pub(crate) fn new(network: &Arc<Network>, rows: &Arc<FleetTable>, (ttl, lag): (Duration, u64), rng: Rng) -> Self {
+    pub(crate) fn new(
+        network: &Arc<Network>,
+        rows: &Arc<FleetTable>,
+        (ttl, lag): (Duration, u64),
+        mut rng: Rng,
+    ) -> Self {
+        let stale = StaleReads::new(Rng(rng.below(u64::MAX)), Duration::from_secs(10));
         let state = State { rng, lag, ttl, calls: BTreeMap::new(), deadlines: BTreeMap::new() };
         Self {
             network: Arc::clone(network),
             rows: Arc::clone(rows),
             script: Script::new(),
             state: Arc::new(Mutex::new(state)),
+            stale,
         }
     }
 
@@ -228,6 +237,15 @@ impl LeaseStore for NetworkedTable {
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         let (consumer, stream) = (consumer.to_owned(), stream.to_owned());
         self.call(TableOp::Leases, None, move |rows| at_once(rows.read_leases(&consumer, &stream)))
+    }
+
+    fn read_stale<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        let [stream] = streams else { return None };
+        Some(Box::pin(async move { Ok(vec![Ok(self.stale.of(stream, self.read_leases(consumer, stream).await?))]) }))
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {

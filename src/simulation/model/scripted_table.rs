@@ -1,16 +1,27 @@
 //! The lease table as one instance sees it.
 
-use std::sync::Arc;
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use futures::{FutureExt, future::join_all};
+use kinesis_stream_support::Rng;
 
-use super::script::{Fault, Rule, Script};
+use super::{
+    script::{Fault, Rule, Script},
+    stale_reads::StaleReads,
+};
 use crate::{
     error::service::StoreError,
     lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     types::id::ShardId,
+    util::mutex::lock,
 };
+
+/// What the script notes of an eventually consistent read.
+pub(crate) const STALE: &str = "stale";
 
 /// The kinds of calls on a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,11 +41,21 @@ pub(crate) enum TableOp {
 pub(crate) struct ScriptedTable {
     rows: Arc<dyn LeaseStore>,
     pub(crate) script: Script<TableOp, StoreError>,
+    stale: Mutex<StaleReads>,
 }
 
 impl ScriptedTable {
     pub(crate) fn new(rows: &Arc<dyn LeaseStore>) -> Self {
-        Self { rows: Arc::clone(rows), script: Script::new() }
+        Self {
+            rows: Arc::clone(rows),
+            script: Script::new(),
+            stale: Mutex::new(StaleReads::new(Rng(0), Duration::ZERO)),
+        }
+    }
+
+    /// From now on, a row of an eventually consistent read may lag by up to this long.
+    pub(crate) fn read_stale_rows(&self, rng: Rng, most: Duration) {
+        *lock(&self.stale) = StaleReads::new(rng, most);
     }
 
     /// Makes these calls fail without effect.
@@ -81,6 +102,22 @@ impl LeaseStore for ScriptedTable {
     ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
         let each = join_all(streams.iter().map(|stream| self.rows.read_leases(consumer, stream)));
         Some(self.call((TableOp::Leases, None, String::new()), each.map(Ok).boxed()))
+    }
+
+    fn read_stale<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        let each = async move {
+            let mut each = Vec::new();
+            for stream in streams {
+                let fresh = self.rows.read_leases(consumer, stream).await;
+                each.push(fresh.map(|fresh| lock(&self.stale).of(stream, fresh)));
+            }
+            Ok(each)
+        };
+        Some(self.call((TableOp::Leases, None, STALE.to_owned()), each.boxed()))
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {

@@ -21,6 +21,7 @@ use crate::{
             checkpointer::Checkpointer,
             reading_state::{Reading, TermView},
             store_op::{StoreOp, StoredProgress},
+            throughput::Throughput,
             write_rate::WriteRate,
         },
         tracker::{Tracker, Watermark},
@@ -59,6 +60,8 @@ pub(crate) struct LeaseTerm {
     checkpointer: Checkpointer,
     saved_at: Instant,
     commits: WriteRate,
+    /// None unless the row keeps a weight.
+    pub(super) throughput: Option<Throughput>,
     /// From then on another instance may hold the shard: the sending time of the last successful write plus the time to
     /// live (E3).
     deadline: Instant,
@@ -85,6 +88,7 @@ impl LeaseTerm {
             checkpointer: Checkpointer::new(row),
             saved_at: sent_at,
             commits: WriteRate::default(),
+            throughput: None,
             deadline: sent_at + settings.lease_ttl,
             renew_at: sent_at + settings.renew_interval,
             retry: None,

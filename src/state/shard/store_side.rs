@@ -20,6 +20,7 @@ use crate::{
         lease_term::LeaseTerm,
         reading_state::Reading,
         store_op::{StoreOp, StoredProgress},
+        throughput::Throughput,
     },
     status::stats::{ShardState, ShardStats},
     types::{
@@ -37,6 +38,8 @@ const FULL_WARNING: Duration = Duration::from_secs(30);
 pub(crate) struct InFlightOp {
     pub(crate) store_op: StoreOp,
     pub(crate) held: Held,
+    /// What a renewal or checkpoint stores as the weight of the shard.
+    pub(crate) weight: Option<u64>,
     /// The generation for which the call was due.
     generation: u64,
     /// Few such calls are under way at once: a renewal, or a write for a lease that is being given up.
@@ -69,6 +72,8 @@ impl Shard {
         let mut term = LeaseTerm::new(held, sent_at, lease.checkpoint.clone(), &context.settings);
         term.renew_earlier(context.next_renewal_phase(), &context.settings);
         self.write(|inner| {
+            let (memory, totals) = (context.settings.weight_memory(), (inner.counts.records, inner.counts.bytes));
+            term.throughput = lease.weight.map(|weight| Throughput::new(weight, memory, totals, sent_at));
             inner.term = Some(term);
             inner.counts.checkpoint = lease.checkpoint.clone().map(|checkpoint| (checkpoint, sent_at));
         });
@@ -184,7 +189,9 @@ impl Shard {
             rate = term.count_commit(&store_op, &inner.tracker, now);
             term.op_sent(&store_op);
             let generation = inner.tracker.generation();
-            NextOp::Send(InFlightOp { store_op, held: term.held.clone(), generation, is_bounded })
+            let totals = (inner.counts.records, inner.counts.bytes);
+            let weight = term.throughput.as_mut().map(|throughput| throughput.weigh(totals, now));
+            NextOp::Send(InFlightOp { store_op, held: term.held.clone(), weight, generation, is_bounded })
         });
         if let Some(rate) = rate {
             self.context.warn_of_many_writes(&self.id, rate);

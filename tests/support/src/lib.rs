@@ -1,6 +1,7 @@
 //! What only the tests, examples and benches of kinesis-stream need:
 //!
 //! - [`canned`]: a Kinesis that answers from templates, for benchmarks;
+//! - [`CapacityMeter`]: the capacity units that a DynamoDB reports;
 //! - [`chain()`]: an error with its causes, as one line;
 //! - [`earthquakes`]: real data to put into a stream;
 //! - [`Rng`] and [`seeds()`]: randomized tests that can be replayed;
@@ -9,6 +10,7 @@
 //! It also has everything of [`kinesis_stream_testing`]: the emulators and their faults.
 
 pub mod canned;
+mod capacity;
 mod chain;
 pub mod earthquakes;
 mod rng;
@@ -18,6 +20,7 @@ pub mod tls;
 pub use kinesis_stream_testing::*;
 
 pub use self::{
+    capacity::{CapacityMeter, Units},
     chain::chain,
     rng::Rng,
     seeds::{ReplayHint, seeds},

@@ -55,7 +55,7 @@ public final class Worker {
         System.exit(0);
     }
 
-    /** A scheduler with short intervals. */
+    /** A scheduler with short intervals, or with {@code --intervals default} those of the KCL for leases. */
     static Scheduler scheduler(Options options, ShardRecordProcessorFactory processors) {
         var kinesis = client(KinesisAsyncClient.builder(), options, "--kinesis");
         var dynamoDb = client(DynamoDbAsyncClient.builder(), options, "--dynamodb");
@@ -68,10 +68,12 @@ public final class Worker {
                 cloudWatch,
                 options.text("--worker"),
                 processors);
-        var leases = configs.leaseManagementConfig()
-                .failoverTimeMillis(FAILOVER_MILLIS)
-                .shardSyncIntervalMillis(1_000)
-                .listShardsCacheAllowedAgeInSeconds(1);
+        var leases = configs.leaseManagementConfig();
+        if (!"default".equals(options.values().get("--intervals"))) {
+            leases.failoverTimeMillis(FAILOVER_MILLIS)
+                    .shardSyncIntervalMillis(1_000)
+                    .listShardsCacheAllowedAgeInSeconds(1);
+        }
         var coordinator = configs.coordinatorConfig()
                 .parentShardPollIntervalMillis(200)
                 .shardConsumerDispatchPollIntervalMillis(100)

@@ -1,0 +1,66 @@
+//! The weight of a shard (E8): pure, with the time passed in.
+
+use tokio::time::{Duration, Instant};
+
+/// A record counts as at least this many bytes: a shard takes as many such records as its byte limit allows.
+const LEAST_RECORD: u64 = 1_024;
+
+/// The records and bytes that were read of a shard so far.
+pub(super) type Totals = (u64, u64);
+
+/// A moving average of the bytes a second that are read.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Throughput {
+    weight: u64,
+    /// About this much of the past counts.
+    memory: Duration,
+    counted: (Instant, Totals),
+}
+
+impl Throughput {
+    /// Continues from the weight that the last owner stored.
+    pub(super) fn new(weight: u64, memory: Duration, totals: Totals, now: Instant) -> Self {
+        Self { weight, memory, counted: (now, totals) }
+    }
+
+    /// Enters what was read since the last call, and returns the weight.
+    pub(super) fn weigh(&mut self, totals: Totals, now: Instant) -> u64 {
+        let (since, (records, bytes)) = self.counted;
+        // Many tiny steps would lose most of each to rounding.
+        if now - since >= self.memory / 30 {
+            let read = u128::from((totals.1 - bytes).max((totals.0 - records) * LEAST_RECORD));
+            let (memory, time) = (self.memory.as_millis(), (now - since).as_millis());
+            let weight = (u128::from(self.weight) * memory + read * 1_000) / (memory + time).max(1);
+            (self.weight, self.counted) = (u64::try_from(weight).unwrap_or(u64::MAX), (now, totals));
+        }
+        self.weight
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // E8
+    #[test]
+    fn the_weight_approaches_the_throughput_however_often_it_is_asked_for() {
+        // The stored weight, records a second, bytes a record, milliseconds between writes, and the weight in the end.
+        let table = [
+            (0, 100, 5_000, 3_000, 500_000),
+            (0, 100, 5_000, 20, 500_000),
+            (0, 100, 10, 1_000, 102_400),
+            (9_000_000, 50, 2_000, 1_000, 100_000),
+            (u64::MAX, 0, 0, 3_000, 0),
+        ];
+        for (stored, records, bytes, gap, expected) in table {
+            let start = Instant::now();
+            let mut throughput = Throughput::new(stored, Duration::from_secs(30), (0, 0), start);
+            let mut weight = stored;
+            for millis in (1..=1_800_000 / gap).map(|write| write * gap) {
+                let read = records * millis / 1_000;
+                weight = throughput.weigh((read, read * bytes), start + Duration::from_millis(millis));
+            }
+            assert!(weight.abs_diff(expected) <= expected / 100, "{weight} for {expected}");
+        }
+    }
+}
