@@ -104,7 +104,8 @@ impl FromStr for Position {
             return Ok(position);
         }
         let with_zone = unix_time(&text).or_else(|| time_with_zone(&text));
-        let time = with_zone.or_else(|| time_in_utc(&text)).ok_or_else(|| format!("invalid position: {FORMS}"))?;
+        let time =
+            with_zone.or_else(|| time_in_utc(&text)).ok_or_else(|| format!("invalid position: expected {FORMS}"))?;
         if time < KINESIS_BEGAN {
             return Err(format!("this is {time}, before Kinesis began; the oldest record is at `horizon`"));
         }

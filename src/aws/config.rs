@@ -163,7 +163,7 @@ pub(crate) fn check_call_timeout(limit: Duration) -> Result<(), KinesisError> {
     if (SHORTEST_CALL..=LONGEST_CALL).contains(&limit) {
         return Ok(());
     }
-    Err(KinesisError::invalid("call_timeout", format!("1 ms to 1 h; given: {limit:?}")))
+    Err(KinesisError::invalid("call_timeout", format!("expected 1 ms to 1 h; given: {limit:?}")))
 }
 
 /// Sets the attempt timeout, unless the configuration sets or disables it.
@@ -384,7 +384,7 @@ mod tests {
         for limit in [Duration::ZERO, Duration::from_micros(999), LONGEST_CALL + Duration::from_nanos(1), Duration::MAX]
         {
             let refused = check_call_timeout(limit).unwrap_err().to_string();
-            assert_eq!(refused, format!("invalid call_timeout: 1 ms to 1 h; given: {limit:?}"));
+            assert_eq!(refused, format!("invalid call_timeout: expected 1 ms to 1 h; given: {limit:?}"));
         }
     }
 

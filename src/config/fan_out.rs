@@ -80,7 +80,7 @@ impl FanOut {
                 } else {
                     format!("arn:<partition>:kinesis:<region>:<account>:stream/{stream}")
                 };
-                let problem = format!("{stream}/consumer/<name>:<created> is needed; given: {arn:?}");
+                let problem = format!("expected {stream}/consumer/<name>:<created>; given: {arn:?}");
                 Err(KinesisError::invalid("fan_out", problem))
             }
         }
@@ -116,7 +116,7 @@ mod tests {
         }
         let theirs = "arn:aws:kinesis:eu-west-1:210987654321:stream/s";
         let refused = arn("stream/s/consumer/alerts:1700000000").check(theirs).unwrap_err().to_string();
-        assert!(refused.contains(&format!("{theirs}/consumer/<name>:<created> is needed")), "{refused}");
+        assert!(refused.contains(&format!("{theirs}/consumer/<name>:<created>; given")), "{refused}");
         let bad = [
             (FanOut::registered(""), "1 to 128"),
             (FanOut::registered("a b"), "' '"),

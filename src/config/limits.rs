@@ -38,18 +38,18 @@ where
     if given >= least && given <= most {
         return Ok(());
     }
-    Err(KinesisError::invalid(what, format!("{least:?} to {most:?}; given: {given:?}")))
+    Err(KinesisError::invalid(what, format!("expected {least:?} to {most:?}; given: {given:?}")))
 }
 
 /// Whether a consumer or an owner can have this name.
 pub(crate) fn check_name(what: &'static str, name: &str) -> Result<(), KinesisError> {
-    if name.is_empty() { Err(KinesisError::invalid(what, "1 character at least; given: 0")) } else { Ok(()) }
+    if name.is_empty() { Err(KinesisError::invalid(what, "expected at least 1 character; given: 0")) } else { Ok(()) }
 }
 
 /// Whether a stream can have this name.
 pub(crate) fn check_stream_name(name: &str) -> Result<(), KinesisError> {
     let invalid = |given: String| {
-        let limit = format!("1 to {STREAM_NAME} characters out of letters, digits, '_', '.' and '-'; given: {given}");
+        let limit = format!("expected 1 to {STREAM_NAME} letters, digits, '_', '.' and '-'; given: {given}");
         KinesisError::invalid("stream name", limit)
     };
     if let Some(invalid_char) = name.chars().find(|c| !(c.is_ascii_alphanumeric() || "_.-".contains(*c))) {
@@ -65,9 +65,10 @@ pub(crate) fn check_stream_name(name: &str) -> Result<(), KinesisError> {
 pub(crate) fn check_partition_key(key: &str) -> Result<(), KinesisError> {
     match key.chars().count() {
         1..=PARTITION_KEY => Ok(()),
-        length => {
-            Err(KinesisError::invalid("partition key", format!("1 to {PARTITION_KEY} characters; given: {length}")))
-        }
+        length => Err(KinesisError::invalid(
+            "partition key",
+            format!("expected 1 to {PARTITION_KEY} characters; given: {length}"),
+        )),
     }
 }
 
@@ -82,7 +83,7 @@ pub(crate) fn check_record(key: &str, data: usize) -> Result<(), KinesisError> {
     match data.saturating_add(key.len()) {
         ..=RECORD => Ok(()),
         size => {
-            let problem = format!("at most {RECORD} bytes of data, headers and partition key together; given: {size}");
+            let problem = format!("expected at most {RECORD} bytes of data, headers and partition key; given: {size}");
             Err(KinesisError::invalid("record size", problem))
         }
     }
@@ -131,16 +132,16 @@ mod tests {
     fn a_refusal_names_the_limit_and_the_given_value() {
         assert_eq!(
             problem(check_stream_name(&"x".repeat(129))),
-            "invalid stream name: 1 to 128 characters out of letters, digits, '_', '.' and '-'; given: 129"
+            "invalid stream name: expected 1 to 128 letters, digits, '_', '.' and '-'; given: 129"
         );
         assert_eq!(
             problem(check_stream_name("a/b")),
-            "invalid stream name: 1 to 128 characters out of letters, digits, '_', '.' and '-'; given: '/' among them"
+            "invalid stream name: expected 1 to 128 letters, digits, '_', '.' and '-'; given: '/' among them"
         );
-        assert_eq!(problem(check_partition_key("")), "invalid partition key: 1 to 256 characters; given: 0");
+        assert_eq!(problem(check_partition_key("")), "invalid partition key: expected 1 to 256 characters; given: 0");
         assert_eq!(
             problem(check_record("key", 10 << 20)),
-            "invalid record size: at most 10485760 bytes of data, headers and partition key together; given: 10485763"
+            "invalid record size: expected at most 10485760 bytes of data, headers and partition key; given: 10485763"
         );
     }
 }

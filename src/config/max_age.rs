@@ -37,9 +37,9 @@ impl MaxAge {
     pub(crate) fn check(&self, has_dead_letter: bool) -> Result<(), KinesisError> {
         let invalid = |problem| Err(KinesisError::invalid("too_old", problem));
         match (self.limit, self.too_old) {
-            (None, Some(_)) => invalid("it needs max_age, which says what is too old; given: too_old alone"),
+            (None, Some(_)) => invalid("expected max_age, which says what is too old; given: too_old alone"),
             (Some(_), Some(TooOld::DeadLetter)) if !has_dead_letter => {
-                invalid("dead letters need dead_letter or dead_letter_with; given: TooOld::DeadLetter without it")
+                invalid("expected dead_letter or dead_letter_with; given: TooOld::DeadLetter without either")
             }
             (limit, _) => within("max_age", limit.unwrap_or(SHORTEST), SHORTEST, LONGEST),
         }

@@ -59,10 +59,10 @@ pub(crate) fn check_stream(stream: &str) -> Result<(), KinesisError> {
     }
     let invalid = |problem: String| Err(KinesisError::invalid("stream ARN", problem));
     match StreamArn::parse(stream) {
-        None => invalid(format!("{FORM} is needed; given: {stream:?}")),
+        None => invalid(format!("expected {FORM}; given: {stream:?}")),
         Some(arn) => match arn.expected_partition() {
             Some(partition) if partition != arn.partition => {
-                invalid(format!("the region {} is in the partition {partition}; given: {stream:?}", arn.region))
+                invalid(format!("expected the partition {partition} for the region {}; given: {stream:?}", arn.region))
             }
             _ => Ok(()),
         },
@@ -74,7 +74,7 @@ pub(crate) fn check_stream(stream: &str) -> Result<(), KinesisError> {
 pub(crate) fn check_region(stream: &str, region: &str) -> Result<(), KinesisError> {
     match StreamArn::parse(stream) {
         Some(arn) if arn.region != region => {
-            let problem = format!("a stream in {region}, the region of this broker, is needed; given: {stream:?}");
+            let problem = format!("expected a stream in {region}, the region of this broker; given: {stream:?}");
             Err(KinesisError::invalid("stream ARN", problem))
         }
         _ => Ok(()),
@@ -103,14 +103,14 @@ mod tests {
         }
         let bad = [
             ("a:b", "invalid stream name: "),
-            ("arn:aws:kinesis:eu-west-1:123456789012:stream/", "stream/<name> is needed"),
-            ("arn:aws:kinesis:eu-west-1:123456789012:stream/a b", "stream/<name> is needed"),
-            ("arn:aws:kinesis:eu-west-1:12345:stream/orders", "stream/<name> is needed"),
-            ("arn:aws:kinesis::123456789012:stream/orders", "stream/<name> is needed"),
-            ("arn:aws:dynamodb:eu-west-1:123456789012:stream/orders", "stream/<name> is needed"),
-            ("arn:aws:kinesis:eu-west-1:123456789012:stream/orders/consumer/a:1", "stream/<name> is needed"),
-            ("arn:aws:kinesis:cn-north-1:123456789012:stream/orders", "cn-north-1 is in the partition aws-cn"),
-            ("arn:aws-cn:kinesis:eu-west-1:123456789012:stream/orders", "eu-west-1 is in the partition aws;"),
+            ("arn:aws:kinesis:eu-west-1:123456789012:stream/", "stream/<name>; given"),
+            ("arn:aws:kinesis:eu-west-1:123456789012:stream/a b", "stream/<name>; given"),
+            ("arn:aws:kinesis:eu-west-1:12345:stream/orders", "stream/<name>; given"),
+            ("arn:aws:kinesis::123456789012:stream/orders", "stream/<name>; given"),
+            ("arn:aws:dynamodb:eu-west-1:123456789012:stream/orders", "stream/<name>; given"),
+            ("arn:aws:kinesis:eu-west-1:123456789012:stream/orders/consumer/a:1", "stream/<name>; given"),
+            ("arn:aws:kinesis:cn-north-1:123456789012:stream/orders", "partition aws-cn for the region cn-north-1"),
+            ("arn:aws-cn:kinesis:eu-west-1:123456789012:stream/orders", "partition aws for the region eu-west-1"),
         ];
         for (stream, problem) in bad {
             let refused = check_stream(stream).unwrap_err().to_string();

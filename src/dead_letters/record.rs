@@ -58,7 +58,7 @@ mod tests {
         }
         let most = (10 << 20) - 2;
         let refusal = record(&with(&[], &vec![b'.'; most]), DeadLetterFormat::Json).unwrap_err().to_string();
-        assert!(refusal.starts_with("invalid record size: at most 10485760 bytes"), "{refusal}");
+        assert!(refusal.starts_with("invalid record size: expected at most 10485760 bytes"), "{refusal}");
     }
 
     fn bytes() -> impl Strategy<Value = Bytes> {

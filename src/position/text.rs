@@ -59,7 +59,7 @@ impl FromStr for KinesisPosition {
             _ if text.eq_ignore_ascii_case("latest") => Some(Self::latest()),
             _ => text.strip_suffix("ago").and_then(passed).map(Self::ago).or_else(|| time(text).map(Self::timestamp)),
         };
-        let given = || KinesisError::invalid("position", format!("{FORMS}; given: {:?}", cut(text)));
+        let given = || KinesisError::invalid("position", format!("expected {FORMS}; given: {:?}", cut(text)));
         position.ok_or_else(given)
     }
 }
@@ -131,14 +131,14 @@ mod tests {
         assert_eq!(serde_json::to_string(&position).unwrap(), r#""1h ago""#);
         assert_eq!(serde_json::from_str::<KinesisPosition>(r#""1h ago""#).unwrap(), position);
         let refused = serde_json::from_str::<KinesisPosition>(r#""newest""#).unwrap_err();
-        assert!(refused.to_string().starts_with("invalid position: horizon"), "{refused}");
+        assert!(refused.to_string().starts_with("invalid position: expected horizon"), "{refused}");
     }
 
     #[test]
     fn another_text_is_refused_with_the_forms_that_are_known() {
         for text in ["", "newest", "2026-13-01T00:00:00Z", "ago", "h ago", "5y ago", "-5s ago", "at shard", "5.5"] {
             let refused = text.parse::<KinesisPosition>().unwrap_err().to_string();
-            assert!(refused.starts_with("invalid position: horizon, latest"), "{refused}");
+            assert!(refused.starts_with("invalid position: expected horizon, latest"), "{refused}");
             assert!(refused.ends_with(&format!("given: {text:?}")), "{refused}");
         }
     }

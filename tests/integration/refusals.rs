@@ -123,7 +123,7 @@ async fn connecting_fails_with_a_call_timeout_out_of_range() {
     for limit in [Duration::ZERO, Duration::from_micros(999), Duration::from_secs(3_601), Duration::MAX] {
         let broker = KinesisBroker::new().endpoint("http://127.0.0.1:1").test_credentials().call_timeout(limit);
         let error = broker.connect().await.unwrap_err();
-        assert_eq!(invalid(&error), ("call_timeout", format!("1 ms to 1 h; given: {limit:?}").as_str()));
+        assert_eq!(invalid(&error), ("call_timeout", format!("expected 1 ms to 1 h; given: {limit:?}").as_str()));
     }
 }
 

@@ -434,7 +434,7 @@ async fn errors_say_what_to_do() {
     let missing = run(words(&format!("shards --stream nope {access}"))).await.failed(1);
     assert!(missing.starts_with("error: cannot list the shards of nope: ") && missing.contains("nope"), "{missing}");
     let unknown = site.run("reset --to newest").await.failed(2);
-    assert!(unknown.contains("invalid position: horizon, latest, a time"), "{unknown}");
+    assert!(unknown.contains("invalid position: expected horizon, latest, a time"), "{unknown}");
     let screen = site.run("top").await.failed(1);
     assert!(screen.contains("`top` needs a terminal"), "{screen}");
 }

@@ -50,15 +50,15 @@ async fn after_half_a_minute_at_the_bound_a_warning_names_the_oldest_open_record
     let mut subscription = harness.instance("me").subscribe(horizon().max_in_flight(4)).await;
     let mut held = take(&mut subscription, 4).await;
     sleep(seconds(29)).await;
-    assert_eq!(logged.with("stands still"), Vec::<String>::new());
+    assert_eq!(logged.with("is stalled"), Vec::<String>::new());
     sleep(seconds(600)).await;
-    let said = logged.with("stands still");
+    let said = logged.with("is stalled");
     assert_eq!(said.len(), 1);
     assert!(["stream=s", "shard=a", "sequence_number=a0"].iter().all(|word| said[0].contains(word)), "{said:?}");
     held.remove(0).ack();
     held.extend(take(&mut subscription, 1).await);
     sleep(seconds(60)).await;
-    assert!(logged.with("stands still")[1].contains("sequence_number=a1"));
+    assert!(logged.with("is stalled")[1].contains("sequence_number=a1"));
 }
 
 // L8
@@ -96,7 +96,7 @@ async fn a_shard_that_makes_progress_at_its_bound_logs_no_warning() {
         held.remove(0).ack();
         held.push(next(&mut subscription).await);
     }
-    assert_eq!(logged.with("stands still"), Vec::<String>::new());
+    assert_eq!(logged.with("is stalled"), Vec::<String>::new());
 }
 
 // A5

@@ -290,7 +290,7 @@ impl Shard {
             let bound = if self.returned_bytes.is_full() { "max_buffered_bytes" } else { "max_in_flight" };
             tracing::warn!(
                 stream = %self.context.stream, shard = %self.id, sequence_number = %oldest, ?age, open, bound,
-                "the shard stands still: its unsettled records have reached a bound, and this one is the oldest"
+                "the shard is stalled: its unsettled records have reached a bound, and this one is the oldest"
             );
         }
     }

@@ -118,7 +118,7 @@ async fn a_bound_that_keeps_batches_from_filling_is_told_once_and_a_wrong_size_i
     assert_eq!(logs.with("set `max_in_flight` to at least twice their size").len(), 1);
     for size in [0, 10_001] {
         let refused = me.subscribe(horizon()).await.map_ok(text).batches(size).unwrap_err();
-        assert_eq!(refused.to_string(), format!("invalid batch size: 1 to 10000; given: {size}"));
+        assert_eq!(refused.to_string(), format!("invalid batch size: expected 1 to 10000; given: {size}"));
     }
 }
 

@@ -17,9 +17,9 @@ use crate::{
 #[tokio::test(start_paused = true)]
 async fn a_batch_size_outside_the_limits_fails_with_both_values_and_ends_the_subscription() {
     let table = [
-        (0, 10_000, "invalid batch size: 1 to 10000; given: 0"),
-        (10_001, 100_000, "invalid batch size: 1 to 10000; given: 10001"),
-        (usize::MAX, 100_000, "invalid batch size: 1 to 10000; given: 18446744073709551615"),
+        (0, 10_000, "invalid batch size: expected 1 to 10000; given: 0"),
+        (10_001, 100_000, "invalid batch size: expected 1 to 10000; given: 10001"),
+        (usize::MAX, 100_000, "invalid batch size: expected 1 to 10000; given: 18446744073709551615"),
         (
             51,
             101,

@@ -127,7 +127,11 @@ async fn a_record_that_no_dead_letter_can_hold_is_yielded_as_an_error() {
     }
     causes.sort();
     assert_eq!(causes[0], "kinesis:PutRecord failed: Rejected");
-    assert!(causes[1].contains("nothing was sent: invalid record size: at most 10485760 bytes"), "{}", causes[1]);
+    assert!(
+        causes[1].contains("nothing was sent: invalid record size: expected at most 10485760 bytes"),
+        "{}",
+        causes[1]
+    );
     sleep(seconds(2)).await;
     assert_eq!((dead_letters(&harness), seconds_of_writes(&me)), (vec!["a2".to_owned()], vec![0, 0]));
     assert_eq!(harness.checkpoint("a").await, "after a2");
