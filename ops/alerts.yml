@@ -1,7 +1,7 @@
 # Alerts on the metrics of kinesis-stream (feature `metrics`). Each has a test in alerts_test.yml.
 #
 # Change the job in KinesisConsumerInstanceDown to yours. `severity: page` wakes somebody, `severity: ticket` can wait
-# for the morning. docs/operations.md says what to do.
+# for the morning. docs/runbook.md says what to do.
 groups:
   - name: kinesis-consumer
     rules:
@@ -10,15 +10,15 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.consumer }} cannot read {{ $labels.stream }}: a permission, a table, a stream or a key is missing, or a lease row makes no sense"
-          description: Only a person can end this. /health on the instance and its log name the call that is denied.
+          summary: "{{ $labels.consumer }} cannot read {{ $labels.stream }}: a permission, a table, a stream or a key is missing, or a lease row is malformed"
+          description: This needs an operator. /health on the instance and its log name the call that is denied.
 
       - alert: KinesisConsumerStalled
         expr: max by (stream, consumer) (kinesis_consumer_health{health="stalled"}) == 1
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.consumer }} does not get on with {{ $labels.stream }}"
+          summary: "{{ $labels.consumer }} is stalled on {{ $labels.stream }}"
           description: >-
             The sink or the lease table fails, reads have no answer, a record is stuck, or shards have no instance.
             /health on the instance says which.
@@ -130,7 +130,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "Instances of {{ $labels.consumer }} lose their leases on {{ $labels.stream }}"
-          description: They stand still for longer than a lease lives, or cannot reach the lease table. Records are repeated.
+          description: They stall for longer than a lease lives, or cannot reach the lease table. Records are repeated.
 
   - name: kinesis-producer
     rules:

@@ -18,8 +18,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, stream: s, consumer: denied }
             exp_annotations:
-              summary: "denied cannot read s: a permission, a table, a stream or a key is missing, or a lease row makes no sense"
-              description: Only a person can end this. /health on the instance and its log name the call that is denied.
+              summary: "denied cannot read s: a permission, a table, a stream or a key is missing, or a lease row is malformed"
+              description: This needs an operator. /health on the instance and its log name the call that is denied.
       - eval_time: 2m
         alertname: KinesisConsumerStalled
       - eval_time: 3m
@@ -27,7 +27,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, stream: s, consumer: stalled }
             exp_annotations:
-              summary: stalled does not get on with s
+              summary: stalled is stalled on s
               description: >-
                 The sink or the lease table fails, reads have no answer, a record is stuck, or shards have no instance.
                 /health on the instance says which.

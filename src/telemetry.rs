@@ -102,7 +102,7 @@ enum Kind {
     Histogram,
 }
 
-/// Every metric: its name, kind, unit and description. `docs/operations.md` has the same list.
+/// Every metric: its name, kind, unit and description. `docs/monitoring.md` has the same list.
 const METRICS: &[(&str, Kind, Unit, &str)] = &[
     ("kinesis_consumer_records_total", Kind::Counter, Unit::Count, "Records read."),
     ("kinesis_consumer_bytes_total", Kind::Counter, Unit::Bytes, "Data and partition keys of the records read."),
@@ -389,7 +389,7 @@ mod tests {
     // L8
     #[test]
     fn every_metric_is_described_and_documented() {
-        let documented: Vec<&str> = include_str!("../docs/operations.md")
+        let documented: Vec<&str> = include_str!("../docs/monitoring.md")
             .lines()
             .filter_map(|line| line.strip_prefix("| `kinesis_consumer_"))
             .filter_map(|line| line.split('`').next())

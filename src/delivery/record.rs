@@ -233,7 +233,7 @@ impl<T> Delivery<T> {
     /// }
     /// ```
     ///
-    /// "Traces" in `docs/operations.md` shows how a trace goes on from the producer, through the headers.
+    /// "Traces" in `docs/monitoring.md` shows how a trace goes on from the producer, through the headers.
     pub fn span(&self) -> Span {
         let delivered = &self.acker.delivered;
         traces::process(&delivered.shard, delivered.epoch, &delivered.record.sequence_number, delivered.attempts)

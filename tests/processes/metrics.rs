@@ -85,7 +85,7 @@ async fn alerts_and_dashboard_use_only_metrics_and_labels_that_a_worker_has() {
 // P3
 #[test]
 fn alerts_on_publishing_use_only_documented_metrics() {
-    let documented = include_str!("../../docs/operations.md");
+    let documented = include_str!("../../docs/monitoring.md");
     let is_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     let names: BTreeSet<&str> =
         ALERTS.split(|letter| !is_name(letter)).filter(|word| word.starts_with("kinesis_producer_")).collect();

@@ -44,7 +44,7 @@ enum MetricKind {
     Histogram,
 }
 
-/// Every metric: its name, kind, unit and description. `docs/operations.md` has the same list.
+/// Every metric: its name, kind, unit and description. `docs/monitoring.md` has the same list.
 const METRICS: [(&str, MetricKind, Unit, &str); 9] = [
     ("kinesis_producer_records_total", MetricKind::Counter, Unit::Count, "Records stored."),
     (
@@ -172,7 +172,7 @@ mod tests {
     // P3
     #[test]
     fn every_metric_of_publishing_is_exported_and_documented() {
-        let documented: Vec<&str> = include_str!("../../../docs/operations.md")
+        let documented: Vec<&str> = include_str!("../../../docs/monitoring.md")
             .lines()
             .filter_map(|line| line.strip_prefix("| `kinesis_producer_"))
             .filter_map(|line| line.split('`').next())

@@ -1,4 +1,4 @@
-//! Holds the runbook in `docs/operations.md` to the code: a row for each warning and error that the library logs.
+//! Holds `docs/runbook.md` to the code: a row for each warning and error that the library logs.
 
 use std::{
     collections::BTreeSet,
@@ -83,7 +83,7 @@ fn the_runbook_has_every_warning_and_error_of_the_library() {
     let code: Vec<String> = code.map(|file| fs::read_to_string(file).unwrap()).collect();
     let logged: BTreeSet<Line> =
         code.iter().flat_map(|text| logged(text.split("#[cfg(test)]\nmod tests").next().unwrap())).collect();
-    let rows = include_str!("../../../docs/operations.md").lines().filter_map(|line| {
+    let rows = include_str!("../../../docs/runbook.md").lines().filter_map(|line| {
         let (level, rest) = line.strip_prefix("| ")?.split_once(" | ")?;
         let level = ["ERROR", "WARN"].into_iter().find(|known| level.starts_with(known))?;
         Some((level, rest.split(" | ").next()?.to_owned()))
