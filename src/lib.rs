@@ -5,51 +5,41 @@
 //! record.
 //!
 //! ```no_run
+//! use std::time::Duration;
+//!
 //! use kinesis_stream::prelude::*;
-//! use tokio::{
-//!     select,
-//!     signal::unix::{SignalKind, signal},
-//! };
+//!
+//! async fn enrich(quake: Delivery) -> Result<Delivery<String>, KinesisError> {
+//!     Ok(quake.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+//! }
 //!
 //! #[tokio::main]
-//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     // Shows what the library logs, such as records that were skipped.
-//!     tracing_subscriber::fmt().init();
+//! async fn main() -> Result<(), KinesisError> {
 //!     let broker = KinesisBroker::new().consumer("quake-archive").connect().await?;
-//!     // Leases are in memory here, so each start reads from the oldest record (`TRIM_HORIZON`).
 //!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon());
-//!     let quakes = broker.subscribe(quakes).await?;
-//!
-//!     // Until here, a signal ends the program at once.
-//!     let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-//!     let stop = async move { select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} } };
-//!     let quakes = quakes.close_on(stop).tolerant();
-//!     let archive = async |quake: Delivery| {
-//!         println!("{}: {:?}", quake.shard(), quake.payload());
-//!         quake.ack();
-//!         Ok(())
-//!     };
-//!     let done = quakes.try_for_each_concurrent(64, archive).await;
-//!     // Waits until the checkpoints are stored and the leases are released.
+//!     let quakes = broker.subscribe(quakes).await?.close_on(tokio::signal::ctrl_c().map(drop));
+//!     let mut chunks = quakes
+//!         .tolerant() // Drops the errors that the library handles.
+//!         .map(async |quake| enrich(quake?).await)
+//!         .buffer_unordered(64)
+//!         .chunks_timeout(500, Duration::from_millis(50));
+//!     while let Some(chunk) = chunks.next().await {
+//!         let rows = chunk.into_iter().collect::<Result<Vec<_>, KinesisError>>()?;
+//!         rows.iter().for_each(|row| println!("{}", row.payload()));
+//!         commit_all(rows).await?; // A checkpoint never passes an unsettled record.
+//!     }
 //!     broker.shutdown().await;
-//!     Ok(done?)
+//!     Ok(())
 //! }
 //! ```
 //!
 //! # Pages
 //!
-//! These pages are part of the package and of the repository:
+//! The package and the repository have a manual, whose pages the README lists. Begin with these:
 //!
-//! - `docs/cookbook.md`: recipes for batches, per-key order, retries, dead letters, replay, shutdown and more;
-//! - `docs/semantics.md`: what the library promises, rule by rule;
-//! - `docs/positions.md`: start, seek, replay and stop, through restarts and resharding;
-//! - `docs/exactly-once.md`: records that take effect exactly once, with recipes for several databases;
-//! - `docs/payloads.md`: compressed payloads, JSON Lines, CloudWatch Logs and DynamoDB changes;
-//! - `docs/object-storage.md`: files in Amazon S3 or another object store, exactly once;
-//! - `docs/testing.md`: testing your consumer, without a network and on an emulator;
-//! - `docs/production.md`: a checklist for a consumer that runs unattended: shutdown, health, alarms, poison records;
-//! - `docs/migrating-from-kcl.md`: moving from the Kinesis Client Library, and back;
-//! - `docs/operations.md`: lease tables, permissions, cost, deploys, and what to watch.
+//! - `docs/cookbook.md`: recipes for concurrency, batches, per-key order and retries;
+//! - `docs/production.md`: a whole service, with a lease store, graceful shutdown and a health check;
+//! - `docs/semantics.md`: what the library guarantees, rule by rule.
 //!
 //! The [`prelude`] says which combinator to use for which job.
 //!
@@ -266,72 +256,51 @@ pub use crate::{
     },
 };
 
-/// The programs in the README, as tests.
+/// The programs in the manual, as tests.
 #[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;
+mod manual {
+    #[doc = include_str!("../README.md")]
+    struct Readme;
 
-/// The programs in the rules, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/semantics.md")]
-struct Semantics;
+    #[doc = include_str!("../docs/backpressure.md")]
+    struct Backpressure;
 
-/// The program in the page on positions, as a test.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/positions.md")]
-struct Positions;
+    #[doc = include_str!("../docs/cookbook.md")]
+    struct Cookbook;
 
-/// The programs in the page on exactly once, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/exactly-once.md")]
-struct ExactlyOnce;
+    #[doc = include_str!("../docs/dead-letters.md")]
+    struct DeadLetters;
 
-/// The programs in the page on payloads, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/payloads.md")]
-struct Payloads;
+    #[doc = include_str!("../docs/exactly-once.md")]
+    struct ExactlyOnce;
 
-/// The programs in the page on object storage, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/object-storage.md")]
-struct ObjectStorage;
+    #[doc = include_str!("../docs/fan-out.md")]
+    struct FanOut;
 
-/// The programs in the operations guide, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/operations.md")]
-struct Operations;
+    #[doc = include_str!("../docs/lease-stores.md")]
+    struct LeaseStores;
 
-/// The program in the page on the KCL, as a test.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/migrating-from-kcl.md")]
-struct MigratingFromKcl;
+    #[doc = include_str!("../docs/migrating-from-kcl.md")]
+    struct MigratingFromKcl;
 
-/// The program in the page on production, as a test.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/production.md")]
-struct Production;
+    #[doc = include_str!("../docs/object-storage.md")]
+    struct ObjectStorage;
 
-/// The programs in the page on dead letters, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/dead-letters.md")]
-struct DeadLetters;
+    #[doc = include_str!("../docs/payloads.md")]
+    struct Payloads;
 
-/// The programs in the page on tests, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/testing.md")]
-struct Testing;
+    #[doc = include_str!("../docs/pipelines.md")]
+    struct Pipelines;
 
-/// The programs in the page on pipelines, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/pipelines.md")]
-struct Pipelines;
+    #[doc = include_str!("../docs/positions.md")]
+    struct Positions;
 
-/// The programs in the page on backpressure, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/backpressure.md")]
-struct Backpressure;
+    #[doc = include_str!("../docs/production.md")]
+    struct Production;
 
-/// The programs in the cookbook, as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/cookbook.md")]
-struct Cookbook;
+    #[doc = include_str!("../docs/publishing.md")]
+    struct Publishing;
+
+    #[doc = include_str!("../docs/testing.md")]
+    struct Testing;
+}

@@ -3,24 +3,24 @@
 //! It has the types of this crate that pipelines name, the combinators of [`futures`], and what those lack:
 //! [`buffer_by_key`] and [`buffer_by_shard`](DeliveryStreamExt::buffer_by_shard), [`chunks_timeout`] and
 //! [`try_chunks_timeout`].
-//! If you also import the `StreamExt` of tokio-stream, calls such as `.map` and `.next` become ambiguous; call that
-//! trait by its full path instead.
+//! Do not also import the `StreamExt` of tokio-stream: it hides that of `futures`, or makes `.map` and `.next`
+//! ambiguous.
 //!
 //! Which combinator to use:
 //!
 //! | to | use | an error of the stream or the handler |
 //! |---|---|---|
 //! | work on many records at once | [`try_for_each_concurrent`] | ends the pipeline |
-//! | the same, and never end at an error | [`for_each_concurrent`] | reaches your function |
+//! | do so and handle every error yourself | [`for_each_concurrent`] | reaches your function |
 //! | pass results on as they complete | [`try_buffer_unordered`] | is passed on |
 //! | pass results on in order | [`try_buffered`], [`buffered`] | is passed on |
 //! | work on many keys at once, on each key in order | [`buffer_by_key`] | is passed on |
 //! | make many items of a record, or none | [`split_each`](DeliveryStreamExt::split_each), [`filter_acking`](DeliveryStreamExt::filter_acking) | is passed on |
 //! | write files | [`fold_by_shard`](DeliveryStreamExt::fold_by_shard) | is passed on |
 //! | write batches | [`batches`] | is passed on |
-//! | write batches and have them settled | [`batches`] and [`process`] | of the stream: ends it; of the handler: halves the batch |
-//! | chunk what you made of deliveries | [`try_chunks_timeout`] | comes after the items before it |
-//! | the same, of any items | [`chunks_timeout`], [`ready_chunks`] | is inside the chunk |
+//! | write batches and have them settled | [`batches`] and [`process`] | ends the pipeline; one from the handler halves the batch |
+//! | collect results into chunks | [`try_chunks_timeout`] | comes after the items before it |
+//! | collect any items into chunks | [`chunks_timeout`], [`ready_chunks`] | is inside the chunk |
 //! | feed a sink | [`forward`] | ends the pipeline |
 //!
 //! [`try_for_each_concurrent`]: TryStreamExt::try_for_each_concurrent
@@ -57,7 +57,7 @@
 //! }
 //! ```
 //!
-//! `docs/cookbook.md` in the repository has a program for each row, and for retries, dead letters, replay and shutdown.
+//! `docs/cookbook.md` in the repository has more recipes.
 
 pub use futures::{FutureExt, SinkExt, Stream, StreamExt, TryFutureExt, TryStreamExt, future, sink, stream};
 
