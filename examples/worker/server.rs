@@ -8,7 +8,7 @@
 //! | `/ready` | 200 while it consumes, otherwise 503 | the readiness probe: a rolling deploy waits for it |
 //! | `/live` | 200 | the liveness probe |
 //!
-//! Do not use `/health` as the liveness probe. A restart mends neither a missing permission nor a lag, and moves
+//! Do not use `/health` as the liveness probe. A restart fixes neither a missing permission nor a lag, and moves
 //! leases.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};

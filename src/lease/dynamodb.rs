@@ -92,20 +92,8 @@ use crate::{
 ///
 /// # What it costs
 ///
-/// This is for an instance that holds `s` shards, for one minute, with the default intervals. A row has about 400
-/// bytes. A write of up to 1 KB is one write unit. A consistent scan is one read unit for each 4 KB of the *whole
-/// table*, including the rows of other consumers, so give each consumer with many shards a separate table.
-///
-/// | | write units | read units |
-/// |---|---|---|
-/// | idle | `s` x 60 s / `renew_interval` = 20 `s` | 60 s / `renew_interval` = 20 scans of table / 4 KB, rounded up: 20 for up to 10 rows, 200 for 100, 20,000 for 10,000 |
-/// | busy, with `ack` | at most `s` x 60 s / `checkpoint_interval` = 60 `s`; a checkpoint counts as a renewal | the same |
-/// | busy, with `commit` | one for each write that commits wait for, at most one at a time for each shard | the same |
-///
-/// A take, a release, a request to hand over and a delete are one write each; a take from another owner is two. A
-/// refused write costs a write as well. A held lease costs no other calls. A stream costs its scans: one in each
-/// `renew_interval`, one more when a listing shows a change of the shards and when a lease expires, and up to two when
-/// a shard ends.
+/// Each held shard is written at every renewal or checkpoint, and each instance scans the *whole table* once per
+/// `renew_interval`. So give a consumer with many shards a separate table. `docs/cost.md` has the figures.
 ///
 /// # Rows
 ///

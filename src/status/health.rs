@@ -98,7 +98,7 @@ pub enum Health {
     /// Something does not go on.
     Stalled(Stall),
     /// Something fails that only a person can end: a permission, a table, a stream or a key is missing, or a lease row
-    /// makes no sense.
+    /// is malformed.
     #[non_exhaustive]
     Denied {
         /// The last failure.
@@ -185,7 +185,7 @@ impl SubscriptionStats {
     /// most needs a person, in this order: ended, denied, stalled, behind, paused. A paused shard is never behind.
     ///
     /// Use it for a readiness page and for alerts. Do not let an orchestrator restart the process because of it: a
-    /// restart mends neither a missing permission nor a lag, and moves leases.
+    /// restart fixes neither a missing permission nor a lag, and moves leases.
     ///
     /// ```
     /// # use kinesis_stream::StatsHandle;

@@ -80,7 +80,7 @@ impl KinesisStream {
     /// ```
     ///
     /// The stream must be in the region of the broker. Its owner must allow the calls in a resource policy: see
-    /// "Streams of other accounts" in `docs/operations.md`.
+    /// "Streams of other accounts" in `docs/permissions.md`.
     ///
     /// **Leases belong to the text that you give here.** They tell the streams of two accounts apart. So a consumer
     /// that has read a stream by its name cannot go on by its ARN: `subscribe` refuses that, because the consumer would
@@ -560,16 +560,9 @@ impl KinesisStream {
     /// consumers at 200 ms want `5 k` reads a second, and two of them are already throttled. That is why the default is
     /// 1 s: it leaves room for other consumers.
     ///
-    /// | interval | a record now and then: median, 99 % | 20 or 500 records a second | reads a second of a shard: quiet, busy | consumers that fit: shards quiet, busy |
-    /// |---|---|---|---|---|
-    /// | 1 s | 0.5 s, 1.0 s | 0.26 s, 0.6 s | 1, 2 | 5, 2 |
-    /// | 400 ms | 0.2 s, 0.4 s | 0.11 s, 0.3 s | 2.5, 5 | 2, 1 |
-    /// | 200 ms | 0.1 s, 0.2 s | 0.11 s, 0.2 s | 5, 5 | 1, 1 |
-    ///
-    /// The latencies are from the put of a record to its delivery, with responses after 10 ms, by the bench `latency`.
-    /// Below 200 ms a quiet shard spends its five reads early in a second and waits for the rest of it: at 50 ms the
-    /// median is 0.11 s and 99 % are within 0.56 s. Use such intervals only with servers that allow [more
-    /// reads](Self::reads_per_second).
+    /// Below 200 ms a quiet shard spends its five reads early in a second and waits for the rest of it. Use such
+    /// intervals only with servers that allow [more reads](Self::reads_per_second). `docs/performance.md` has measured
+    /// latencies.
     ///
     /// All consumers also share the 2 MiB a second that a shard can be read at. If a shard is written at its limit of 1
     /// MiB a second, two consumers can read it.
@@ -604,9 +597,7 @@ impl KinesisStream {
     /// [`batches`](crate::Subscription::batches) do not block, because a batch goes out after a time; they need a bound
     /// of at least twice their size.
     ///
-    /// Each unsettled delivery takes about 460 bytes of heap besides its payload, partition key and headers. The
-    /// `Delivery` takes 40 bytes wherever you keep it, an [`Acker`](crate::Acker) 8. A delivery that waits for its
-    /// redelivery takes about 700. So 10,000 records of 1 KiB in a pipeline are 14 MiB (bench `memory`).
+    /// Each unsettled delivery takes memory besides its payload, partition key and headers: see `docs/performance.md`.
     pub fn max_in_flight(mut self, deliveries: usize) -> Self {
         self.settings.max_in_flight = deliveries;
         self
@@ -635,9 +626,7 @@ impl KinesisStream {
     /// the same size. Once they reach it, unfinished batches go out, and a shard that holds its share of them delivers
     /// no new records until fewer wait. The other shards continue.
     ///
-    /// A page takes 1.1 times its size while it is received and parsed, and 2.8 times in JSON. So the process needs
-    /// more memory than this: with 1,000 shards, pages of 10 MiB and the default, it took at most 135 MiB (bench
-    /// `memory`).
+    /// The process needs more memory than this, for example to parse pages: see `docs/performance.md`.
     pub fn max_buffered_bytes(mut self, bytes: usize) -> Self {
         self.settings.max_buffered_bytes = bytes;
         self
@@ -696,8 +685,8 @@ impl KinesisStream {
     /// renewals can fail before a lease expires. It is also the timeout of a single call on the lease store.
     ///
     /// In each interval every idle shard costs one write on the lease store, 20 a minute by default, and every instance
-    /// costs one read of all leases of the stream. With many shards this is most of what a store costs: 10,000 shards
-    /// make 200,000 writes a minute. An interval of 15 s, with a [`lease_ttl`](Self::lease_ttl) of 45 s, makes 40,000.
+    /// costs one read of all leases of the stream. With many shards this is most of what a store costs: see
+    /// `docs/cost.md`.
     ///
     /// ```
     /// # use std::time::Duration;
