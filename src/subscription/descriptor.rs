@@ -712,8 +712,8 @@ impl KinesisStream {
     /// instance has room for a shard, no instance reads it:
     /// [`SubscriptionStats::unowned`](crate::SubscriptionStats::unowned) counts these shards, and a warning is logged.
     ///
-    /// Under [`latest`](KinesisPosition::latest), a shard that was never read begins at the start of the instance that
-    /// takes it. A timestamp as the [`initial_position`](Self::initial_position) gives all shards the same start.
+    /// A shard without room still gets its lease row, so under [`latest`](KinesisPosition::latest) it begins at the
+    /// first start of the consumer, whichever instance reads it later.
     pub fn max_leases(mut self, shards: usize) -> Self {
         self.settings.max_leases = shards;
         self
