@@ -17,6 +17,7 @@ mod fan_out;
 mod faults;
 mod kcl;
 mod layers;
+mod links;
 mod payloads;
 mod publishing;
 mod recipes;
