@@ -118,14 +118,14 @@ pub struct Lease {
 pub struct Leases {
     /// The rows, in any order.
     pub rows: Vec<Lease>,
-    /// The rows that exist and make no sense, for example because a person edited them. None by default.
+    /// The rows that exist and are malformed, for example because a person edited them. None by default.
     ///
     /// The library takes no such shard and lets its children wait, and all other shards continue. A store that fails
     /// the whole call instead stops every shard of the consumer.
     pub unreadable: Vec<UnreadableLease>,
 }
 
-/// A row that exists and makes no sense.
+/// A row that exists and is malformed.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct UnreadableLease {
@@ -154,7 +154,7 @@ impl Leases {
         }
     }
 
-    /// Adds the row of this key: a lease, or the reason why it makes no sense.
+    /// Adds the row of this key: a lease, or the reason why it is malformed.
     pub fn push(&mut self, key: LeaseKey, row: Result<Lease, StoreError>) {
         match row {
             Ok(row) => self.rows.push(row),
@@ -469,7 +469,7 @@ pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 ///   conditional on the counter of its last response.
 /// - **Read consistently.** [`leases`](Self::leases) and the row of a refusal show every write that was applied before
 ///   the call.
-/// - **Keep a row that makes no sense apart.** [`read_leases`](Self::read_leases) lists it as unreadable. A write that
+/// - **Keep a row that is malformed apart.** [`read_leases`](Self::read_leases) lists it as unreadable. A write that
 ///   meets it changes nothing and returns a [`StoreError`] of the kind
 ///   [`UnreadableRow`](crate::StoreErrorKind::UnreadableRow).
 /// - **Respond in bounded time.** The library abandons a call after one renewal interval and treats it as failed.
@@ -485,7 +485,7 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// All rows of one consumer and stream, in any order. Fails if one of them cannot be read.
     fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>>;
 
-    /// All rows of one consumer and stream, with those that make no sense apart. The library calls this method.
+    /// All rows of one consumer and stream, with those that are malformed apart. The library calls this method.
     ///
     /// A store that a person or another program can edit implements it: a row in [`Leases::unreadable`] holds back its
     /// own shard alone. By default it calls [`leases`](Self::leases), so one such row stops every shard of the

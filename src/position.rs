@@ -149,8 +149,8 @@ impl KinesisPosition {
             AskedPosition::Fixed(Position::Timestamp(millis)) if *millis < KINESIS_BEGAN => Err(KinesisError::invalid(
                 what,
                 format!(
-                    "a time since December 2013, when Kinesis began, in milliseconds; given: {millis}, which is {self}: \
-                     multiply seconds by 1,000, or use horizon() for the oldest record"
+                    "expected a time since December 2013, when Kinesis began, in milliseconds; given: {millis}, which \
+                     is {self}: multiply seconds by 1,000, or use horizon() for the oldest record"
                 ),
             )),
             _ => Ok(()),

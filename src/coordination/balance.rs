@@ -118,9 +118,10 @@ impl<'a> Balance<'a> {
         }
     }
 
-    /// This instance, and those with a share in any stream.
-    pub(crate) fn members(&self) -> BTreeSet<&'a str> {
-        self.shares.keys().copied().chain(self.elsewhere.keys().map(|owner| &**owner)).collect()
+    /// All instances with a share in any stream, and the leases of this one.
+    pub(crate) fn members(&self) -> (BTreeSet<Arc<str>>, usize) {
+        let here = self.shares.keys().map(|owner| Arc::from(*owner));
+        (here.chain(self.elsewhere.keys().cloned()).collect(), self.total(self.me).leases)
     }
 
     pub(crate) fn into_shares(self) -> Shares {

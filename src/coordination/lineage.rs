@@ -30,7 +30,7 @@ pub(crate) enum Progress {
     Begun,
     /// The end of the shard is stored.
     Ended,
-    /// The row makes no sense, so nobody can tell.
+    /// The row is malformed, so nobody can tell.
     Unreadable,
 }
 
@@ -53,7 +53,7 @@ pub(crate) enum ShardVerdict {
     Waits(BTreeSet<ShardId>),
     /// It was read to its end.
     Done,
-    /// Its row makes no sense. It is not read, and its children wait.
+    /// Its row is malformed. It is not read, and its children wait.
     Unreadable,
     /// It was closed before the subscription began, no instance ever read it or an ancestor of it, and the plan is to
     /// read new records only: it has nothing to offer (H5). Its children are no children in the sense of R6, even if

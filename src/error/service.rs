@@ -58,7 +58,7 @@ pub enum FailureKind {
     /// The credentials may not make this call, or the service does not know them.
     Denied,
     /// The credentials could not be loaded, or they or their signature have expired. The library repeats the call, and
-    /// credentials that load mend it.
+    /// credentials that load fix it.
     Credentials,
     /// The service rejects the request. The same request would fail again.
     Rejected,
@@ -266,7 +266,7 @@ pub enum StoreErrorKind {
     /// The call may succeed later, so the library repeats it. The default.
     #[default]
     Temporary,
-    /// The row makes no sense, for example because a person edited it. It holds back its own shard alone, and the
+    /// The row is malformed, for example because a person edited it. It holds back its own shard alone, and the
     /// library repeats its writes ever more rarely.
     UnreadableRow,
     /// There are no credentials for the store, or it does not accept them. They may load later, so the library repeats

@@ -13,7 +13,7 @@ pub(crate) enum Work {
     ListShards,
     ReadShards,
     WriteDeadLetters,
-    /// Reading a shard whose lease row makes no sense.
+    /// Reading a shard whose lease row is malformed.
     ReadRows,
 }
 

@@ -92,16 +92,16 @@ use crate::{
 ///
 /// # What it costs
 ///
-/// Each held shard is written at every renewal or checkpoint, and each instance scans the *whole table* once per
-/// `renew_interval`. So give a consumer with many shards a separate table. `docs/cost.md` has the figures.
+/// Each held shard is written at every renewal or checkpoint, and each instance scans the *whole table* up to once
+/// per `renew_interval`. So give a consumer with many shards a separate table. `docs/cost.md` has the figures.
 ///
 /// # Rows
 ///
 /// A row has the attributes of the Kinesis Client Library, the *KCL*, under its names and types: `leaseKey` (S),
 /// `leaseOwner` (S, absent while free), `leaseCounter` (N), `checkpoint` (S), `checkpointSubSequenceNumber` (N),
 /// `ownerSwitchesSinceCheckpoint` (N), `parentShardId` (SS, absent if there are none). This library adds `epoch` (N),
-/// `streamCreated` (N), `wantedBy` (S), `leaseTtlMillis` (N), `takeId` (S), and at most one of these next to
-/// `checkpoint = TRIM_HORIZON`:
+/// `streamCreated` (N), `wantedBy` (S), `leaseTtlMillis` (N), `takeId` (S), `quietMark` (S), `weight` (N), `weightEpoch`
+/// (N), and at most one of these next to `checkpoint = TRIM_HORIZON`:
 ///
 /// | attribute | meaning |
 /// |---|---|
@@ -130,7 +130,7 @@ use crate::{
 /// Every write is one conditional call, and a refusal shows the row. The holder's writes are conditional on owner,
 /// epoch and the counter of the last response, so an abandoned write that arrives late is refused. A take stores a
 /// random id, so after a lost response the store recognizes its take, even between two processes with one owner id.
-/// Reads are consistent. No clock of any host is written or compared.
+/// Reads are consistent, except for [`LeaseStore::read_stale`]. No clock of any host is written or compared.
 ///
 /// The SDK retries throttling and short outages within a call, and the library retries beyond that. An error names the
 /// table, the row, the operation and what to do, and keeps the SDK's error as its `source()`.

@@ -15,7 +15,7 @@ pub(super) fn next_count(row: impl Display, column: &str, number: u64, most: u64
 /// The row cannot be written any more.
 pub(super) fn full(row: impl Display, column: &str, number: u64) -> StoreError {
     let what = format!("{row}: {column} is {number}, the largest number, so the row cannot be written");
-    StoreError::new(format!("{what}; correct or delete the row")).with_kind(StoreErrorKind::UnreadableRow)
+    StoreError::new(format!("{what}; fix the row")).with_kind(StoreErrorKind::UnreadableRow)
 }
 
 #[cfg(test)]
@@ -29,9 +29,8 @@ mod tests {
         assert_eq!(next_count("row", "epoch", 8, 9).unwrap(), 9);
         for (number, most) in [(9, 9), (10, 9), (u64::MAX, u64::MAX)] {
             let error = next_count("row \"a\"", "epoch", number, most).unwrap_err();
-            let text = format!(
-                "row \"a\": epoch is {number}, the largest number, so the row cannot be written; correct or delete the row"
-            );
+            let text =
+                format!("row \"a\": epoch is {number}, the largest number, so the row cannot be written; fix the row");
             assert_eq!((error.to_string(), error.kind()), (text, StoreErrorKind::UnreadableRow));
         }
     }

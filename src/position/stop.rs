@@ -63,8 +63,7 @@ impl StopPoint {
         match (self, start) {
             (Self::Time(end), Some(Position::Timestamp(begin))) if begin >= end => {
                 let [begin, end] = [begin, end].map(|millis| KinesisPosition::timestamp(*millis));
-                let problem =
-                    format!("a time after the start, or nothing would be read; given: {end}, the start is {begin}");
+                let problem = format!("expected a time after the start; given: {end}, the start is {begin}");
                 Err(KinesisError::invalid("stop_at", problem))
             }
             _ => Ok(()),

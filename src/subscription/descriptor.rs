@@ -723,7 +723,7 @@ impl KinesisStream {
     ///
     /// The [weight](crate::Lease::weight) of a shard is the bytes a second that were read in about the last ten
     /// [renewal intervals](Self::renew_interval). Renewals and checkpoints store it, so it costs no write. An instance
-    /// asks for a shard if its owner has 15 % more load than the instance would have with the shard, and that has lasted
+    /// asks for a shard if its owner has 20 % more load than the instance would have with the shard, and that has lasted
     /// for twenty intervals or an instance has just joined or left. The loads of all streams of the consumer add up.
     ///
     /// Shards are counted as before while one of their owners lacks this setting, and on a store that keeps no weights,
@@ -770,7 +770,8 @@ impl KinesisStream {
         settings.initial_position.as_ref().map_or(Ok(()), |position| position.check("initial_position"))?;
         settings.stop_at.as_ref().map_or(Ok(()), |position| position.check("stop_at"))?;
         if settings.stop_at == Some(KinesisPosition::horizon()) {
-            let problem = "a time, a record or latest(); given: horizon, before which there is nothing to read";
+            let problem =
+                "expected a time, a record or latest(); given: horizon, before which there is nothing to read";
             return Err(KinesisError::invalid("stop_at", problem));
         }
         if settings.start_at.is_some() && settings.resume_from.is_some() {
@@ -779,7 +780,7 @@ impl KinesisStream {
             return Err(KinesisError::invalid("start_at", problem));
         }
         if settings.create_if_missing == Some(0) {
-            return Err(KinesisError::invalid("create_if_missing", "a stream has at least 1 shard; given: 0"));
+            return Err(KinesisError::invalid("create_if_missing", "expected at least 1 shard; given: 0"));
         }
         check_created("create_if_missing", settings.create_if_missing, &self.name)?;
         if let Some(fan_out) = &settings.fan_out {
@@ -818,12 +819,12 @@ impl KinesisStream {
         };
         let invalid = |problem: String| KinesisError::invalid("dead_letter", problem);
         if retries.dead_letter_with.is_some() {
-            return Err(invalid("either dead_letter or dead_letter_with; given: both".to_owned()));
+            return Err(invalid("expected either dead_letter or dead_letter_with; given: both".to_owned()));
         }
         check_stream(dead_letter).map_err(|refusal| invalid(refusal.to_string()))?;
         check_created("dead_letter_if_missing", retries.create_dead_letter, dead_letter)?;
         if dead_letter == self.name {
-            return Err(invalid(format!("another stream than the one that is read; given: {dead_letter}")));
+            return Err(invalid(format!("expected another stream than the one that is read; given: {dead_letter}")));
         }
         Ok(())
     }
@@ -833,7 +834,7 @@ impl KinesisStream {
 /// account of the caller.
 fn check_created(setting: &'static str, shards: Option<u32>, stream: &str) -> Result<(), KinesisError> {
     if shards.is_some() && is_arn(stream) {
-        return Err(KinesisError::invalid(setting, format!("the name of the stream is needed; given: {stream:?}")));
+        return Err(KinesisError::invalid(setting, format!("expected the name of the stream; given: {stream:?}")));
     }
     Ok(())
 }

@@ -12,8 +12,9 @@
 //! expires after `drain_timeout` plus a time to live, and the instance asks for another shard.
 //!
 //! **Weights count only if every owner writes them** (E8). An instance that counts shards would ask back what the others
-//! move by weight. An imbalance of weights must last before a shard moves, unless an instance has just joined or left. It
-//! is then evened out to well within the margin, so that noise does not reach the margin again.
+//! move by weight. An imbalance of weights must last before a shard moves, unless an instance has just joined or left, or
+//! this one has just gained or lost a shard. It is then evened out to well within the margin, so that noise
+//! does not reach the margin again.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -28,8 +29,8 @@ use crate::{
 };
 
 /// The margin at which loads count as uneven, and the one to which they are then evened out.
-const UNEVEN: Measure = Measure::Load(15);
-const EVEN: Measure = Measure::Load(5);
+const UNEVEN: Measure = Measure::Load(20);
+const EVEN: Measure = Measure::Load(10);
 
 /// The hand-over of every shard that another instance requested.
 pub(super) fn hand_overs(table: &LeaseTable) -> impl Iterator<Item = Action> {
@@ -52,16 +53,22 @@ pub(super) struct Sharing {
 struct Imbalance {
     /// Since when every pass has found this instance below its share.
     since: Option<Instant>,
-    /// The instances of the last pass, and when that last changed.
-    members: BTreeSet<String>,
+    /// The instances at the last pass and the leases of this one, and when either last changed.
+    members: (BTreeSet<Arc<str>>, usize),
     changed_at: Option<Instant>,
 }
 
 impl Imbalance {
     /// Enters a pass. Returns whether shards should move.
-    fn is_due(&mut self, is_uneven: bool, members: &BTreeSet<&str>, memory: Duration, now: Instant) -> bool {
-        if !self.members.iter().eq(members) {
-            (self.members, self.changed_at) = (members.iter().map(|&owner| owner.to_owned()).collect(), Some(now));
+    fn is_due(
+        &mut self,
+        is_uneven: bool,
+        members: (BTreeSet<Arc<str>>, usize),
+        memory: Duration,
+        now: Instant,
+    ) -> bool {
+        if self.members != members {
+            (self.members, self.changed_at) = (members, Some(now));
         }
         self.since = is_uneven.then(|| self.since.unwrap_or(now));
         self.since.is_some_and(|since| now >= since + 2 * memory || self.changed_at.is_some_and(|at| now < at + memory))
@@ -89,7 +96,7 @@ impl Sharing {
         let mut balance = Balance::new(&table.me, own, &held, &local.elsewhere);
 
         let is_uneven = is_weighed && balance.next_move(UNEVEN, most).is_some();
-        let is_due = self.imbalance.is_due(is_uneven, &balance.members(), settings.weight_memory(), table.read_at);
+        let is_due = self.imbalance.is_due(is_uneven, balance.members(), settings.weight_memory(), table.read_at);
         let measure = if is_weighed { is_due.then_some(EVEN) } else { Some(Measure::Leases) };
         let mut wanted = measure.map_or_else(Vec::new, |measure| balance.even_out(measure, most));
         self.shares = balance.into_shares();
@@ -130,21 +137,23 @@ mod tests {
     #[test]
     fn an_imbalance_must_last_unless_the_members_have_just_changed() {
         let (start, mut imbalance) = (Instant::now(), Imbalance::default());
-        // Seconds, the members, whether the loads are uneven, and whether shards move.
+        // Seconds, the members, this one's leases, whether the loads are uneven, and whether shards move.
         let table = [
-            (0, "a b", true, true),
-            (3, "a b", false, false),
-            (40, "a b", true, false),
-            (99, "a b", true, false),
-            (100, "a b", true, true),
-            (103, "a b", false, false),
-            (106, "a b", true, false),
-            (109, "a c", true, true),
-            (139, "a c", true, false),
+            (0, "a b", 4, true, true),
+            (3, "a b", 4, false, false),
+            (40, "a b", 4, true, false),
+            (99, "a b", 4, true, false),
+            (100, "a b", 4, true, true),
+            (103, "a b", 4, false, false),
+            (106, "a b", 4, true, false),
+            (109, "a c", 4, true, true),
+            (139, "a c", 4, true, false),
+            (142, "a c", 3, true, true),
         ];
-        for (seconds, members, is_uneven, moves) in table {
-            let (members, now) = (members.split(' ').collect(), start + Duration::from_secs(seconds));
-            assert_eq!(imbalance.is_due(is_uneven, &members, Duration::from_secs(30), now), moves, "{seconds} s");
+        for (seconds, members, leases, is_uneven, moves) in table {
+            let (members, now) =
+                ((members.split(' ').map(Arc::from).collect(), leases), start + Duration::from_secs(seconds));
+            assert_eq!(imbalance.is_due(is_uneven, members, Duration::from_secs(30), now), moves, "{seconds} s");
         }
     }
 }

@@ -106,7 +106,7 @@ impl LeaseTable {
         self.rows.get(shard)
     }
 
-    /// The row of this shard, if it makes no sense.
+    /// The row of this shard, if it is malformed.
     pub(super) fn error_of(&self, shard: &ShardId) -> Option<&UnreadableLease> {
         self.unreadable.iter().find(|row| row.key.shard == *shard)
     }

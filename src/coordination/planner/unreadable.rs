@@ -1,4 +1,4 @@
-//! Rows that exist and make no sense, for example because a person edited them.
+//! Rows that exist and are malformed, for example because a person edited them.
 //!
 //! **Such a row holds back its own shard alone.** The shard is neither taken nor requested, and its children wait. All
 //! other shards continue. The stream says so when the row is seen first, and again every few minutes.
@@ -41,7 +41,7 @@ impl UnreadableRows {
         due
     }
 
-    /// An error for each row that makes no sense, when it appears and every few minutes.
+    /// An error for each row that is malformed, when it appears and every few minutes.
     pub(super) fn reports(&mut self, Scene { identity, stream, table, local, .. }: Scene<'_>) -> Vec<Action> {
         let error_of = |row: &UnreadableLease| KinesisError::Store {
             stream: Arc::clone(&identity.stream),
@@ -56,7 +56,7 @@ impl UnreadableRows {
             let (shard, error) = (&row.key.shard, error_of(row));
             tracing::error!(
                 %shard, error = %Chain(&error),
-                "the shard is held back, and its children wait: its lease row makes no sense"
+                "the shard is held back, and its children wait: its lease row is malformed"
             );
             actions.push(Action::Report(Some(shard.clone()), error));
         }

@@ -1,4 +1,4 @@
-//! Reads a row that this library, the KCL or a person wrote. A value that makes no sense is an error that names the row
+//! Reads a row that this library, the KCL or a person wrote. A value that is malformed is an error that names the row
 //! and the attribute.
 
 use std::time::Duration;
@@ -93,7 +93,7 @@ impl<'a> Row<'a> {
             Some(digits) if is_number(digits) => {
                 Ok(Some(Checkpoint::After(ExtendedSequenceNumber::new(digits, self.count(SUB_SEQUENCE)?))))
             }
-            Some(_) => Err(self.nonsense(CHECKPOINT, "a sequence number or one of the words of the KCL")),
+            Some(_) => Err(self.malformed(CHECKPOINT, "a sequence number or one of the words of the KCL")),
         }
     }
 
@@ -115,7 +115,7 @@ impl<'a> Row<'a> {
         match self.item.get(attribute) {
             None => Ok(None),
             Some(AttributeValue::S(text)) => Ok(Some(text)),
-            Some(_) => Err(self.nonsense(attribute, "a string (S)")),
+            Some(_) => Err(self.malformed(attribute, "a string (S)")),
         }
     }
 
@@ -126,9 +126,9 @@ impl<'a> Row<'a> {
             None => Ok(0),
             Some(AttributeValue::N(digits)) => {
                 let count = digits.parse().ok().filter(|count| *count <= MOST);
-                count.ok_or_else(|| self.nonsense(attribute, needed))
+                count.ok_or_else(|| self.malformed(attribute, needed))
             }
-            Some(_) => Err(self.nonsense(attribute, needed)),
+            Some(_) => Err(self.malformed(attribute, needed)),
         }
     }
 
@@ -137,9 +137,9 @@ impl<'a> Row<'a> {
         match self.item.get(attribute) {
             None => Ok(None),
             Some(AttributeValue::N(digits)) => {
-                digits.parse().map(Some).map_err(|error| self.nonsense(attribute, needed).caused_by(error))
+                digits.parse().map(Some).map_err(|error| self.malformed(attribute, needed).caused_by(error))
             }
-            Some(_) => Err(self.nonsense(attribute, needed)),
+            Some(_) => Err(self.malformed(attribute, needed)),
         }
     }
 
@@ -152,16 +152,16 @@ impl<'a> Row<'a> {
                 parents.sort();
                 Ok(parents)
             }
-            Some(_) => Err(self.nonsense(PARENTS, "a set of strings (SS)")),
+            Some(_) => Err(self.malformed(PARENTS, "a set of strings (SS)")),
         }
     }
 
-    pub(super) fn nonsense(&self, attribute: &str, needed: &str) -> StoreError {
+    pub(super) fn malformed(&self, attribute: &str, needed: &str) -> StoreError {
         let given = format!("{:?}", self.item.get(attribute));
         let given = cut(&given);
         StoreError::new(format!(
-            "table {:?}, row {:?}: {attribute} makes no sense: {needed} is needed, but it is {given}; correct or \
-             delete the row",
+            "table {:?}, row {:?}: {attribute} is malformed: expected {needed}; given: {given}; fix the row, \
+             because deleting it can skip records",
             self.table,
             self.key()
         ))
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_makes_no_sense_is_an_error_that_names_row_and_attribute() {
+    fn a_value_that_is_malformed_is_an_error_that_names_row_and_attribute() {
         let table = [
             (OWNER, number(1)),
             (COUNTER, text("1")),
@@ -239,7 +239,7 @@ mod tests {
         ];
         for (name, value) in table {
             let error = read([(name, value.clone())]).unwrap_err().to_string();
-            let start = format!("table \"leases\", row \"c/s/x\": {name} makes no sense: ");
+            let start = format!("table \"leases\", row \"c/s/x\": {name} is malformed: ");
             assert!(error.starts_with(&start), "{name} {value:?}: {error}");
         }
     }
@@ -249,8 +249,8 @@ mod tests {
     fn an_error_about_a_long_value_is_short_and_says_what_to_do() {
         let error = read([(CHECKPOINT, text("x".repeat(300_000)))]).unwrap_err();
         let said = error.to_string();
-        assert!(said.starts_with("table \"leases\", row \"c/s/x\": checkpoint makes no sense: "), "{said}");
-        assert!(said.ends_with("bytes); correct or delete the row"), "{said}");
+        assert!(said.starts_with("table \"leases\", row \"c/s/x\": checkpoint is malformed: "), "{said}");
+        assert!(said.ends_with("bytes); fix the row, because deleting it can skip records"), "{said}");
         assert!(said.len() < 1_000 && format!("{error:?}").len() < 1_000);
     }
 

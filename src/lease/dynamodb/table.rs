@@ -70,7 +70,7 @@ impl Table {
         if !(3..=255).contains(&bare.len()) || !bare.chars().all(allowed) {
             let limit = "3 to 255 letters, digits, '_', '.' and '-', or \
                          arn:<partition>:dynamodb:<region>:<account>:table/<name>";
-            return Err(KinesisError::invalid("lease table", format!("{limit}; given: {name:?}")));
+            return Err(KinesisError::invalid("lease table", format!("expected {limit}; given: {name:?}")));
         }
         Ok(Self { name, source, create_if_missing: false, seen: Arc::default(), first_call: Arc::default() })
     }

@@ -67,7 +67,7 @@ pub(super) fn row(path: &Path, key: &LeaseKey) -> String {
     format!("the lease file {}: the row {key}", path.display())
 }
 
-/// A row makes no sense.
+/// A row is malformed.
 pub(super) fn unreadable(path: &Path, key: &LeaseKey, reason: Unreadable) -> StoreError {
     let what = format!("{} cannot be read: {reason}", row(path, key));
     StoreError::new(what).with_kind(StoreErrorKind::UnreadableRow)

@@ -1,4 +1,4 @@
-//! Rows of the lease table that make no sense, because a person or another program edited them (E6).
+//! Rows of the lease table that are malformed, because a person or another program edited them (E6).
 
 use futures::StreamExt;
 use tokio::time::{Duration, sleep, timeout};
@@ -45,11 +45,11 @@ async fn a_spoilt_row_holds_back_its_own_shard_and_children_alone() {
         assert_eq!(
             Chain(&told).to_string(),
             "stream s, shard a: the lease store failed while reading the row of the lease: table \"t\", row \"test/s/a\": \
-             leaseCounter makes no sense"
+             leaseCounter is malformed"
         );
         let read = within(&mut subscription, seconds(200)).await;
         assert_eq!(names(&read), ["b1"]);
-        assert_eq!(logs.with("makes no sense").len(), 1);
+        assert_eq!(logs.with("is malformed").len(), 1);
         assert_eq!(subscription.stats().health().as_str(), "denied");
         assert!(me.table.script.times(TableOp::Take, "a").is_empty());
         // It is said again after some minutes.

@@ -1,4 +1,4 @@
-//! A lease table in which rows can be made to make no sense, as if a person or another program had edited them (E6).
+//! A lease table in which rows can be made malformed, as if a person or another program had edited them (E6).
 
 use std::{
     collections::BTreeSet,
@@ -46,7 +46,7 @@ impl SpoiltRows {
 }
 
 fn spoilt(key: &LeaseKey) -> StoreError {
-    StoreError::new(format!("table \"t\", row \"{key}\": leaseCounter makes no sense"))
+    StoreError::new(format!("table \"t\", row \"{key}\": leaseCounter is malformed"))
         .with_kind(StoreErrorKind::UnreadableRow)
 }
 

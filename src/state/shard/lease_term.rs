@@ -301,7 +301,7 @@ impl LeaseTerm {
     }
 
     /// Notes that the call failed or that its result is unknown: it is retried after a pause that doubles. On a row
-    /// that makes no sense the pause doubles up to a time to live, since only a person can correct the row.
+    /// that is malformed the pause doubles up to a time to live, since only a person can correct the row.
     pub(crate) fn failed(&mut self, store_op: &StoreOp, error: &StoreError, now: Instant, lease_ttl: Duration) {
         self.is_busy = false;
         let failures = self.retry.as_ref().map_or(0, |retry| retry.failures).saturating_add(1);

@@ -226,7 +226,7 @@ async fn a_malformed_row_is_listed_as_unreadable_and_fails_its_own_writes() {
         let [spoilt] = &leases.unreadable[..] else { panic!("{leases:?}") };
         assert_eq!((&spoilt.key.shard, spoilt.error.kind()), (&SHARD.into(), StoreErrorKind::UnreadableRow));
         let error = spoilt.error.to_string();
-        let start = format!("table {:?}, row {SHARD:?}: {name} makes no sense: ", table.name);
+        let start = format!("table {:?}, row {SHARD:?}: {name} is malformed: ", table.name);
         assert!(error.starts_with(&start), "{error}");
         let take = take("one", None);
         assert_eq!(store.take(&take).await.unwrap_err().to_string(), error, "a refused take reports the same row");

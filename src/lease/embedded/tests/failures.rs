@@ -138,7 +138,7 @@ async fn a_row_at_the_largest_number_is_unreadable_and_no_write_makes_one() {
     let full = |shard: usize, column: &str, number: u64| {
         format!(
             "the lease file {}: the row c/s/shard-{shard}: {column} is {number}, the largest number, so the row cannot be \
-             written; correct or delete the row",
+             written; fix the row",
             folder.file().display()
         )
     };

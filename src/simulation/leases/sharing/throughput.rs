@@ -247,7 +247,7 @@ async fn play(rng: &mut Rng) {
     let least: usize = loads.values().map(|loads| loads.iter().sum()).min().unwrap();
     // The margin, and what the weights may be off.
     let is_fair =
-        |loads: &Vec<usize>| loads.iter().all(|load| 100 * loads.iter().sum::<usize>() <= 125 * (least + load));
+        |loads: &Vec<usize>| loads.iter().all(|load| 100 * loads.iter().sum::<usize>() <= 130 * (least + load));
     assert!(!all_weigh || loads.values().all(is_fair), "{loads:?}");
 
     sleep(seconds(5)).await;
