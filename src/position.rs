@@ -300,7 +300,7 @@ mod tests {
         let refused = KinesisPosition::timestamp(1_700_000_000).check("start_at").unwrap_err().to_string();
         assert_eq!(
             refused,
-            "invalid start_at: a time since December 2013, when Kinesis began, in milliseconds; given: 1700000000, \
+            "invalid start_at: expected a time since December 2013, when Kinesis began, in milliseconds; given: 1700000000, \
              which is 1970-01-20T16:13:20Z: multiply seconds by 1,000, or use horizon() for the oldest record"
         );
         for time in [SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH - Duration::from_secs(1)] {

@@ -274,7 +274,7 @@ mod tests {
             ("at a:7:3", Ok(Some(Checkpoint::After(user_record)))),
             ("after a:7", Ok(Some(Checkpoint::After(SequenceNumber::from("7").into())))),
             ("at b:7", Ok(None)),
-            ("1767225600", Err("invalid position: a time since December 2013")),
+            ("1767225600", Err("invalid position: expected a time since December 2013")),
             ("1767225660000", Err("invalid position: a timestamp may be at most the present")),
         ];
         for (position, expected) in table {

@@ -128,7 +128,7 @@ mod tests {
         assert!(stop.check_start(Some(&Position::Horizon)).is_ok() && stop.check_start(None).is_ok());
         assert_eq!(
             stop.check_start(at(1_767_225_600_000).as_ref()).unwrap_err().to_string(),
-            "invalid stop_at: a time after the start, or nothing would be read; given: 2026-01-01T00:00:00Z, the start is \
+            "invalid stop_at: expected a time after the start; given: 2026-01-01T00:00:00Z, the start is \
              2026-01-01T00:00:00Z"
         );
     }

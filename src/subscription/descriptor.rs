@@ -878,7 +878,7 @@ mod tests {
                 "initial_position",
                 "both",
             ),
-            (stream().stop_at(KinesisPosition::horizon()), "stop_at", "a time, a record", "horizon"),
+            (stream().stop_at(KinesisPosition::horizon()), "stop_at", "expected a time, a record", "horizon"),
             (stream().stop_at(KinesisPosition::timestamp(1)), "stop_at", "December 2013", "1"),
             (stream().create_if_missing(0), "create_if_missing", "1 shard", "0"),
             (KinesisStream::new(ARN).create_if_missing(1), "create_if_missing", "the name", "arn:aws:"),

@@ -92,7 +92,7 @@ mod tests {
     fn a_position_that_no_shard_has_is_refused() {
         for (to, expected) in [
             ("at x:7", "the stream lists no shard for the position at x:7"),
-            ("1767225600", "invalid position: a time since December 2013"),
+            ("1767225600", "invalid position: expected a time since December 2013"),
         ] {
             let refused = plan(&listing("a"), Vec::new(), &to.parse().unwrap(), NOW).unwrap_err();
             assert!(refused.to_string().starts_with(expected), "{refused}");

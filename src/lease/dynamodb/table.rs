@@ -314,7 +314,7 @@ mod tests {
         let names = ["", "ab", "a/b", "a b", "ärz", "abc\n", &"x".repeat(256)].map(str::to_owned);
         for name in names.iter().chain(&arns) {
             let refused = table(name).unwrap_err().to_string();
-            assert!(refused.starts_with("invalid lease table: 3 to 255 letters"), "{refused}");
+            assert!(refused.starts_with("invalid lease table: expected 3 to 255 letters"), "{refused}");
             assert!(refused.ends_with(&format!("given: {name:?}")), "{refused}");
         }
     }
