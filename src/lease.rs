@@ -99,8 +99,8 @@ pub struct Lease {
     pub ttl: Option<Duration>,
     /// What [`LeaseStore::renew_with`] stored last as the mark of an idle shard. None by default.
     pub quiet: Option<QuietMark>,
-    /// The throughput of the shard in bytes a second, smoothed, where a record counts as at least 1 KiB. None unless
-    /// its last owner balances by throughput. A take replaces it with [`Take::weight`].
+    /// The throughput of the shard in bytes a second, smoothed, or 1 KiB a record if that is more. None unless its
+    /// last owner balances by throughput. A take replaces it with [`Take::weight`].
     pub weight: Option<u64>,
 }
 
@@ -527,7 +527,7 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// gives the checkpoint: an old row keeps its own unless [`Take::forget_checkpoint`] is set, and a row without one
     /// gets [`Take::since`].
     /// [`Lease::wanted_by`] is cleared; parents, creation time and time to live are those of the take. A store keeps
-    /// the time to live in milliseconds at least. A store that keeps weights takes that of the take, too.
+    /// the time to live in milliseconds at least. A store that [keeps weights](Self::keeps_weights) stores that of the take.
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>>;
 
     /// Shows that the holder lives: increases the counter and changes nothing else. Conditional on owner and epoch.
@@ -537,12 +537,18 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// shard, and a weight, each if it is given.
     ///
     /// A store may leave this out. By default it stores only the checkpoint. The next reader of an idle shard then reads
-    /// through the empty stretch again, and instances balance by the number of shards.
+    /// through the empty stretch again.
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         match &renewal.checkpoint {
             Some(checkpoint) => self.checkpoint(held, checkpoint),
             None => self.renew(held),
         }
+    }
+
+    /// Whether both [`take`](Self::take) and [`renew_with`](Self::renew_with) store the weight. False by default, and
+    /// the library then sends none.
+    fn keeps_weights(&self) -> bool {
+        false
     }
 
     /// Replaces the checkpoint, whatever it was: only the library knows the order of a shard. A store keeps the
@@ -609,6 +615,10 @@ impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         (**self).renew_with(held, renewal)
+    }
+
+    fn keeps_weights(&self) -> bool {
+        (**self).keeps_weights()
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {

@@ -135,7 +135,9 @@ impl<'a> Balance<'a> {
     fn by_leases(&self) -> Option<(&'a str, &'a ShardId)> {
         let counts = |owner| (self.shares[owner].leases, self.total(owner).leases);
         let (mine, my_total) = counts(self.me);
-        let has_more = |(leases, total)| leases >= mine + 2 || leases > mine && total >= my_total + 2;
+        // A shard that a weighing instance took for the totals would move on by load, and come back for the totals.
+        let totals_count = self.total(self.me).load == 0;
+        let has_more = |(leases, total)| leases >= mine + 2 || totals_count && leases > mine && total >= my_total + 2;
         let firsts = self.movable.iter().filter_map(|(owner, shards)| Some((*owner, *shards.keys().next()?)));
         firsts.filter(|(owner, _)| has_more(counts(owner))).min_by_key(|(owner, _)| Reverse(counts(owner)))
     }

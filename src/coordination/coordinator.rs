@@ -94,7 +94,8 @@ pub(crate) fn start(
 ) -> JoinHandle<()> {
     let [consumer, stream, owner] = [&context.consumer, &context.stream, &context.owner].map(Arc::clone);
     let span = tracing::error_span!("coordinator", %stream, %consumer);
-    let (identity, settings) = (Identity { consumer, stream, owner }, context.settings.clone());
+    let (identity, mut settings) = (Identity { consumer, stream, owner }, context.settings.clone());
+    settings.balance_by_throughput &= context.store.keeps_weights();
     let coordinator = Coordinator {
         planner: Planner::new(identity, settings, beginning.starts(plan), Instant::now()),
         opener: Opener::new(Arc::clone(&context), Arc::clone(&shards), opened),

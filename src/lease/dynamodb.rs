@@ -298,6 +298,10 @@ impl LeaseStore for DynamoDbLeaseStore {
         Box::pin(self.renew_lease(held, renewal))
     }
 
+    fn keeps_weights(&self) -> bool {
+        true
+    }
+
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
         Box::pin(async move { self.renew_lease(held, &Renewal::of(checkpoint)).await })
     }

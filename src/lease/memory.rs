@@ -115,6 +115,10 @@ impl LeaseStore for MemoryLeaseStore {
         self.write(held, |row| renewal.clone().apply_to(row))
     }
 
+    fn keeps_weights(&self) -> bool {
+        true
+    }
+
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
         self.write(held, |row| Renewal::of(checkpoint).apply_to(row))
     }

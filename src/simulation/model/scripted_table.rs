@@ -53,9 +53,9 @@ impl ScriptedTable {
         }
     }
 
-    /// From now on, a row of an eventually consistent read may lag by up to this long.
-    pub(crate) fn read_stale_rows(&self, rng: Rng, most: Duration) {
-        *lock(&self.stale) = StaleReads::new(rng, most);
+    /// How eventually consistent reads lag from now on.
+    pub(crate) fn read_stale_rows(&self, stale: StaleReads) {
+        *lock(&self.stale) = stale;
     }
 
     /// Makes these calls fail without effect.
@@ -134,6 +134,10 @@ impl LeaseStore for ScriptedTable {
             None => (TableOp::Renew, String::new()),
         };
         self.call((op, Some(&held.key.shard), what), self.rows.renew_with(held, renewal))
+    }
+
+    fn keeps_weights(&self) -> bool {
+        self.rows.keeps_weights()
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {

@@ -18,12 +18,18 @@ type Past = BTreeMap<Arc<str>, VecDeque<(Instant, Leases)>>;
 pub(crate) struct StaleReads {
     /// How long a row may lag.
     most: Duration,
+    /// Every row stays as it was at the first read.
+    is_frozen: bool,
     state: Mutex<(Rng, Past)>,
 }
 
 impl StaleReads {
     pub(crate) fn new(rng: Rng, most: Duration) -> Self {
-        Self { most, state: Mutex::new((rng, BTreeMap::new())) }
+        Self { most, is_frozen: false, state: Mutex::new((rng, BTreeMap::new())) }
+    }
+
+    pub(crate) fn frozen() -> Self {
+        Self { is_frozen: true, ..Self::new(Rng(0), Duration::ZERO) }
     }
 
     /// What a replica shows of these rows. One row in four lags, so a new row may be missing and a deleted one present.
@@ -31,6 +37,9 @@ impl StaleReads {
         fresh.rows.sort_by(|one, other| one.key.cmp(&other.key));
         let (rng, past) = &mut *lock(&self.state);
         let past = past.entry(Arc::clone(stream)).or_default();
+        if let Some((_, first)) = past.front().filter(|_| self.is_frozen) {
+            return first.clone();
+        }
         let unreadable = fresh.unreadable.clone();
         past.push_front((Instant::now(), fresh));
         past.retain(|(at, _)| at.elapsed() <= self.most);

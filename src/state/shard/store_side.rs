@@ -189,8 +189,9 @@ impl Shard {
             rate = term.count_commit(&store_op, &inner.tracker, now);
             term.op_sent(&store_op);
             let generation = inner.tracker.generation();
-            let totals = (inner.counts.records, inner.counts.bytes);
-            let weight = term.throughput.as_mut().map(|throughput| throughput.weigh(totals, now));
+            // A shard that drains reads nothing, so its row keeps the weight from before.
+            let (totals, is_read) = ((inner.counts.records, inner.counts.bytes), !term.is_leaving());
+            let weight = term.throughput.as_mut().filter(|_| is_read).map(|throughput| throughput.weigh(totals, now));
             NextOp::Send(InFlightOp { store_op, held: term.held.clone(), weight, generation, is_bounded })
         });
         if let Some(rate) = rate {

@@ -2,7 +2,7 @@
 
 use tokio::time::{Duration, Instant};
 
-/// A record counts as at least this many bytes: a shard takes as many such records as its byte limit allows.
+/// Records count as at least this many bytes on average: a shard takes as many such records as its byte limit allows.
 const LEAST_RECORD: u64 = 1_024;
 
 /// The records and bytes that were read of a shard so far.
@@ -15,19 +15,24 @@ pub(super) struct Throughput {
     /// About this much of the past counts.
     memory: Duration,
     counted: (Instant, Totals),
+    /// What is read before then does not count.
+    counts_from: Instant,
 }
 
 impl Throughput {
-    /// Continues from the weight that the last owner stored.
+    /// Continues from the weight that the last owner stored. That stays for a while, because the backlog of the hand-over
+    /// would inflate it.
     pub(super) fn new(weight: u64, memory: Duration, totals: Totals, now: Instant) -> Self {
-        Self { weight, memory, counted: (now, totals) }
+        Self { weight, memory, counted: (now, totals), counts_from: if weight == 0 { now } else { now + memory } }
     }
 
     /// Enters what was read since the last call, and returns the weight.
     pub(super) fn weigh(&mut self, totals: Totals, now: Instant) -> u64 {
         let (since, (records, bytes)) = self.counted;
-        // Many tiny steps would lose most of each to rounding.
-        if now - since >= self.memory / 30 {
+        if now < self.counts_from {
+            self.counted = (now, totals);
+        } else if now - since >= self.memory / 30 {
+            // Smaller steps would lose most of each to rounding.
             let read = u128::from((totals.1 - bytes).max((totals.0 - records) * LEAST_RECORD));
             let (memory, time) = (self.memory.as_millis(), (now - since).as_millis());
             let weight = (u128::from(self.weight) * memory + read * 1_000) / (memory + time).max(1);

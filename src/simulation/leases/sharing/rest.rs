@@ -8,6 +8,7 @@ use crate::{
         harness::{Harness, Instance, latest, millis, seconds},
         script::{Fault, Rule},
         scripted_table::{STALE, TableOp},
+        stale_reads::StaleReads,
     },
     subscription::{Subscription, descriptor::KinesisStream},
 };
@@ -26,7 +27,7 @@ impl Fleet {
         for number in 0..instances {
             let (owner, stream) = (format!("i{number}"), stream.clone().poll_interval(seconds(20)));
             let instance = harness.instance(&owner);
-            instance.table.read_stale_rows(Rng(number as u64), millis(3_500));
+            instance.table.read_stale_rows(StaleReads::new(Rng(number as u64), millis(3_500)));
             let subscription = instance.subscribe(stream).await;
             members.push((owner, instance, subscription));
             sleep(millis(370)).await;
@@ -119,12 +120,24 @@ async fn the_shards_of_an_instance_that_closes_are_taken_by_a_watcher() {
 
 // E9, E3
 #[tokio::test(start_paused = true)]
-async fn neither_very_stale_rows_nor_an_outage_between_two_glances_costs_a_lease() {
+async fn a_replica_that_never_catches_up_makes_nobody_take_or_ask() {
+    let fleet = Fleet::of(6, latest()).await;
+    let attempts = || {
+        let scripts = fleet.members.iter().map(|(_, instance, _)| &instance.table.script);
+        scripts.map(|script| script.calls(TableOp::Take).len() + script.calls(TableOp::Want).len()).sum::<usize>()
+    };
+    let before = attempts();
+    fleet.members.iter().for_each(|(_, instance, _)| instance.table.read_stale_rows(StaleReads::frozen()));
+    sleep(seconds(120)).await;
+    assert_eq!(attempts(), before);
+    assert!(fleet.reads().await.iter().all(|[consistent, _]| *consistent > 0));
+}
+
+// E9, E3
+#[tokio::test(start_paused = true)]
+async fn an_outage_between_two_glances_costs_no_lease() {
     let fleet = Fleet::of(10, latest()).await;
     let takes = fleet.harness.takes().await;
-    for (number, (_, instance, _)) in fleet.members.iter().enumerate() {
-        instance.table.read_stale_rows(Rng(number as u64), seconds(60));
-    }
     for outage in 5..15 {
         sleep(seconds(61)).await;
         for (_, instance, _) in &fleet.members {

@@ -5,18 +5,22 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use kinesis_stream_support::{ReplayHint, Rng, seeds};
-use tokio::{task::JoinHandle, time::sleep};
+use tokio::{
+    task::JoinHandle,
+    time::{Duration, sleep},
+};
 
 use crate::{
-    lease::Lease,
+    lease::{Held, Lease, Renewal},
     position::KinesisPosition,
     simulation::{
         model::{
             harness::{Harness, Instance, millis, name, seconds},
             script::{Fault, Rule},
             scripted_table::TableOp,
+            stale_reads::StaleReads,
         },
         random::nemesis::inject_faults,
     },
@@ -38,6 +42,8 @@ struct Fleet {
     acked: Acked,
     /// How many records each stream has.
     written: usize,
+    /// How long a record is worked on.
+    work: Duration,
 }
 
 impl Fleet {
@@ -48,22 +54,27 @@ impl Fleet {
             members: Vec::new(),
             acked: Acked::default(),
             written: 0,
+            work: Duration::ZERO,
         }
     }
 
     async fn join(&mut self, owner: &str, weighs: bool) {
         let (instance, mut tasks) = (self.harness.instance(owner), Vec::new());
-        instance.table.read_stale_rows(Rng(self.members.len() as u64), seconds(10));
+        instance.table.read_stale_rows(StaleReads::new(Rng(self.members.len() as u64), seconds(10)));
         for number in 0..self.streams {
             let stream = KinesisStream::new(format!("s{number}")).initial_position(KinesisPosition::horizon());
             let stream = if weighs { stream.balance_by_throughput() } else { stream };
             let mut subscription = instance.subscribe_as_sibling(stream).await;
-            let (acked, owner) = (Arc::clone(&self.acked), owner.to_owned());
+            let (acked, owner, work) = (Arc::clone(&self.acked), owner.to_owned(), self.work);
             tasks.push(tokio::spawn(async move {
                 while let Some(item) = subscription.next().await {
                     if let Ok(delivery) = item {
                         lock(&acked).push((number, name(&delivery).to_owned(), owner.clone()));
-                        delivery.ack();
+                        if work.is_zero() {
+                            delivery.ack();
+                        } else {
+                            tokio::spawn(sleep(work).map(|()| delivery.ack()));
+                        }
                     }
                 }
             }));
@@ -208,6 +219,43 @@ async fn an_instance_that_counts_shards_makes_the_fleet_count_them() {
     fleet.feed(120, one_hot).await;
     let rows = fleet.rows().await;
     assert_eq!((rows.iter().filter(|row| row.owner == rows[5].owner).count(), fleet.takes().await), (4, takes));
+}
+
+// E8
+#[tokio::test(start_paused = true)]
+async fn a_long_drain_does_not_distort_the_weight() {
+    let (mut fleet, sizes) = (Fleet { work: seconds(18), ..Fleet::new(1, 2) }, [40, 40]);
+    fleet.join("A", true).await;
+    fleet.feed_sizes(200, &sizes).await;
+    fleet.join("B", true).await;
+    for _ in 0..45 {
+        fleet.feed_sizes(2, &sizes).await;
+        let weights: Vec<u64> = fleet.rows().await.iter().map(|row| row.weight.unwrap()).collect();
+        assert!(weights.iter().all(|weight| weight.abs_diff(20 << 10) < 2 << 10), "{weights:?}");
+    }
+    assert_eq!(fleet.takes().await, 3);
+}
+
+// E8, E7
+#[tokio::test(start_paused = true)]
+async fn many_small_streams_come_to_rest_if_only_some_instances_weigh() {
+    let mut fleet = Fleet::new(12, 1);
+    for (owner, weighs) in [("A", true), ("B", true), ("C", false)] {
+        fleet.join(owner, weighs).await;
+        sleep(seconds(20)).await;
+    }
+    // All streams have the same records, so one is made hot by overwriting its weight.
+    let hot = fleet.rows().await.into_iter().find(|row| row.owner.as_deref() == Some("B")).unwrap();
+    let (held, heavy) = (Held::new(hot.key, "B", hot.epoch), Renewal::default().with_weight(Some(1 << 20)));
+    let mut takes = Vec::new();
+    for _ in 0..2 {
+        for _ in 0..2_400 {
+            fleet.harness.table().renew_with(&held, &heavy).await.unwrap();
+            sleep(millis(100)).await;
+        }
+        takes.push(fleet.takes().await);
+    }
+    assert_eq!(takes[0], takes[1]);
 }
 
 /// Several streams with skewed load and stale reads. Calls fail, an instance may die, and some may not weigh.
