@@ -1,0 +1,225 @@
+//! Leases in a PostgreSQL table, which the instances of a consumer share.
+//!
+//! Read in this order: `table` (the statements), `row` (the format), `pool` (connections), `failure` and `name`.
+//!
+//! **Each write is one statement, conditional on epoch and counter.** A holder reads its row first to learn the
+//! counter. An abandoned write that arrives after a later one thus names an old counter, and is refused.
+//!
+//! **No transaction spans two round trips,** so a process that stalls holds no lock.
+
+use std::{fmt, sync::Arc};
+
+use tokio_postgres::{
+    Config, Socket,
+    tls::{MakeTlsConnect, TlsConnect},
+};
+
+mod failure;
+mod name;
+mod pool;
+mod row;
+mod table;
+
+use self::{
+    name::TableName,
+    table::{Change, Table},
+};
+use crate::{
+    error::{KinesisError, service::StoreError},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
+    position::Checkpoint,
+};
+
+/// How often a holder's write is tried on a row whose counter changes: another instance asks for the shard, or an
+/// abandoned write of this holder arrives.
+const TRIES: u32 = 5;
+
+/// Leases in a PostgreSQL table. They outlive the process, and the instances of a consumer share them.
+///
+/// Clones share one pool of connections. Behind the cargo feature `postgres`, off by default.
+///
+/// ```no_run
+/// use kinesis_stream::{PostgresLeaseStore, prelude::*};
+///
+/// # async fn example() -> Result<(), KinesisError> {
+/// let leases = PostgresLeaseStore::new("postgres://archive@localhost/quakes", "leases")?.create_if_missing();
+/// let broker = KinesisBroker::new().consumer("quake-archive").lease_store(leases).connect().await?;
+/// let quakes = broker.subscribe("quakes").await?;
+/// # drop(quakes);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # The table
+///
+/// One table holds the leases of any number of consumers and streams. The role needs `SELECT`, `INSERT`, `UPDATE` and
+/// `DELETE` on it. [`create_if_missing`](Self::create_if_missing) creates it, or you do, with `CREATE TABLE leases` and:
+///
+/// ```sql
+#[doc = include_str!("postgres/columns.sql")]
+/// ```
+///
+/// `format` is the version of a row. A row of a later version holds back its own shard, and is never written.
+///
+/// A write must be durable when it is acknowledged. After a crash with `synchronous_commit = off`, or a failover to an
+/// asynchronous replica, checkpoints may move back and an epoch may be given out twice.
+///
+/// # Connections
+///
+/// Connections open on demand, and again after the server restarted. They hold no state: no prepared statement, setting,
+/// lock or open transaction. So PgBouncer works in transaction mode. Without [`tls`](Self::tls) they are not encrypted.
+///
+/// A renewal, a checkpoint and a release are two round trips each. Other writes, and a read of all streams of a
+/// consumer, are one. A round trip times out after 10 s, and the wait for a locked row after 2 s. A statement that
+/// times out or is abandoned is cancelled on the server. PgBouncer may drop that cancellation: there, set `lock_timeout`
+/// for the role, or statements pile up while the whole table is locked.
+///
+/// Errors and `Debug` show nothing of the connection string. A message of the server may name the role or the database.
+#[derive(Clone)]
+#[must_use = "a store does nothing until a broker uses it"]
+pub struct PostgresLeaseStore {
+    table: Table,
+}
+
+impl PostgresLeaseStore {
+    /// Leases in this table of this database. This does no I/O.
+    ///
+    /// `connection` is a URL such as `postgres://user:password@host/database`, or `key=value` pairs: see [`Config`].
+    /// `table` is `name` or `schema.name`. Both parts are quoted, so case matters.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the connection string is malformed or names no host, or a part of the table's name is
+    /// not 1 to 63 bytes long.
+    pub fn new(connection: &str, table: &str) -> Result<Self, KinesisError> {
+        Self::from_config(connection.parse().map_err(|error| failure::malformed(&error))?, table)
+    }
+
+    /// As [`new`](Self::new), with this configuration. If it sets no `connect_timeout`, that is 2 s for each host.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
+    pub fn from_config(config: Config, table: &str) -> Result<Self, KinesisError> {
+        Ok(Self { table: Table::new(TableName::parse(table)?, pool::Pool::new(config)?) })
+    }
+
+    /// Creates the table at the first call if it is missing. Several instances may do so at once. The schema must
+    /// exist, and the role needs `CREATE` on it. A table that existed and is missing later is not created again.
+    pub fn create_if_missing(mut self) -> Self {
+        self.table.create_if_missing = true;
+        self
+    }
+
+    /// Encrypts connections with this connector, such as that of `tokio-postgres-rustls` or `postgres-native-tls`. The
+    /// connector decides which certificates it trusts.
+    ///
+    /// Add `sslmode=require` to the connection string: the default, `prefer`, also accepts a server without TLS.
+    pub fn tls<T>(mut self, connector: T) -> Self
+    where
+        T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
+        T::Stream: Send + Sync,
+        T::TlsConnect: Send + Sync,
+        <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
+    {
+        self.table.pool = self.table.pool.with_tls(connector);
+        self
+    }
+
+    /// The most connections of this store and its clones; 4 by default. Each shard has one write under way at most.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
+    pub fn max_connections(mut self, most: usize) -> Result<Self, KinesisError> {
+        self.table.pool = self.table.pool.with_size(most)?;
+        Ok(self)
+    }
+
+    /// Each pair of consumer and stream that has a row in the table, sorted.
+    ///
+    /// # Errors
+    ///
+    /// The table cannot be read.
+    ///
+    /// # Cancel safety
+    ///
+    /// It writes no row, so it may be dropped at any time.
+    pub async fn consumers(&self) -> Result<Vec<(String, String)>, StoreError> {
+        self.table.consumers().await
+    }
+
+    /// A write of the holder.
+    async fn write_as(&self, held: &Held, change: Change<'_>) -> Result<Write, StoreError> {
+        let mut row = self.table.find(&held.key).await?;
+        for _ in 0..TRIES {
+            let seen = match &row {
+                Some(row) if row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch => row.seen(),
+                _ => return Ok(Write::Refused(row)),
+            };
+            match self.table.write(&held.key, seen, change).await? {
+                Write::Applied(()) => return Ok(Write::Applied(())),
+                Write::Refused(now) => row = now,
+            }
+        }
+        Err(StoreError::new(format!("{}: it changed {TRIES} times during one write", self.table.name.row(&held.key))))
+    }
+}
+
+impl LeaseStore for PostgresLeaseStore {
+    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
+        Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
+    }
+
+    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
+        Box::pin(async move { Ok(self.table.read(consumer, &[stream.into()]).await?.pop().unwrap_or_default()) })
+    }
+
+    fn read_streams<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        Some(Box::pin(async move { Ok(self.table.read(consumer, streams).await?.into_iter().map(Ok).collect()) }))
+    }
+
+    fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
+        Box::pin(self.table.take(take))
+    }
+
+    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
+        Box::pin(async move { self.renew_with(held, &Renewal::default()).await })
+    }
+
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        Box::pin(self.write_as(held, Change::Renew(renewal)))
+    }
+
+    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
+        Box::pin(async move { self.renew_with(held, &Renewal::of(checkpoint)).await })
+    }
+
+    fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
+        Box::pin(self.write_as(held, Change::Release))
+    }
+
+    fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {
+        Box::pin(self.table.write(key, seen, Change::WantedBy(Some(by))))
+    }
+
+    fn withdraw_ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
+        Box::pin(self.table.write(key, seen, Change::WantedBy(None)))
+    }
+
+    fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
+        Box::pin(self.table.write(key, seen, Change::Delete))
+    }
+}
+
+impl fmt::Debug for PostgresLeaseStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PostgresLeaseStore")
+            .field("table", &format_args!("{}", self.table.name))
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,63 @@
+//! The name of the table, quoted for SQL.
+
+use std::{fmt, sync::Arc};
+
+use crate::{error::KinesisError, lease::LeaseKey};
+
+/// The server cuts a longer identifier, so two names could mean one table.
+const MOST_BYTES: usize = 63;
+
+/// Displays as SQL.
+#[derive(Clone, Debug)]
+pub(super) struct TableName(Arc<str>);
+
+impl TableName {
+    /// `name` or `schema.name`.
+    pub(super) fn parse(name: &str) -> Result<Self, KinesisError> {
+        let parts: Vec<_> = name.split('.').collect();
+        let fits = |part: &&str| (1..=MOST_BYTES).contains(&part.len()) && !part.contains('\0');
+        // The name is not shown: with the arguments swapped, it is the connection string.
+        if parts.len() > 2 || !parts.iter().all(fits) || name.contains("://") {
+            let limit = format!("it must be `name` or `schema.name`, each part 1 to {MOST_BYTES} bytes without NUL");
+            return Err(KinesisError::invalid("lease table", limit));
+        }
+        let quoted: Vec<_> = parts.iter().map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect();
+        Ok(Self(quoted.join(".").into()))
+    }
+
+    /// Names a row in an error.
+    pub(super) fn row(&self, key: &LeaseKey) -> impl fmt::Display {
+        fmt::from_fn(move |f| write!(f, "PostgreSQL table {self}, row {key}"))
+    }
+}
+
+impl fmt::Display for TableName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_quoted_or_refused() {
+        let (longest, too_long) = ("x".repeat(63), "ä".repeat(32));
+        let table = [
+            ("leases", Some(r#""leases""#.to_owned())),
+            ("Jobs.order", Some(r#""Jobs"."order""#.to_owned())),
+            (r#"my "leases"; --"#, Some(r#""my ""leases""; --""#.to_owned())),
+            (&longest, Some(format!("\"{longest}\""))),
+            (&too_long, None),
+            ("", None),
+            ("jobs.", None),
+            ("a.b.c", None),
+            ("a\0", None),
+            ("postgres://user@localhost", None),
+        ];
+        for (name, quoted) in table {
+            assert_eq!(TableName::parse(name).ok().map(|name| name.to_string()), quoted, "{name}");
+        }
+    }
+}
