@@ -9,6 +9,7 @@
 //! - [`MemoryLeaseStore`] (`memory`) keeps leases in this process; they end with it.
 //! - `EmbeddedLeaseStore` (`embedded`, a cargo feature) keeps them in a file of this host.
 //! - `DynamoDbLeaseStore` (`dynamodb`, a cargo feature) keeps them in a table that instances share.
+//! - `PostgresLeaseStore` (`postgres`, a cargo feature) does the same on PostgreSQL.
 //! - `contract` (a cargo feature) tests that a store keeps its promises.
 //!
 //! Mostly `coordination` calls a store; a start reads the leases once if the stream is given by its ARN. Other folders
@@ -29,6 +30,8 @@ mod dynamodb;
 mod embedded;
 mod memory;
 mod next_count;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod quiet_mark;
 mod renewal;
 mod same_stream;
@@ -41,6 +44,8 @@ pub(crate) use self::dynamodb::fuzz_row as fuzz_dynamodb_row;
 pub use self::embedded::EmbeddedLeaseStore;
 #[cfg(all(fuzzing, feature = "embedded"))]
 pub(crate) use self::embedded::fuzz_row as fuzz_embedded_row;
+#[cfg(feature = "postgres")]
+pub use self::postgres::PostgresLeaseStore;
 pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark, renewal::Renewal};
 pub(crate) use self::{quiet_mark::quiet_until, same_stream::is_same_stream};
 
@@ -414,6 +419,13 @@ impl Lease {
     #[must_use]
     pub fn is_of_stream(&self, created: Option<i64>) -> bool {
         is_same_stream(self.stream_created, created)
+    }
+
+    /// No record behind the checkpoint arrived before this time, in Unix milliseconds by the service's clock. None unless
+    /// [`quiet`](Self#structfield.quiet) was stored with this epoch and this checkpoint.
+    #[must_use]
+    pub fn quiet_until(&self) -> Option<i64> {
+        quiet_until(self)
     }
 
     /// Whether the shard was read to its end.

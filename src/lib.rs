@@ -110,7 +110,7 @@
 //! | [`KinesisError`], [`ErrorClass`] | what went wrong, and how much it matters |
 //! | [`Publisher`], [`Outgoing`], [`Published`] | putting records into a stream |
 //! | [`PublishSink`], [`PublishTo`], [`PublishOrder`], [`PublishError`], [`PublishStats`] | publishing many records |
-//! | [`LeaseStore`], [`MemoryLeaseStore`], `EmbeddedLeaseStore`, `DynamoDbLeaseStore` | leases and checkpoints |
+//! | [`LeaseStore`], [`MemoryLeaseStore`], `EmbeddedLeaseStore`, `DynamoDbLeaseStore`, `PostgresLeaseStore` | leases and checkpoints |
 //! | [`prelude`] | everything that a pipeline needs, in one import |
 //!
 //! # Features
@@ -126,6 +126,7 @@
 //!   database redb.
 //! - `dynamodb`: `DynamoDbLeaseStore`, leases in a DynamoDB table, which all instances of a consumer share and which
 //!   outlives them.
+//! - `postgres`: `PostgresLeaseStore`, the same in a PostgreSQL table.
 //! - `json`: `Delivery::json`, `Batch::json`, `Outgoing::json`, and JSON Lines in the module `payload`.
 //! - `gzip`, `zstd`, `cloudwatch-logs`, `dynamodb-changes`: more decoders in the module `payload`. `zstd` compiles C.
 //! - `object-store`: the module `archive`, files in object storage. `object-store-aws` adds the client for Amazon S3.
@@ -145,6 +146,7 @@
 //! | `SdkConfig` | aws-types | [`SdkConfig`] |
 //! | `Bytes` | bytes | [`Bytes`] |
 //! | `Client` | aws-sdk-dynamodb, with the feature `dynamodb` | `DynamoDbClient` |
+//! | `Config`, `MakeTlsConnect` | tokio-postgres, with the feature `postgres` | `PostgresConfig` |
 //! | `ObjectStore`, `Path` | `object_store`, with the feature `object-store` | `archive::object_store` |
 //! | `Item` | `serde_dynamo`, with the feature `dynamodb-changes` | `payload::serde_dynamo` |
 //! | `Error`, `Map`, `Value` | `serde_json`, with the feature `json` | |
@@ -193,11 +195,15 @@ mod wire;
 pub use aws_sdk_dynamodb::Client as DynamoDbClient;
 pub use aws_types::SdkConfig;
 pub use bytes::Bytes;
+#[cfg(feature = "postgres")]
+pub use tokio_postgres::Config as PostgresConfig;
 
 #[cfg(feature = "dynamodb")]
 pub use crate::lease::DynamoDbLeaseStore;
 #[cfg(feature = "embedded")]
 pub use crate::lease::EmbeddedLeaseStore;
+#[cfg(feature = "postgres")]
+pub use crate::lease::PostgresLeaseStore;
 #[cfg(any(test, feature = "contract"))]
 pub use crate::lease::contract;
 pub use crate::{

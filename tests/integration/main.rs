@@ -19,6 +19,7 @@ mod kcl;
 mod layers;
 mod links;
 mod payloads;
+mod postgres;
 mod publishing;
 mod recipes;
 mod refusals;
