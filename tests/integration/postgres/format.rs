@@ -1,0 +1,129 @@
+//! The stored format. `tests/data/postgres-v1.sql` is a dump of what [`write_rows`] wrote: never write it again.
+
+use std::time::Duration;
+
+use kinesis_stream::{
+    Checkpoint, ExtendedSequenceNumber, Lease, LeaseStore, PostgresLeaseStore, Renewal, Seen, StoreErrorKind, Take,
+    Write,
+};
+
+use super::{Site, key, taken};
+
+const VERSION_1: &str = include_str!("../../data/postgres-v1.sql");
+
+const NUMBER: &str = "49590338271490256608559692538361571095921575989136588898";
+
+/// A row for each kind of checkpoint, and one with a value in each column.
+fn rows() -> Vec<Lease> {
+    let row = |shard, counter, checkpoint| Lease::new(key(shard), Seen::new(1, counter)).with_checkpoint(checkpoint);
+    let full = row("after", 3, Some(Checkpoint::After(ExtendedSequenceNumber::new(NUMBER, 7))))
+        .with_owner(Some("one".into()))
+        .with_parents(vec!["at".into(), "end".into()])
+        .with_stream_created(Some(1_700_000_000_123))
+        .with_wanted_by(Some("two".into()))
+        .with_ttl(Some(Duration::from_millis(12_345)))
+        .with_quiet(Some("quiet/1 1 1767225600000 after 49".into()))
+        .with_weight(Some(70_000));
+    vec![
+        full,
+        row("at", 3, Some(Checkpoint::At(NUMBER.into()))),
+        row("end", 3, Some(Checkpoint::ShardEnd)),
+        row("none", 3, None),
+        row("since", 3, Some(Checkpoint::Since(1_700_000_000_456))),
+    ]
+}
+
+async fn write_rows(store: &PostgresLeaseStore) {
+    for row in rows() {
+        let take = Take::new(row.key.clone(), "one").with_parents(row.parents);
+        let held = taken(store, take.with_stream_created(row.stream_created).with_ttl(row.ttl)).await;
+        let renewal = Renewal::default().with_checkpoint(row.checkpoint).with_quiet(row.quiet).with_weight(row.weight);
+        store.renew_with(&held, &renewal).await.unwrap();
+        match row.wanted_by {
+            Some(by) => store.ask(&row.key, Seen::new(1, 2), &by).await.unwrap(),
+            None => store.release(&held).await.unwrap(),
+        };
+    }
+}
+
+async fn sorted(store: &PostgresLeaseStore) -> Vec<Lease> {
+    let mut rows = store.leases("default", "stream").await.unwrap();
+    rows.sort_by(|one, other| one.key.cmp(&other.key));
+    rows
+}
+
+async fn of_version_1() -> Site {
+    let site = Site::new().await;
+    site.run(&VERSION_1.replace("leases_v1", &site.name)).await;
+    site
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_table_of_version_1_opens_whole_and_is_what_this_version_writes() {
+    let new = Site::new().await;
+    write_rows(&new.store).await;
+    assert_eq!(sorted(&new.store).await, rows());
+
+    let old = of_version_1().await;
+    assert_eq!(sorted(&old.store).await, rows());
+    assert_eq!(old.count(&format!("(TABLE {{table}} INTERSECT TABLE {}) AS same", new.name)).await, 5);
+    for row in rows() {
+        let held = taken(&old.store, Take::new(row.key.clone(), "three").with_seen(Some(row.seen()))).await;
+        assert_eq!(old.store.renew(&held).await.unwrap(), Write::Applied(()));
+    }
+    let checkpoints = |rows: Vec<Lease>| rows.into_iter().map(|row| row.checkpoint).collect::<Vec<_>>();
+    assert_eq!(checkpoints(sorted(&old.store).await), checkpoints(rows()));
+}
+
+// X3
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_row_of_a_later_format_stands_apart_and_is_never_written() {
+    let site = Site::new().await;
+    let held = taken(&site.store, Take::new(key("a"), "one")).await;
+    taken(&site.store, Take::new(key("b"), "one")).await;
+    site.run("ALTER TABLE {table} ADD news text; UPDATE {table} SET format = 2, checkpoint = 'new' WHERE shard = 'a'")
+        .await;
+    let leases = site.store.read_leases("default", "stream").await.unwrap();
+    assert_eq!((leases.rows.len(), &leases.rows[0].key, &leases.unreadable[0].key), (1, &key("b"), &key("a")));
+    let (store, seen) = (&site.store, Seen::new(1, 1));
+    let errors = [
+        leases.unreadable[0].error.clone(),
+        store.renew(&held).await.unwrap_err(),
+        store.release(&held).await.unwrap_err(),
+        store.take(&Take::new(key("a"), "two")).await.unwrap_err(),
+        store.take(&Take::new(key("a"), "two").with_seen(Some(seen))).await.unwrap_err(),
+        store.ask(&held.key, seen, "two").await.unwrap_err(),
+        store.delete(&held.key, seen).await.unwrap_err(),
+    ];
+    for error in errors {
+        assert_eq!(error.kind(), StoreErrorKind::UnreadableRow);
+        assert!(error.to_string().contains("row default/stream/a cannot be read: its format is 2"), "{error}");
+    }
+    assert_eq!(site.count("{table} WHERE counter = 1").await, 2);
+}
+
+// X3
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_malformed_edit_is_refused_by_the_table_or_holds_back_its_row_alone() {
+    let site = of_version_1().await;
+    for edit in ["checkpoint = 'LATEST'", "epoch = -1", "weight = -1"] {
+        let refused = site.admin.batch_execute(&format!("UPDATE {} SET {edit}", site.name)).await.unwrap_err();
+        assert_eq!(refused.code().unwrap().code(), "23514", "{edit}");
+    }
+    let table = [
+        ("parents = '{NULL}'", "the column parents is malformed"),
+        ("checkpoint = 'since 99999999999999999999'", "the column checkpoint is malformed"),
+        ("counter = 9223372036854775807", "counter is 9223372036854775807, the largest number"),
+    ];
+    for (edit, cause) in table {
+        let site = of_version_1().await;
+        site.run(&format!("UPDATE {{table}} SET {edit} WHERE shard = 'at'")).await;
+        let leases = site.store.read_leases("default", "stream").await.unwrap();
+        assert_eq!((leases.rows.len(), leases.unreadable.len()), (4, 1));
+        let error = &leases.unreadable[0].error;
+        assert!(error.kind() == StoreErrorKind::UnreadableRow && error.to_string().contains(cause), "{error}");
+    }
+}
