@@ -11,6 +11,7 @@ use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker};
 use crate::{
     consumer::{Consumer, Table},
     ending::Ending,
+    postgres::Connection,
     stream::Stream,
 };
 
@@ -29,9 +30,13 @@ pub(crate) struct Access {
     /// The name of the consumer, as in `KinesisBroker::consumer`
     #[arg(long, global = true, value_name = "NAME", env = "KINESIS_STREAM_CONSUMER", default_value = "default")]
     pub(crate) consumer: String,
-    /// The DynamoDB table of its leases
+    /// The table of its leases: in DynamoDB, or with --postgres `name` or `schema.name`
     #[arg(long, global = true, value_name = "NAME", env = "KINESIS_STREAM_TABLE")]
     pub(crate) table: Option<String>,
+    /// The PostgreSQL database that has the table, such as `postgres://user@host/database`. The certificate of the
+    /// server is verified: `SSL_CERT_FILE` names other roots than those of the system, and `?sslmode=disable` turns TLS off
+    #[arg(long, global = true, value_name = "URL", env = "KINESIS_STREAM_POSTGRES", hide_env_values = true)]
+    pub(crate) postgres: Option<Connection>,
     /// The keys of the table are shard ids alone, as the Kinesis Client Library (KCL) writes them
     #[arg(long, global = true)]
     pub(crate) kcl: bool,
@@ -72,6 +77,15 @@ impl Access {
     pub(crate) async fn consumer(&self) -> Result<Consumer> {
         let stream = self.stream_name()?;
         let table = self.table.as_deref().ok_or_else(|| missing("--table NAME", "KINESIS_STREAM_TABLE"))?;
+        if let Some(connection) = &self.postgres {
+            if self.is_for_kcl() {
+                let problem = "a table of the KCL is in DynamoDB: leave out --postgres, and KINESIS_STREAM_POSTGRES";
+                return Err(Ending::Usage(problem.to_owned()).into());
+            }
+            let leases = connection.store(table)?;
+            let table = Table::Postgres { name: table.to_owned(), store: leases.clone() };
+            return Ok(Consumer::new(leases, Some(table), &self.consumer, stream));
+        }
         let endpoint = self.dynamodb_endpoint.as_ref().or(self.endpoint.as_ref());
         let config = self.config(endpoint.map(String::as_str)).await?;
         let mut leases = DynamoDbLeaseStore::from_config(table, config.clone())?;
@@ -81,7 +95,7 @@ impl Access {
         if let Some(stream) = &self.kcl_stream {
             leases = leases.kcl_streams([stream])?;
         }
-        let table = (!self.is_for_kcl()).then(|| Table { name: table.to_owned(), config });
+        let table = (!self.is_for_kcl()).then(|| Table::DynamoDb { name: table.to_owned(), config: config.into() });
         Ok(Consumer::new(leases, table, &self.consumer, stream))
     }
 

@@ -4,31 +4,49 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 use aws_config::SdkConfig;
-use kinesis_stream::{DynamoDbLeaseStore, LeaseKey, LeaseStore, Leases, ShardId};
+use kinesis_stream::{LeaseKey, LeaseStore, Leases, PostgresLeaseStore, ShardId};
 
 use crate::output;
 
 /// How many other consumers a note names.
 const MOST_NAMED: usize = 20;
 
-/// A table whose keys are `consumer/stream/shard`.
+/// A table whose keys name consumer, stream and shard.
 #[derive(Debug)]
-pub(crate) struct Table {
-    pub(crate) name: String,
-    pub(crate) config: SdkConfig,
+pub(crate) enum Table {
+    DynamoDb { name: String, config: Box<SdkConfig> },
+    Postgres { name: String, store: PostgresLeaseStore },
 }
 
 impl Table {
+    fn name(&self) -> &str {
+        let (Self::DynamoDb { name, .. } | Self::Postgres { name, .. }) = self;
+        name
+    }
+
     /// The consumers that have rows, each with its stream.
     async fn consumers(&self) -> Result<BTreeSet<String>> {
-        let scan = aws_sdk_dynamodb::Client::new(&self.config).scan().table_name(&self.name);
-        let mut rows = scan.projection_expression("leaseKey").into_paginator().items().send();
-        let mut consumers = BTreeSet::new();
-        while let Some(row) = rows.try_next().await? {
-            consumers.extend(row.get("leaseKey").and_then(|key| options_for(key.as_s().ok()?)));
+        match self {
+            Self::DynamoDb { name, config } => scan_consumers(name, config).await,
+            Self::Postgres { store, .. } => {
+                Ok(store.consumers().await?.iter().map(|(consumer, stream)| options(consumer, stream)).collect())
+            }
         }
-        Ok(consumers)
     }
+}
+
+async fn scan_consumers(table: &str, config: &SdkConfig) -> Result<BTreeSet<String>> {
+    let scan = aws_sdk_dynamodb::Client::new(config).scan().table_name(table);
+    let mut rows = scan.projection_expression("leaseKey").into_paginator().items().send();
+    let mut consumers = BTreeSet::new();
+    while let Some(row) = rows.try_next().await? {
+        consumers.extend(row.get("leaseKey").and_then(|key| options_for(key.as_s().ok()?)));
+    }
+    Ok(consumers)
+}
+
+fn options(consumer: &str, stream: &str) -> String {
+    format!("--consumer {consumer} --stream {stream}")
 }
 
 /// The options that select the row with this key.
@@ -40,12 +58,12 @@ fn options_for(key: &str) -> Option<String> {
         };
     };
     let (consumer, stream) = rest.rsplit_once('/')?;
-    Some(format!("--consumer {consumer} --stream {}", stream.replace(":stream:", ":stream/")))
+    Some(options(consumer, &stream.replace(":stream:", ":stream/")))
 }
 
 #[derive(Debug)]
 pub(crate) struct Consumer {
-    store: DynamoDbLeaseStore,
+    store: Box<dyn LeaseStore>,
     /// None for a table of the KCL, which has one consumer.
     table: Option<Table>,
     name: String,
@@ -53,12 +71,12 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    pub(crate) fn new(store: DynamoDbLeaseStore, table: Option<Table>, name: &str, stream: &str) -> Self {
-        Self { store, table, name: name.to_owned(), stream: stream.to_owned() }
+    pub(crate) fn new(store: impl LeaseStore, table: Option<Table>, name: &str, stream: &str) -> Self {
+        Self { store: Box::new(store), table, name: name.to_owned(), stream: stream.to_owned() }
     }
 
     pub(crate) fn store(&self) -> &dyn LeaseStore {
-        &self.store
+        &*self.store
     }
 
     /// All its rows. An error of the store says what to do.
@@ -75,7 +93,9 @@ impl Consumer {
             if !others.is_empty() {
                 eprintln!(
                     "note: {} has no lease of the consumer {} on {}. It has:",
-                    table.name, self.name, self.stream
+                    table.name(),
+                    self.name,
+                    self.stream
                 );
                 for other in others.iter().take(MOST_NAMED) {
                     eprintln!("  {}", output::harmless(other));

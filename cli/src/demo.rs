@@ -60,6 +60,7 @@ impl Demo {
             stream: Some(STREAM.to_owned()),
             consumer: CONSUMER.to_owned(),
             table: Some(TABLE.to_owned()),
+            postgres: None,
             kcl: false,
             kcl_stream: None,
             region: asked.region.clone(),

@@ -84,10 +84,14 @@ pub(crate) async fn look(access: &Access, watch: Duration, reads: u32) -> Result
     Ok(rows)
 }
 
-/// From where each shard is still to be read.
-pub(crate) fn places<'a>(shards: &'a [Shard], leases: &'a Leases) -> impl Iterator<Item = (&'a ShardId, Checkpoint)> {
-    let begun = leases.rows.iter().filter_map(|lease| Some((&lease.key.shard, lease.checkpoint.clone()?)));
-    begun.chain(never_read(shards, leases).map(|shard| (shard, Checkpoint::Since(0))))
+/// From where each shard is still to be read, and until when its row says that no record came.
+pub(crate) fn places<'a>(
+    shards: &'a [Shard],
+    leases: &'a Leases,
+) -> impl Iterator<Item = (&'a ShardId, Checkpoint, Option<i64>)> {
+    let begun =
+        leases.rows.iter().filter_map(|lease| Some((&lease.key.shard, lease.checkpoint.clone()?, lease.quiet_until())));
+    begun.chain(never_read(shards, leases).map(|shard| (shard, Checkpoint::Since(0), None)))
 }
 
 /// The open shards that wait for nothing and have no lease, although others have one: nobody reads them. They are
@@ -110,6 +114,7 @@ fn table(rows: &[&Row]) -> Table {
         Text("STATE"),
         Text("OWNER"),
         Number("EPOCH"),
+        Number("WEIGHT"),
         Number("LAG"),
         Number("AGE"),
         Text("CHECKPOINT"),
@@ -120,6 +125,7 @@ fn table(rows: &[&Row]) -> Table {
             output::colored(row.state.word(), row.state.color()),
             output::text(output::or_nothing(row.owner.as_deref())),
             output::number(row.epoch.map(|epoch| epoch.to_string())),
+            output::number(row.weight.map(output::throughput)),
             output::number(row.lag_text()),
             output::number(row.age_text()),
             output::text(output::or_nothing(row.checkpoint.as_ref().map(output::checkpoint).as_deref())),

@@ -30,6 +30,7 @@ mod lineage;
 mod options;
 mod output;
 mod position;
+mod postgres;
 mod progress;
 mod put;
 mod release;

@@ -86,6 +86,19 @@ pub(crate) fn duration(duration: Duration) -> String {
     format!("{:#}", exact.round(unit).unwrap_or(exact))
 }
 
+/// Bytes a second, for people: `950B/s`, `1.2kB/s`, `340kB/s`.
+pub(crate) fn throughput(bytes: u64) -> String {
+    let (unit, size): (_, u64) = match bytes {
+        ..1_000 => return format!("{bytes}B/s"),
+        1_000..1_000_000 => ("kB/s", 1_000),
+        _ => ("MB/s", 1_000_000),
+    };
+    match (bytes / size, bytes % size * 10 / size) {
+        (whole @ ..10, tenths) => format!("{whole}.{tenths}{unit}"),
+        (whole, _) => format!("{whole}{unit}"),
+    }
+}
+
 /// A time in Unix milliseconds, for people.
 pub(crate) fn time(unix_millis: i64) -> String {
     Timestamp::from_millisecond(unix_millis).map_or_else(|_| format!("{unix_millis} ms"), |time| format!("{time:.3}"))
@@ -145,6 +158,22 @@ mod tests {
         }
         for text in ["", "15", "soon", "-3s"] {
             assert!(parse_duration(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_throughput_is_short() {
+        let table = [
+            (0, "0B/s"),
+            (999, "999B/s"),
+            (1_000, "1.0kB/s"),
+            (9_999, "9.9kB/s"),
+            (999_999, "999kB/s"),
+            (2_097_152, "2.0MB/s"),
+            (120_000_000, "120MB/s"),
+        ];
+        for (bytes, expected) in table {
+            assert_eq!(throughput(bytes), expected);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The lag is the age of the first record that is not settled. `MillisBehindLatest` at the checkpoint does not tell it:
 //! that is the distance to the present, and grows on a quiet shard, too. So a search reads on, through empty pages,
-//! until it finds a record or the tip.
+//! until it finds a record or the tip. It jumps over a stretch that the lease row marks as empty.
 
 use std::time::Duration;
 
@@ -35,6 +35,8 @@ pub(crate) struct Progress {
 #[derive(Clone, Debug)]
 pub(crate) struct Search {
     pub(crate) checkpoint: Checkpoint,
+    /// No record behind the checkpoint arrived before this time, in Unix milliseconds.
+    pub(crate) quiet_until: Option<i64>,
     /// Where the next read begins.
     place: Option<String>,
     /// When the first record that was read arrived.
@@ -54,13 +56,25 @@ enum Found {
 impl Search {
     /// A search from an iterator at the record of the checkpoint, or at its time.
     pub(crate) fn new(checkpoint: Checkpoint, place: Option<String>) -> Self {
-        Self { checkpoint, place, arrived_at: None, found: Found::Tip }
+        Self { checkpoint, quiet_until: None, place, arrived_at: None, found: Found::Tip }
     }
 
     /// The iterator of the next read, and how many records to ask for. None if no read can change the result.
     pub(crate) fn next_read(&self) -> Option<(String, i32)> {
         let begins_with_settled = matches!(self.checkpoint, Checkpoint::After(_)) && self.arrived_at.is_none();
         Some((self.place.clone()?, 1 + i32::from(begins_with_settled)))
+    }
+
+    /// The time from which to read on, if the reads so far found nothing and the quiet mark is ahead of them. The first
+    /// read is always at the checkpoint: it tells the age of that.
+    pub(crate) fn shortcut(&self, now: i64) -> Option<i64> {
+        let Found::Nothing(behind) = self.found else { return None };
+        self.quiet_until.filter(|until| since(*until, now) < behind)
+    }
+
+    /// Reads on from this iterator, which is at the quiet mark.
+    pub(crate) fn jump(&mut self, place: Option<String>) {
+        (self.place, self.quiet_until) = (place, None);
     }
 
     /// Notes the page of that read, at the time `now` in Unix milliseconds.
@@ -137,6 +151,28 @@ mod tests {
             let arrived_at = pages[0].records.first().and_then(|record| record.1);
             let expected = Progress { lag: Duration::from_secs(lag), is_upper_bound, arrived_at };
             assert_eq!(search.progress(100_000), expected, "{checkpoint} {pages:?}");
+        }
+    }
+
+    #[test]
+    fn a_search_jumps_to_a_quiet_mark_that_is_ahead_of_it() {
+        // The first page, the mark, and where to read on at 100 s.
+        let table = [
+            (None, Some(70_000), None),
+            (Some(page(90, &[10])), Some(70_000), Some(70_000)),
+            (Some(page(90, &[10])), None, None),
+            (Some(page(20, &[10])), Some(70_000), None),
+            (Some(page(0, &[10])), Some(70_000), None),
+            (Some(page(80, &[10, 20])), Some(70_000), None),
+        ];
+        for (page, mark, expected) in table {
+            let mut search =
+                Search::new(Checkpoint::After(SequenceNumber::from("10").into()), Some("first".to_owned()));
+            search.quiet_until = mark;
+            if let Some(page) = page.clone() {
+                search.read(page, 100_000);
+            }
+            assert_eq!(search.shortcut(100_000), expected, "{page:?} {mark:?}");
         }
     }
 

@@ -71,6 +71,9 @@ pub(crate) struct Row {
     pub(crate) closed: Option<bool>,
     pub(crate) owner: Option<String>,
     pub(crate) epoch: Option<u64>,
+    /// The throughput that the last owner stored, if it balances by throughput.
+    #[serde(rename = "weight_bytes_per_second")]
+    pub(crate) weight: Option<u64>,
     #[serde(serialize_with = "text")]
     pub(crate) checkpoint: Option<Checkpoint>,
     /// When the record of the checkpoint arrived, in Unix milliseconds.
@@ -105,6 +108,7 @@ impl Row {
             closed: None,
             owner: None,
             epoch: None,
+            weight: None,
             checkpoint: None,
             checkpoint_arrived_at: None,
             age: None,
@@ -125,6 +129,7 @@ impl Row {
         Self {
             owner: lease.owner.as_deref().map(str::to_owned),
             epoch: Some(lease.epoch),
+            weight: lease.weight,
             checkpoint: lease.checkpoint.clone(),
             ..Self::new(lease.key.shard.clone(), state)
         }
@@ -213,7 +218,10 @@ mod tests {
         let lease = |shard: &str| Lease::new(LeaseKey::new("c", "s", shard), Seen::new(3, 9));
         let mut leases = Leases::new(vec![
             lease("a").with_checkpoint(Some(Checkpoint::ShardEnd)),
-            lease("b").with_owner(Some("i".into())).with_checkpoint(Some(Checkpoint::Since(1))),
+            lease("b")
+                .with_owner(Some("i".into()))
+                .with_checkpoint(Some(Checkpoint::Since(1)))
+                .with_weight(Some(2_500)),
             lease("gone"),
         ]);
         leases.push(LeaseKey::new("c", "s", "c"), Err(StoreError::new("a row makes no sense")));
@@ -239,7 +247,7 @@ mod tests {
         ];
         assert_eq!(short, expected);
         let json = serde_json::to_string(&rows[1]).unwrap();
-        let expected = r#"{"shard":"b","state":"silent","closed":false,"owner":"i","epoch":3,"checkpoint":"since 1 ms","checkpoint_arrived_at":2000,"checkpoint_age_seconds":3.0,"lag_seconds":1.5,"lag_is_upper_bound":false,"error":null}"#;
+        let expected = r#"{"shard":"b","state":"silent","closed":false,"owner":"i","epoch":3,"weight_bytes_per_second":2500,"checkpoint":"since 1 ms","checkpoint_arrived_at":2000,"checkpoint_age_seconds":3.0,"lag_seconds":1.5,"lag_is_upper_bound":false,"error":null}"#;
         assert_eq!(json, expected);
     }
 }

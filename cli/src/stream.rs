@@ -126,20 +126,21 @@ impl Stream {
     /// where it ended the last time, if its checkpoint is the same.
     pub(crate) async fn progress<'a>(
         &self,
-        checkpoints: impl Iterator<Item = (&'a ShardId, Checkpoint)>,
+        checkpoints: impl Iterator<Item = (&'a ShardId, Checkpoint, Option<i64>)>,
         clock: ServiceClock,
         reads: u32,
         searches: &mut Searches,
     ) -> ProgressByShard {
         let mut earlier = mem::take(searches);
-        let unended = checkpoints.filter(|(_, checkpoint)| *checkpoint != Checkpoint::ShardEnd);
-        let results = stream::iter(unended).map(|(shard, checkpoint)| {
+        let unended = checkpoints.filter(|(_, checkpoint, _)| *checkpoint != Checkpoint::ShardEnd);
+        let results = stream::iter(unended).map(|(shard, checkpoint, quiet_until)| {
             let earlier = earlier.remove(shard).filter(|search| search.checkpoint == checkpoint);
             async move {
-                let search = match earlier {
+                let mut search = match earlier {
                     Some(search) => search,
                     None => self.begin(shard, checkpoint).await?,
                 };
+                search.quiet_until = quiet_until;
                 self.search(shard, search, clock, reads).await
             }
             .map(|search| (shard.clone(), search))
@@ -165,6 +166,9 @@ impl Stream {
 
     async fn search(&self, shard: &ShardId, mut search: Search, clock: ServiceClock, reads: u32) -> Result<Search> {
         for left in (0..reads).rev() {
+            if let Some(time) = search.shortcut(clock.now()) {
+                search.jump(self.open(shard, &Checkpoint::Since(time)).await?);
+            }
             let Some((place, limit)) = search.next_read() else { break };
             search.read(self.read(shard, Some(place), limit).await?.into(), clock.now());
             if left == 0 || !search.progress(clock.now()).is_upper_bound {

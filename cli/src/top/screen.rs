@@ -12,7 +12,7 @@ use ratatui::{
 
 use super::{Action, history::Rates, watcher::Look};
 use crate::{
-    output::{duration, harmless, or_nothing},
+    output::{duration, harmless, or_nothing, throughput},
     report::{Row, State},
 };
 
@@ -144,13 +144,14 @@ impl Screen {
             Constraint::Length(21),
             Constraint::Length(10),
             Constraint::Fill(1),
+            Constraint::Length(7),
             Constraint::Length(8),
             Constraint::Length(18),
             Constraint::Length(7),
             Constraint::Length(9),
             Constraint::Length(8),
         ];
-        let heading = TableRow::new(["SHARD", "STATE", "OWNER", "LAG", "", "SPEED", "DONE IN", "AGE"]).bold();
+        let heading = TableRow::new(["SHARD", "STATE", "OWNER", "WEIGHT", "LAG", "", "SPEED", "DONE IN", "AGE"]).bold();
         let order = match self.order {
             Order::Lag => " Shards, the furthest behind first ",
             Order::Shard => " Shards ",
@@ -188,6 +189,7 @@ fn shard_row(row: &Row, rates: &Rates) -> TableRow<'static> {
         Cell::from(harmless(row.shard.as_str())),
         Cell::from(row.state.word()).fg(state),
         Cell::from(harmless(or_nothing(row.owner.as_deref()))),
+        text(row.weight.map(throughput)),
         text(lag).style(lag_style(row.known_lag())),
         Cell::from(sparkline(&rates.lags)).style(lag_style(row.known_lag())),
         text(rates.speed.map(|speed| format!("{speed:.1}x"))),
@@ -241,7 +243,7 @@ mod tests {
         let leases = Leases::new(vec![
             lease("shardId-0", None, Checkpoint::ShardEnd),
             lease("shardId-1", Some("worker-a"), Checkpoint::Since(1)),
-            lease("shardId-2", Some("worker-b"), Checkpoint::Since(1)),
+            lease("shardId-2", Some("worker-b"), Checkpoint::Since(1)).with_weight(Some(340_000)),
         ]);
         let progress =
             |seconds| Progress { lag: Duration::from_secs(seconds), is_upper_bound: false, arrived_at: Some(0) };
@@ -279,8 +281,11 @@ mod tests {
         assert_eq!(lines[0], " quakes  consumer archive   2 shards   furthest behind 10m");
         let cells = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(cells(&lines[2]), ["│worker-a", "1", "shards", "0s", "behind", "│"]);
-        assert_eq!(cells(&lines[7]), ["│shardId-2", "silent", "worker-b", "10m", "█▄▇", "3.0x", "5m", "9s", "│"]);
-        assert_eq!(cells(&lines[8]), ["│shardId-1", "silent", "worker-a", "0s", "▁▁", "1.0x", "-", "9s", "│"]);
+        assert_eq!(
+            cells(&lines[7]),
+            ["│shardId-2", "silent", "worker-b", "340kB/s", "10m", "█▄▇", "3.0x", "5m", "9s", "│"]
+        );
+        assert_eq!(cells(&lines[8]), ["│shardId-1", "silent", "worker-a", "-", "0s", "▁▁", "1.0x", "-", "9s", "│"]);
         assert!(lines[9].starts_with("│ "), "{lines:#?}");
     }
 

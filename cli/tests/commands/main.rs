@@ -2,10 +2,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
 
-use std::process::Stdio;
+use std::{process::Stdio, sync::Arc};
 
-use kinesis_stream::{DynamoDbLeaseStore, LeaseKey, LeaseStore, Take, Tolerant, prelude::*};
-use kinesis_stream_testing::{DynamoDb, Emulator, Op};
+use kinesis_stream::{
+    DynamoDbLeaseStore, Held, LeaseKey, LeaseStore, PostgresLeaseStore, Renewal, Take, Tolerant, prelude::*,
+};
+use kinesis_stream_testing::{Call, DynamoDb, Emulator, Op};
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -14,6 +16,7 @@ use tokio::{
     try_join,
 };
 
+mod postgres;
 mod records;
 mod typed;
 
@@ -27,6 +30,8 @@ struct Site {
     kinesis: Emulator,
     dynamodb: DynamoDb,
     kcl: bool,
+    /// A connection string and a table, in place of DynamoDB.
+    postgres: Option<(String, String)>,
 }
 
 /// How a command ended.
@@ -61,7 +66,7 @@ impl Ended {
 
 impl Site {
     async fn new(shards: u32) -> Self {
-        let site = Self { kinesis: Emulator::start(), dynamodb: DynamoDb::start(), kcl: false };
+        let site = Self { kinesis: Emulator::start(), dynamodb: DynamoDb::start(), kcl: false, postgres: None };
         site.kinesis.create_stream(STREAM, shards).await;
         site.dynamodb.create_table(TABLE, "leaseKey").await;
         site
@@ -79,10 +84,12 @@ impl Site {
 
     /// Like [`run_on`](Self::run_on), with this standard input.
     async fn feed(&self, stream: &str, command: &str, input: &[u8]) -> Ended {
+        let table = self.postgres.as_ref().map_or(TABLE, |(_, table)| table);
+        let postgres = self.postgres.as_ref().map(|(connection, _)| format!("--postgres={connection}"));
         let access = [
             ("--stream", stream),
             ("--consumer", "billing"),
-            ("--table", TABLE),
+            ("--table", table),
             ("--endpoint", &self.kinesis.endpoint()),
             ("--dynamodb-endpoint", &self.dynamodb.endpoint()),
         ];
@@ -92,14 +99,20 @@ impl Site {
         let words = command.split('"').enumerate().flat_map(|(number, part)| {
             if number % 2 == 1 { vec![part.to_owned()] } else { part.split_whitespace().map(str::to_owned).collect() }
         });
-        finish(tool().args(words.chain(access).chain(kcl)), input).await
+        finish(tool().args(words.chain(access).chain(kcl).chain(postgres)), input).await
+    }
+
+    fn leases(&self) -> Arc<dyn LeaseStore> {
+        if let Some((connection, table)) = &self.postgres {
+            return Arc::new(PostgresLeaseStore::new(connection, table).unwrap().create_if_missing());
+        }
+        let leases = DynamoDbLeaseStore::new(TABLE).unwrap().endpoint(self.dynamodb.endpoint()).test_credentials();
+        Arc::new(if self.kcl { leases.bare_shard_ids() } else { leases })
     }
 
     async fn broker(&self, owner: &str) -> ConnectedKinesisBroker {
-        let leases = DynamoDbLeaseStore::new(TABLE).unwrap().endpoint(self.dynamodb.endpoint()).test_credentials();
-        let leases = if self.kcl { leases.bare_shard_ids() } else { leases };
         let broker = KinesisBroker::new().endpoint(self.kinesis.endpoint()).test_credentials();
-        broker.consumer("billing").owner_id(owner).lease_store(leases).connect().await.unwrap()
+        broker.consumer("billing").owner_id(owner).lease_store(self.leases()).connect().await.unwrap()
     }
 
     async fn put(&self, payloads: &[&str]) {
@@ -112,7 +125,7 @@ impl Site {
 /// The tool, without the variables that `serve` may have set in the shell of the tests.
 fn tool() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kinesis-stream"));
-    for name in ["NAME", "CONSUMER", "TABLE", "ENDPOINT", "DYNAMODB_ENDPOINT"] {
+    for name in ["NAME", "CONSUMER", "TABLE", "ENDPOINT", "DYNAMODB_ENDPOINT", "POSTGRES"] {
         command.env_remove(format!("KINESIS_STREAM_{name}"));
     }
     command.kill_on_drop(true);
@@ -250,6 +263,44 @@ async fn a_consumer_that_is_caught_up_on_a_quiet_shard_has_no_lag() {
     assert!(bounded.out.contains("≤40m") && bounded.failed(1).contains("raise --reads"));
     an_hour_of_silence();
     assert!(site.run("lag --max 30min --reads 3").await.done().contains("≤20m"));
+}
+
+// R14
+#[tokio::test(flavor = "multi_thread")]
+async fn lag_jumps_over_the_stretch_that_a_row_marks_as_quiet() {
+    let site = Site::new(1).await;
+    site.put(&["last"]).await;
+    settle(&site, 1).await;
+    let leases = site.leases();
+    let row = leases.leases("billing", STREAM).await.unwrap().remove(0);
+    leases.take(&Take::new(row.key.clone(), "second").with_seen(Some(row.seen()))).await.unwrap();
+    let (epoch, until) = (row.epoch + 1, jiff::Timestamp::now().as_second() + 1);
+    let mark = format!("quiet/1 {epoch} {until}000 {}", row.checkpoint.unwrap());
+    let renewal = Renewal::default().with_quiet(Some(mark.as_str().into()));
+    leases.renew_with(&Held::new(row.key, "second", epoch), &renewal).await.unwrap();
+
+    let faults = site.kinesis.faults();
+    faults.clear();
+    faults.on(Op::GetRecords).nth(1).edit(|page| page["MillisBehindLatest"] = 3_600_000.into());
+    let rows = site.run("lag --json").await.json();
+    assert!(rows[0]["lag_seconds"] == 0.0 && rows[0]["checkpoint_age_seconds"].is_number(), "{rows:?}");
+    let opened: Vec<_> = faults.calls(Op::GetShardIterator).iter().map(Call::body).collect();
+    assert_eq!(fields(&opened, "ShardIteratorType"), ["AT_SEQUENCE_NUMBER", "AT_TIMESTAMP"]);
+    assert_eq!(opened[1]["Timestamp"].to_string().trim_end_matches(".0"), until.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_show_the_weight_of_a_shard_if_it_has_one() {
+    let site = Site::new(2).await;
+    for (shard, weight) in [("shardId-000000000000", Some(340_000)), ("shardId-000000000001", None)] {
+        let take = Take::new(LeaseKey::new("billing", STREAM, shard), "worker-1").with_weight(weight);
+        site.leases().take(&take).await.unwrap();
+    }
+    let rows = site.run("leases --watch 0s --json").await.json();
+    assert_eq!(fields(&rows, "weight_bytes_per_second"), [&340_000.into(), &Value::Null]);
+    let table = site.run("leases --watch 0s").await.done();
+    let column: Vec<_> = table.lines().map(|line| line.split_whitespace().nth(4).unwrap()).collect();
+    assert_eq!(column, ["WEIGHT", "340kB/s", "-"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
