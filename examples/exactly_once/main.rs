@@ -6,7 +6,7 @@
 //! examples/exactly_once/with-postgres cargo run --example exactly_once
 //! ```
 //!
-//! starts a server from Debian's packages. `--postgres URL` uses one that runs already.
+//! starts a server from Debian's packages. `--postgres URL` uses one that runs already. It has the leases, too.
 //!
 //! Three workers share a stream. This program publishes events, kills workers with `SIGKILL`, pauses them with
 //! `SIGSTOP` for longer than their leases live, and splits and merges shards, all at random. Then it has the database

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kinesis_stream::{DynamoDbLeaseStore, Lease, LeaseStore};
+use kinesis_stream::{Lease, LeaseStore};
 use kinesis_stream_support::{DynamoDb, Emulator, Rng};
 use tokio::time::{Instant, sleep};
 
@@ -12,7 +12,7 @@ use crate::{
     chaos::{self, Outcome},
     fleet::Fleet,
     sink::{Counts, Place, Sink},
-    worker::STREAM,
+    worker::{STREAM, leases},
 };
 
 const WORKERS: usize = 3;
@@ -25,11 +25,14 @@ const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Plays a storm. An error if an event is lost or repeated.
 pub(crate) async fn play(place: &Place, mut rng: Rng, actions: u32) -> Result<Outcome, Failure> {
-    let (kinesis, dynamodb, sink) = (Emulator::start(), DynamoDb::start(), Sink::open(place).await?);
+    let (kinesis, sink) = (Emulator::start(), Sink::open(place).await?);
+    let dynamodb = (!place.is_postgres()).then(DynamoDb::start);
+    let dynamodb_url = dynamodb.as_ref().map(DynamoDb::endpoint);
     kinesis.create_stream(STREAM, SHARDS).await;
-    let servers = ["worker", "--kinesis", &kinesis.endpoint(), "--dynamodb", &dynamodb.endpoint()].map(String::from);
+    let servers = ["worker", "--kinesis", &kinesis.endpoint()].map(String::from).into_iter();
+    let servers = servers.chain(dynamodb_url.iter().map(|url| format!("--dynamodb={url}")));
     let database = ["--database", &place.database, "--schema", &place.schema].map(String::from);
-    let mut fleet = Fleet::start(servers.into_iter().chain(database).collect(), WORKERS)?;
+    let mut fleet = Fleet::start(servers.chain(database).collect(), WORKERS)?;
     let mut keys = Rng(rng.below(u64::MAX));
     let publish = async |number| {
         kinesis.put(STREAM, &format!("key {}", keys.below(KEYS)), format!("event {number}")).await;
@@ -50,16 +53,15 @@ pub(crate) async fn play(place: &Place, mut rng: Rng, actions: u32) -> Result<Ou
     match sink.count().await? {
         Counts { events, distinct } if events == expected && distinct == expected => Ok(outcome),
         Counts { events, distinct } => {
-            let state = state(&sink, &dynamodb).await?;
+            let state = state(&sink, &leases(place, dynamodb_url.as_deref())?).await?;
             Err(format!("{outcome}, but the database has {events} events, {distinct} of them distinct\n{state}").into())
         }
     }
 }
 
 /// What the database and the lease table know of each shard. It shows where events are missing.
-async fn state(sink: &Sink, dynamodb: &DynamoDb) -> Result<String, Failure> {
+async fn state(sink: &Sink, leases: &dyn LeaseStore) -> Result<String, Failure> {
     let mut lines = sink.rows().await?;
-    let leases = DynamoDbLeaseStore::new("leases")?.endpoint(dynamodb.endpoint()).test_credentials();
     for Lease { key, epoch, owner, checkpoint, .. } in leases.leases("default", STREAM).await? {
         lines.push(format!("{} lease epoch {epoch} owner {owner:?} checkpoint {checkpoint:?}", key.shard));
     }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kinesis_stream::{DynamoDbLeaseStore, prelude::*};
+use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, prelude::*};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::timeout,
@@ -22,9 +22,9 @@ pub(crate) struct Work {
     /// The endpoint of Kinesis
     #[arg(long)]
     pub(crate) kinesis: String,
-    /// The endpoint of DynamoDB
+    /// The endpoint of DynamoDB, if the sink is a file
     #[arg(long)]
-    pub(crate) dynamodb: String,
+    pub(crate) dynamodb: Option<String>,
     #[command(flatten)]
     pub(crate) place: Place,
 }
@@ -39,7 +39,7 @@ const LONGEST_WRITE: Duration = Duration::from_secs(20);
 pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
     let mut stop = signal(SignalKind::terminate())?;
     let sink = Arc::new(Sink::open(&work.place).await?);
-    let leases = DynamoDbLeaseStore::new("leases")?.endpoint(&work.dynamodb).test_credentials().create_if_missing();
+    let leases = leases(&work.place, work.dynamodb.as_deref())?;
     let broker = KinesisBroker::new().endpoint(&work.kinesis).test_credentials();
     let broker = broker.owner_id(&*work.owner).lease_store(leases).connect().await?;
 
@@ -61,6 +61,16 @@ pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
     let written = events.tolerant().batches(50)?.process(4, write).in_order().await;
     broker.shutdown().await;
     Ok(written?)
+}
+
+/// The leases are in the database of the sink. Workers that write to a file keep them in DynamoDB.
+pub(crate) fn leases(place: &Place, dynamodb: Option<&str>) -> Result<Arc<dyn LeaseStore>, KinesisError> {
+    Ok(match dynamodb {
+        None => {
+            Arc::new(PostgresLeaseStore::new(&place.database, &format!("{}.leases", place.schema))?.create_if_missing())
+        }
+        Some(url) => Arc::new(DynamoDbLeaseStore::new("leases")?.endpoint(url).test_credentials().create_if_missing()),
+    })
 }
 
 /// Short times, so that a storm takes seconds. A service leaves the defaults.

@@ -1,9 +1,9 @@
 //! The command line options, and the library settings that follow from them.
 
-use std::{io, net::SocketAddr};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use clap::Parser;
-use kinesis_stream::{DynamoDbLeaseStore, prelude::*};
+use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, prelude::*};
 use kinesis_stream_support::unique;
 use tracing_subscriber::EnvFilter;
 
@@ -14,11 +14,12 @@ const SHARDS: u32 = 4;
 /// How often a record is delivered at most, if there is a dead-letter stream.
 const ATTEMPTS: u32 = 5;
 
-/// One of several instances of a consumer, with its leases in DynamoDB.
+/// One of several instances of a consumer, with its leases in DynamoDB or PostgreSQL.
 ///
-/// Without `--stream`, `--endpoint`, `--dynamodb-endpoint` and `--region`, emulators in this process have the stream
-/// and the table. With any of them both are real ones, and the AWS settings of the environment and the profile supply
-/// the rest. A missing stream or table is created. Instances with the same consumer, stream and table share the work.
+/// Without `--stream`, `--endpoint`, `--dynamodb-endpoint`, `--postgres` and `--region`, emulators in this process have
+/// the stream and the table. With any of them both are real ones, and the AWS settings of the environment and the
+/// profile supply the rest. A missing stream or table is created. Instances with the same consumer, stream and table
+/// share the work.
 #[derive(Debug, Parser)]
 pub(crate) struct Options {
     /// The name of the stream [default: earthquakes]
@@ -36,12 +37,18 @@ pub(crate) struct Options {
     /// The endpoint of DynamoDB, if not that of AWS; a plain http:// endpoint gets test credentials
     #[arg(long, value_name = "URL")]
     pub(crate) dynamodb_endpoint: Option<String>,
+    /// Keep the table in this PostgreSQL database, such as `postgres://user@localhost/database`
+    #[arg(long, value_name = "URL", conflicts_with = "dynamodb_endpoint")]
+    postgres: Option<String>,
     /// The name of the consumer; all instances use the same
     #[arg(long, value_name = "NAME", default_value = "worker")]
     consumer: String,
     /// The name of this instance; no other instance may use it [default: a random one]
     #[arg(long, value_name = "NAME")]
     owner: Option<String>,
+    /// Share the shards by their throughput instead of their number
+    #[arg(long)]
+    balance_by_throughput: bool,
     /// Stop after N records
     #[arg(long, value_name = "N")]
     pub(crate) limit: Option<usize>,
@@ -63,7 +70,7 @@ pub(crate) struct Options {
 impl Options {
     /// Whether emulators in this process have the stream and the table.
     pub(crate) fn is_demo(&self) -> bool {
-        let places = [&self.stream, &self.endpoint, &self.dynamodb_endpoint, &self.region];
+        let places = [&self.stream, &self.endpoint, &self.dynamodb_endpoint, &self.postgres, &self.region];
         places.iter().all(|place| place.is_none())
     }
 
@@ -75,7 +82,10 @@ impl Options {
         self.owner.clone().unwrap_or_else(|| unique("worker"))
     }
 
-    pub(crate) fn broker(&self, owner: &str) -> Result<KinesisBroker, KinesisError> {
+    fn leases(&self) -> Result<Arc<dyn LeaseStore>, KinesisError> {
+        if let Some(connection) = &self.postgres {
+            return Ok(Arc::new(PostgresLeaseStore::new(connection, &self.table)?.create_if_missing()));
+        }
         let mut leases = DynamoDbLeaseStore::new(self.table.as_str())?.create_if_missing();
         if let Some(endpoint) = &self.dynamodb_endpoint {
             leases = leases.endpoint(endpoint);
@@ -83,6 +93,13 @@ impl Options {
                 leases = leases.test_credentials();
             }
         }
+        if let Some(region) = &self.region {
+            leases = leases.region(region);
+        }
+        Ok(Arc::new(leases))
+    }
+
+    pub(crate) fn broker(&self, owner: &str) -> Result<KinesisBroker, KinesisError> {
         let mut broker = KinesisBroker::new().consumer(&*self.consumer).owner_id(owner);
         if let Some(endpoint) = &self.endpoint {
             broker = broker.endpoint(endpoint);
@@ -91,9 +108,9 @@ impl Options {
             }
         }
         if let Some(region) = &self.region {
-            (leases, broker) = (leases.region(region), broker.region(region));
+            broker = broker.region(region);
         }
-        Ok(broker.lease_store(leases))
+        Ok(broker.lease_store(self.leases()?))
     }
 
     pub(crate) fn descriptor(&self) -> KinesisStream {
@@ -102,6 +119,9 @@ impl Options {
         if let Some(dead_letter) = &self.dead_letter {
             stream =
                 stream.max_attempts(ATTEMPTS).pause_on_outage().dead_letter(&**dead_letter).dead_letter_if_missing(1);
+        }
+        if self.balance_by_throughput {
+            stream = stream.balance_by_throughput();
         }
         self.timings.set(stream)
     }
