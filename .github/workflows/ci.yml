@@ -35,13 +35,15 @@ jobs:
           - steps: peers
           - steps: kinesis-mock
           - steps: moto
+          - steps: postgres
+          - steps: mixed
           - steps: seaweedfs
           - steps: kcl
           - steps: ops outage
     steps:
       - uses: actions/checkout@v4
         with:
-          # The step `api` compares with the commit of the last release.
+          # The steps `api` and `mixed` need the commit of the last release.
           fetch-depth: 0
       - name: Rust
         run: |

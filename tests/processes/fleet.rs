@@ -18,6 +18,7 @@ use tokio::{
 use crate::{
     PATIENCE, SEEDS,
     history::{Entry, History, Recorder},
+    postgres::Watched,
     row::{Place, Row},
     source::{STREAM, Source},
     worker::{self, Worker},
@@ -28,15 +29,57 @@ pub(crate) const TTL: Duration = Duration::from_secs(2);
 pub(crate) const RENEW: Duration = Duration::from_millis(500);
 const DRAIN: Duration = Duration::from_millis(1_500);
 
+/// Which workers a fleet has, and where their leases are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    DynamoDb,
+    Postgres,
+    /// On DynamoDB. Every second worker is of the last release, and the others may balance by throughput.
+    Mixed {
+        by_throughput: bool,
+    },
+}
+
+impl Kind {
+    pub(crate) fn is_mixed(self) -> bool {
+        matches!(self, Self::Mixed { .. })
+    }
+}
+
+/// A lease table whose writes go into the history.
+#[derive(Debug)]
+enum Table {
+    DynamoDb { watched: Server, _server: DynamoDb },
+    Postgres(Watched),
+}
+
+impl Table {
+    async fn start(kind: Kind, recorder: &Recorder) -> Self {
+        if kind == Kind::Postgres {
+            return Self::Postgres(Watched::start(recorder.pen()).await);
+        }
+        let server = DynamoDb::start();
+        Self::DynamoDb { watched: server.watched(recorder.scribe()), _server: server }
+    }
+
+    /// The options of a worker. They identify it to the table.
+    fn options(&self, writer: &str) -> Vec<(&'static str, String)> {
+        match self {
+            Self::DynamoDb { watched, .. } => vec![("--dynamodb-endpoint", format!("{}/{writer}", watched.endpoint()))],
+            Self::Postgres(watched) => vec![("--postgres", watched.url(writer)), ("--table", watched.table.clone())],
+        }
+    }
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Fleet {
+    pub(crate) kind: Kind,
     pub(crate) source: Arc<Source>,
     pub(crate) recorder: Recorder,
     pub(crate) workers: Vec<Worker>,
     pub(crate) work: Duration,
-    table: Server,
-    _dynamodb: DynamoDb,
+    table: Table,
     folder: PathBuf,
     started: usize,
     pulse: AbortHandle,
@@ -48,13 +91,18 @@ static TURNS: Semaphore = Semaphore::const_new(2);
 
 impl Fleet {
     pub(crate) async fn new(name: &str, shards: u32) -> Self {
+        Self::of(Kind::DynamoDb, name, shards).await
+    }
+
+    pub(crate) async fn of(kind: Kind, name: &str, shards: u32) -> Self {
         worker::program();
         let turn = TURNS.acquire().await.unwrap();
-        let (dynamodb, recorder) = (DynamoDb::start(), Recorder::start());
+        let recorder = Recorder::start();
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(unique(name));
         fs::create_dir_all(&folder).unwrap();
         Self {
-            table: dynamodb.watched(recorder.scribe()),
+            kind,
+            table: Table::start(kind, &recorder).await,
             source: Arc::new(Source::new(shards).await),
             workers: Vec::new(),
             work: Duration::from_millis(20),
@@ -62,7 +110,6 @@ impl Fleet {
             pulse: recorder.pulse(),
             recorder,
             folder,
-            _dynamodb: dynamodb,
             _turn: turn,
         }
     }
@@ -80,8 +127,6 @@ impl Fleet {
         let arguments = [
             ("--stream", STREAM.to_owned()),
             ("--endpoint", self.source.kinesis.endpoint()),
-            // The path identifies the writer to the table.
-            ("--dynamodb-endpoint", format!("{}/{name}", self.table.endpoint())),
             ("--owner", owner.to_owned()),
             ("--work", seconds(self.work)),
             ("--ttl", seconds(TTL)),
@@ -90,12 +135,16 @@ impl Fleet {
             ("--poll", "0.1".to_owned()),
             ("--list", "1".to_owned()),
         ];
-        let mut arguments: Vec<String> =
-            arguments.into_iter().flat_map(|(option, value)| [option.to_owned(), value]).collect();
+        let arguments = arguments.into_iter().chain(self.table.options(name));
+        let mut arguments: Vec<String> = arguments.flat_map(|(option, value)| [option.to_owned(), value]).collect();
         arguments.push("--journal".to_owned());
+        let is_old = self.kind.is_mixed() && self.started % 2 == 1;
+        if !is_old && self.kind == (Kind::Mixed { by_throughput: true }) {
+            arguments.push("--balance-by-throughput".to_owned());
+        }
         self.recorder.action("start", name);
         let log = self.folder.join(format!("{name}.log"));
-        self.workers.push(Worker::start(name, &arguments, self.recorder.stdout(), &log));
+        self.workers.push(Worker::start(name, is_old, &arguments, self.recorder.stdout(), &log));
         name.to_owned()
     }
 

@@ -112,10 +112,16 @@ impl Recorder {
         enter(&self.writer, &json!({ "event": action, "owner": owner }));
     }
 
-    /// A function that records writes to a table.
-    pub(crate) fn scribe(&self) -> impl Fn(Written) + Send + Sync + use<> {
+    /// A function that records lines.
+    pub(crate) fn pen(&self) -> impl Fn(&Value) + Send + Sync + use<> {
         let writer = self.writer.try_clone().unwrap();
-        move |written| enter(&writer, &line(&written))
+        move |line| enter(&writer, line)
+    }
+
+    /// A function that records writes to a DynamoDB table.
+    pub(crate) fn scribe(&self) -> impl Fn(Written) + Send + Sync + use<> {
+        let pen = self.pen();
+        move |written| pen(&line(&written))
     }
 
     /// Records every stall of the machine, that is, when this process got no CPU time. Then a worker that should take a

@@ -12,15 +12,17 @@ use tokio::{task::JoinSet, time::Duration};
 
 use kinesis_stream_support::seeds;
 
-use crate::report::Report;
+use crate::{fleet::Kind, report::Report};
 
 mod checker;
 mod fleet;
 mod history;
 mod metrics;
+mod mixed;
 mod moves;
 mod outage;
 mod page;
+mod postgres;
 mod prometheus;
 mod report;
 mod row;
@@ -40,12 +42,17 @@ const SEEDS: &str = "KINESIS_STREAM_FLEET";
 // A1, A3, E2 to E5
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fleet_with_random_kills_settles_every_record_in_order_and_no_worker_writes_under_a_lost_lease() {
+    play_seeds(Kind::DynamoDb).await;
+}
+
+/// Plays the seeds of the environment, or else the first one.
+async fn play_seeds(kind: Kind) {
     let (mut seeds, mut running, mut report) = (seeds(SEEDS, 1), JoinSet::new(), Report::default());
     loop {
         while running.len() < 2
             && let Some(seed) = seeds.next()
         {
-            running.spawn(storm::play(seed));
+            running.spawn(storm::play(kind, seed));
         }
         let Some(outcome) = running.join_next().await else { break };
         let outcome = outcome.unwrap_or_else(|failed| std::panic::resume_unwind(failed.into_panic()));

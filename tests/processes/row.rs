@@ -1,4 +1,4 @@
-//! A row of the lease table, as DynamoDB stores it.
+//! A row of the lease table, as DynamoDB or PostgreSQL stores it.
 
 use serde_json::Value;
 
@@ -23,8 +23,25 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// `None` if the item is malformed.
-    pub(crate) fn of(item: &Value) -> Option<Self> {
+    /// `None` if the row is malformed.
+    pub(crate) fn of(row: &Value) -> Option<Self> {
+        if row["format"] == 1 { Self::of_columns(row) } else { Self::of_item(row) }
+    }
+
+    fn of_columns(row: &Value) -> Option<Self> {
+        let text = |name: &str| row[name].as_str().map(str::to_owned);
+        let place = match row["checkpoint"].as_str().map(|text| text.split(' ').collect::<Vec<_>>()).as_deref() {
+            None | Some(["since", _]) => Place::Beginning,
+            Some(["at", number]) => Place::At((*number).to_owned()),
+            Some(["after", number, _]) => Place::After((*number).to_owned()),
+            Some(["SHARD_END"]) => Place::End,
+            Some(_) => return None,
+        };
+        let (epoch, counter) = (row["epoch"].as_u64()?, row["counter"].as_u64()?);
+        Some(Self { owner: text("owner"), epoch, counter, place, wanted_by: text("wanted_by") })
+    }
+
+    fn of_item(item: &Value) -> Option<Self> {
         let text = |name: &str| item[name]["S"].as_str().map(str::to_owned);
         let number = |name: &str| item[name]["N"].as_str()?.parse().ok();
         let place = match text("checkpoint")? {

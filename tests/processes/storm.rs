@@ -17,7 +17,7 @@ use kinesis_stream_support::{ReplayHint, Rng};
 use crate::{
     SEEDS,
     checker::{Verdict, check},
-    fleet::{Fleet, RENEW, TTL},
+    fleet::{Fleet, Kind, RENEW, TTL},
     source::Source,
 };
 
@@ -27,11 +27,15 @@ const ACTIONS: usize = 10;
 const MOST: usize = 4;
 
 /// The time limit of one seed.
-const LONGEST: Duration = Duration::from_mins(2);
+const LONGEST: Duration = Duration::from_mins(3);
 
 /// How long rebalancing may take after the last action. With its defaults the library must need at most 30 s. The times
 /// here are a fifth of the defaults or less: that makes 6 s, and the rest is for a busy machine.
 const EVEN_WITHIN: Duration = Duration::from_secs(10);
+
+/// A mixed fleet is at rest if no shard moves for this long: more than the twenty renewal intervals after which an
+/// instance acts on weights.
+const AT_REST: Duration = RENEW.saturating_mul(30);
 
 /// The outcome of a seed.
 #[derive(Debug)]
@@ -58,18 +62,22 @@ struct Storm {
 }
 
 /// Runs a seed to its end.
-pub(crate) async fn play(seed: u64) -> Outcome {
+pub(crate) async fn play(kind: Kind, seed: u64) -> Outcome {
     let _names = ReplayHint(SEEDS, seed);
-    let mut fleet = Fleet::new(&format!("seed-{seed}"), SHARDS).await;
+    let mut fleet = Fleet::of(kind, &format!("seed-{seed}"), SHARDS).await;
     let mut rng = Rng(seed);
-    fleet.work = Duration::from_millis(10 + rng.below(70));
+    // The hot key of a mixed fleet is worked on one record at a time.
+    fleet.work = Duration::from_millis(10 + rng.below(if kind.is_mixed() { 10 } else { 70 }));
     let (source, done) = (Arc::clone(&fleet.source), Arc::new(AtomicBool::new(false)));
-    let producer = tokio::spawn(produce(source, Rng(seed ^ 0x5eed), Arc::clone(&done)));
+    let producer = tokio::spawn(produce(source, Rng(seed ^ 0x5eed), kind.is_mixed(), Arc::clone(&done)));
     let mut storm =
         Storm { fleet, rng, log: Vec::new(), running: Vec::new(), stopped: Vec::new(), closing: Vec::new() };
     let played = timeout(LONGEST, async {
         storm.rage().await;
         let even_after = storm.calm().await;
+        if kind.is_mixed() {
+            storm.rest().await;
+        }
         done.store(true, Ordering::Relaxed);
         storm.end(seed, even_after, producer).await
     });
@@ -77,10 +85,12 @@ pub(crate) async fn play(seed: u64) -> Outcome {
     outcome.unwrap_or_else(|_| panic!("seed {seed} does not end: {:?}", storm.log))
 }
 
-/// Puts about sixty records a second.
-async fn produce(source: Arc<Source>, mut rng: Rng, done: Arc<AtomicBool>) {
+/// Puts about sixty records a second. If they are skewed, one key has more than a quarter of them, so shares that are even
+/// by number are uneven by weight.
+async fn produce(source: Arc<Source>, mut rng: Rng, is_skewed: bool, done: Arc<AtomicBool>) {
     while !done.load(Ordering::Relaxed) {
-        source.put(&format!("key{}", rng.below(KEYS))).await;
+        let key = if is_skewed && rng.one_in(4) { 0 } else { rng.below(KEYS) };
+        source.put(&format!("key{key}")).await;
         sleep(Duration::from_millis(5 + rng.below(20))).await;
     }
 }
@@ -169,7 +179,7 @@ impl Storm {
             self.fleet.signal(&name, Signal::CONT);
             self.running.push(name);
         }
-        while self.running.len() < 2 {
+        while self.running.len() < 2 || self.fleet.kind.is_mixed() && !self.has_both_releases() {
             self.join().await;
         }
         let (begun, mut even_since) = (Instant::now(), None);
@@ -187,6 +197,34 @@ impl Storm {
             }
             sleep(Duration::from_millis(10)).await;
         }
+    }
+
+    /// Whether an old worker runs, and two new ones, which could move shards between them.
+    fn has_both_releases(&self) -> bool {
+        let running = self.fleet.workers.iter().filter(|worker| self.running.contains(&worker.name));
+        let old = running.filter(|worker| worker.is_old).count();
+        old >= 1 && self.running.len() - old >= 2
+    }
+
+    /// Checks that a balanced fleet stays as it is, while records keep coming.
+    async fn rest(&mut self) {
+        let holders = |fleet: &Fleet| -> Vec<_> {
+            let history = fleet.recorder.history();
+            let open = history.rows.iter().filter(|(_, row)| !row.is_ended());
+            open.map(|(shard, row)| (shard.clone(), row.epoch, row.owner.clone(), row.wanted_by.clone())).collect()
+        };
+        let (before, from) = (holders(&self.fleet), self.fleet.entries().len());
+        sleep(AT_REST).await;
+        assert_eq!(holders(&self.fleet), before, "shards have moved after {:?}", self.log);
+
+        // Both releases have worked meanwhile, and weights were written if they were asked for.
+        let writes = self.fleet.entries().split_off(from);
+        let writes: Vec<_> = writes.iter().filter(|entry| entry.event() == "wrote").collect();
+        for is_old in [true, false] {
+            assert!(writes.iter().any(|write| self.fleet.worker(write.text("owner")).is_old == is_old));
+        }
+        let has_weights = writes.iter().any(|write| write.line["row"].get("weight").is_some());
+        assert_eq!(Kind::Mixed { by_throughput: has_weights }, self.fleet.kind);
     }
 
     async fn end(&mut self, seed: u64, even_after: Duration, producer: JoinHandle<()>) -> Outcome {

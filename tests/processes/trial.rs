@@ -122,7 +122,7 @@ impl Site {
         let options: Vec<String> =
             options.chain(["--journal"]).chain(fault.options().iter().copied()).map(str::to_owned).collect();
         let log = folder.join(format!("{name}.log"));
-        let worker = Worker::start(&name, &options, recorder.stdout(), &log);
+        let worker = Worker::start(&name, false, &options, recorder.stdout(), &log);
         let page = recorder.event("ready", &name).await.text("page").to_owned();
         Self { fault, kinesis, dynamodb, table_faults, _table: table, worker, log, page }
     }

@@ -19,13 +19,15 @@ use crate::PATIENCE;
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(crate) name: String,
+    /// It is of the last release.
+    pub(crate) is_old: bool,
     child: Child,
 }
 
 impl Worker {
     /// Starts a worker.
-    pub(crate) fn start(name: &str, arguments: &[String], stdout: Stdio, log: &Path) -> Self {
-        let child = Command::new(program())
+    pub(crate) fn start(name: &str, is_old: bool, arguments: &[String], stdout: Stdio, log: &Path) -> Self {
+        let child = Command::new(if is_old { old_program() } else { program().to_owned() })
             .args(arguments)
             .env("RUST_LOG", "kinesis_stream=info")
             .env_remove("AWS_ENDPOINT_URL")
@@ -34,7 +36,7 @@ impl Worker {
             .stderr(File::create(log).unwrap())
             .spawn()
             .unwrap();
-        Self { name: name.to_owned(), child }
+        Self { name: name.to_owned(), is_old, child }
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -68,11 +70,18 @@ impl Drop for Worker {
     }
 }
 
+fn old_program() -> PathBuf {
+    env::var_os("KINESIS_STREAM_OLD_WORKER").expect("KINESIS_STREAM_OLD_WORKER names the worker of a release").into()
+}
+
 /// The up-to-date example: `cargo test --test processes` alone does not build it. The whole workspace has the features
-/// of its tests, so no dependency is compiled again.
+/// of its tests, so no dependency is compiled again. `KINESIS_STREAM_WORKER` names one that is built already.
 pub(crate) fn program() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {
+        if let Some(program) = env::var_os("KINESIS_STREAM_WORKER") {
+            return program.into();
+        }
         let deps = env::current_exe().unwrap();
         let profile = deps.parent().unwrap().parent().unwrap();
         let built = Command::new(env!("CARGO"))
