@@ -45,7 +45,7 @@ const MONTH: f64 = 730.0 * 60.0;
 
 #[derive(Parser)]
 struct Options {
-    /// Each as SHARDSxINSTANCES.
+    /// Shards and instances, as in `100x10`.
     #[arg(long, num_args = 1.., default_values = ["20x3", "100x10", "1000x50"])]
     fleets: Vec<Size>,
     /// Also runs the Kinesis Client Library, with a Java process for each instance.

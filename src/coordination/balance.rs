@@ -234,11 +234,11 @@ mod tests {
     fn a_difference_of_one_moves_a_shard_only_if_that_evens_the_totals() {
         let (shard, [me, other]) = (ShardId::new("a"), ["me", "other"]);
         let held = [HeldShard { shard: &shard, owner: other, request: HandOverRequest::None, load: 0 }];
-        let share = |leases| Share { leases, load: 0 };
+        let holding = |leases| Share { leases, load: 0 };
         // This instance's leases of the stream, its leases elsewhere, those of the other one, and whether it asks.
         for (own, mine, others, asks) in [(0, 0, 0, false), (0, 0, 1, true), (0, 3, 3, false), (1, 0, 9, false)] {
-            let elsewhere = Shares::from([(me.into(), share(mine)), (other.into(), share(others))]);
-            let mut balance = Balance::new(me, share(own), &held, &elsewhere);
+            let elsewhere = Shares::from([(me.into(), holding(mine)), (other.into(), holding(others))]);
+            let mut balance = Balance::new(me, holding(own), &held, &elsewhere);
             let wanted = balance.even_out(Measure::Leases, usize::MAX);
             assert_eq!(
                 (wanted.len(), balance.into_shares()[me].leases),

@@ -195,6 +195,10 @@ impl LeaseStore for PostgresLeaseStore {
         Box::pin(self.write_as(held, Change::Renew(renewal)))
     }
 
+    fn keeps_weights(&self) -> bool {
+        true
+    }
+
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
         Box::pin(async move { self.renew_with(held, &Renewal::of(checkpoint)).await })
     }

@@ -99,7 +99,10 @@ impl Pool {
 
     pub(super) fn with_size(self, size: usize) -> Result<Self, KinesisError> {
         if !(1..=LARGEST_SIZE).contains(&size) {
-            return Err(KinesisError::invalid("max_connections", format!("1 to {LARGEST_SIZE}; given: {size}")));
+            return Err(KinesisError::invalid(
+                "max_connections",
+                format!("expected 1 to {LARGEST_SIZE}; given: {size}"),
+            ));
         }
         Ok(Self::of(self.config, self.connector, size))
     }

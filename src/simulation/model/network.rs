@@ -91,7 +91,7 @@ pub(crate) struct NetworkedTable {
     rows: Arc<FleetTable>,
     pub(crate) script: Script<TableOp, StoreError>,
     state: Arc<Mutex<State>>,
-    stale: StaleReads,
+    replica: StaleReads,
 }
 
 #[derive(Debug)]
@@ -143,14 +143,14 @@ impl NetworkedTable {
         (ttl, lag): (Duration, u64),
         mut rng: Rng,
     ) -> Self {
-        let stale = StaleReads::new(Rng(rng.below(u64::MAX)), Duration::from_secs(10));
+        let replica = StaleReads::new(Rng(rng.below(u64::MAX)), Duration::from_secs(10));
         let state = State { rng, lag, ttl, calls: BTreeMap::new(), deadlines: BTreeMap::new() };
         Self {
             network: Arc::clone(network),
             rows: Arc::clone(rows),
             script: Script::new(),
             state: Arc::new(Mutex::new(state)),
-            stale,
+            replica,
         }
     }
 
@@ -245,7 +245,7 @@ impl LeaseStore for NetworkedTable {
         streams: &'a [Arc<str>],
     ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
         let [stream] = streams else { return None };
-        Some(Box::pin(async move { Ok(vec![Ok(self.stale.of(stream, self.read_leases(consumer, stream).await?))]) }))
+        Some(Box::pin(async move { Ok(vec![Ok(self.replica.of(stream, self.read_leases(consumer, stream).await?))]) }))
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {

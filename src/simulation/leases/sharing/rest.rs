@@ -62,10 +62,10 @@ impl Fleet {
 
     /// How long it takes until the members hold every shard.
     async fn recovery(&self) -> Duration {
-        let (begun, shards) = (Instant::now(), self.harness.rows().await);
+        let (begun, all) = (Instant::now(), self.harness.rows().await);
         loop {
             let shares = self.harness.shares().await;
-            if self.members.iter().filter_map(|(owner, ..)| shares.get(owner)).sum::<usize>() == shards {
+            if self.members.iter().filter_map(|(owner, ..)| shares.get(owner)).sum::<usize>() == all {
                 return begun.elapsed();
             }
             assert!(begun.elapsed() < seconds(60), "{shares:?}");
@@ -99,7 +99,9 @@ async fn dead_owners_are_replaced_in_time_while_one_watcher_lives() {
             let mut fleet = Fleet::of(10, latest()).await;
             let dead = fleet.remove(watchers, count).await;
             sleep(millis(delay)).await;
-            dead.into_iter().for_each(|(_, instance, subscription)| instance.die(subscription));
+            for (_, instance, subscription) in dead {
+                instance.die(subscription);
+            }
             let took = fleet.recovery().await;
             assert!(
                 (seconds(7)..=millis(most * 1_000 + 100)).contains(&took),
@@ -127,7 +129,9 @@ async fn a_replica_that_never_catches_up_makes_nobody_take_or_ask() {
         scripts.map(|script| script.calls(TableOp::Take).len() + script.calls(TableOp::Want).len()).sum::<usize>()
     };
     let before = attempts();
-    fleet.members.iter().for_each(|(_, instance, _)| instance.table.read_stale_rows(StaleReads::frozen()));
+    for (_, instance, _) in &fleet.members {
+        instance.table.read_stale_rows(StaleReads::frozen());
+    }
     sleep(seconds(120)).await;
     assert_eq!(attempts(), before);
     assert!(fleet.reads().await.iter().all(|[consistent, _]| *consistent > 0));
