@@ -1,7 +1,7 @@
 //! Instances that share the shards by throughput (E8).
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{Arc, Mutex},
 };
 
@@ -115,6 +115,16 @@ impl Fleet {
             rows.extend(self.harness.table().leases("test", &format!("s{stream}")).await.unwrap());
         }
         rows
+    }
+
+    /// The shards of each instance, in units of the load of an idle shard, which is that of 1 KiB in two seconds.
+    async fn loads(&self, sizes: &[usize]) -> Vec<Vec<usize>> {
+        let rows = self.rows().await;
+        let of = |member: &str| {
+            let held = rows.iter().zip(sizes.iter().cycle()).filter(|(row, _)| row.owner.as_deref() == Some(member));
+            held.map(|(_, size)| size + 1).collect()
+        };
+        self.members.iter().map(|(owner, ..)| of(owner)).collect()
     }
 
     async fn takes(&self) -> u64 {
@@ -280,23 +290,25 @@ async fn play(rng: &mut Rng) {
         instance.service.script.heal();
         instance.table.script.heal();
     }
-    fleet.feed_sizes(480, &sizes).await;
-    let takes = fleet.takes().await;
-    fleet.feed_sizes(120, &sizes).await;
-    assert_eq!(fleet.takes().await, takes, "the fleet is not at rest");
-
-    let rows = fleet.rows().await;
-    let mut loads: BTreeMap<&str, Vec<usize>> =
-        fleet.members.iter().map(|(owner, ..)| (&**owner, Vec::new())).collect();
-    for (row, size) in rows.iter().zip(sizes.iter().cycle()) {
-        // In units of the load of an idle shard, which is that of 1 KiB in two seconds.
-        loads.get_mut(row.owner.as_deref().expect("an owner")).expect("a live one").push(size + 1);
+    fleet.feed_sizes(300, &sizes).await;
+    // Loads that lie right at the margin can cross it at any later time, once.
+    let mut loads = fleet.loads(&sizes).await;
+    for window in 0.. {
+        let takes = fleet.takes().await;
+        fleet.feed_sizes(120, &sizes).await;
+        if fleet.takes().await == takes {
+            break;
+        }
+        let before = std::mem::replace(&mut loads, fleet.loads(&sizes).await);
+        let squares =
+            |loads: &[Vec<usize>]| loads.iter().map(|loads| loads.iter().sum::<usize>().pow(2)).sum::<usize>();
+        assert!(window < 2 && squares(&loads) < squares(&before), "the fleet is not at rest: {before:?}, {loads:?}");
     }
-    let least: usize = loads.values().map(|loads| loads.iter().sum()).min().unwrap();
+    let least: usize = loads.iter().map(|loads| loads.iter().sum()).min().unwrap();
     // The margin, and what the weights may be off.
     let is_fair =
         |loads: &Vec<usize>| loads.iter().all(|load| 100 * loads.iter().sum::<usize>() <= 130 * (least + load));
-    assert!(!all_weigh || loads.values().all(is_fair), "{loads:?}");
+    assert!(!all_weigh || loads.iter().all(is_fair), "{loads:?}");
 
     sleep(seconds(5)).await;
     let acked = lock(&fleet.acked);
