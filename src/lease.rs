@@ -9,6 +9,7 @@
 //! - [`MemoryLeaseStore`] (`memory`) keeps leases in this process; they end with it.
 //! - `EmbeddedLeaseStore` (`embedded`, a cargo feature) keeps them in a file of this host.
 //! - `DynamoDbLeaseStore` (`dynamodb`, a cargo feature) keeps them in a table that instances share.
+//! - `PostgresLeaseStore` (`postgres`, a cargo feature) does the same on PostgreSQL.
 //! - `contract` (a cargo feature) tests that a store keeps its promises.
 //!
 //! Mostly `coordination` calls a store; a start reads the leases once if the stream is given by its ARN. Other folders
@@ -29,7 +30,10 @@ mod dynamodb;
 mod embedded;
 mod memory;
 mod next_count;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod quiet_mark;
+mod renewal;
 mod same_stream;
 
 #[cfg(feature = "dynamodb")]
@@ -40,7 +44,9 @@ pub(crate) use self::dynamodb::fuzz_row as fuzz_dynamodb_row;
 pub use self::embedded::EmbeddedLeaseStore;
 #[cfg(all(fuzzing, feature = "embedded"))]
 pub(crate) use self::embedded::fuzz_row as fuzz_embedded_row;
-pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark};
+#[cfg(feature = "postgres")]
+pub use self::postgres::PostgresLeaseStore;
+pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark, renewal::Renewal};
 pub(crate) use self::{quiet_mark::quiet_until, same_stream::is_same_stream};
 
 /// The consumer, stream and shard that a lease belongs to. Cheap to clone.
@@ -96,8 +102,11 @@ pub struct Lease {
     /// For how long the last owner's lease lives after a write, so that instances with a shorter time to live wait as
     /// long. None if the owner did not say.
     pub ttl: Option<Duration>,
-    /// What [`LeaseStore::renew_quiet`] stored last. None by default.
+    /// What [`LeaseStore::renew_with`] stored last as the mark of an idle shard. None by default.
     pub quiet: Option<QuietMark>,
+    /// The throughput of the shard in bytes a second, smoothed, or 1 KiB a record if that is more. None unless its
+    /// last owner balances by throughput. A take replaces it with [`Take::weight`].
+    pub weight: Option<u64>,
 }
 
 /// All rows of one consumer and stream, as [`LeaseStore::read_leases`] returns them.
@@ -114,14 +123,14 @@ pub struct Lease {
 pub struct Leases {
     /// The rows, in any order.
     pub rows: Vec<Lease>,
-    /// The rows that exist and make no sense, for example because a person edited them. None by default.
+    /// The rows that exist and are malformed, for example because a person edited them. None by default.
     ///
     /// The library takes no such shard and lets its children wait, and all other shards continue. A store that fails
     /// the whole call instead stops every shard of the consumer.
     pub unreadable: Vec<UnreadableLease>,
 }
 
-/// A row that exists and makes no sense.
+/// A row that exists and is malformed.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct UnreadableLease {
@@ -150,7 +159,7 @@ impl Leases {
         }
     }
 
-    /// Adds the row of this key: a lease, or the reason why it makes no sense.
+    /// Adds the row of this key: a lease, or the reason why it is malformed.
     pub fn push(&mut self, key: LeaseKey, row: Result<Lease, StoreError>) {
         match row {
             Ok(row) => self.rows.push(row),
@@ -211,6 +220,8 @@ pub struct Take {
     /// [`resume_from`](crate::KinesisStream::resume_from) holds a higher epoch than the row: see
     /// [`epoch_before`](Self::epoch_before).
     pub epoch_above: u64,
+    /// Kept in the row: see [`Lease::weight`]. None removes the weight of the last owner.
+    pub weight: Option<u64>,
 }
 
 /// The state of a row on which a write is conditional.
@@ -243,6 +254,7 @@ impl Take {
             forget_checkpoint: false,
             since: None,
             epoch_above: 0,
+            weight: None,
         }
     }
 
@@ -286,6 +298,12 @@ impl Take {
     #[must_use]
     pub fn with_epoch_above(self, epoch_above: u64) -> Self {
         Self { epoch_above, ..self }
+    }
+
+    /// Sets [`weight`](Self#structfield.weight).
+    #[must_use]
+    pub fn with_weight(self, weight: Option<u64>) -> Self {
+        Self { weight, ..self }
     }
 
     /// The epoch to which the store adds one: that of the row (0 if there is no row), or
@@ -338,6 +356,7 @@ impl Lease {
             is_foreign: false,
             ttl: None,
             quiet: None,
+            weight: None,
         }
     }
 
@@ -389,11 +408,24 @@ impl Lease {
         Self { quiet, ..self }
     }
 
+    /// Sets [`weight`](Self#structfield.weight).
+    #[must_use]
+    pub fn with_weight(self, weight: Option<u64>) -> Self {
+        Self { weight, ..self }
+    }
+
     /// Whether the row belongs to the stream that was created at this time, in Unix milliseconds, and not to another
     /// one of its name. Whole seconds and milliseconds of one time count as equal, and an unknown time fits any.
     #[must_use]
     pub fn is_of_stream(&self, created: Option<i64>) -> bool {
         is_same_stream(self.stream_created, created)
+    }
+
+    /// No record behind the checkpoint arrived before this time, in Unix milliseconds by the service's clock. None unless
+    /// [`quiet`](Self#structfield.quiet) was stored with this epoch and this checkpoint.
+    #[must_use]
+    pub fn quiet_until(&self) -> Option<i64> {
+        quiet_until(self)
     }
 
     /// Whether the shard was read to its end.
@@ -419,6 +451,13 @@ pub enum Write<T = ()> {
     Refused(Option<Lease>),
 }
 
+/// Whether a read must show every write that was applied before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    Strong,
+    Eventual,
+}
+
 /// The future of a call on a store.
 pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
@@ -442,7 +481,7 @@ pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 ///   conditional on the counter of its last response.
 /// - **Read consistently.** [`leases`](Self::leases) and the row of a refusal show every write that was applied before
 ///   the call.
-/// - **Keep a row that makes no sense apart.** [`read_leases`](Self::read_leases) lists it as unreadable. A write that
+/// - **Keep a row that is malformed apart.** [`read_leases`](Self::read_leases) lists it as unreadable. A write that
 ///   meets it changes nothing and returns a [`StoreError`] of the kind
 ///   [`UnreadableRow`](crate::StoreErrorKind::UnreadableRow).
 /// - **Respond in bounded time.** The library abandons a call after one renewal interval and treats it as failed.
@@ -458,7 +497,7 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// All rows of one consumer and stream, in any order. Fails if one of them cannot be read.
     fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>>;
 
-    /// All rows of one consumer and stream, with those that make no sense apart. The library calls this method.
+    /// All rows of one consumer and stream, with those that are malformed apart. The library calls this method.
     ///
     /// A store that a person or another program can edit implements it: a row in [`Leases::unreadable`] holds back its
     /// own shard alone. By default it calls [`leases`](Self::leases), so one such row stops every shard of the
@@ -481,6 +520,18 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// [`read_streams`](Self::read_streams), eventually consistent: each row may be as it was a short time ago.
+    ///
+    /// The library calls it while a fleet is at rest, to see that this is still so. It reads consistently before it acts
+    /// on anything. A store implements it if such a read is cheaper. By default it calls `read_streams`.
+    fn read_stale<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        self.read_streams(consumer, streams)
+    }
+
     /// Makes `take.owner` the holder and increases the epoch by one, if the row is as `take.seen` says (absent if that
     /// is none). It makes no difference whether the row was held or free. Returns the new row.
     ///
@@ -488,20 +539,28 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// gives the checkpoint: an old row keeps its own unless [`Take::forget_checkpoint`] is set, and a row without one
     /// gets [`Take::since`].
     /// [`Lease::wanted_by`] is cleared; parents, creation time and time to live are those of the take. A store keeps
-    /// the time to live in milliseconds at least.
+    /// the time to live in milliseconds at least. A store that [keeps weights](Self::keeps_weights) stores that of the take.
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>>;
 
     /// Shows that the holder lives: increases the counter and changes nothing else. Conditional on owner and epoch.
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write>;
 
-    /// A [renewal](Self::renew) of an idle shard, which also stores the mark as [`Lease::quiet`]. Other writes may keep
-    /// the mark or remove it.
+    /// A [renewal](Self::renew) that stores more in the same step: a [checkpoint](Self::checkpoint), the mark of an idle
+    /// shard, and a weight, each if it is given.
     ///
-    /// A store may leave this out. By default it only renews. The next reader of an idle shard then reads through the
-    /// empty stretch again.
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        let _ = mark;
-        self.renew(held)
+    /// A store may leave this out. By default it stores only the checkpoint. The next reader of an idle shard then reads
+    /// through the empty stretch again.
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        match &renewal.checkpoint {
+            Some(checkpoint) => self.checkpoint(held, checkpoint),
+            None => self.renew(held),
+        }
+    }
+
+    /// Whether both [`take`](Self::take) and [`renew_with`](Self::renew_with) store the weight. False by default, and
+    /// the library then sends none.
+    fn keeps_weights(&self) -> bool {
+        false
     }
 
     /// Replaces the checkpoint, whatever it was: only the library knows the order of a shard. A store keeps the
@@ -550,6 +609,14 @@ impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
         (**self).read_streams(consumer, streams)
     }
 
+    fn read_stale<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        (**self).read_stale(consumer, streams)
+    }
+
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
         (**self).take(take)
     }
@@ -558,8 +625,12 @@ impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
         (**self).renew(held)
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        (**self).renew_quiet(held, mark)
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        (**self).renew_with(held, renewal)
+    }
+
+    fn keeps_weights(&self) -> bool {
+        (**self).keeps_weights()
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {

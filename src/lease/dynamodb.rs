@@ -29,7 +29,7 @@ mod take_id;
 mod write;
 
 use self::{
-    attribute::{OWNER, QUIET_MARK, WANTED_BY, text},
+    attribute::{OWNER, WANTED_BY, text},
     client::{ClientSource, StandardChain},
     counters::Counters,
     kcl_stream::KclStream,
@@ -40,7 +40,7 @@ use crate::{
     aws::config::{self, Access},
     error::KinesisError,
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, QuietMark, Seen, StoreFuture, Take, Write},
+    lease::{Consistency, Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
 };
 
@@ -92,28 +92,16 @@ use crate::{
 ///
 /// # What it costs
 ///
-/// This is for an instance that holds `s` shards, for one minute, with the default intervals. A row has about 400
-/// bytes. A write of up to 1 KB is one write unit. A consistent scan is one read unit for each 4 KB of the *whole
-/// table*, including the rows of other consumers, so give each consumer with many shards a separate table.
-///
-/// | | write units | read units |
-/// |---|---|---|
-/// | idle | `s` x 60 s / `renew_interval` = 20 `s` | 60 s / `renew_interval` = 20 scans of table / 4 KB, rounded up: 20 for up to 10 rows, 200 for 100, 20,000 for 10,000 |
-/// | busy, with `ack` | at most `s` x 60 s / `checkpoint_interval` = 60 `s`; a checkpoint counts as a renewal | the same |
-/// | busy, with `commit` | one for each write that commits wait for, at most one at a time for each shard | the same |
-///
-/// A take, a release, a request to hand over and a delete are one write each; a take from another owner is two. A
-/// refused write costs a write as well. A held lease costs no other calls. A stream costs its scans: one in each
-/// `renew_interval`, one more when a listing shows a change of the shards and when a lease expires, and up to two when
-/// a shard ends.
+/// Each held shard is written at every renewal or checkpoint, and each instance scans the *whole table* up to once
+/// per `renew_interval`. So give a consumer with many shards a separate table. `docs/cost.md` has the figures.
 ///
 /// # Rows
 ///
 /// A row has the attributes of the Kinesis Client Library, the *KCL*, under its names and types: `leaseKey` (S),
 /// `leaseOwner` (S, absent while free), `leaseCounter` (N), `checkpoint` (S), `checkpointSubSequenceNumber` (N),
 /// `ownerSwitchesSinceCheckpoint` (N), `parentShardId` (SS, absent if there are none). This library adds `epoch` (N),
-/// `streamCreated` (N), `wantedBy` (S), `leaseTtlMillis` (N), `takeId` (S), and at most one of these next to
-/// `checkpoint = TRIM_HORIZON`:
+/// `streamCreated` (N), `wantedBy` (S), `leaseTtlMillis` (N), `takeId` (S), `quietMark` (S), `weight` (N), `weightEpoch`
+/// (N), and at most one of these next to `checkpoint = TRIM_HORIZON`:
 ///
 /// | attribute | meaning |
 /// |---|---|
@@ -142,7 +130,7 @@ use crate::{
 /// Every write is one conditional call, and a refusal shows the row. The holder's writes are conditional on owner,
 /// epoch and the counter of the last response, so an abandoned write that arrives late is refused. A take stores a
 /// random id, so after a lost response the store recognizes its take, even between two processes with one owner id.
-/// Reads are consistent. No clock of any host is written or compared.
+/// Reads are consistent, except for [`LeaseStore::read_stale`]. No clock of any host is written or compared.
 ///
 /// The SDK retries throttling and short outages within a call, and the library retries beyond that. An error names the
 /// table, the row, the operation and what to do, and keeps the SDK's error as its `source()`.
@@ -277,7 +265,7 @@ impl LeaseStore for DynamoDbLeaseStore {
 
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         Box::pin(async move {
-            let mut of_each = self.scan(consumer, &[stream.into()]).await?;
+            let mut of_each = self.scan(consumer, &[stream.into()], Consistency::Strong).await?;
             of_each.pop().unwrap_or_else(|| Ok(Leases::default()))
         })
     }
@@ -287,7 +275,15 @@ impl LeaseStore for DynamoDbLeaseStore {
         consumer: &'a str,
         streams: &'a [Arc<str>],
     ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
-        Some(Box::pin(self.scan(consumer, streams)))
+        Some(Box::pin(self.scan(consumer, streams, Consistency::Strong)))
+    }
+
+    fn read_stale<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        Some(Box::pin(self.scan(consumer, streams, Consistency::Eventual)))
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
@@ -298,17 +294,16 @@ impl LeaseStore for DynamoDbLeaseStore {
         Box::pin(self.write_as(held, |write| write))
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as(held, |write| write.set(QUIET_MARK, text(mark.as_str()))))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        Box::pin(self.renew_lease(held, renewal))
+    }
+
+    fn keeps_weights(&self) -> bool {
+        true
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        Box::pin(async move {
-            checkpoint::check(checkpoint)?;
-            let ends = *checkpoint == Checkpoint::ShardEnd;
-            let write = |write| checkpoint::written(write, Some(checkpoint)).remove(ends.then_some(WANTED_BY));
-            self.write_as(held, write).await
-        })
+        Box::pin(async move { self.renew_lease(held, &Renewal::of(checkpoint)).await })
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
@@ -364,6 +359,8 @@ pub(crate) fn fuzz_row(mut bytes: &[u8]) {
         name::OPEN_AT_TIMESTAMP,
         name::OPEN_AT_INITIAL,
         name::QUIET_MARK,
+        name::WEIGHT,
+        name::WEIGHT_EPOCH,
     ];
     let mut item = name::Item::new();
     while let [name, kind, length, rest @ ..] = bytes {

@@ -80,7 +80,7 @@ impl KinesisStream {
     /// ```
     ///
     /// The stream must be in the region of the broker. Its owner must allow the calls in a resource policy: see
-    /// "Streams of other accounts" in `docs/operations.md`.
+    /// "Streams of other accounts" in `docs/permissions.md`.
     ///
     /// **Leases belong to the text that you give here.** They tell the streams of two accounts apart. So a consumer
     /// that has read a stream by its name cannot go on by its ARN: `subscribe` refuses that, because the consumer would
@@ -560,16 +560,9 @@ impl KinesisStream {
     /// consumers at 200 ms want `5 k` reads a second, and two of them are already throttled. That is why the default is
     /// 1 s: it leaves room for other consumers.
     ///
-    /// | interval | a record now and then: median, 99 % | 20 or 500 records a second | reads a second of a shard: quiet, busy | consumers that fit: shards quiet, busy |
-    /// |---|---|---|---|---|
-    /// | 1 s | 0.5 s, 1.0 s | 0.26 s, 0.6 s | 1, 2 | 5, 2 |
-    /// | 400 ms | 0.2 s, 0.4 s | 0.11 s, 0.3 s | 2.5, 5 | 2, 1 |
-    /// | 200 ms | 0.1 s, 0.2 s | 0.11 s, 0.2 s | 5, 5 | 1, 1 |
-    ///
-    /// The latencies are from the put of a record to its delivery, with responses after 10 ms, by the bench `latency`.
-    /// Below 200 ms a quiet shard spends its five reads early in a second and waits for the rest of it: at 50 ms the
-    /// median is 0.11 s and 99 % are within 0.56 s. Use such intervals only with servers that allow [more
-    /// reads](Self::reads_per_second).
+    /// Below 200 ms a quiet shard spends its five reads early in a second and waits for the rest of it. Use such
+    /// intervals only with servers that allow [more reads](Self::reads_per_second). `docs/performance.md` has measured
+    /// latencies.
     ///
     /// All consumers also share the 2 MiB a second that a shard can be read at. If a shard is written at its limit of 1
     /// MiB a second, two consumers can read it.
@@ -604,9 +597,7 @@ impl KinesisStream {
     /// [`batches`](crate::Subscription::batches) do not block, because a batch goes out after a time; they need a bound
     /// of at least twice their size.
     ///
-    /// Each unsettled delivery takes about 460 bytes of heap besides its payload, partition key and headers. The
-    /// `Delivery` takes 40 bytes wherever you keep it, an [`Acker`](crate::Acker) 8. A delivery that waits for its
-    /// redelivery takes about 700. So 10,000 records of 1 KiB in a pipeline are 14 MiB (bench `memory`).
+    /// Each unsettled delivery takes memory besides its payload, partition key and headers: see `docs/performance.md`.
     pub fn max_in_flight(mut self, deliveries: usize) -> Self {
         self.settings.max_in_flight = deliveries;
         self
@@ -635,9 +626,7 @@ impl KinesisStream {
     /// the same size. Once they reach it, unfinished batches go out, and a shard that holds its share of them delivers
     /// no new records until fewer wait. The other shards continue.
     ///
-    /// A page takes 1.1 times its size while it is received and parsed, and 2.8 times in JSON. So the process needs
-    /// more memory than this: with 1,000 shards, pages of 10 MiB and the default, it took at most 135 MiB (bench
-    /// `memory`).
+    /// The process needs more memory than this, for example to parse pages: see `docs/performance.md`.
     pub fn max_buffered_bytes(mut self, bytes: usize) -> Self {
         self.settings.max_buffered_bytes = bytes;
         self
@@ -696,8 +685,8 @@ impl KinesisStream {
     /// renewals can fail before a lease expires. It is also the timeout of a single call on the lease store.
     ///
     /// In each interval every idle shard costs one write on the lease store, 20 a minute by default, and every instance
-    /// costs one read of all leases of the stream. With many shards this is most of what a store costs: 10,000 shards
-    /// make 200,000 writes a minute. An interval of 15 s, with a [`lease_ttl`](Self::lease_ttl) of 45 s, makes 40,000.
+    /// costs one read of all leases of the stream. With many shards this is most of what a store costs: see
+    /// `docs/cost.md`.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -723,10 +712,31 @@ impl KinesisStream {
     /// instance has room for a shard, no instance reads it:
     /// [`SubscriptionStats::unowned`](crate::SubscriptionStats::unowned) counts these shards, and a warning is logged.
     ///
-    /// Under [`latest`](KinesisPosition::latest), a shard that was never read begins at the start of the instance that
-    /// takes it. A timestamp as the [`initial_position`](Self::initial_position) gives all shards the same start.
+    /// A shard without room still gets its lease row, so under [`latest`](KinesisPosition::latest) it begins at the
+    /// first start of the consumer, whichever instance reads it later.
     pub fn max_leases(mut self, shards: usize) -> Self {
         self.settings.max_leases = shards;
+        self
+    }
+
+    /// Shares the shards among the instances by their throughput instead of their number. Off by default.
+    ///
+    /// The [weight](crate::Lease::weight) of a shard is the bytes a second that were read in about the last ten
+    /// [renewal intervals](Self::renew_interval). Renewals and checkpoints store it, so it costs no write. An instance
+    /// asks for a shard if its owner has 20 % more load than the instance would have with the shard, and that has lasted
+    /// for twenty intervals or an instance has just joined or left. The loads of all streams of the consumer add up.
+    ///
+    /// Shards are counted as before while one of their owners lacks this setting, and on a store that keeps no weights,
+    /// such as a file.
+    ///
+    /// ```
+    /// use kinesis_stream::KinesisStream;
+    ///
+    /// let orders = KinesisStream::new("orders").balance_by_throughput();
+    /// # let _ = orders;
+    /// ```
+    pub fn balance_by_throughput(mut self) -> Self {
+        self.settings.balance_by_throughput = true;
         self
     }
 
@@ -760,7 +770,8 @@ impl KinesisStream {
         settings.initial_position.as_ref().map_or(Ok(()), |position| position.check("initial_position"))?;
         settings.stop_at.as_ref().map_or(Ok(()), |position| position.check("stop_at"))?;
         if settings.stop_at == Some(KinesisPosition::horizon()) {
-            let problem = "a time, a record or latest(); given: horizon, before which there is nothing to read";
+            let problem =
+                "expected a time, a record or latest(); given: horizon, before which there is nothing to read";
             return Err(KinesisError::invalid("stop_at", problem));
         }
         if settings.start_at.is_some() && settings.resume_from.is_some() {
@@ -769,7 +780,7 @@ impl KinesisStream {
             return Err(KinesisError::invalid("start_at", problem));
         }
         if settings.create_if_missing == Some(0) {
-            return Err(KinesisError::invalid("create_if_missing", "a stream has at least 1 shard; given: 0"));
+            return Err(KinesisError::invalid("create_if_missing", "expected at least 1 shard; given: 0"));
         }
         check_created("create_if_missing", settings.create_if_missing, &self.name)?;
         if let Some(fan_out) = &settings.fan_out {
@@ -808,12 +819,12 @@ impl KinesisStream {
         };
         let invalid = |problem: String| KinesisError::invalid("dead_letter", problem);
         if retries.dead_letter_with.is_some() {
-            return Err(invalid("either dead_letter or dead_letter_with; given: both".to_owned()));
+            return Err(invalid("expected either dead_letter or dead_letter_with; given: both".to_owned()));
         }
         check_stream(dead_letter).map_err(|refusal| invalid(refusal.to_string()))?;
         check_created("dead_letter_if_missing", retries.create_dead_letter, dead_letter)?;
         if dead_letter == self.name {
-            return Err(invalid(format!("another stream than the one that is read; given: {dead_letter}")));
+            return Err(invalid(format!("expected another stream than the one that is read; given: {dead_letter}")));
         }
         Ok(())
     }
@@ -823,7 +834,7 @@ impl KinesisStream {
 /// account of the caller.
 fn check_created(setting: &'static str, shards: Option<u32>, stream: &str) -> Result<(), KinesisError> {
     if shards.is_some() && is_arn(stream) {
-        return Err(KinesisError::invalid(setting, format!("the name of the stream is needed; given: {stream:?}")));
+        return Err(KinesisError::invalid(setting, format!("expected the name of the stream; given: {stream:?}")));
     }
     Ok(())
 }
@@ -867,11 +878,11 @@ mod tests {
                 "initial_position",
                 "both",
             ),
-            (stream().stop_at(KinesisPosition::horizon()), "stop_at", "a time, a record", "horizon"),
+            (stream().stop_at(KinesisPosition::horizon()), "stop_at", "expected a time, a record", "horizon"),
             (stream().stop_at(KinesisPosition::timestamp(1)), "stop_at", "December 2013", "1"),
             (stream().create_if_missing(0), "create_if_missing", "1 shard", "0"),
             (KinesisStream::new(ARN).create_if_missing(1), "create_if_missing", "the name", "arn:aws:"),
-            (KinesisStream::new("arn:aws:kinesis"), "stream ARN", "stream/<name> is needed", "arn:aws:kinesis"),
+            (KinesisStream::new("arn:aws:kinesis"), "stream ARN", "stream/<name>; given", "arn:aws:kinesis"),
             (stream().dead_letter(ARN).dead_letter_if_missing(1), "dead_letter_if_missing", "the name", "arn:aws:"),
             (stream().read_limit(10_001), "read_limit", "10000", "10001"),
             (stream().read_limit(0), "read_limit", "1", "0"),
@@ -890,8 +901,13 @@ mod tests {
             (stream().dead_letter_if_missing(1), "dead_letter_if_missing", "needs dead_letter", "alone"),
             (stream().max_age(milli * 999), "max_age", "1s", "999ms"),
             (stream().max_age(Duration::MAX), "max_age", "31536000s", "18446744073709551615"),
-            (stream().too_old(TooOld::Skip), "too_old", "needs max_age", "alone"),
-            (stream().max_age(milli * 1_000).too_old(TooOld::DeadLetter), "too_old", "need dead_letter", "without it"),
+            (stream().too_old(TooOld::Skip), "too_old", "expected max_age", "alone"),
+            (
+                stream().max_age(milli * 1_000).too_old(TooOld::DeadLetter),
+                "too_old",
+                "expected dead_letter",
+                "without either",
+            ),
             (stream().poll_interval(Duration::ZERO), "poll_interval", "1ms", "0ns"),
             (stream().min_commit_interval(Duration::from_hours(25)), "min_commit_interval", "86400s", "90000s"),
             (stream().checkpoint_interval(Duration::ZERO), "checkpoint_interval", "1ms", "0ns"),

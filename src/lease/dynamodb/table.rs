@@ -70,7 +70,7 @@ impl Table {
         if !(3..=255).contains(&bare.len()) || !bare.chars().all(allowed) {
             let limit = "3 to 255 letters, digits, '_', '.' and '-', or \
                          arn:<partition>:dynamodb:<region>:<account>:table/<name>";
-            return Err(KinesisError::invalid("lease table", format!("{limit}; given: {name:?}")));
+            return Err(KinesisError::invalid("lease table", format!("expected {limit}; given: {name:?}")));
         }
         Ok(Self { name, source, create_if_missing: false, seen: Arc::default(), first_call: Arc::default() })
     }
@@ -314,7 +314,7 @@ mod tests {
         let names = ["", "ab", "a/b", "a b", "ärz", "abc\n", &"x".repeat(256)].map(str::to_owned);
         for name in names.iter().chain(&arns) {
             let refused = table(name).unwrap_err().to_string();
-            assert!(refused.starts_with("invalid lease table: 3 to 255 letters"), "{refused}");
+            assert!(refused.starts_with("invalid lease table: expected 3 to 255 letters"), "{refused}");
             assert!(refused.ends_with(&format!("given: {name:?}")), "{refused}");
         }
     }

@@ -21,10 +21,11 @@ use super::{
     script::{Fault, Script},
     scripted_table::TableOp,
     spoilable_table::SpoilableTable,
+    stale_reads::StaleReads,
 };
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, QuietMark, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     simulation::random::oracle::RecordedTable,
     types::id::ShardId,
@@ -90,6 +91,7 @@ pub(crate) struct NetworkedTable {
     rows: Arc<FleetTable>,
     pub(crate) script: Script<TableOp, StoreError>,
     state: Arc<Mutex<State>>,
+    replica: StaleReads,
 }
 
 #[derive(Debug)]
@@ -135,13 +137,20 @@ enum Outcome {
 
 impl NetworkedTable {
     /// `lag`: the upper bound for the time that a request, and a response, takes, in milliseconds.
-    pub(crate) fn new(network: &Arc<Network>, rows: &Arc<FleetTable>, (ttl, lag): (Duration, u64), rng: Rng) -> Self {
+    pub(crate) fn new(
+        network: &Arc<Network>,
+        rows: &Arc<FleetTable>,
+        (ttl, lag): (Duration, u64),
+        mut rng: Rng,
+    ) -> Self {
+        let replica = StaleReads::new(Rng(rng.below(u64::MAX)), Duration::from_secs(10));
         let state = State { rng, lag, ttl, calls: BTreeMap::new(), deadlines: BTreeMap::new() };
         Self {
             network: Arc::clone(network),
             rows: Arc::clone(rows),
             script: Script::new(),
             state: Arc::new(Mutex::new(state)),
+            replica,
         }
     }
 
@@ -230,6 +239,15 @@ impl LeaseStore for NetworkedTable {
         self.call(TableOp::Leases, None, move |rows| at_once(rows.read_leases(&consumer, &stream)))
     }
 
+    fn read_stale<'a>(
+        &'a self,
+        consumer: &'a str,
+        streams: &'a [Arc<str>],
+    ) -> Option<StoreFuture<'a, Vec<Result<Leases, StoreError>>>> {
+        let [stream] = streams else { return None };
+        Some(Box::pin(async move { Ok(vec![Ok(self.replica.of(stream, self.read_leases(consumer, stream).await?))]) }))
+    }
+
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
         let (sent, sending) = (Instant::now(), take.clone());
         let call = self.call(TableOp::Take, Some(&take.key.shard), move |rows| at_once(rows.take(&sending)));
@@ -248,9 +266,10 @@ impl LeaseStore for NetworkedTable {
         self.write(TableOp::Renew, held, move |rows| at_once(rows.renew(&sending)))
     }
 
-    fn renew_quiet<'a>(&'a self, held: &'a Held, mark: &'a QuietMark) -> StoreFuture<'a, Write> {
-        let (sending, mark) = (held.clone(), mark.clone());
-        self.write(TableOp::Renew, held, move |rows| at_once(rows.renew_quiet(&sending, &mark)))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        let (sending, renewal) = (held.clone(), renewal.clone());
+        let op = if renewal.checkpoint.is_some() { TableOp::Checkpoint } else { TableOp::Renew };
+        self.write(op, held, move |rows| at_once(rows.renew_with(&sending, &renewal)))
     }
 
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {

@@ -21,6 +21,7 @@ use crate::{
             checkpointer::Checkpointer,
             reading_state::{Reading, TermView},
             store_op::{StoreOp, StoredProgress},
+            throughput::Throughput,
             write_rate::WriteRate,
         },
         tracker::{Tracker, Watermark},
@@ -59,6 +60,8 @@ pub(crate) struct LeaseTerm {
     checkpointer: Checkpointer,
     saved_at: Instant,
     commits: WriteRate,
+    /// None unless the row keeps a weight.
+    pub(super) throughput: Option<Throughput>,
     /// From then on another instance may hold the shard: the sending time of the last successful write plus the time to
     /// live (E3).
     deadline: Instant,
@@ -85,6 +88,7 @@ impl LeaseTerm {
             checkpointer: Checkpointer::new(row),
             saved_at: sent_at,
             commits: WriteRate::default(),
+            throughput: None,
             deadline: sent_at + settings.lease_ttl,
             renew_at: sent_at + settings.renew_interval,
             retry: None,
@@ -297,7 +301,7 @@ impl LeaseTerm {
     }
 
     /// Notes that the call failed or that its result is unknown: it is retried after a pause that doubles. On a row
-    /// that makes no sense the pause doubles up to a time to live, since only a person can correct the row.
+    /// that is malformed the pause doubles up to a time to live, since only a person can correct the row.
     pub(crate) fn failed(&mut self, store_op: &StoreOp, error: &StoreError, now: Instant, lease_ttl: Duration) {
         self.is_busy = false;
         let failures = self.retry.as_ref().map_or(0, |retry| retry.failures).saturating_add(1);

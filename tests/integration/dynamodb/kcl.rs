@@ -226,7 +226,7 @@ async fn a_malformed_row_is_listed_as_unreadable_and_fails_its_own_writes() {
         let [spoilt] = &leases.unreadable[..] else { panic!("{leases:?}") };
         assert_eq!((&spoilt.key.shard, spoilt.error.kind()), (&SHARD.into(), StoreErrorKind::UnreadableRow));
         let error = spoilt.error.to_string();
-        let start = format!("table {:?}, row {SHARD:?}: {name} makes no sense: ", table.name);
+        let start = format!("table {:?}, row {SHARD:?}: {name} is malformed: ", table.name);
         assert!(error.starts_with(&start), "{error}");
         let take = take("one", None);
         assert_eq!(store.take(&take).await.unwrap_err().to_string(), error, "a refused take reports the same row");
@@ -240,7 +240,10 @@ async fn a_quiet_mark_is_an_attribute_beside_the_checkpoint_and_a_malformed_one_
     let (_, held) = taken(&store, "one").await;
     store.checkpoint(&held, &after("4959")).await.unwrap();
     let mark = QuietMark::from("quiet/1 1 1767225600000 after 4959");
-    assert_eq!(store.renew_quiet(&held, &mark).await.unwrap(), Write::Applied(()));
+    assert_eq!(
+        store.renew_with(&held, &kinesis_stream::Renewal::default().with_quiet(Some(mark.clone()))).await.unwrap(),
+        Write::Applied(())
+    );
     let item = table.item(SHARD).await;
     assert_eq!((&item["checkpoint"], &item["quietMark"]), (&s("4959"), &s(mark.as_str())));
     assert_eq!(only(&store).await.quiet, Some(mark));
