@@ -28,6 +28,8 @@ pub(crate) struct Connection {
     /// `Publisher` is `UnwindSafe`, which tokio's mutexes are not. These guard a turn and whole answers, so a panic
     /// leaves nothing half written.
     pub(crate) describes: AssertUnwindSafe<Describes>,
+    /// The warnings that were logged, by stream and topic.
+    warned: Mutex<BTreeSet<(String, &'static str)>>,
 }
 
 #[derive(Debug, Default)]
@@ -86,6 +88,11 @@ impl Connection {
         };
         service.region().map_or(Ok(()), |region| check_region(stream, region))?;
         Ok(service)
+    }
+
+    /// Whether nobody has warned of this topic for this stream. The caller then does.
+    pub(crate) fn is_first_warning(&self, stream: &str, topic: &'static str) -> bool {
+        lock(&self.warned).insert((stream.to_owned(), topic))
     }
 
     /// Whether it was never opened.

@@ -45,7 +45,7 @@ use crate::{
 };
 
 mod listing;
-mod listing_pages;
+pub(crate) mod listing_pages;
 mod opener;
 mod requests;
 mod seek;

@@ -22,7 +22,7 @@ use crate::{
 const MOST_IDLE_PAGES: u32 = 100;
 
 /// A shard, and when the page that shows it came.
-pub(super) type ListedAt = (ListedShard, Instant);
+pub(crate) type ListedAt = (ListedShard, Instant);
 
 /// The shards that the pages of a listing under way have shown, each with the time when its page came.
 pub(super) type Sightings = Arc<Mutex<Vec<(ShardId, Instant)>>>;
@@ -46,8 +46,8 @@ pub(super) async fn list_all(
 
 /// The pages so far.
 #[derive(Debug, Default)]
-struct ListingPages {
-    listed: Vec<ListedAt>,
+pub(crate) struct ListingPages {
+    pub(crate) listed: Vec<ListedAt>,
     seen: BTreeSet<ShardId>,
     token: Option<String>,
     /// Pages in a row that showed no new shard.
@@ -56,12 +56,12 @@ struct ListingPages {
 
 impl ListingPages {
     /// Which page to ask for.
-    fn next<'a>(&'a self, stream: &'a str) -> Listing<'a> {
+    pub(crate) fn next<'a>(&'a self, stream: &'a str) -> Listing<'a> {
         self.token.as_deref().map_or(Listing::Stream(stream), Listing::Token)
     }
 
     /// Adds a page that came at this time. Returns whether it is the last one. A shard counts once.
-    fn add(&mut self, page: ListedPage, now: Instant) -> Result<bool, ServiceFailure> {
+    pub(crate) fn add(&mut self, page: ListedPage, now: Instant) -> Result<bool, ServiceFailure> {
         let before = self.listed.len();
         let new = page.shards.into_iter().filter(|shard| self.seen.insert(shard.id.clone()));
         self.listed.extend(new.map(|shard| (shard, now)));
