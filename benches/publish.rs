@@ -5,14 +5,15 @@
 //! cargo bench --bench publish -- --only sink --record-bytes 100 --rounds 30   # one row, for a profiler
 //! ```
 //!
-//! A canned Kinesis answers from another process, as fast as it can count. A round puts all records in each of four
+//! A canned Kinesis answers from another process, as fast as it can count. A round puts all records in each of five
 //! ways:
 //!
 //! - **bare**: the SDK's PutRecords with 500 records a call, eight calls at a time, retries off. It keeps no order
 //!   within a key, makes no second attempt, and has no result per record;
 //! - **sink**: `forward` into a sink with default settings, with ten thousand keys in turn;
 //! - **relaxed**: the same, with the order relaxed;
-//! - **each**: [`PublishSink::publish`] for every record, with ten thousand calls in flight.
+//! - **each**: [`PublishSink::publish`] for every record, with ten thousand calls in flight;
+//! - **packed**: as **sink**, with [`PublishTo::aggregate_across_keys`]. The endpoint has one shard.
 //!
 //! CPU time (user plus system) is that of this process alone. Read the table like that of `read`.
 
@@ -50,9 +51,9 @@ struct Options {
     /// The threads of the runtime.
     #[arg(long, default_value_t = 2)]
     threads: usize,
-    /// Puts only in this way.
-    #[arg(long)]
-    only: Option<Way>,
+    /// Puts only in these ways. The ratios are to the first one.
+    #[arg(long, num_args = 1..)]
+    only: Option<Vec<Way>>,
     /// `cargo bench` passes this. Without it, one small round only checks that the bench works.
     #[arg(long, hide = true)]
     bench: bool,
@@ -65,6 +66,7 @@ enum Way {
     Sink,
     Relaxed,
     Each,
+    Packed,
 }
 
 fn main() -> Result<()> {
@@ -84,8 +86,8 @@ fn main() -> Result<()> {
 async fn compare(options: &Options, record_bytes: usize) -> Result<()> {
     let &Options { records, rounds, .. } = options;
     let setup = Setup::start(records, record_bytes).await?;
-    let all = || vec![Way::Bare, Way::Sink, Way::Relaxed, Way::Each];
-    let ways = options.only.map_or_else(all, |only| vec![only]);
+    let all = || vec![Way::Bare, Way::Sink, Way::Relaxed, Way::Each, Way::Packed];
+    let ways = options.only.clone().unwrap_or_else(all);
     let mut costs = vec![Vec::new(); ways.len()];
     for round in 0..=rounds {
         for (way, costs) in iter::zip(&ways, &mut costs) {
@@ -137,9 +139,10 @@ impl Setup {
         let run = async {
             match way {
                 Way::Bare => self.bare().await,
-                Way::Sink => self.sink(PublishOrder::ByKey).await,
-                Way::Relaxed => self.sink(PublishOrder::Relaxed).await,
+                Way::Sink => self.sink(PublishTo::new(STREAM)).await,
+                Way::Relaxed => self.sink(PublishTo::new(STREAM).order(PublishOrder::Relaxed)).await,
                 Way::Each => self.each().await,
+                Way::Packed => self.sink(PublishTo::new(STREAM).aggregate_across_keys()).await,
             }
         };
         let (cost, put) = Cost::of(run).await?;
@@ -167,8 +170,8 @@ impl Setup {
             .await
     }
 
-    async fn sink(&self, order: PublishOrder) -> Result<u64> {
-        let mut sink = self.broker.publisher().sink(PublishTo::new(STREAM).order(order))?;
+    async fn sink(&self, to: PublishTo) -> Result<u64> {
+        let mut sink = self.broker.publisher().sink(to)?;
         stream::iter(self.outgoing()).map(Ok).forward(&mut sink).await?;
         Ok(sink.stats().published)
     }

@@ -15,13 +15,14 @@
 //! - [`admission`]: the pure rules of room in bytes. No key and no shard takes the room of the others.
 //! - [`accumulator`]: the pure rules. They choose the entries of the next request and decide what each response means
 //!   for each record: settle, retry, back off or split. They pace the shards that throttle.
-//! - `shard_map`: which shard owns a hash, learned from the responses.
+//! - `shard_map`: which shard owns a hash, learned from the responses, or listed for aggregates across keys.
 //! - `missing_stream`: how long a stream that the service does not find may still appear.
 //! - [`single`]: one record with PutRecord, by the same rules.
 //! - [`sender`]: the task that makes the calls. `completion` tells the caller, the acker or the sink.
-//! - `meter`: the metrics, with the feature `metrics`.
+//! - `meter`: the metrics, with the feature `metrics`. `warning`: what a sink logs once.
 //!
-//! `broker` and `prelude` use this folder. It uses `delivery` (ackers), `connection` and `kinesis`.
+//! `broker` and `prelude` use this folder. It uses `delivery` (ackers), `connection`, `kinesis`, and
+//! the paged listing of `coordination`.
 
 pub(crate) mod accumulator;
 mod admission;
@@ -39,3 +40,4 @@ mod shared;
 mod single;
 pub(crate) mod sink;
 pub(crate) mod stats;
+mod warning;

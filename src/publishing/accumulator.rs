@@ -12,10 +12,12 @@
 //!
 //! `request` builds the next request. `response` decides which failed entries are sent again. `backoff` says how long
 //! an entry waits, and `entry` is what waits. `pacer` holds ready entries back while their shard throttles, with a
-//! `window` and a `backlog` for each such shard.
+//! `window` and a `backlog` for each such shard. `packed` is a request that is being built, and `bundle` one of its
+//! Kinesis records. `busy_key` notices that order limits the rate.
 //!
-//! It does no I/O and has no clock: the caller passes the time. An *entry* becomes one entry of a request: a record, or
-//! several aggregated records of one key. With ordering, a key has one entry that is ready, in flight, backing off or
+//! It does no I/O and has no clock: the caller passes the time. An *entry* is a record, or several aggregated records
+//! of one key. It becomes one Kinesis record, unless records are aggregated across keys.
+//! With ordering, a key has one entry that is ready, in flight, backing off or
 //! suspect; its other records queue behind. [`Accumulator::settled`] returns the settled records.
 //!
 //! **Order is by partition key, with one record of a key in flight.** PutRecords promises no order and fails entries
@@ -41,24 +43,31 @@ use tokio::time::Instant;
 
 use crate::{
     error::KinesisError,
+    kinesis::Put,
     publishing::{
         accumulator::{
             backlog::Backlog,
+            bundle::Bundle,
+            busy_key::BusyKey,
             entry::{AcceptedRecord, QueuedEntry},
             pacer::Pacer,
         },
         missing_stream::MissingStream,
         record::{Outgoing, PublishOrder, Published},
-        shard_map::{Route, ShardKey},
+        shard_map::{ListedMap, Route, ShardKey},
         stats::{PublishFailures, PublishStats},
+        warning::Warning,
     },
     util::circuit::Circuit,
 };
 
 mod backlog;
 mod backoff;
+mod bundle;
+mod busy_key;
 mod entry;
 mod pacer;
+mod packed;
 mod request;
 mod response;
 #[cfg(test)]
@@ -80,6 +89,8 @@ pub(crate) struct PublishRules {
     pub(crate) attempts: u32,
     /// How large an aggregate may be; none if there are to be none.
     pub(crate) aggregate: Option<usize>,
+    /// Whether records of different keys may share an aggregate.
+    pub(crate) across_keys: bool,
 }
 
 /// A record with its result. `T` is the value that was accepted with it.
@@ -109,7 +120,13 @@ struct PublishCounts {
 struct Flight<T> {
     sent_at: Instant,
     bytes: usize,
-    entries: Vec<QueuedEntry<T>>,
+    bundles: Vec<Bundle<T>>,
+}
+
+impl<T> Flight<T> {
+    fn entries(&self) -> impl Iterator<Item = &QueuedEntry<T>> {
+        self.bundles.iter().flat_map(Bundle::entries)
+    }
 }
 
 /// See the module.
@@ -131,7 +148,11 @@ pub(crate) struct Accumulator<T> {
     /// Failed entries, by the time at which they are ready again.
     resting: BTreeMap<(Instant, u64), QueuedEntry<T>>,
     /// Halves of refused requests: one record may have caused the refusal.
-    suspects: VecDeque<Vec<QueuedEntry<T>>>,
+    suspects: VecDeque<Vec<Bundle<T>>>,
+    /// None unless records are aggregated across keys.
+    map: Option<ListedMap>,
+    /// Aggregates in a shard that the map lacks. They wait for a listing to tell its range.
+    unconfirmed: Vec<(Bundle<T>, Put)>,
     flights: BTreeMap<u64, Flight<T>>,
     next_flight: u64,
     /// The most bytes that may be in flight. On a slow network, more of them would make all requests time out.
@@ -141,6 +162,8 @@ pub(crate) struct Accumulator<T> {
     backoff: Backoff,
     settled: Vec<SettledRecord<T>>,
     counts: PublishCounts,
+    busy_key: BusyKey,
+    warning: Option<Warning>,
 }
 
 impl<T> Accumulator<T> {
@@ -149,6 +172,8 @@ impl<T> Accumulator<T> {
         let backoff = Backoff::new(hasher.hash_one(&stream));
         Self {
             stream,
+            map: rules.across_keys.then(|| ListedMap::new(rules.timeout)),
+            unconfirmed: Vec::new(),
             rules,
             hasher,
             next_ticket: 0,
@@ -167,6 +192,8 @@ impl<T> Accumulator<T> {
             backoff,
             settled: Vec::new(),
             counts: PublishCounts::default(),
+            busy_key: BusyKey::default(),
+            warning: None,
         }
     }
 
@@ -219,6 +246,10 @@ impl<T> Accumulator<T> {
     /// Only the oldest ready entry is looked at. Its time may have begun later than that of others, if it waited for
     /// long behind its key. In an outage, these expire later by that wait.
     pub(crate) fn pass(&mut self, now: Instant) {
+        if let Some(map) = &mut self.map {
+            map.pass(now);
+            self.confirm(now);
+        }
         while let Some(rested) = self.resting.first_entry().filter(|rested| rested.key().0 <= now) {
             let entry = rested.remove();
             self.retry(entry, now);
@@ -240,6 +271,11 @@ impl<T> Accumulator<T> {
         mem::take(&mut self.settled)
     }
 
+    /// What to warn of since the last call.
+    pub(super) fn warning(&mut self) -> Option<Warning> {
+        self.warning.take().or_else(|| self.map.as_mut()?.warning())
+    }
+
     /// The lowest open ticket, or the next one: every record before it is settled.
     pub(crate) fn open_from(&self) -> u64 {
         self.oldest().map_or(self.next_ticket, |oldest| oldest.ticket)
@@ -250,6 +286,7 @@ impl<T> Accumulator<T> {
             && self.pacer.backlogs().all(|backlog| backlog.oldest().is_none())
             && self.resting.is_empty()
             && self.suspects.is_empty()
+            && self.unconfirmed.is_empty()
             && self.flights.is_empty()
     }
 
@@ -280,9 +317,11 @@ impl<T> Accumulator<T> {
     pub(crate) fn abandon(&mut self, error: &KinesisError) {
         let resting = mem::take(&mut self.resting).into_values();
         let ready = mem::take(&mut self.ready).into_values().chain(self.pacer.drain());
-        let flights = mem::take(&mut self.flights).into_values().flat_map(|flight| flight.entries);
+        let flights = mem::take(&mut self.flights).into_values().flat_map(|flight| flight.bundles);
         let suspects = mem::take(&mut self.suspects).into_iter().flatten();
-        let entries: Vec<_> = resting.chain(ready).chain(flights).chain(suspects).collect();
+        let unconfirmed = mem::take(&mut self.unconfirmed).into_iter().map(|(bundle, _)| bundle);
+        let sent = flights.chain(suspects).chain(unconfirmed).flat_map(Bundle::into_entries);
+        let entries: Vec<_> = resting.chain(ready).chain(sent).collect();
         self.ready_bytes = 0;
         for entry in entries {
             self.settle(entry, None, |_| Err(error.clone()));
@@ -307,7 +346,12 @@ impl<T> Accumulator<T> {
     }
 
     fn flying(&self) -> impl Iterator<Item = &QueuedEntry<T>> {
-        self.flights.values().map(|flight| &flight.entries).chain(&self.suspects).flatten()
+        let bundles = self.flights.values().map(|flight| &flight.bundles).chain(&self.suspects).flatten();
+        bundles.chain(self.unconfirmed.iter().map(|(bundle, _)| bundle)).flat_map(Bundle::entries)
+    }
+
+    fn waits_for_listing(&self) -> bool {
+        self.map.as_ref().is_some_and(|map| map.waits_until().is_some())
     }
 
     /// Queues an entry for its next attempt.

@@ -14,6 +14,10 @@ use crate::{
 /// The least bytes that a sink may hold.
 const LEAST_IN_FLIGHT: usize = 64 << 10;
 
+/// The default linger, and that for aggregates across keys, which is the KPL's.
+const LINGER: Duration = Duration::from_millis(10);
+const LINGER_ACROSS_KEYS: Duration = Duration::from_millis(100);
+
 /// The KPL's default aggregate size, and the accepted range: every stream accepts records of 1 MiB.
 #[cfg(feature = "kpl")]
 const AGGREGATE: usize = 51_200;
@@ -37,6 +41,8 @@ const AGGREGATES: (usize, usize) = (1 << 10, 1 << 20);
 pub struct PublishTo {
     name: String,
     rules: PublishRules,
+    /// The user has set the linger.
+    has_linger: bool,
     max_in_flight_bytes: usize,
 }
 
@@ -46,15 +52,16 @@ impl PublishTo {
     pub fn new(name: impl Into<String>) -> Self {
         let rules = PublishRules {
             order: PublishOrder::default(),
-            linger: Duration::from_millis(10),
+            linger: LINGER,
             request_records: limits::REQUEST_RECORDS,
             request_bytes: limits::REQUEST_BYTES,
             requests: 8,
             timeout: Duration::from_mins(2),
             attempts: u32::MAX,
             aggregate: None,
+            across_keys: false,
         };
-        Self { name: name.into(), rules, max_in_flight_bytes: 64 << 20 }
+        Self { name: name.into(), rules, has_linger: false, max_in_flight_bytes: 64 << 20 }
     }
 
     /// Whether records of one partition key keep their order. Default: [`PublishOrder::ByKey`], which keeps it.
@@ -65,9 +72,11 @@ impl PublishTo {
     }
 
     /// How long a record waits for others to share its request: 0 to 1 minute. Default: 10 ms, about the time of one
-    /// request. A full request goes out at once, and a flush sends everything at once.
+    /// request; 100 ms if records are aggregated across keys. A full request goes out at once, and a flush sends
+    /// everything at once.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.rules.linger = linger;
+        self.has_linger = true;
         self
     }
 
@@ -116,7 +125,7 @@ impl PublishTo {
 
     /// The maximum number of attempts for a record: at least 1. Default: unlimited, so that
     /// [`delivery_timeout`](Self::delivery_timeout) alone decides. An attempt does not count if the sink only splits a
-    /// refused request into halves.
+    /// refused request into halves, or resends an aggregate that landed in another shard.
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.rules.attempts = attempts;
         self
@@ -135,9 +144,8 @@ impl PublishTo {
     /// [`deaggregate`](crate::KinesisStream::deaggregate), and else reports each aggregate as
     /// [`KinesisError::AggregatedRecord`].
     ///
-    /// Unlike in the KPL, records of different keys never share an aggregate. An aggregate goes to one shard, and each
-    /// split or merge changes which keys belong to a shard. The KCL drops user records that are in the wrong shard. For
-    /// many keys with few records each, aggregate them under a common key.
+    /// Records of different keys do not share an aggregate, so no split or merge causes repeats. For many keys with few
+    /// records each, use [`aggregate_across_keys`](Self::aggregate_across_keys).
     ///
     /// Do not aggregate into a stream whose record distribution strategy is `AUTO` if the KCL reads it: most aggregates
     /// land in another shard than that of their key.
@@ -150,6 +158,45 @@ impl PublishTo {
     #[cfg(feature = "kpl")]
     pub fn aggregate_up_to(mut self, bytes: usize) -> Self {
         self.rules.aggregate = Some(bytes);
+        self
+    }
+
+    /// Like [`aggregate`](Self::aggregate), but records of different keys share an aggregate if they belong to one
+    /// shard, as in the KPL. Kinesis bills and limits by the record, so this saves most with small records of many keys.
+    /// Off by default. [`aggregate_up_to`](Self::aggregate_up_to) sets the size. An aggregate holds what arrives for its
+    /// shard within the [`linger`](Self::linger), whose default becomes 100 ms. Order by key holds.
+    ///
+    /// ```
+    /// # use kinesis_stream::PublishTo;
+    /// let clicks = PublishTo::new("clicks").aggregate_across_keys();
+    /// # drop(clicks);
+    /// ```
+    ///
+    /// **Permissions.** It needs `kinesis:ListShards`. Each sink, and each call of `publish_all`, lists the shards before
+    /// its first request and after a split or merge, and sends nothing meanwhile, for 3 s at most. While it has records,
+    /// it also lists every five minutes. `kinesis:DescribeStreamSummary` is optional: see `AUTO` below.
+    ///
+    /// **Splits and merges.** An aggregate that was under way during a split may land in a shard that does not own all
+    /// of its records. The KCL drops such an aggregate, so the sink sends all of its records again, before later ones
+    /// of their keys. The result of a record names the second copy.
+    ///
+    /// | reader | records of that aggregate that it sees twice |
+    /// |---|---|
+    /// | the KCL | none |
+    /// | [`discard_foreign_hash_keys`](crate::KinesisStream::discard_foreign_hash_keys) | those that the shard owns |
+    /// | [`deaggregate`](crate::KinesisStream::deaggregate), and other readers without a filter | all; a repeat may come after later records of its key |
+    ///
+    /// A merge repeats nothing. But if no listing shows the new shard within 3 s, the sink resends the aggregates that
+    /// landed there, and any reader may see their records twice.
+    ///
+    /// **Fallback.** Until a listing succeeds, the sink aggregates by key, as [`aggregate`](Self::aggregate) does. It
+    /// sends plain records to a new shard that listings lack, and into a stream whose record distribution strategy is
+    /// `AUTO`. It learns of `AUTO` from the description of the stream, or else from the first record in a wrong shard;
+    /// aggregates under way are then resent as after a split. Each cause logs one warning for a broker and a stream.
+    #[cfg(feature = "kpl")]
+    pub fn aggregate_across_keys(mut self) -> Self {
+        self.rules.aggregate.get_or_insert(AGGREGATE);
+        self.rules.across_keys = true;
         self
     }
 
@@ -166,6 +213,9 @@ impl PublishTo {
         within("max_attempts", rules.attempts, 1, u32::MAX)?;
         #[cfg(feature = "kpl")]
         check_aggregates(rules)?;
+        if self.rules.across_keys && !self.has_linger {
+            self.rules.linger = LINGER_ACROSS_KEYS;
+        }
         // A record that waits for others must not time out before it is sent.
         self.rules.linger = self.rules.linger.min(self.rules.timeout / 2);
         Ok((self.name, self.rules, self.max_in_flight_bytes))
@@ -228,11 +278,21 @@ mod tests {
             (to().max_attempts(0), "max_attempts", "1", "0"),
             (to().aggregate_up_to(1_000), "aggregate_up_to", "1024 to 1048576", "1000"),
             (to().aggregate().order(PublishOrder::Relaxed), "aggregate", "kept in order", "Relaxed"),
+            (to().aggregate_across_keys().order(PublishOrder::Relaxed), "aggregate", "kept in order", "Relaxed"),
+            (to().aggregate_up_to(1_000).aggregate_across_keys(), "aggregate_up_to", "1024 to 1048576", "1000"),
         ];
         for (to, what, limit, given) in table {
             let refusal = to.checked().unwrap_err().to_string();
             assert!(refusal.contains(what) && refusal.contains(limit) && refusal.contains(given), "{refusal}");
         }
         PublishTo::from("quakes").aggregate().checked().unwrap();
+    }
+
+    // P5
+    #[test]
+    fn aggregates_across_keys_linger_longer_unless_the_linger_is_set() {
+        let linger = |to: PublishTo| to.aggregate_across_keys().checked().unwrap().1.linger;
+        assert_eq!(linger(PublishTo::new("s")), LINGER_ACROSS_KEYS);
+        assert_eq!(linger(PublishTo::new("s").linger(LINGER)), LINGER);
     }
 }

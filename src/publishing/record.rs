@@ -228,7 +228,7 @@ pub enum PublishOrder {
     ///
     /// The rate that follows is about one record per key and round trip: at 20 ms, 50 a second of each key. Many keys
     /// make up for it, and so does aggregation (feature `kpl`), where everything that waits of a key goes out as one
-    /// entry.
+    /// entry. A sink warns once if this has limited a key for 3 s.
     ///
     /// A request whose answer was lost is sent again, so a record may be stored twice, and after a timeout its second
     /// copy may come after later ones: the *first* copies are in order.

@@ -9,18 +9,25 @@
 
 use std::sync::Arc;
 
-use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, join},
+    stream::FuturesUnordered,
+};
 use tokio::{
     select,
-    time::{Duration, Instant},
+    time::{Duration, Instant, timeout},
 };
 use tracing::Instrument;
 
 use crate::{
-    kinesis::Service,
+    coordination::coordinator::listing_pages::ListingPages,
+    error::service::ServiceFailure,
+    kinesis::{ListedShard, Service},
     publishing::{
         accumulator::{Answer, Request},
         meter::PublishMeter,
+        shard_map::{LONGEST_WAIT, ListAnswer, ListRequest},
         shared::{SenderStep, SinkShared},
     },
     util::timer::sleep_until_some,
@@ -45,11 +52,12 @@ struct Sender {
 impl Sender {
     async fn run(&mut self) {
         let Self { shared, meter } = self;
-        let mut calls = FuturesUnordered::new();
+        let (mut calls, mut listings) = (FuturesUnordered::new(), FuturesUnordered::new());
         loop {
-            let SenderStep { requests, service, wake, is_done } = shared.step();
+            let SenderStep { requests, listing, service, wake, is_done } = shared.step();
             if let Some(service) = service {
                 calls.extend(requests.into_iter().map(|request| call(&service, &shared.stream, request)));
+                listings.extend(listing.map(|request| list(service, shared, request)));
             }
             if is_done {
                 return;
@@ -61,6 +69,7 @@ impl Sender {
                     meter.call("PutRecords", took, answer.is_ok());
                     shared.answered(flight, answer);
                 }
+                Some(answer) = listings.next() => shared.listed(answer),
                 () = shared.work() => {}
                 () = sleep_until_some(wake) => {}
                 () = sleep_until_some(export_at) => {}
@@ -90,4 +99,24 @@ fn call(
         (flight, answer, sent_at.elapsed())
     };
     call.instrument(span).boxed()
+}
+
+/// Lists the shards. The description is optional: responses also show that a stream ignores keys, only later.
+async fn list(service: Arc<dyn Service>, shared: &SinkShared, ListRequest { describes }: ListRequest) -> ListAnswer {
+    let ignores_keys = async {
+        let describe = describes.then(|| shared.connection.describes.shared(&*service, &shared.stream))?;
+        Some(timeout(LONGEST_WAIT / 2, describe).await.ok()?.result.ok()?.ignores_keys)
+    };
+    let (shards, ignores_keys) = join(all_shards(&*service, &shared.stream), ignores_keys).await;
+    ListAnswer { shards, ignores_keys }
+}
+
+async fn all_shards(service: &dyn Service, stream: &str) -> Result<Vec<ListedShard>, ServiceFailure> {
+    let mut pages = ListingPages::default();
+    loop {
+        let page = service.list(pages.next(stream)).await?;
+        if pages.add(page, Instant::now())? {
+            return Ok(pages.listed.into_iter().map(|(shard, _)| shard).collect());
+        }
+    }
 }

@@ -1,11 +1,17 @@
 //! Which shard owns a hash, as far as responses have told. Pure.
 //!
-//! **No call lists the shards.** A response names the shard of each stored record. A shard owns one range of hashes, so
+//! **Pacing needs no listing.** A response names the shard of each stored record. A shard owns one range of hashes, so
 //! it owns everything between two of its records. A split or a merge corrects itself with the next responses.
+//!
+//! Aggregates of several keys need the exact ranges: `listed` has them.
 
 use std::{collections::BTreeMap, hash::BuildHasher};
 
 use foldhash::fast::FixedState;
+
+mod listed;
+
+pub(super) use self::listed::{LONGEST_WAIT, ListAnswer, ListRequest, ListedMap};
 
 /// Bounds the memory if a server does not assign shards by hash.
 const MOST_RANGES: usize = 1 << 16;
@@ -27,6 +33,8 @@ impl ShardKey {
 /// What decides where a record waits if its shard is throttled.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Route {
+    /// The MD5 of its partition key.
+    pub(super) key: u128,
     /// The upper half of its hash key.
     pub(super) hash: u64,
     /// The sink held no other record of its key when it accepted this one.

@@ -39,7 +39,7 @@ pub(super) use crate::publishing::shared::sender_side::SenderStep;
 /// See the module.
 pub(super) struct SinkShared {
     pub(super) stream: Arc<str>,
-    connection: Arc<Connection>,
+    pub(super) connection: Arc<Connection>,
     state: Mutex<SinkState>,
     /// Wakes the sender: there may be something to send.
     work: Notify,

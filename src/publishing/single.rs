@@ -37,7 +37,8 @@ pub(super) async fn publish(
     let stream: Arc<str> = name.into();
     let span = tracing::error_span!("publish", %stream);
     let bytes = prepared.room();
-    let mut accumulator = Accumulator::new(Arc::clone(&stream), PublishRules { linger: Duration::ZERO, ..rules });
+    let rules = PublishRules { linger: Duration::ZERO, across_keys: false, ..rules };
+    let mut accumulator = Accumulator::new(Arc::clone(&stream), rules);
     accumulator.accept(prepared.into_parts(), Route::default(), (), Instant::now());
     let sending = SingleRecord { meter: PublishMeter::new(&stream), accumulator, bytes, previous };
     sending.send(&*service, &stream).instrument(span).await

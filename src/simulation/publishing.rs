@@ -18,7 +18,10 @@ use crate::{
     },
 };
 
+#[cfg(feature = "kpl")]
+mod across_keys;
 mod bounds;
+mod busy_keys;
 mod deliveries;
 mod ends;
 mod failures;
@@ -40,6 +43,11 @@ fn to() -> PublishTo {
 /// Records with these one-letter keys, and their numbers as payloads.
 fn records(keys: &str) -> Vec<Outgoing> {
     keys.chars().enumerate().map(|(number, key)| Outgoing::new(key, number.to_string())).collect()
+}
+
+/// Small numbered records, which take turns among this number of keys.
+fn numbered(count: usize, keys: usize) -> impl Iterator<Item = Outgoing> {
+    (0..count).map(move |number| Outgoing::new(format!("key {}", number % keys), number.to_string()))
 }
 
 fn sink(put_service: &Arc<PutService>, to: PublishTo) -> PublishSink {

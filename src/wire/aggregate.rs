@@ -6,7 +6,7 @@
 //! with the four bytes of the magic. So a blob with a wrong trailer, or with a message that does not parse, is a plain
 //! record, as it is for the KCL.
 
-#[cfg(any(test, fuzzing, feature = "kpl"))]
+#[cfg(any(test, fuzzing))]
 use bytes::{BufMut, Bytes, BytesMut};
 use md5::{Digest, Md5};
 
@@ -31,7 +31,7 @@ const MAGIC: &[u8] = b"\xf3\x89\x9a\xc2";
 const TRAILER: usize = 16;
 
 /// The message between the magic and its MD5.
-#[cfg(any(test, fuzzing, feature = "kpl"))]
+#[cfg(any(test, fuzzing))]
 pub(crate) fn seal(message: &[u8]) -> Bytes {
     let mut blob = BytesMut::with_capacity(MAGIC.len() + message.len() + TRAILER);
     blob.put_slice(MAGIC);

@@ -24,7 +24,22 @@ impl HashKeys {
             Some(Err(_)) => return true,
             None => u128::from_be_bytes(Md5::digest(partition_key).into()),
         };
+        self.contains(hash_key)
+    }
+
+    pub(crate) fn contains(&self, hash_key: u128) -> bool {
         (self.first..=self.last).contains(&hash_key)
+    }
+
+    pub(crate) fn last(&self) -> u128 {
+        self.last
+    }
+
+    /// Whether these ranges, in this order, hold each hash key once.
+    pub(crate) fn cover_all(ranges: &[Self]) -> bool {
+        ranges.first().is_some_and(|lowest| lowest.first == 0)
+            && ranges.last().is_some_and(|highest| highest.last == u128::MAX)
+            && ranges.windows(2).all(|pair| pair[0].last.checked_add(1) == Some(pair[1].first))
     }
 }
 
@@ -50,5 +65,24 @@ mod tests {
             assert_eq!(upper.has(partition_key, explicit), expected, "{partition_key}, {explicit:?}");
         }
         assert_eq!(HashKeys::parse("0", "x"), None);
+    }
+
+    // P5
+    #[test]
+    fn ranges_cover_all_hash_keys_if_they_have_no_gap_and_no_overlap() {
+        const MAX: u128 = u128::MAX;
+        let table: [(&[(u128, u128)], bool); 7] = [
+            (&[(0, MAX)], true),
+            (&[(0, 4), (5, MAX)], true),
+            (&[], false),
+            (&[(1, MAX)], false),
+            (&[(0, 4)], false),
+            (&[(0, 4), (6, MAX)], false),
+            (&[(0, MAX), (0, MAX)], false),
+        ];
+        for (ranges, expected) in table {
+            let ranges: Vec<_> = ranges.iter().map(|&(first, last)| HashKeys { first, last }).collect();
+            assert_eq!(HashKeys::cover_all(&ranges), expected, "{ranges:?}");
+        }
     }
 }

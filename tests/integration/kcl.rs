@@ -53,6 +53,7 @@ with_each_version! {
     without_a_checkpoint: from_kcl_3_without_a_checkpoint, from_kcl_2_without_a_checkpoint;
     several_streams: from_kcl_3_with_several_streams, from_kcl_2_with_several_streams;
     both_at_once: kcl_3_and_this_library_at_once, kcl_2_and_this_library_at_once;
+    aggregates_across_keys: kcl_3_reads_aggregates_across_keys, kcl_2_reads_aggregates_across_keys;
 }
 
 // S4, R12, H1, H3: in the middle of an aggregated record, across a split and a merge, and after the end of a shard.
@@ -135,6 +136,25 @@ async fn several_streams(kcl: Kcl) {
     let mut worker = Worker::start(kcl, &site, &[HORIZON]);
     worker.handled(site.progress.open()).await;
     site.take_over_from(worker).await;
+    assert_eq!(site.progress.open(), 0);
+}
+
+// P5: the sink learns of a split and of a merge only from the shard in which its next aggregate lands.
+async fn aggregates_across_keys(kcl: Kcl) {
+    let mut site = Site::new("across-keys", 1).await;
+    let sink = site.sink_across_keys();
+    site.put_through(&sink, 60).await;
+    let [parent] = &site.shards().await[..] else { panic!("one shard") };
+    let [lower, upper] = &site.kinesis.split(&site.name, parent).await;
+    site.put_through(&sink, 60).await;
+    site.kinesis.merge(&site.name, lower, upper).await;
+    site.put_through(&sink, 60).await;
+    assert_eq!(sink.stats().retries, 60, "the aggregate that met the split was resent");
+
+    // In each shard it handles exactly the records whose results name that shard: no gap, and no repeat.
+    let mut worker = Worker::start(kcl, &site, &[HORIZON]);
+    worker.handled(180).await;
+    assert_eq!(site.take_over_from(worker).await.count(), 180);
     assert_eq!(site.progress.open(), 0);
 }
 

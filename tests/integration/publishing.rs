@@ -314,3 +314,49 @@ async fn an_aggregate_is_reported_as_one_and_a_single_record_stays_plain() {
     assert!(data.len() < 51_200);
     assert_eq!(texts(&records(&mut subscription, 1).await), ["alone"]);
 }
+
+// P5
+#[cfg(feature = "kpl")]
+#[tokio::test]
+async fn ten_thousand_keys_on_four_shards_take_at_most_a_hundred_kinesis_records() {
+    let kinesis = kinesis(4).await;
+    let payloads: Vec<_> = (0..10_000).map(|number| format!("{number:0100}")).collect();
+    let mut sink = publisher(&kinesis).await.sink(PublishTo::new(STREAM).aggregate_across_keys()).unwrap();
+    let outgoing = payloads.iter().map(|payload| Ok(Outgoing::new(&payload[90..], payload.clone())));
+    stream::iter(outgoing).forward(&mut sink).await.unwrap();
+    let stored = stored_count(&kinesis).await;
+    assert!(stored <= 100, "{stored}");
+
+    let seals = seal(&kinesis, STREAM).await;
+    let filtered = quick(STREAM).discard_foreign_hash_keys();
+    let mut read = up_to_seals(&mut reading(&kinesis, &MemoryLeaseStore::new(), filtered).await, seals).await;
+    read.sort();
+    assert!(read == payloads, "{} records were read", read.len());
+}
+
+// P5
+#[cfg(feature = "kpl")]
+#[tokio::test]
+async fn aggregates_across_keys_reach_a_filtering_reader_in_order_across_a_split_and_a_merge() {
+    let kinesis = kinesis(1).await;
+    let mut sink = publisher(&kinesis).await.sink(PublishTo::new(STREAM).aggregate_across_keys()).unwrap();
+    let mut put = async |round: usize| {
+        let records = (0..50).map(|key| Ok(Outgoing::new(key.to_string(), format!("{key} {round}"))));
+        stream::iter(records).forward(&mut sink).await.unwrap();
+    };
+    put(0).await;
+    let [lower, upper] = kinesis.split(STREAM, SHARD).await;
+    put(1).await;
+    kinesis.merge(STREAM, &lower, &upper).await;
+    put(2).await;
+    assert_eq!(sink.stats().retries, 50, "the aggregate that met the split was resent");
+
+    let seals = seal(&kinesis, STREAM).await;
+    let filtered = quick(STREAM).discard_foreign_hash_keys();
+    let read = up_to_seals(&mut reading(&kinesis, &MemoryLeaseStore::new(), filtered).await, seals).await;
+    for key in 0..50 {
+        let mut rounds: Vec<_> = read.iter().filter_map(|text| text.strip_prefix(&format!("{key} "))).collect();
+        rounds.dedup();
+        assert_eq!(rounds, ["0", "1", "2"], "{key}");
+    }
+}

@@ -1,13 +1,12 @@
-//! One entry of a request: a record, or aggregated records.
+//! What one key has under way: a record, or aggregated records.
 
-use std::iter;
+use std::{iter, mem};
 
 use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
 use crate::{
     error::service::{FailureKind, ServiceFailure},
-    kinesis::PutEntry,
     publishing::{
         prepared::LEAST_COST,
         record::Outgoing,
@@ -15,6 +14,9 @@ use crate::{
     },
     wire::aggregate::AggregateFormat,
 };
+
+/// After this many aggregates in a wrong shard, a record is sent plain.
+const MISPLACED_LIMIT: u8 = 2;
 
 /// An accepted record. It is boxed because it moves through several collections.
 #[derive(Debug)]
@@ -64,6 +66,8 @@ pub(super) struct QueuedEntry<T> {
     pub(super) slot: Option<Slot>,
     /// How many responses to it could not be read. Each of these requests may have stored it.
     pub(super) unreadable: u32,
+    /// How many times it was stored in an aggregate that readers may drop.
+    pub(super) misplaced: u8,
     /// The last failure.
     pub(super) last: Option<ServiceFailure>,
 }
@@ -79,6 +83,7 @@ impl<T> QueuedEntry<T> {
             backoff_step: 0,
             slot: None,
             unreadable: 0,
+            misplaced: 0,
             last: None,
         }
     }
@@ -96,6 +101,10 @@ impl<T> QueuedEntry<T> {
         self.first.route.hash
     }
 
+    pub(super) fn hash_key(&self) -> u128 {
+        self.first.record.explicit_hash_key.unwrap_or(self.first.route.key)
+    }
+
     pub(super) fn extend_timeout(&mut self, by: Duration) {
         for item in iter::once(&mut self.first).chain(&mut self.rest) {
             item.since += by;
@@ -106,10 +115,24 @@ impl<T> QueuedEntry<T> {
         self.last.as_ref().is_some_and(|failure| failure.kind() == FailureKind::Throttled)
     }
 
-    pub(super) fn entry(&self) -> PutEntry {
-        let Outgoing { partition_key, explicit_hash_key, .. } = &self.first.record;
-        let data = if self.rest.is_empty() { self.first.data.clone() } else { self.aggregated() };
-        PutEntry { partition_key: partition_key.clone(), explicit_hash_key: *explicit_hash_key, data }
+    pub(super) fn format(&self) -> AggregateFormat<'_> {
+        AggregateFormat::new(&self.first.record.partition_key, self.first.record.explicit_hash_key)
+    }
+
+    /// The most bytes that it adds to an aggregate of several keys.
+    pub(super) fn size_in_bundle(&self) -> usize {
+        self.format().among_others(self.items().map(|item| item.data.len()))
+    }
+
+    /// Whether it may be aggregated. A plain record is in the right place in any shard, so this ends all resending.
+    pub(super) fn may_aggregate(&self) -> bool {
+        self.misplaced < MISPLACED_LIMIT
+    }
+
+    /// Takes out all records but the first.
+    pub(super) fn take_rest(&mut self) -> Vec<Box<AcceptedRecord<T>>> {
+        self.size = self.first.size();
+        mem::take(&mut self.rest)
     }
 
     /// The number of records.
@@ -127,14 +150,14 @@ impl<T> QueuedEntry<T> {
 
     /// Splits before the first record that does not match. The older part comes first.
     pub(super) fn split_at(self, matches: impl Fn(&AcceptedRecord<T>) -> bool) -> (Option<Self>, Option<Self>) {
-        let Self { queue_id, attempts, backoff_step, unreadable, .. } = self;
+        let Self { queue_id, attempts, backoff_step, unreadable, misplaced, .. } = self;
         let last = self.last.clone();
         let mut older: Vec<_> = self.into_items().collect();
         let later = older.split_off(older.iter().position(|item| !matches(item)).unwrap_or(older.len()));
         let entry = |items: Vec<Box<AcceptedRecord<T>>>| {
             let mut items = items.into_iter();
-            let mut entry =
-                Self { attempts, backoff_step, unreadable, last: last.clone(), ..Self::new(queue_id, items.next()?) };
+            let first = Self::new(queue_id, items.next()?);
+            let mut entry = Self { attempts, backoff_step, unreadable, misplaced, last: last.clone(), ..first };
             items.for_each(|item| entry.add(item));
             Some(entry)
         };
@@ -155,19 +178,12 @@ impl<T> QueuedEntry<T> {
     }
 
     fn size_with(&self, item: &AcceptedRecord<T>) -> usize {
-        let Outgoing { partition_key, explicit_hash_key, .. } = &self.first.record;
-        let format = AggregateFormat::new(partition_key, *explicit_hash_key);
+        let format = self.format();
         let so_far = if self.rest.is_empty() {
-            partition_key.len() + format.empty() + format.record(self.first.data.len())
+            self.first.record.partition_key.len() + format.empty() + format.record(self.first.data.len())
         } else {
             self.size
         };
         so_far.saturating_add(format.record(item.data.len()))
-    }
-
-    fn aggregated(&self) -> Bytes {
-        let Outgoing { partition_key, explicit_hash_key, .. } = &self.first.record;
-        let records = self.items().map(|item| item.data.clone());
-        AggregateFormat::new(partition_key, *explicit_hash_key).encode(records)
     }
 }

@@ -3,14 +3,24 @@
 //! **The oldest record goes first,** by a ticket that it gets when it is accepted. So a hot key cannot starve the
 //! others. A record that waited behind its key has lingered long enough and does not linger again.
 //!
-//! **Aggregates hold one key.** They need no map of the shards and stay correct through splits and merges, where
-//! readers drop user records that are in the wrong shard. The accumulator builds an aggregate when the key's turn
-//! comes, from the records that wait in its queue, so aggregating adds no latency.
+//! **An entry holds one key.** Such an aggregate needs no map of the shards and stays correct through splits and
+//! merges. The accumulator builds it when the key's turn comes, from the records that wait in its queue, so aggregating
+//! adds no latency. With a map, the entries that are predicted for one shard then share a [`Bundle`].
 
 use tokio::time::Instant;
 
-use super::{Accumulator, Backlog, Flight, QueuedEntry};
-use crate::kinesis::PutEntry;
+use super::{
+    Accumulator, Backlog, Bundle, Flight, QueuedEntry,
+    packed::{Limits, Packed},
+};
+use crate::{
+    kinesis::PutEntry,
+    publishing::shard_map::{ListRequest, ListedMap},
+};
+
+/// A request has room for 500 shards. To fill their bundles, it passes over this many entries of further shards for
+/// each entry that it takes.
+const PASSED_PER_TAKEN: usize = 8;
 
 /// A request to make. `flight` identifies its response.
 #[derive(Debug)]
@@ -20,6 +30,11 @@ pub(crate) struct Request {
 }
 
 impl<T> Accumulator<T> {
+    /// The listing of the shards that is due.
+    pub(in crate::publishing) fn take_listing(&mut self, now: Instant) -> Option<ListRequest> {
+        if self.needs_map() { self.map.as_mut()?.take(now) } else { None }
+    }
+
     /// The next request, if one is due and there is room for it.
     pub(crate) fn take(&mut self, now: Instant) -> Option<Request> {
         if !self.has_free_request() || self.circuit.open_until(now).is_some() {
@@ -28,7 +43,7 @@ impl<T> Accumulator<T> {
         if self.due().is_some_and(|due| due <= now) {
             self.hold_paced(now);
         }
-        let queued = match self.suspects.pop_front() {
+        let bundles = match self.suspects.pop_front() {
             Some(suspects) => suspects,
             None if self.due().is_some_and(|due| due <= now) => self.pack(now),
             None => return None,
@@ -36,9 +51,9 @@ impl<T> Accumulator<T> {
         let flight = self.next_flight;
         self.next_flight += 1;
         self.counts.requests += 1;
-        let entries = queued.iter().map(QueuedEntry::entry).collect();
-        let bytes = queued.iter().map(QueuedEntry::size).sum();
-        self.flights.insert(flight, Flight { sent_at: now, bytes, entries: queued });
+        let entries = bundles.iter().map(Bundle::put_entry).collect();
+        let bytes = bundles.iter().map(Bundle::size).sum();
+        self.flights.insert(flight, Flight { sent_at: now, bytes, bundles });
         Some(Request { flight, entries })
     }
 
@@ -51,11 +66,23 @@ impl<T> Accumulator<T> {
         let due = if self.suspects.is_empty() { self.due() } else { Some(now) };
         let due = due.filter(|_| self.has_free_request());
         let due = due.map(|due| self.circuit.open_until(now).map_or(due, |until| due.max(until)));
-        [rested, expires, due].into_iter().flatten().min()
+        let listing = self.map.as_ref().filter(|_| self.needs_map()).and_then(ListedMap::wake);
+        [rested, expires, due, listing].into_iter().flatten().min()
     }
 
+    /// Whether the ready entries fill a request. With a map, an aggregate for each shard counts as that.
     pub(super) fn is_full(&self) -> bool {
-        self.ready.len() >= self.rules.request_records || self.ready_bytes >= self.rules.request_bytes
+        let shards = self.map.as_ref().map_or(0, ListedMap::open_shards).min(self.rules.request_records);
+        let has_all_records = match self.rules.aggregate {
+            Some(bytes) if shards > 0 => self.ready_bytes >= shards * bytes,
+            _ => self.ready.len() >= self.rules.request_records,
+        };
+        has_all_records || self.ready_bytes >= self.rules.request_bytes
+    }
+
+    /// An idle sink lists no shards, except to finish with a split or merge.
+    fn needs_map(&self) -> bool {
+        !self.is_empty() || self.waits_for_listing()
     }
 
     /// When the next request is due.
@@ -70,9 +97,10 @@ impl<T> Accumulator<T> {
         ready.into_iter().chain(paced).min()
     }
 
-    /// Whether another request may be sent. One always may.
+    /// Whether another request may be sent. One always may, unless the sink waits for a listing.
     fn has_free_request(&self) -> bool {
-        self.flights.is_empty() || self.flights.len() < self.rules.requests && self.bytes_under_way() < self.window
+        let has_room = || self.flights.len() < self.rules.requests && self.bytes_under_way() < self.window;
+        !self.waits_for_listing() && (self.flights.is_empty() || has_room())
     }
 
     pub(super) fn bytes_under_way(&self) -> usize {
@@ -85,28 +113,40 @@ impl<T> Accumulator<T> {
     }
 
     /// Takes the oldest entries that fit into one request. Paced entries get half of it, and what others leave.
-    fn pack(&mut self, now: Instant) -> Vec<QueuedEntry<T>> {
+    fn pack(&mut self, now: Instant) -> Vec<Bundle<T>> {
         let room = self.window.saturating_sub(self.bytes_under_way());
-        let (records, bytes) = (self.rules.request_records, self.rules.request_bytes.min(room));
-        let mut packed = PackedEntries::default();
+        let limits = Limits { records: self.rules.request_records, bytes: self.rules.request_bytes.min(room) };
+        let mut packed = Packed::new(self.rules.aggregate.unwrap_or_default());
         // Of an odd number, they get the larger half every other time: a request may hold one record only. They do not
         // get the last free request if they have all others.
         let is_last = self.has_one_request_left()
-            && self.flights.values().all(|flight| flight.entries.iter().any(|entry| entry.slot.is_some()));
-        let half = records.midpoint(usize::from(self.next_flight.is_multiple_of(2) && !is_last));
-        self.pack_paced(&mut packed, half, bytes / 2);
-        while packed.entries.len() < records
-            && let Some(oldest) = self.ready.first_entry()
-            && packed.has_room(oldest.get().size(), bytes)
-        {
-            let mut entry = oldest.remove();
+            && self.flights.values().all(|flight| flight.entries().any(|entry| entry.slot.is_some()));
+        let records = limits.records.midpoint(usize::from(self.next_flight.is_multiple_of(2) && !is_last));
+        self.pack_paced(&mut packed, Limits { records, bytes: limits.bytes / 2 });
+        self.pack_ready(&mut packed, limits, now);
+        self.pack_paced(&mut packed, limits);
+        packed.bundles
+    }
+
+    fn pack_ready(&mut self, packed: &mut Packed<T>, limits: Limits, now: Instant) {
+        let mut passed = Vec::new();
+        while let Some((_, mut entry)) = self.ready.pop_first() {
             self.ready_bytes -= entry.size();
-            self.fill(&mut entry, bytes.saturating_sub(packed.bytes));
-            packed.push(entry);
+            let shard = predicted(self.map.as_ref(), &entry);
+            if packed.fits(&entry, shard, limits) {
+                self.fill(&mut entry, packed.room(limits));
+                packed.push(entry, shard, limits);
+            } else {
+                passed.push(entry);
+                if !packed.only_grows(limits) || passed.len() > PASSED_PER_TAKEN * packed.entries {
+                    break;
+                }
+            }
             self.hold_paced(now);
         }
-        self.pack_paced(&mut packed, records, bytes);
-        packed.entries
+        for entry in passed {
+            self.make_ready(entry);
+        }
     }
 
     /// Hands ready entries to the pacer until the oldest one is free to go.
@@ -120,17 +160,18 @@ impl<T> Accumulator<T> {
         }
     }
 
-    /// Takes what the pacer lets go, up to this number and these bytes. The shard with the oldest entry comes first.
-    fn pack_paced(&mut self, packed: &mut PackedEntries<T>, records: usize, bytes: usize) {
-        let mut open: Vec<_> = self.pacer.open().map(|(shard, oldest)| (oldest.first.ticket, shard)).collect();
+    /// Takes what the pacer lets go, within these limits. The shard with the oldest entry comes first.
+    fn pack_paced(&mut self, packed: &mut Packed<T>, limits: Limits) {
+        let mut open: Vec<_> = self.pacer.open().map(|(lane, oldest)| (oldest.first.ticket, lane)).collect();
         open.sort_unstable();
-        for (_, shard) in open {
-            while packed.entries.len() < records
-                && let Some(mut entry) = self.pacer.pop_if(shard, |entry| packed.has_room(entry.size(), bytes))
+        for (_, lane) in open {
+            while let Some(mut entry) =
+                self.pacer.pop_if(lane, |entry| packed.fits(entry, predicted(self.map.as_ref(), entry), limits))
             {
-                self.fill(&mut entry, bytes.saturating_sub(packed.bytes));
-                self.pacer.occupy(shard, &mut entry);
-                packed.push(entry);
+                self.fill(&mut entry, packed.room(limits));
+                self.pacer.occupy(lane, &mut entry);
+                let shard = predicted(self.map.as_ref(), &entry);
+                packed.push(entry, shard, limits);
             }
         }
     }
@@ -138,7 +179,10 @@ impl<T> Accumulator<T> {
     /// Adds the records that queue behind an entry to it, if records are aggregated. An entry that was sent before
     /// keeps its records.
     fn fill(&mut self, entry: &mut QueuedEntry<T>, room: usize) {
-        let Some(limit) = self.rules.aggregate.filter(|_| entry.attempts == 0) else { return };
+        let Some(limit) = self.rules.aggregate.filter(|_| entry.attempts == 0 && entry.may_aggregate()) else { return };
+        if self.map.as_ref().is_some_and(|map| !map.is_blank() && map.predict(entry.hash_key()).is_none()) {
+            return;
+        }
         let Some(queue) = entry.queue_id.and_then(|queue_id| self.queues.get_mut(&queue_id)) else { return };
         while let Some(mut next) = queue.pop_front_if(|next| entry.can_add(next, limit.min(room))) {
             next.since = next.since.max(entry.first.since);
@@ -147,28 +191,7 @@ impl<T> Accumulator<T> {
     }
 }
 
-/// The entries of a request that is being built.
-#[derive(Debug)]
-struct PackedEntries<T> {
-    entries: Vec<QueuedEntry<T>>,
-    bytes: usize,
-}
-
-impl<T> Default for PackedEntries<T> {
-    fn default() -> Self {
-        Self { entries: Vec::new(), bytes: 0 }
-    }
-}
-
-impl<T> PackedEntries<T> {
-    /// Whether an entry of this size fits. The first one always does.
-    fn has_room(&self, size: usize, limit: usize) -> bool {
-        self.entries.is_empty() || self.bytes + size <= limit
-    }
-
-    fn push(&mut self, mut entry: QueuedEntry<T>) {
-        entry.attempts += 1;
-        self.bytes += entry.size();
-        self.entries.push(entry);
-    }
+/// The shard whose bundle an entry may join.
+fn predicted<T>(map: Option<&ListedMap>, entry: &QueuedEntry<T>) -> Option<usize> {
+    map.filter(|_| entry.may_aggregate())?.predict(entry.hash_key())
 }

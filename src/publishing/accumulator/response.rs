@@ -3,23 +3,27 @@
 //! **A refused request is halved.** The service does not name the culprit in a reliable way. Nine halvings find one
 //! record among five hundred, and only the culprit fails. Halving also finds the request size that a smaller server
 //! accepts.
+//!
+//! **An aggregate with a record that belongs to another shard is resent whole.** The KCL drops all of such an aggregate,
+//! also the records that are in the right shard. The keys stay blocked until then, so their order holds.
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    mem, slice,
     sync::Arc,
     time::Duration,
 };
 
 use tokio::time::Instant;
 
-use super::{AcceptedRecord, Accumulator, Flight, QueuedEntry, SettledRecord, backoff};
+use super::{AcceptedRecord, Accumulator, Bundle, Flight, QueuedEntry, SettledRecord, backoff};
 use crate::{
     error::{
         KinesisError,
         service::{FailureKind, ServiceFailure},
     },
     kinesis::Put,
-    publishing::record::Published,
+    publishing::{record::Published, shard_map::ListAnswer, warning::Warning},
 };
 
 /// How many unreadable responses end the retries of a record. Two repeats pass over a proxy that breaks a response.
@@ -35,7 +39,7 @@ pub(crate) type Answer = Result<Vec<Result<Put, ServiceFailure>>, ServiceFailure
 impl<T> Accumulator<T> {
     /// Takes the response to a request.
     pub(crate) fn answer(&mut self, flight: u64, answer: Answer, now: Instant) {
-        let Some(Flight { sent_at, bytes, entries }) = self.flights.remove(&flight) else { return };
+        let Some(Flight { sent_at, bytes, bundles }) = self.flights.remove(&flight) else { return };
         self.counts.answered += 1;
         let took = now.saturating_duration_since(sent_at);
         self.counts.call_time += took;
@@ -46,13 +50,13 @@ impl<T> Accumulator<T> {
                 }
                 self.circuit.succeed();
                 self.missing_stream.answered();
-                self.settled.reserve(entries.len());
-                self.settle_or_retry(entries, results, now);
+                self.settled.reserve(bundles.len());
+                self.settle_or_retry(bundles, results, now);
             }
             // The service does not say which record caused the refusal.
-            Err(failure) if failure.kind() == FailureKind::Rejected && entries.len() > 1 => self.halve(entries),
+            Err(failure) if can_halve(&failure, &bundles) => self.halve(bundles),
             Err(failure) if self.is_final(&failure, now) => {
-                for entry in entries {
+                for entry in bundles.into_iter().flat_map(Bundle::into_entries) {
                     self.refuse(entry, &failure, now);
                 }
             }
@@ -64,7 +68,8 @@ impl<T> Accumulator<T> {
                     }
                     self.circuit.fail(now, |failures| self.backoff.pause(failures));
                 }
-                for entry in entries {
+                self.count_throttles(&failure, bundles.len());
+                for entry in bundles.into_iter().flat_map(Bundle::into_entries) {
                     if let Some(entry) = self.again(entry, &failure, now) {
                         self.retry(entry, now);
                     }
@@ -73,19 +78,36 @@ impl<T> Accumulator<T> {
         }
     }
 
-    /// One result for each entry. Entries that failed as often back off together, so that they go out together.
-    fn settle_or_retry(
-        &mut self,
-        entries: Vec<QueuedEntry<T>>,
-        results: Vec<Result<Put, ServiceFailure>>,
-        now: Instant,
-    ) {
+    /// Takes the answer to a listing of the shards.
+    pub(in crate::publishing) fn listed(&mut self, answer: ListAnswer, now: Instant) {
+        if let Some(map) = &mut self.map {
+            map.answer(answer, now);
+        }
+    }
+
+    /// Judges the aggregates that waited for a listing, once that wait is over.
+    pub(super) fn confirm(&mut self, now: Instant) {
+        if !self.waits_for_listing() {
+            for (bundle, put) in mem::take(&mut self.unconfirmed) {
+                self.placed(bundle, put, now);
+            }
+        }
+    }
+
+    /// One result for each bundle. Entries that failed as often back off together, so that they go out together.
+    fn settle_or_retry(&mut self, bundles: Vec<Bundle<T>>, results: Vec<Result<Put, ServiceFailure>>, now: Instant) {
         let mut failed = Vec::new();
-        for (entry, result) in entries.into_iter().zip(results) {
+        for (bundle, result) in bundles.into_iter().zip(results) {
             match result {
-                Ok(put) => self.stored(entry, &put, now),
-                Err(failure) if self.is_final(&failure, now) => self.refuse(entry, &failure, now),
-                Err(failure) => failed.extend(self.again(entry, &failure, now)),
+                Ok(put) => self.placed(bundle, put, now),
+                Err(failure) if can_halve(&failure, slice::from_ref(&bundle)) => self.halve(vec![bundle]),
+                Err(failure) if self.is_final(&failure, now) => {
+                    bundle.into_entries().for_each(|entry| self.refuse(entry, &failure, now));
+                }
+                Err(failure) => {
+                    self.count_throttles(&failure, 1);
+                    failed.extend(bundle.into_entries().filter_map(|entry| self.again(entry, &failure, now)));
+                }
             }
         }
         let mut pauses = BTreeMap::new();
@@ -114,14 +136,22 @@ impl<T> Accumulator<T> {
         }
     }
 
-    fn halve(&mut self, mut entries: Vec<QueuedEntry<T>>) {
-        let half = entries.split_off(entries.len() / 2);
-        self.suspects.extend([entries, half]);
+    fn halve(&mut self, mut bundles: Vec<Bundle<T>>) {
+        if bundles.len() == 1 {
+            bundles = bundles.into_iter().flat_map(Bundle::halves).collect();
+        }
+        let half = bundles.split_off(bundles.len() / 2);
+        self.suspects.extend([bundles, half]);
+    }
+
+    fn count_throttles(&mut self, failure: &ServiceFailure, bundles: usize) {
+        if failure.kind() == FailureKind::Throttled {
+            self.counts.throttles += bundles as u64;
+        }
     }
 
     /// The entry, if it may be retried.
     fn again(&mut self, mut entry: QueuedEntry<T>, failure: &ServiceFailure, now: Instant) -> Option<QueuedEntry<T>> {
-        self.counts.throttles += u64::from(failure.kind() == FailureKind::Throttled);
         entry.last = Some(failure.clone());
         let is_shard_full = entry.is_throttled() && self.pacer.throttled(&mut entry, now);
         // Longer pauses would leave a full shard idle. But short ones would use up limited attempts within a second.
@@ -136,21 +166,51 @@ impl<T> Accumulator<T> {
         Some(entry)
     }
 
-    fn stored(&mut self, entry: QueuedEntry<T>, put: &Put, now: Instant) {
-        self.pacer.stored(&entry, put.shard.as_str(), now);
-        let is_aggregate = entry.len() > 1;
-        for item in entry.items() {
-            self.counts.published += 1;
-            self.counts.bytes += item.size() as u64;
+    /// The service has stored a bundle. Its records are published if every reader will deliver them.
+    fn placed(&mut self, bundle: Bundle<T>, put: Put, now: Instant) {
+        let Some(map) = &mut self.map else { return self.stored(bundle, &put, now) };
+        map.learn(bundle.first.hash_key(), &put.shard, now);
+        let is_in_place = match map.range_of(&put.shard) {
+            _ if !bundle.is_aggregate() => true,
+            Some(range) => bundle.entries().all(|entry| range.contains(entry.hash_key())),
+            None if map.waits_until().is_some() => return self.unconfirmed.push((bundle, put)),
+            None => !bundle.has_several_keys() && map.is_blank(),
+        };
+        if is_in_place {
+            self.stored(bundle, &put, now);
+        } else {
+            bundle.into_entries().for_each(|entry| self.resend(entry));
         }
-        let mut places = 0..;
-        self.settle(entry, Some(now), |_| {
-            Ok(Published {
-                shard: put.shard.clone(),
-                sequence_number: put.sequence_number.clone(),
-                sub_sequence_number: places.next().filter(|_| is_aggregate),
-            })
-        });
+    }
+
+    /// Makes the first record of a misplaced entry ready, and queues the others behind it. The attempt does not count.
+    fn resend(&mut self, mut entry: QueuedEntry<T>) {
+        self.pacer.vacate(&mut entry);
+        self.counts.retries += entry.len() as u64;
+        entry.attempts -= 1;
+        entry.misplaced += 1;
+        if let Some(queue) = entry.queue_id.and_then(|queue_id| self.queues.get_mut(&queue_id)) {
+            entry.take_rest().into_iter().rev().for_each(|item| queue.push_front(item));
+        }
+        self.make_ready(entry);
+    }
+
+    fn stored(&mut self, bundle: Bundle<T>, put: &Put, now: Instant) {
+        let (is_aggregate, mut places) = (bundle.is_aggregate(), 0..);
+        for entry in bundle.into_entries() {
+            self.pacer.stored(&entry, put.shard.as_str(), now);
+            for item in entry.items() {
+                self.counts.published += 1;
+                self.counts.bytes += item.size() as u64;
+            }
+            self.settle(entry, Some(now), |_| {
+                Ok(Published {
+                    shard: put.shard.clone(),
+                    sequence_number: put.sequence_number.clone(),
+                    sub_sequence_number: places.next().filter(|_| is_aggregate),
+                })
+            });
+        }
     }
 
     fn refuse(&mut self, entry: QueuedEntry<T>, failure: &ServiceFailure, now: Instant) {
@@ -186,6 +246,7 @@ impl<T> Accumulator<T> {
         turn: Option<Instant>,
         mut outcome: impl FnMut(&AcceptedRecord<T>) -> Result<Published, KinesisError>,
     ) {
+        let was_unhindered = entry.attempts == 1 && entry.slot.is_none();
         self.pacer.vacate(&mut entry);
         let (queue_id, attempts, since) = (entry.queue_id, entry.attempts, entry.first.since);
         for item in entry.into_items() {
@@ -197,7 +258,12 @@ impl<T> Accumulator<T> {
             self.settled.push(SettledRecord { record, completion, attempts, outcome });
         }
         let Some(queue_id) = queue_id else { return };
-        match self.queues.get_mut(&queue_id).and_then(VecDeque::pop_front) {
+        let next = self.queues.get_mut(&queue_id).and_then(VecDeque::pop_front);
+        let is_limited_by_order = next.is_some() && was_unhindered && self.has_too_few_keys();
+        if self.busy_key.settled(queue_id, turn.filter(|_| is_limited_by_order)) {
+            self.warning = Some(Warning::BusyKeys);
+        }
+        match next {
             Some(mut next) => {
                 next.since = next.since.max(turn.unwrap_or(since));
                 self.make_ready(QueuedEntry::new(Some(queue_id), next));
@@ -205,4 +271,14 @@ impl<T> Accumulator<T> {
             None => drop(self.queues.remove(&queue_id)),
         }
     }
+
+    /// Whether one record of each key leaves room in the requests that may be under way.
+    fn has_too_few_keys(&self) -> bool {
+        self.rules.aggregate.is_none() && self.queues.len() < self.rules.requests * self.rules.request_records
+    }
+}
+
+/// Whether one of several entries may have caused this failure.
+fn can_halve<T>(failure: &ServiceFailure, bundles: &[Bundle<T>]) -> bool {
+    failure.kind() == FailureKind::Rejected && bundles.iter().flat_map(Bundle::entries).nth(1).is_some()
 }

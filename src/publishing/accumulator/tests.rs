@@ -1,5 +1,7 @@
 //! Step by step: what the accumulator sends and settles.
 
+use md5::{Digest, Md5};
+
 use super::*;
 use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
@@ -23,6 +25,7 @@ fn rules() -> PublishRules {
         timeout: Duration::from_mins(2),
         attempts: u32::MAX,
         aggregate: None,
+        across_keys: false,
     }
 }
 
@@ -57,7 +60,8 @@ impl Machine {
         let (number, data) = (self.next, record.payload.clone());
         self.next += 1;
         let hash = record.partition_key.bytes().map(u64::from).sum();
-        self.accumulator.accept((record, data), Route { hash, is_quiet: hash == QUIET }, number, self.now)
+        let key = u128::from_be_bytes(Md5::digest(&record.partition_key).into());
+        self.accumulator.accept((record, data), Route { key, hash, is_quiet: hash == QUIET }, number, self.now)
     }
 
     fn after(&mut self, time: Duration) -> &mut Self {

@@ -57,7 +57,6 @@ impl Destination {
 #[derive(Clone, Copy, Debug)]
 #[must_use = "room that is not given back is lost"]
 pub(in crate::publishing) struct Reservation {
-    key: u128,
     pub(in crate::publishing) route: Route,
     /// The shard that was known when the record got its room.
     shard: ShardKey,
@@ -116,15 +115,15 @@ impl Shares {
         let shard = self.shard_of[range_of(destination.hash)];
         self.total += bytes;
         let of_key = self.keys.entry(destination.key).or_default();
-        let route = Route { hash: destination.hash, is_quiet: *of_key == 0 };
+        let route = Route { key: destination.key, hash: destination.hash, is_quiet: *of_key == 0 };
         *of_key += bytes;
         *self.shards.entry(shard).or_default() += bytes;
-        Reservation { key: destination.key, route, shard, bytes }
+        Reservation { route, shard, bytes }
     }
 
-    pub(super) fn leave(&mut self, Reservation { key, shard, bytes, .. }: Reservation) {
+    pub(super) fn leave(&mut self, Reservation { route, shard, bytes }: Reservation) {
         self.total -= bytes;
-        take(&mut self.keys, key, bytes);
+        take(&mut self.keys, route.key, bytes);
         take(&mut self.shards, shard, bytes);
     }
 

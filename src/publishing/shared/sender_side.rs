@@ -10,6 +10,7 @@ use crate::{
     publishing::{
         accumulator::{Answer, Request, SettledRecord},
         error::PublishError,
+        shard_map::{ListAnswer, ListRequest},
     },
     util::mutex::lock,
 };
@@ -17,6 +18,7 @@ use crate::{
 /// The sender's next step.
 pub(in crate::publishing) struct SenderStep {
     pub(in crate::publishing) requests: Vec<Request>,
+    pub(in crate::publishing) listing: Option<ListRequest>,
     pub(in crate::publishing) service: Option<Arc<dyn Service>>,
     pub(in crate::publishing) wake: Option<Instant>,
     /// Nothing is left to send, and no handle remains.
@@ -30,19 +32,30 @@ impl SinkShared {
         let mut state = lock(&self.state);
         state.accumulator.pass(now);
         let settled = state.settled(now);
+        let listing = state.accumulator.take_listing(now);
         let mut requests = Vec::new();
         while let Some(request) = state.accumulator.take(now) {
             requests.push(request);
         }
         let step = SenderStep {
             requests,
+            listing,
             service: state.service.clone(),
             wake: state.accumulator.wake(now),
             is_done: state.is_closed && state.accumulator.is_empty(),
         };
+        let warning = state.accumulator.warning();
         drop(state);
+        if let Some(warning) = warning {
+            warning.log(&self.connection, &self.stream);
+        }
         self.tell(settled);
         step
+    }
+
+    /// Takes the answer to a listing of the shards.
+    pub(in crate::publishing) fn listed(&self, answer: ListAnswer) {
+        lock(&self.state).accumulator.listed(answer, Instant::now());
     }
 
     /// Takes a response.

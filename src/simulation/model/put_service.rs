@@ -12,8 +12,8 @@ use crate::{
     connection::Connection,
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
-        Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, Listing, Placed, Put, PutEntry,
-        RegisteredConsumer, Service, Subscribed,
+        Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutEntry,
+        RegisteredConsumer, Service, StreamStatus, Subscribed,
     },
     position::Origin,
     publishing::publisher::Publisher,
@@ -48,6 +48,7 @@ pub(crate) struct PutCall {
 }
 
 type Plan = Box<dyn FnMut(usize, &[PutEntry]) -> Outcome + Send>;
+type Lister = Box<dyn FnMut() -> Result<Vec<ListedShard>, FailureKind> + Send>;
 
 /// The service, with the record of its requests.
 pub(crate) struct PutService {
@@ -61,6 +62,11 @@ struct State {
     plan: Plan,
     asked: Vec<PutCall>,
     stored: Vec<PutEntry>,
+    /// The shard of each stored entry.
+    shards: Vec<ShardId>,
+    lister: Option<Lister>,
+    /// What a description says. None if it is refused.
+    ignores_keys: Option<bool>,
 }
 
 impl PutService {
@@ -81,13 +87,30 @@ impl PutService {
         round_trip: Duration,
         plan: impl FnMut(usize, &[PutEntry]) -> Outcome + Send + 'static,
     ) -> Arc<Self> {
-        let state = State { plan: Box::new(plan), asked: Vec::new(), stored: Vec::new() };
+        let state = State {
+            plan: Box::new(plan),
+            asked: Vec::new(),
+            stored: Vec::new(),
+            shards: Vec::new(),
+            lister: None,
+            ignores_keys: None,
+        };
         Arc::new(Self { start: Instant::now(), shard_of: Box::new(shard_of), round_trip, state: Mutex::new(state) })
     }
 
     /// A service that stores everything.
     pub(crate) fn kind() -> Arc<Self> {
         Self::new(|_, _| Outcome::Stored)
+    }
+
+    /// From now on, this answers the listings.
+    pub(crate) fn list_with(&self, lister: impl FnMut() -> Result<Vec<ListedShard>, FailureKind> + Send + 'static) {
+        lock(&self.state).lister = Some(Box::new(lister));
+    }
+
+    /// From now on, the stream can be described.
+    pub(crate) fn describe_as(&self, ignores_keys: bool) {
+        lock(&self.state).ignores_keys = Some(ignores_keys);
     }
 
     /// A connection to this service, and a publisher on it.
@@ -116,6 +139,11 @@ impl PutService {
         lock(&self.state).stored.clone()
     }
 
+    /// The shard of each stored entry.
+    pub(crate) fn shards(&self) -> Vec<ShardId> {
+        lock(&self.state).shards.clone()
+    }
+
     /// The data of all stored entries, in order.
     pub(crate) fn texts(&self) -> Vec<String> {
         self.stored().iter().map(text).collect()
@@ -124,7 +152,9 @@ impl PutService {
     fn store(&self, entry: &PutEntry) -> Put {
         let mut state = lock(&self.state);
         state.stored.push(entry.clone());
-        Put { shard: (self.shard_of)(entry), sequence_number: state.stored.len().to_string().into() }
+        let shard = (self.shard_of)(entry);
+        state.shards.push(shard.clone());
+        Put { shard, sequence_number: state.stored.len().to_string().into() }
     }
 
     async fn take(&self, entries: Vec<PutEntry>) -> Result<Vec<Result<Put, ServiceFailure>>, ServiceFailure> {
@@ -190,7 +220,11 @@ impl FanOutService for PutService {
 
 impl Service for PutService {
     fn describe<'a>(&'a self, _stream: &'a str) -> Call<'a, Described> {
-        no(Action::DescribeStreamSummary)
+        let Some(ignores_keys) = lock(&self.state).ignores_keys else { return no(Action::DescribeStreamSummary) };
+        let (status, arn) = (StreamStatus::Usable, "arn".into());
+        let described =
+            Described { status, arn, created: None, retention: None, ignores_keys, max_record_kib: None, now: None };
+        async { Ok(described) }.boxed()
     }
 
     fn create<'a>(&'a self, _stream: &'a str, _shards: u32) -> Call<'a, ()> {
@@ -198,7 +232,14 @@ impl Service for PutService {
     }
 
     fn list<'a>(&'a self, _from: Listing<'a>) -> Call<'a, ListedPage> {
-        no(Action::ListShards)
+        let Some(listed) = lock(&self.state).lister.as_mut().map(|lister| lister()) else {
+            return no(Action::ListShards);
+        };
+        Box::pin(async move {
+            sleep(self.round_trip).await;
+            let shards = listed.map_err(|kind| ServiceFailure::new(Action::ListShards, kind, format!("{kind:?}")))?;
+            Ok(ListedPage { shards, now: None, next: None })
+        })
     }
 
     fn place<'a>(&'a self, _stream: &'a str, _shard: &'a ShardId, _origin: &'a Origin) -> Call<'a, Placed> {

@@ -7,7 +7,7 @@ use tokio::{
 };
 
 use super::{
-    assert_in_order, cause,
+    assert_in_order, cause, numbered,
     quota::{BYTES, Quota, REFILLS},
     sink, to,
 };
@@ -23,11 +23,6 @@ use crate::{
         put_service::{PutService, ROUND_TRIP},
     },
 };
-
-/// Small numbered records, which take turns among this number of keys.
-fn numbered(count: usize, keys: usize) -> impl Iterator<Item = Outgoing> {
-    (0..count).map(move |number| Outgoing::new(format!("key {}", number % keys), number.to_string()))
-}
 
 fn sized(count: usize, size: impl Fn(usize) -> usize) -> impl Iterator<Item = Outgoing> {
     (0..count).map(move |number| Outgoing::new(format!("key {number}"), vec![b'.'; size(number)]))

@@ -12,14 +12,14 @@ use crate::simulation::model::put_service::{Outcome, PutService};
 use crate::{error::service::FailureKind, kinesis::PutEntry};
 
 #[derive(Clone, Debug)]
-enum PlannedOutcome {
+pub(super) enum PlannedOutcome {
     Stored,
     Fails(Vec<bool>, FailureKind),
     Refused(FailureKind),
     Lost,
 }
 
-fn planned_outcome() -> impl Strategy<Value = PlannedOutcome> {
+pub(super) fn planned_outcome() -> impl Strategy<Value = PlannedOutcome> {
     let passing =
         || prop_oneof![Just(FailureKind::Throttled), Just(FailureKind::Other), Just(FailureKind::Unreachable)];
     prop_oneof![
@@ -31,7 +31,7 @@ fn planned_outcome() -> impl Strategy<Value = PlannedOutcome> {
     ]
 }
 
-fn outcome(planned_outcome: Option<&PlannedOutcome>, entries: &[PutEntry]) -> Outcome {
+pub(super) fn outcome(planned_outcome: Option<&PlannedOutcome>, entries: &[PutEntry]) -> Outcome {
     match planned_outcome {
         None | Some(PlannedOutcome::Stored) => Outcome::Stored,
         // A record that is refused alone fails for good. Another test covers that.

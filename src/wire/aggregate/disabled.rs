@@ -1,15 +1,17 @@
 //! Takes the place of the encoder if the feature `kpl` is off. It reports a size beyond every limit, so no aggregate is
 //! built.
 
+use std::marker::PhantomData;
+
 use bytes::Bytes;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NoAggregates;
+pub(crate) struct NoAggregates<'a>(PhantomData<&'a str>);
 
 #[expect(clippy::unused_self, reason = "it has the signatures of `AggregateFormat`")]
-impl NoAggregates {
-    pub(crate) fn new(_: &str, _: Option<u128>) -> Self {
-        Self
+impl<'a> NoAggregates<'a> {
+    pub(crate) fn new(_: &'a str, _: Option<u128>) -> Self {
+        Self(PhantomData)
     }
 
     pub(crate) fn empty(self) -> usize {
@@ -20,7 +22,11 @@ impl NoAggregates {
         0
     }
 
-    pub(crate) fn encode(self, records: impl Iterator<Item = Bytes>) -> Bytes {
-        records.last().unwrap_or_default()
+    pub(crate) fn among_others(self, _: impl Iterator<Item = usize>) -> usize {
+        0
+    }
+
+    pub(crate) fn encode_all<'d>(_: impl Iterator<Item = (Self, impl Iterator<Item = &'d [u8]>)>, _: usize) -> Bytes {
+        unreachable!("no aggregate is built")
     }
 }

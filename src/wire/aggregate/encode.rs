@@ -1,10 +1,27 @@
-//! Builds an aggregated record from user records that share a partition key and an explicit hash key.
+//! Builds an aggregated record from user records.
+//!
+//! The fields are written one by one, so that each key and each payload is copied once and nothing else is allocated.
 
 use bytes::Bytes;
-use prost::{Message, encoding::encoded_len_varint};
+use md5::{Digest, Md5};
+#[cfg(test)]
+use prost::Message;
+use prost::{encode_length_delimiter, length_delimiter_len};
 
-use super::{MAGIC, TRAILER, seal};
+use super::{MAGIC, TRAILER};
 
+/// The tags of the fields of the message, and of a user record: their numbers and wire types.
+const PARTITION_KEY: u8 = 1 << 3 | 2;
+const EXPLICIT_HASH_KEY: u8 = 2 << 3 | 2;
+const RECORD: u8 = 3 << 3 | 2;
+const PARTITION_KEY_INDEX: u8 = 1 << 3;
+const EXPLICIT_HASH_KEY_INDEX: u8 = 2 << 3;
+const DATA: u8 = 3 << 3 | 2;
+
+/// No table of keys has a larger index: an aggregate has at most 1 MiB.
+const LARGEST_INDEX: usize = 1 << 20;
+
+#[cfg(test)]
 #[derive(Clone, PartialEq, Message)]
 struct AggregatedRecord {
     #[prost(string, repeated, tag = "1")]
@@ -15,6 +32,7 @@ struct AggregatedRecord {
     records: Vec<EncodedUserRecord>,
 }
 
+#[cfg(test)]
 #[derive(Clone, PartialEq, Message)]
 struct EncodedUserRecord {
     #[prost(uint64, required, tag = "1")]
@@ -25,7 +43,7 @@ struct EncodedUserRecord {
     data: Bytes,
 }
 
-/// The key and hash that the user records of one aggregate share.
+/// The key and hash that some user records share.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AggregateFormat<'a> {
     partition_key: &'a str,
@@ -39,24 +57,65 @@ impl<'a> AggregateFormat<'a> {
 
     /// The size of an aggregate without records.
     pub(crate) fn empty(self) -> usize {
-        let hash = self.explicit_hash_key.map_or(0, |hash| field(digits(hash)));
-        MAGIC.len() + field(self.partition_key.len()) + hash + TRAILER
+        MAGIC.len() + self.keys() + TRAILER
     }
 
     /// How much a user record with `data` bytes adds to it.
     pub(crate) fn record(self, data: usize) -> usize {
-        let indices = if self.explicit_hash_key.is_some() { 4 } else { 2 };
-        field(indices + field(data))
+        field(self.content(0, 0, data))
     }
 
+    /// The most that these keys, with user records of these sizes, add to an aggregate that has other keys.
+    pub(crate) fn among_others(self, data: impl Iterator<Item = usize>) -> usize {
+        self.keys() + data.map(|data| field(self.content(LARGEST_INDEX, LARGEST_INDEX, data))).sum::<usize>()
+    }
+
+    /// The aggregate of these keys, each with the data of its user records. `size` is the memory to reserve.
+    pub(crate) fn encode_all<'d>(
+        keys: impl Iterator<Item = (Self, impl Iterator<Item = &'d [u8]>)> + Clone,
+        size: usize,
+    ) -> Bytes {
+        let mut blob = Vec::with_capacity(size);
+        blob.extend_from_slice(MAGIC);
+        for (format, _) in keys.clone() {
+            put_field(&mut blob, PARTITION_KEY, format.partition_key.as_bytes());
+        }
+        for hash in keys.clone().filter_map(|(format, _)| format.explicit_hash_key) {
+            put_field(&mut blob, EXPLICIT_HASH_KEY, hash.to_string().as_bytes());
+        }
+        let mut hash_index = 0;
+        for (key_index, (format, records)) in keys.enumerate() {
+            for data in records {
+                put_head(&mut blob, RECORD, format.content(key_index, hash_index, data.len()));
+                put_head(&mut blob, PARTITION_KEY_INDEX, key_index);
+                if format.explicit_hash_key.is_some() {
+                    put_head(&mut blob, EXPLICIT_HASH_KEY_INDEX, hash_index);
+                }
+                put_field(&mut blob, DATA, data);
+            }
+            hash_index += usize::from(format.explicit_hash_key.is_some());
+        }
+        let trailer = Md5::digest(&blob[MAGIC.len()..]);
+        blob.extend_from_slice(&trailer);
+        blob.into()
+    }
+
+    /// The aggregate of one key, for tests.
+    #[cfg(test)]
     pub(crate) fn encode(self, records: impl Iterator<Item = Bytes>) -> Bytes {
-        let explicit_hash_key = self.explicit_hash_key.map(|_| 0);
-        let message = AggregatedRecord {
-            partition_keys: vec![self.partition_key.to_owned()],
-            explicit_hash_keys: self.explicit_hash_key.iter().map(u128::to_string).collect(),
-            records: records.map(|data| EncodedUserRecord { partition_key: 0, explicit_hash_key, data }).collect(),
-        };
-        seal(&message.encode_to_vec())
+        let records: Vec<_> = records.collect();
+        Self::encode_all(std::iter::once((self, records.iter().map(|data| &data[..]))), 0)
+    }
+
+    /// The size of its entries in the tables of keys.
+    fn keys(self) -> usize {
+        field(self.partition_key.len()) + self.explicit_hash_key.map_or(0, |hash| field(digits(hash)))
+    }
+
+    /// The size of the fields of a user record.
+    fn content(self, key_index: usize, hash_index: usize, data: usize) -> usize {
+        let hash = self.explicit_hash_key.map_or(0, |_| 1 + length_delimiter_len(hash_index));
+        1 + length_delimiter_len(key_index) + hash + field(data)
     }
 }
 
@@ -76,7 +135,7 @@ pub(crate) fn encode_with_keys<'a>(records: impl IntoIterator<Item = (&'a str, O
         let explicit_hash_key = explicit_hash_key.map(|key| index(&mut message.explicit_hash_keys, key));
         message.records.push(EncodedUserRecord { partition_key, explicit_hash_key, data });
     }
-    seal(&message.encode_to_vec())
+    super::seal(&message.encode_to_vec())
 }
 
 /// The data of the user records, for tests; none if the blob is no aggregate.
@@ -88,7 +147,18 @@ pub(crate) fn decode(blob: &Bytes) -> Option<Vec<Bytes>> {
 
 /// The size of a field with a one-byte tag and `content` bytes.
 fn field(content: usize) -> usize {
-    1 + encoded_len_varint(content as u64) + content
+    1 + length_delimiter_len(content) + content
+}
+
+/// Writes a tag with a number, or with the length of the content that follows.
+fn put_head(blob: &mut Vec<u8>, tag: u8, number: usize) {
+    blob.push(tag);
+    encode_length_delimiter(number, blob).expect("a vector grows");
+}
+
+fn put_field(blob: &mut Vec<u8>, tag: u8, content: &[u8]) {
+    put_head(blob, tag, content.len());
+    blob.extend_from_slice(content);
 }
 
 fn digits(number: u128) -> usize {
@@ -120,6 +190,24 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn an_aggregate_of_several_keys_is_what_prost_encodes_and_within_the_announced_size(
+            keys in vec((any::<bool>(), vec(vec(any::<u8>(), 0..140), 1..3)), 1..200),
+        ) {
+            let names: Vec<_> = (0..keys.len()).map(|number| number.to_string()).collect();
+            let keys = keys.iter().zip(&names).map(|((has_hash, records), name)| {
+                (AggregateFormat::new(name, name.parse().ok().filter(|_| *has_hash)), records.iter().map(Vec::as_slice))
+            });
+            let blob = AggregateFormat::encode_all(keys.clone(), 0);
+            let sizes = keys.clone().map(|(format, records)| format.among_others(records.map(<[u8]>::len)));
+            prop_assert!(blob.len() <= MAGIC.len() + sizes.sum::<usize>() + TRAILER);
+            let records = keys.flat_map(|(format, records)| {
+                let (key, hash) = (format.partition_key, format.explicit_hash_key.map(|_| format.partition_key));
+                records.map(move |data| (key, hash, Bytes::copy_from_slice(data)))
+            });
+            prop_assert_eq!(blob, encode_with_keys(records));
+        }
+
         #[test]
         fn every_aggregate_has_the_announced_size_and_decodes_to_its_records(
             key in ".{1,200}",

@@ -6,10 +6,10 @@ use std::{
 };
 
 use aws_sdk_dynamodb::types::AttributeValue;
-use futures::StreamExt;
+use futures::{StreamExt, future::join_all};
 use kinesis_stream::{
     Commit, ConnectedKinesisBroker, Delivery, DynamoDbLeaseStore, KinesisBroker, KinesisPosition, KinesisStream,
-    Outgoing, PublishTo, Subscription,
+    Outgoing, PublishSink, PublishTo, Subscription,
 };
 use kinesis_stream_support::{DynamoDb, Emulator, unique};
 use tokio::time::{Duration, Instant, sleep, timeout};
@@ -100,6 +100,25 @@ impl Site {
         for (place, (put, record)) in put.into_iter().zip(records).enumerate() {
             let put = put.unwrap();
             assert_eq!(put.sub_sequence_number(), Some(place as u64), "they are one aggregate");
+            self.progress.put(put.shard().as_str(), record);
+        }
+    }
+
+    pub(crate) fn sink_across_keys(&self) -> PublishSink {
+        let to = PublishTo::new(self.name.as_str()).aggregate_across_keys().linger(Duration::from_secs(1));
+        self.broker.publisher().sink(to).unwrap()
+    }
+
+    /// Puts records of twenty keys in turn, which the sink must aggregate.
+    pub(crate) async fn put_through(&mut self, sink: &PublishSink, records: usize) {
+        let records = self.texts(records);
+        let keys = (0..20).cycle().map(|key| format!("key {key}"));
+        let put = join_all(keys.zip(&records).map(|(key, text)| sink.publish(Outgoing::new(key, text.clone())))).await;
+        let mut put: Vec<_> = put.into_iter().map(Result::unwrap).zip(records).collect();
+        put.sort_by_key(|(put, _)| {
+            (put.sequence_number().to_string(), put.sub_sequence_number().expect("it is in an aggregate"))
+        });
+        for (put, record) in put {
             self.progress.put(put.shard().as_str(), record);
         }
     }

@@ -1,0 +1,81 @@
+//! One Kinesis record of a request: an entry, or entries of several keys that are predicted for one shard.
+//!
+//! **A bundle lasts for one attempt.** Its entries back off, are paced and expire each on its own, and the next attempt
+//! bundles them by the map of that time.
+
+use std::iter;
+
+use super::QueuedEntry;
+use crate::{kinesis::PutEntry, publishing::record::Outgoing, wire::aggregate::AggregateFormat};
+
+/// See the module. It has the partition key and the explicit hash key of its first entry.
+#[derive(Debug)]
+pub(super) struct Bundle<T> {
+    pub(super) first: QueuedEntry<T>,
+    rest: Vec<QueuedEntry<T>>,
+    /// In bytes, as the service counts. With several entries it is an upper bound.
+    size: usize,
+}
+
+impl<T> Bundle<T> {
+    pub(super) fn new(first: QueuedEntry<T>) -> Self {
+        Self { size: first.size(), first, rest: Vec::new() }
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.size
+    }
+
+    pub(super) fn has_several_keys(&self) -> bool {
+        !self.rest.is_empty()
+    }
+
+    pub(super) fn is_aggregate(&self) -> bool {
+        self.has_several_keys() || self.first.len() > 1
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &QueuedEntry<T>> + Clone {
+        iter::once(&self.first).chain(&self.rest)
+    }
+
+    pub(super) fn into_entries(self) -> impl Iterator<Item = QueuedEntry<T>> {
+        iter::once(self.first).chain(self.rest)
+    }
+
+    pub(super) fn size_with(&self, entry: &QueuedEntry<T>) -> usize {
+        let so_far = if self.rest.is_empty() {
+            self.first.first.record.partition_key.len() + self.first.format().empty() + self.first.size_in_bundle()
+        } else {
+            self.size
+        };
+        so_far + entry.size_in_bundle()
+    }
+
+    pub(super) fn add(&mut self, entry: QueuedEntry<T>) {
+        self.size = self.size_with(&entry);
+        self.rest.push(entry);
+    }
+
+    /// The two halves of its entries, or itself if it has one entry.
+    pub(super) fn halves(self) -> impl Iterator<Item = Self> {
+        let mut older: Vec<_> = self.into_entries().collect();
+        let later = older.split_off(older.len() / 2);
+        [older, later].into_iter().filter_map(|entries| {
+            let mut entries = entries.into_iter();
+            let mut bundle = Self::new(entries.next()?);
+            entries.for_each(|entry| bundle.add(entry));
+            Some(bundle)
+        })
+    }
+
+    pub(super) fn put_entry(&self) -> PutEntry {
+        let Outgoing { partition_key, explicit_hash_key, .. } = &self.first.first.record;
+        let data = if self.is_aggregate() {
+            let keys = self.entries().map(|entry| (entry.format(), entry.items().map(|item| &item.data[..])));
+            AggregateFormat::encode_all(keys, self.size)
+        } else {
+            self.first.first.data.clone()
+        };
+        PutEntry { partition_key: partition_key.clone(), explicit_hash_key: *explicit_hash_key, data }
+    }
+}

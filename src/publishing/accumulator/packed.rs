@@ -1,0 +1,79 @@
+//! A request that is being built, and what still fits into it.
+
+use std::collections::HashMap;
+
+use foldhash::fast::RandomState;
+
+use super::{Bundle, QueuedEntry};
+
+/// How many Kinesis records and bytes a request, or a part of it, may have.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub(super) records: usize,
+    pub(super) bytes: usize,
+}
+
+/// See the module. A `shard` is the number of the predicted shard; without one, an entry shares no aggregate.
+#[derive(Debug)]
+pub(super) struct Packed<T> {
+    pub(super) bundles: Vec<Bundle<T>>,
+    /// The number of entries in all bundles.
+    pub(super) entries: usize,
+    bytes: usize,
+    /// How large a bundle may become.
+    bundle_bytes: usize,
+    /// The index of the bundle that takes the next entries of each shard.
+    open: HashMap<usize, usize, RandomState>,
+}
+
+impl<T> Packed<T> {
+    pub(super) fn new(bundle_bytes: usize) -> Self {
+        Self { bundles: Vec::new(), entries: 0, bytes: 0, bundle_bytes, open: HashMap::default() }
+    }
+
+    /// The bytes that one more Kinesis record may have.
+    pub(super) fn room(&self, limits: Limits) -> usize {
+        if self.bundles.len() < limits.records { limits.bytes.saturating_sub(self.bytes) } else { 0 }
+    }
+
+    /// Whether an entry fits. The first one does with any size.
+    pub(super) fn fits(&self, entry: &QueuedEntry<T>, shard: Option<usize>, limits: Limits) -> bool {
+        self.bundles.is_empty() && limits.records > 0
+            || entry.size() <= self.room(limits)
+            || self.bundle_for(entry, shard, limits).is_some()
+    }
+
+    /// Whether it has all its Kinesis records, and some of them may still grow.
+    pub(super) fn only_grows(&self, limits: Limits) -> bool {
+        self.bundles.len() >= limits.records && !self.open.is_empty()
+    }
+
+    /// Adds an entry that fits.
+    pub(super) fn push(&mut self, mut entry: QueuedEntry<T>, shard: Option<usize>, limits: Limits) {
+        entry.attempts += 1;
+        self.entries += 1;
+        if let Some(index) = self.bundle_for(&entry, shard, limits) {
+            let bundle = &mut self.bundles[index];
+            self.bytes -= bundle.size();
+            bundle.add(entry);
+            self.bytes += bundle.size();
+            return;
+        }
+        if let Some(shard) = shard {
+            // The emptier one stays open, so that a large record does not end a bundle.
+            let open = self.open.entry(shard).or_insert(self.bundles.len());
+            if self.bundles.get(*open).is_some_and(|bundle| bundle.size() > entry.size()) {
+                *open = self.bundles.len();
+            }
+        }
+        self.bytes += entry.size();
+        self.bundles.push(Bundle::new(entry));
+    }
+
+    /// The index of the bundle that an entry can join.
+    fn bundle_for(&self, entry: &QueuedEntry<T>, shard: Option<usize>, limits: Limits) -> Option<usize> {
+        let index = *self.open.get(&shard?)?;
+        let (before, after) = (self.bundles[index].size(), self.bundles[index].size_with(entry));
+        (after <= self.bundle_bytes && self.bytes - before + after <= limits.bytes).then_some(index)
+    }
+}

@@ -1,0 +1,296 @@
+//! The shards as ListShards reports them, for aggregates of several keys, and when to list them again. Pure.
+//!
+//! **The map predicts; the response decides.** The hash range of a shard never changes. So an aggregate is in the right
+//! place if the response names a shard whose range holds all of its records, however old the map is.
+//!
+//! **Responses correct the map.** An unknown shard means that the predicted one is closed: its range is a gap until a
+//! listing shows its children. A known shard whose range lacks the hash means that the stream ignores keys.
+//!
+//! **The sink waits for the first listing, and for the one after a split or merge,** but not for long. Records that go
+//! out singly meanwhile would be throttled, and an aggregate in a merged shard would be repeated without need.
+
+use std::collections::HashMap;
+
+use foldhash::fast::RandomState;
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    error::service::ServiceFailure, kinesis::ListedShard, publishing::warning::Warning, types::id::ShardId,
+    wire::hash_keys::HashKeys,
+};
+
+/// The longest wait for a listing.
+pub(in crate::publishing) const LONGEST_WAIT: Duration = Duration::from_secs(3);
+
+/// The pauses between listings that fail or leave a gap double from the first to the longest.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_mins(1);
+
+/// How long a map without gaps serves, and how long a stream that ignores keys is assumed to do so.
+const LIFETIME: Duration = Duration::from_mins(5);
+
+/// A listing to make.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::publishing) struct ListRequest {
+    /// Also describe the stream. The quota for that is small, so it is not done each time.
+    pub(in crate::publishing) describes: bool,
+}
+
+/// What came of a [`ListRequest`].
+#[derive(Debug)]
+pub(in crate::publishing) struct ListAnswer {
+    pub(in crate::publishing) shards: Result<Vec<ListedShard>, ServiceFailure>,
+    /// None if the stream was not described.
+    pub(in crate::publishing) ignores_keys: Option<bool>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum NextListing {
+    First,
+    At(Instant),
+    UnderWay,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(in crate::publishing) struct ListedMap {
+    /// Of open and of closed shards.
+    ranges: HashMap<ShardId, HashKeys, RandomState>,
+    /// The ranges of the open shards, in order.
+    open: Vec<HashKeys>,
+    /// Shards that responses have shown to be closed. Listings are eventually consistent, and may show them as open.
+    closed: Vec<(ShardId, HashKeys)>,
+    ignores_keys: bool,
+    next: NextListing,
+    pause: Duration,
+    longest_wait: Duration,
+    waits_until: Option<Instant>,
+    warning: Option<Warning>,
+}
+
+impl ListedMap {
+    /// An empty map. A wait for a listing takes at most half of the delivery timeout.
+    pub(in crate::publishing) fn new(timeout: Duration) -> Self {
+        Self {
+            ranges: HashMap::default(),
+            open: Vec::new(),
+            closed: Vec::new(),
+            ignores_keys: false,
+            next: NextListing::First,
+            pause: FIRST_PAUSE,
+            longest_wait: LONGEST_WAIT.min(timeout / 2),
+            waits_until: None,
+            warning: None,
+        }
+    }
+
+    /// The number of the open shard that owns a hash key. It is valid until the map changes.
+    pub(in crate::publishing) fn predict(&self, hash_key: u128) -> Option<usize> {
+        let place = self.open.partition_point(|range| range.last() < hash_key);
+        self.open.get(place).filter(|range| range.contains(hash_key)).map(|_| place)
+    }
+
+    pub(in crate::publishing) fn open_shards(&self) -> usize {
+        self.open.len()
+    }
+
+    pub(in crate::publishing) fn range_of(&self, shard: &ShardId) -> Option<HashKeys> {
+        self.ranges.get(shard).copied()
+    }
+
+    /// Whether nothing is known of the stream. The sink then aggregates by key, as it does without a map.
+    pub(in crate::publishing) fn is_blank(&self) -> bool {
+        self.ranges.is_empty() && !self.ignores_keys
+    }
+
+    /// Until when the sink waits for a listing, if it does.
+    pub(in crate::publishing) fn waits_until(&self) -> Option<Instant> {
+        self.waits_until
+    }
+
+    /// When to check again.
+    pub(in crate::publishing) fn wake(&self) -> Option<Instant> {
+        let next = if let NextListing::At(at) = self.next { Some(at) } else { None };
+        next.into_iter().chain(self.waits_until).min()
+    }
+
+    /// Why the sink has fallen back since the last call, if it has.
+    pub(in crate::publishing) fn warning(&mut self) -> Option<Warning> {
+        self.warning.take()
+    }
+
+    /// Ends a wait that has lasted too long.
+    pub(in crate::publishing) fn pass(&mut self, now: Instant) {
+        if self.waits_until.take_if(|until| *until <= now).is_some() {
+            self.warning = Some(Warning::NoShardMap(None));
+        }
+    }
+
+    /// The listing that is due.
+    pub(in crate::publishing) fn take(&mut self, now: Instant) -> Option<ListRequest> {
+        let describes = match self.next {
+            NextListing::First => {
+                self.waits_until = Some(now + self.longest_wait);
+                true
+            }
+            NextListing::At(at) if at <= now => self.ignores_keys,
+            NextListing::At(_) | NextListing::UnderWay => return None,
+        };
+        self.next = NextListing::UnderWay;
+        Some(ListRequest { describes })
+    }
+
+    /// Takes the answer to a listing.
+    pub(in crate::publishing) fn answer(&mut self, ListAnswer { shards, ignores_keys }: ListAnswer, now: Instant) {
+        self.ignores_keys = ignores_keys.unwrap_or(self.ignores_keys);
+        let failure = shards.map(|shards| self.replace(shards)).err();
+        if self.ignores_keys {
+            self.stop_predicting(now);
+        } else if self.is_whole() {
+            (self.next, self.pause, self.waits_until) = (NextListing::At(now + LIFETIME), FIRST_PAUSE, None);
+        } else {
+            self.next = NextListing::At(now + self.pause);
+            self.pause = LONGEST_PAUSE.min(self.pause * 2);
+            if failure.is_some() {
+                (self.waits_until, self.warning) = (None, Some(Warning::NoShardMap(failure)));
+            }
+        }
+    }
+
+    /// Notes which shard stored a Kinesis record.
+    pub(in crate::publishing) fn learn(&mut self, hash_key: u128, shard: &ShardId, now: Instant) {
+        match self.range_of(shard) {
+            Some(range) if range.contains(hash_key) || self.ignores_keys => {}
+            Some(_) => self.stop_predicting(now),
+            None => self.close(hash_key, now),
+        }
+    }
+
+    /// Removes the shard that was predicted for a hash key.
+    fn close(&mut self, hash_key: u128, now: Instant) {
+        let Some(place) = self.predict(hash_key) else { return };
+        if self.is_whole() {
+            self.waits_until = Some(now + self.longest_wait);
+            if let NextListing::At(at) = &mut self.next {
+                *at = now;
+            }
+        }
+        let closed = self.open.remove(place);
+        let shards = self.ranges.iter().filter(|(_, range)| **range == closed);
+        self.closed.extend(shards.map(|(shard, range)| (shard.clone(), *range)));
+    }
+
+    fn replace(&mut self, shards: Vec<ListedShard>) {
+        // Listings that have disagreed with a response for this long are right.
+        if self.pause == LONGEST_PAUSE {
+            self.closed.clear();
+        }
+        self.ranges.clear();
+        self.open.clear();
+        for ListedShard { id, closed, hash_keys, .. } in shards {
+            let Some(range) = hash_keys else { continue };
+            if !closed && !self.closed.iter().any(|known| (&known.0, known.1) == (&id, range)) {
+                self.open.push(range);
+            }
+            self.ranges.insert(id, range);
+        }
+        self.open.sort_unstable_by_key(HashKeys::last);
+        if self.is_whole() {
+            self.closed.clear();
+        }
+    }
+
+    fn stop_predicting(&mut self, now: Instant) {
+        self.ignores_keys = true;
+        self.open.clear();
+        self.closed.clear();
+        (self.next, self.waits_until) = (NextListing::At(now + LIFETIME), None);
+        self.warning = Some(Warning::KeysIgnored);
+    }
+
+    fn is_whole(&self) -> bool {
+        HashKeys::cover_all(&self.open)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::service::{Action, FailureKind};
+
+    const HALF: u128 = 1 << 127;
+    const PARENT: (&str, u128, u128) = ("parent", 0, u128::MAX);
+    const CHILDREN: [(&str, u128, u128); 2] = [("upper", HALF, u128::MAX), ("lower", 0, HALF - 1)];
+
+    fn listing(open: &[(&str, u128, u128)], ignores_keys: Option<bool>) -> ListAnswer {
+        let shard = |(id, first, last): &(&str, u128, u128)| {
+            let hash_keys = HashKeys::parse(&first.to_string(), &last.to_string());
+            ListedShard { id: (*id).into(), parents: Vec::new(), closed: false, hash_keys }
+        };
+        ListAnswer { shards: Ok(open.iter().map(shard).collect()), ignores_keys }
+    }
+
+    fn map_of(open: &[(&str, u128, u128)], now: Instant) -> ListedMap {
+        let mut map = ListedMap::new(Duration::from_mins(2));
+        assert_eq!(map.take(now), Some(ListRequest { describes: true }));
+        assert_eq!((map.take(now), map.waits_until()), (None, Some(now + LONGEST_WAIT)));
+        map.answer(listing(open, None), now);
+        map
+    }
+
+    // P5
+    #[test]
+    fn a_listing_that_lags_behind_a_response_does_not_reopen_a_shard() {
+        let now = Instant::now();
+        let mut map = map_of(&[PARENT], now);
+        assert_eq!((map.predict(7), map.wake()), (Some(0), Some(now + LIFETIME)));
+        map.learn(7, &"lower".into(), now);
+        assert_eq!(map.take(now), Some(ListRequest { describes: false }));
+        map.answer(listing(&[PARENT], None), now);
+        assert_eq!((map.predict(7), map.wake()), (None, Some(now + FIRST_PAUSE)));
+        assert!(map.waits_until().is_some());
+        map.answer(listing(&CHILDREN, None), now);
+        assert_eq!([0, HALF - 1, HALF, u128::MAX].map(|hash| map.predict(hash)), [0, 0, 1, 1].map(Some));
+        assert!(map.waits_until().is_none() && map.warning().is_none());
+    }
+
+    // P5
+    #[test]
+    fn a_gap_ends_the_wait_after_three_seconds_and_leaves_the_other_shards_predicted() {
+        let now = Instant::now();
+        let mut map = map_of(&CHILDREN, now);
+        map.learn(7, &"new".into(), now);
+        map.pass(now + LONGEST_WAIT);
+        assert!(matches!(map.warning(), Some(Warning::NoShardMap(None))));
+        assert_eq!((map.predict(7), map.predict(HALF), map.waits_until()), (None, Some(0), None));
+    }
+
+    // P5
+    #[test]
+    fn failed_listings_end_the_wait_and_are_repeated_after_pauses_that_double_to_a_minute() {
+        let (mut map, mut now) = (ListedMap::new(Duration::from_mins(2)), Instant::now());
+        for millis in [100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 60_000, 60_000] {
+            assert!(map.take(now).is_some());
+            let shards = Err(ServiceFailure::new(Action::ListShards, FailureKind::Denied, "no"));
+            map.answer(ListAnswer { shards, ignores_keys: None }, now);
+            assert_eq!(map.take(now), None);
+            now += Duration::from_millis(millis);
+            assert_eq!(map.wake(), Some(now));
+        }
+    }
+
+    // P5, S1
+    #[test]
+    fn a_stream_that_ignored_a_key_is_predicted_again_only_when_its_description_says_so() {
+        let mut now = Instant::now();
+        let mut map = map_of(&CHILDREN, now);
+        map.learn(7, &"upper".into(), now);
+        assert!(matches!(map.warning(), Some(Warning::KeysIgnored)));
+        for (ignores_keys, predicted) in [(None, None), (Some(true), None), (Some(false), Some(0))] {
+            now += LIFETIME;
+            assert_eq!(map.take(now), Some(ListRequest { describes: true }));
+            map.answer(listing(&CHILDREN, ignores_keys), now);
+            assert_eq!(map.predict(7), predicted);
+        }
+    }
+}

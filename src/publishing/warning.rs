@@ -1,0 +1,40 @@
+//! What makes a sink slower or dearer than its user expects.
+
+use crate::{
+    connection::Connection,
+    error::{chain::Chain, service::ServiceFailure},
+};
+
+/// See the module.
+#[derive(Debug)]
+pub(super) enum Warning {
+    /// Order by key limits the rate.
+    BusyKeys,
+    /// The listing failed, or has not shown all open shards in time.
+    NoShardMap(Option<ServiceFailure>),
+    /// The stream does not place records by their keys.
+    KeysIgnored,
+}
+
+impl Warning {
+    /// Logs it once for a connection and a stream: each call of `publish_all` has a sink of its own.
+    pub(super) fn log(self, connection: &Connection, stream: &str) {
+        match self {
+            Self::BusyKeys if connection.is_first_warning(stream, "busy keys") => tracing::warn!(
+                "a busy partition key limits publishing: to keep their order, its records go out one per round trip; \
+                 to lift that, set `PublishTo::aggregate()` (feature `kpl`) or \
+                 `PublishTo::order(PublishOrder::Relaxed)`, or use more keys"
+            ),
+            Self::NoShardMap(failure) if connection.is_first_warning(stream, "no shard map") => tracing::warn!(
+                error = failure.as_ref().map(|failure| tracing::field::display(Chain(failure))),
+                "records of different keys are not aggregated: the sink needs `kinesis:ListShards` to show the open \
+                 shards, and keeps listing them"
+            ),
+            Self::KeysIgnored if connection.is_first_warning(stream, "keys ignored") => tracing::warn!(
+                "records are not aggregated: the stream ignores partition keys (record distribution strategy AUTO), \
+                 so the KCL would drop aggregates"
+            ),
+            _ => {}
+        }
+    }
+}
