@@ -13,7 +13,7 @@
 //! `request` builds the next request. `response` decides which failed entries are sent again. `backoff` says how long
 //! an entry waits, and `entry` is what waits. `pacer` holds ready entries back while their shard throttles, with a
 //! `window` and a `backlog` for each such shard. `packed` is a request that is being built, and `bundle` one of its
-//! Kinesis records. `busy_key` notices that order limits the rate.
+//! Kinesis records. `ready` holds the entries that may go out. `busy_key` notices that order limits the rate.
 //!
 //! It does no I/O and has no clock: the caller passes the time. An *entry* is a record, or several aggregated records
 //! of one key. It becomes one Kinesis record, unless records are aggregated across keys.
@@ -38,7 +38,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::{
@@ -51,9 +50,12 @@ use crate::{
             busy_key::BusyKey,
             entry::{AcceptedRecord, QueuedEntry},
             pacer::Pacer,
+            ready::Ready,
         },
+        error::PublishError,
         missing_stream::MissingStream,
-        record::{Outgoing, PublishOrder, Published},
+        prepared::Prepared,
+        record::{PublishOrder, Published},
         shard_map::{ListedMap, Route, ShardKey},
         stats::{PublishFailures, PublishStats},
         warning::Warning,
@@ -68,6 +70,7 @@ mod busy_key;
 mod entry;
 mod pacer;
 mod packed;
+mod ready;
 mod request;
 mod response;
 #[cfg(test)]
@@ -93,13 +96,11 @@ pub(crate) struct PublishRules {
     pub(crate) across_keys: bool,
 }
 
-/// A record with its result. `T` is the value that was accepted with it.
+/// The result of a record. `T` is the value that was accepted with it.
 #[derive(Debug)]
 pub(crate) struct SettledRecord<T> {
-    pub(crate) record: Outgoing,
     pub(crate) completion: T,
-    pub(crate) attempts: u32,
-    pub(crate) outcome: Result<Published, KinesisError>,
+    pub(crate) outcome: Result<Published, PublishError>,
 }
 
 /// Counters since the start. [`PublishStats`] explains them.
@@ -121,6 +122,8 @@ struct Flight<T> {
     sent_at: Instant,
     bytes: usize,
     bundles: Vec<Bundle<T>>,
+    /// The [age](QueuedEntry::age) of its oldest entry.
+    oldest: Option<(u64, Instant)>,
 }
 
 impl<T> Flight<T> {
@@ -134,15 +137,12 @@ impl<T> Flight<T> {
 pub(crate) struct Accumulator<T> {
     stream: Arc<str>,
     rules: PublishRules,
-    hasher: RandomState,
     next_ticket: u64,
     /// Records before this ticket do not linger.
     skip_linger: u64,
     /// Records that wait behind another record of their key, by the hash of the key.
     queues: HashMap<u64, VecDeque<Box<AcceptedRecord<T>>>, foldhash::fast::RandomState>,
-    /// By ticket: the oldest goes first.
-    ready: BTreeMap<u64, QueuedEntry<T>>,
-    ready_bytes: usize,
+    ready: Ready<T>,
     /// Entries that wait for a throttled shard. They leave others their part of each request.
     pacer: Pacer<T>,
     /// Failed entries, by the time at which they are ready again.
@@ -168,19 +168,16 @@ pub(crate) struct Accumulator<T> {
 
 impl<T> Accumulator<T> {
     pub(crate) fn new(stream: Arc<str>, rules: PublishRules) -> Self {
-        let hasher = RandomState::new();
-        let backoff = Backoff::new(hasher.hash_one(&stream));
+        let backoff = Backoff::new(RandomState::new().hash_one(&stream));
         Self {
             stream,
             map: rules.across_keys.then(|| ListedMap::new(rules.timeout)),
             unconfirmed: Vec::new(),
             rules,
-            hasher,
             next_ticket: 0,
             skip_linger: 0,
             queues: HashMap::default(),
-            ready: BTreeMap::new(),
-            ready_bytes: 0,
+            ready: Ready::new(),
             pacer: Pacer::new(),
             resting: BTreeMap::new(),
             suspects: VecDeque::new(),
@@ -201,19 +198,13 @@ impl<T> Accumulator<T> {
         Arc::clone(&self.stream)
     }
 
-    /// Accepts a record. `data` is its payload in the envelope of its headers. Returns whether the sender should check.
-    pub(super) fn accept(
-        &mut self,
-        (record, data): (Outgoing, Bytes),
-        route: Route,
-        completion: T,
-        now: Instant,
-    ) -> bool {
+    /// Accepts a record. Returns whether the sender should check.
+    pub(super) fn accept(&mut self, record: Prepared, route: Route, completion: T, now: Instant) -> bool {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
-        let item = Box::new(AcceptedRecord { ticket, record, data, route, accepted: now, since: now, completion });
+        let item = Box::new(AcceptedRecord { ticket, record, route, accepted: now, since: now, completion });
         let queue_id = match self.rules.order {
-            PublishOrder::ByKey => Some(self.hasher.hash_one(&item.record.partition_key)),
+            PublishOrder::ByKey => Some(route.key),
             PublishOrder::Relaxed => None,
         };
         if let Some(queue_id) = queue_id {
@@ -226,7 +217,7 @@ impl<T> Accumulator<T> {
             }
         }
         let (was_idle, was_full) = (self.ready.is_empty(), self.is_full());
-        self.make_ready(QueuedEntry::new(queue_id, item));
+        self.ready.push(QueuedEntry::new(queue_id, item));
         was_idle || self.is_full() && !was_full
     }
 
@@ -238,7 +229,7 @@ impl<T> Accumulator<T> {
 
     /// Whether the oldest ready record lingers.
     pub(crate) fn lingers(&self) -> bool {
-        self.ready.keys().next().is_some_and(|oldest| *oldest >= self.skip_linger)
+        self.ready.oldest().is_some_and(|oldest| oldest.first.ticket >= self.skip_linger)
     }
 
     /// Expires records that are too old, and makes entries ready whose backoff is over.
@@ -257,11 +248,7 @@ impl<T> Accumulator<T> {
         for entry in self.pacer.pass(self.rules.timeout, now) {
             self.expire(entry, now);
         }
-        while let Some(oldest) = self.ready.first_entry()
-            && oldest.get().first.since + self.rules.timeout <= now
-        {
-            let entry = oldest.remove();
-            self.ready_bytes -= entry.size();
+        while let Some(entry) = self.ready.pop_if(|oldest| oldest.first.since + self.rules.timeout <= now) {
             self.expire(entry, now);
         }
     }
@@ -278,7 +265,7 @@ impl<T> Accumulator<T> {
 
     /// The lowest open ticket, or the next one: every record before it is settled.
     pub(crate) fn open_from(&self) -> u64 {
-        self.oldest().map_or(self.next_ticket, |oldest| oldest.ticket)
+        self.oldest().map_or(self.next_ticket, |(ticket, _)| ticket)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -309,25 +296,22 @@ impl<T> Accumulator<T> {
             in_flight: self.next_ticket - published - failed,
             in_flight_bytes: 0,
             waiting: 0,
-            oldest: self.oldest().map(|oldest| now.saturating_duration_since(oldest.accepted)),
+            oldest: self.oldest().map(|(_, accepted)| now.saturating_duration_since(accepted)),
         }
     }
 
     /// Settles all open records with this error: the sender has ended.
     pub(crate) fn abandon(&mut self, error: &KinesisError) {
         let resting = mem::take(&mut self.resting).into_values();
-        let ready = mem::take(&mut self.ready).into_values().chain(self.pacer.drain());
         let flights = mem::take(&mut self.flights).into_values().flat_map(|flight| flight.bundles);
         let suspects = mem::take(&mut self.suspects).into_iter().flatten();
         let unconfirmed = mem::take(&mut self.unconfirmed).into_iter().map(|(bundle, _)| bundle);
         let sent = flights.chain(suspects).chain(unconfirmed).flat_map(Bundle::into_entries);
-        let entries: Vec<_> = resting.chain(ready).chain(sent).collect();
-        self.ready_bytes = 0;
+        let entries: Vec<_> = resting.chain(self.pacer.drain()).chain(sent).collect();
         for entry in entries {
             self.settle(entry, None, |_| Err(error.clone()));
         }
-        while let Some((_, entry)) = self.ready.pop_first() {
-            self.ready_bytes -= entry.size();
+        while let Some(entry) = self.ready.pop() {
             self.settle(entry, None, |_| Err(error.clone()));
         }
     }
@@ -338,16 +322,13 @@ impl<T> Accumulator<T> {
         self.pacer.capacities(self.rules.timeout / 4, now)
     }
 
-    /// The head of a queue is always older than the records behind it.
-    fn oldest(&self) -> Option<&AcceptedRecord<T>> {
-        let ready = self.ready.values().take(1).chain(self.pacer.backlogs().filter_map(Backlog::oldest));
-        let entries = ready.chain(self.resting.values()).chain(self.flying());
-        entries.map(|entry| &*entry.first).min_by_key(|first| first.ticket)
-    }
-
-    fn flying(&self) -> impl Iterator<Item = &QueuedEntry<T>> {
-        let bundles = self.flights.values().map(|flight| &flight.bundles).chain(&self.suspects).flatten();
-        bundles.chain(self.unconfirmed.iter().map(|(bundle, _)| bundle)).flat_map(Bundle::entries)
+    /// The ticket of the oldest open record, and when it was accepted. The head of a queue is always older than the
+    /// records behind it.
+    fn oldest(&self) -> Option<(u64, Instant)> {
+        let ready = self.ready.oldest().into_iter().chain(self.pacer.backlogs().filter_map(Backlog::oldest));
+        let bundles = self.suspects.iter().flatten().chain(self.unconfirmed.iter().map(|(bundle, _)| bundle));
+        let entries = ready.chain(self.resting.values()).chain(bundles.flat_map(Bundle::entries));
+        entries.map(QueuedEntry::age).chain(self.flights.values().filter_map(|flight| flight.oldest)).min()
     }
 
     fn waits_for_listing(&self) -> bool {
@@ -360,13 +341,8 @@ impl<T> Accumulator<T> {
         if entry.is_throttled() {
             self.pacer.hold(entry, now);
         } else {
-            self.make_ready(entry);
+            self.ready.push(entry);
         }
-    }
-
-    fn make_ready(&mut self, entry: QueuedEntry<T>) {
-        self.ready_bytes += entry.size();
-        self.ready.insert(entry.first.ticket, entry);
     }
 
     /// Settles the records of an entry that are too old. The rest is ready again.

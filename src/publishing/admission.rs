@@ -36,7 +36,7 @@ pub(super) use crate::publishing::admission::shares::{Destination, Reservation};
 pub(super) struct Admission<T> {
     shares: Shares,
     /// Waiting records by key, each queue in order.
-    queues: HashMap<u128, VecDeque<QueuedRecord<T>>, RandomState>,
+    queues: HashMap<u64, VecDeque<QueuedRecord<T>>, RandomState>,
     /// What the first record of each queue needs, by its ticket.
     heads: BTreeMap<u64, RoomRequest>,
     next_ticket: u64,
@@ -62,7 +62,7 @@ struct QueuedRecord<T> {
 /// Identifies a waiting record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WaitingTicket {
-    key: u128,
+    key: u64,
     ticket: u64,
 }
 
@@ -191,7 +191,7 @@ impl<T> Admission<T> {
         self.shares.total()
     }
 
-    fn remove(&mut self, key: u128, place: usize) -> Option<T> {
+    fn remove(&mut self, key: u64, place: usize) -> Option<T> {
         let queue = self.queues.get_mut(&key)?;
         let removed = queue.remove(place)?;
         self.waiting -= 1;
@@ -223,8 +223,8 @@ mod tests {
         admission
     }
 
-    fn key(key: u128, range: u16) -> Destination {
-        Destination { key, hash: u64::from(range) << 52 }
+    fn key(key: u64, range: u16) -> Destination {
+        Destination { key, hash_key: (u128::from(range) << 116).into() }
     }
 
     /// Submits records of this size until one has to wait. Returns the room of the others.
@@ -303,7 +303,7 @@ mod tests {
         // P3, P4
         #[test]
         fn every_record_gets_room_in_the_order_of_its_key(
-            records in vec((0..6_u128, 1..2_000_usize), 0..80),
+            records in vec((0..6_u64, 1..2_000_usize), 0..80),
             settles in vec(any::<prop::sample::Index>(), 0..200),
         ) {
             let mut admission = admission();

@@ -30,13 +30,32 @@ impl ShardKey {
     }
 }
 
-/// What decides where a record waits if its shard is throttled.
+/// The hash key of a record. A `u128` would pad each record that waits to its alignment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct HashKey {
+    pub(super) upper: u64,
+    pub(super) lower: u64,
+}
+
+impl From<u128> for HashKey {
+    #[expect(clippy::cast_possible_truncation, reason = "each half is kept")]
+    fn from(number: u128) -> Self {
+        Self { upper: (number >> 64) as u64, lower: number as u64 }
+    }
+}
+
+impl From<HashKey> for u128 {
+    fn from(HashKey { upper, lower }: HashKey) -> Self {
+        Self::from(upper) << 64 | Self::from(lower)
+    }
+}
+
+/// What decides where a record waits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Route {
-    /// The MD5 of its partition key.
-    pub(super) key: u128,
-    /// The upper half of its hash key.
-    pub(super) hash: u64,
+    /// The hash of its partition key.
+    pub(super) key: u64,
+    pub(super) hash_key: HashKey,
     /// The sink held no other record of its key when it accepted this one.
     pub(super) is_quiet: bool,
 }

@@ -18,7 +18,12 @@ use tokio::{
     time::Instant,
 };
 
-use super::{admission::WaitingTicket, error::PublishError, prepared::Prepared, stats::PublishStats};
+use super::{
+    admission::{Destination, WaitingTicket},
+    error::PublishError,
+    prepared::Prepared,
+    stats::PublishStats,
+};
 use crate::{
     connection::Connection,
     error::{KinesisError, chain::Chain},
@@ -76,12 +81,13 @@ impl SinkShared {
             Ok(prepared) => prepared,
             Err(refused) => return completion.fail(refused).map(|()| None),
         };
+        let (destination, now) = (Destination::of(&prepared), Instant::now());
         let service = self.connection.service(&self.stream);
         let mut state = lock(&self.state);
         let cause = match service {
             Ok(service) if !state.is_over => {
                 state.service = Some(service);
-                let (waiting, is_news) = state.submit(prepared, completion, Instant::now());
+                let (waiting, is_news) = state.submit(prepared, destination, completion, now);
                 drop(state);
                 if is_news {
                     self.work.notify_one();
@@ -93,7 +99,7 @@ impl SinkShared {
         };
         drop(state);
         completion.give_back();
-        Err(PublishError::new(prepared.into_parts().0, 0, cause))
+        Err(PublishError::new(prepared.into_outgoing(), 0, cause))
     }
 
     /// Waits until a record has room. Without this wait a sender could fill the memory.

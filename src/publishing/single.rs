@@ -39,7 +39,7 @@ pub(super) async fn publish(
     let bytes = prepared.room();
     let rules = PublishRules { linger: Duration::ZERO, across_keys: false, ..rules };
     let mut accumulator = Accumulator::new(Arc::clone(&stream), rules);
-    accumulator.accept(prepared.into_parts(), Route::default(), (), Instant::now());
+    accumulator.accept(prepared, Route::default(), (), Instant::now());
     let sending = SingleRecord { meter: PublishMeter::new(&stream), accumulator, bytes, previous };
     sending.send(&*service, &stream).instrument(span).await
 }
@@ -73,7 +73,7 @@ impl SingleRecord {
                 self.accumulator.answer(flight, answer, Instant::now());
             }
             if let Some(settled) = self.accumulator.settled().pop() {
-                return settled.outcome;
+                return Ok(settled.outcome?);
             }
             sleep_until_some(self.accumulator.wake(Instant::now())).await;
         }

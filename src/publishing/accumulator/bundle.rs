@@ -6,7 +6,7 @@
 use std::iter;
 
 use super::QueuedEntry;
-use crate::{kinesis::PutEntry, publishing::record::Outgoing, wire::aggregate::AggregateFormat};
+use crate::{kinesis::PutEntry, wire::aggregate::AggregateFormat};
 
 /// See the module. It has the partition key and the explicit hash key of its first entry.
 #[derive(Debug)]
@@ -44,15 +44,16 @@ impl<T> Bundle<T> {
 
     pub(super) fn size_with(&self, entry: &QueuedEntry<T>) -> usize {
         let so_far = if self.rest.is_empty() {
-            self.first.first.record.partition_key.len() + self.first.format().empty() + self.first.size_in_bundle()
+            self.first.first.record.partition_key().len() + self.first.format().empty() + self.first.size_in_bundle()
         } else {
             self.size
         };
         so_far + entry.size_in_bundle()
     }
 
-    pub(super) fn add(&mut self, entry: QueuedEntry<T>) {
-        self.size = self.size_with(&entry);
+    /// Adds an entry. `size` is what [`size_with`](Self::size_with) has returned for it.
+    pub(super) fn add(&mut self, entry: QueuedEntry<T>, size: usize) {
+        self.size = size;
         self.rest.push(entry);
     }
 
@@ -63,19 +64,16 @@ impl<T> Bundle<T> {
         [older, later].into_iter().filter_map(|entries| {
             let mut entries = entries.into_iter();
             let mut bundle = Self::new(entries.next()?);
-            entries.for_each(|entry| bundle.add(entry));
+            for entry in entries {
+                let size = bundle.size_with(&entry);
+                bundle.add(entry, size);
+            }
             Some(bundle)
         })
     }
 
     pub(super) fn put_entry(&self) -> PutEntry {
-        let Outgoing { partition_key, explicit_hash_key, .. } = &self.first.first.record;
-        let data = if self.is_aggregate() {
-            let keys = self.entries().map(|entry| (entry.format(), entry.items().map(|item| &item.data[..])));
-            AggregateFormat::encode_all(keys, self.size)
-        } else {
-            self.first.first.data.clone()
-        };
-        PutEntry { partition_key: partition_key.clone(), explicit_hash_key: *explicit_hash_key, data }
+        let keys = self.entries().map(|entry| (entry.format(), entry.items().map(|item| item.record.data())));
+        self.first.first.record.put_entry(self.is_aggregate().then(|| AggregateFormat::encode_all(keys, self.size)))
     }
 }

@@ -2,14 +2,12 @@
 
 use std::{iter, mem};
 
-use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
 use crate::{
     error::service::{FailureKind, ServiceFailure},
     publishing::{
-        prepared::LEAST_COST,
-        record::Outgoing,
+        prepared::{LEAST_COST, Prepared},
         shard_map::{Route, ShardKey},
     },
     wire::aggregate::AggregateFormat,
@@ -23,22 +21,13 @@ const MISPLACED_LIMIT: u8 = 2;
 pub(super) struct AcceptedRecord<T> {
     /// Grows with every accepted record.
     pub(super) ticket: u64,
-    pub(super) record: Outgoing,
-    /// The payload in the envelope of its headers.
-    pub(super) data: Bytes,
+    pub(super) record: Prepared,
     pub(super) route: Route,
     pub(super) accepted: Instant,
     /// Since when it may be sent: since it was accepted, or since the service stored or refused the record before it in
     /// its key. The delivery timeout counts from then on. Waiting for a shard that stores others postpones it.
     pub(super) since: Instant,
     pub(super) completion: T,
-}
-
-impl<T> AcceptedRecord<T> {
-    /// In bytes, as the service counts.
-    pub(super) fn size(&self) -> usize {
-        self.data.len() + self.record.partition_key.len()
-    }
 }
 
 /// The part of a shard's window that an entry takes while it is in flight or backs off.
@@ -69,14 +58,14 @@ pub(super) struct QueuedEntry<T> {
     /// How many times it was stored in an aggregate that readers may drop.
     pub(super) misplaced: u8,
     /// The last failure.
-    pub(super) last: Option<ServiceFailure>,
+    pub(super) last: Option<Box<ServiceFailure>>,
 }
 
 impl<T> QueuedEntry<T> {
     pub(super) fn new(queue_id: Option<u64>, first: Box<AcceptedRecord<T>>) -> Self {
         Self {
             queue_id,
-            size: first.size(),
+            size: first.record.size(),
             first,
             rest: Vec::new(),
             attempts: 0,
@@ -97,12 +86,17 @@ impl<T> QueuedEntry<T> {
         self.size.max(LEAST_COST)
     }
 
+    /// The ticket of its first record, and when that was accepted.
+    pub(super) fn age(&self) -> (u64, Instant) {
+        (self.first.ticket, self.first.accepted)
+    }
+
     pub(super) fn hash(&self) -> u64 {
-        self.first.route.hash
+        self.first.route.hash_key.upper
     }
 
     pub(super) fn hash_key(&self) -> u128 {
-        self.first.record.explicit_hash_key.unwrap_or(self.first.route.key)
+        self.first.route.hash_key.into()
     }
 
     pub(super) fn extend_timeout(&mut self, by: Duration) {
@@ -116,12 +110,12 @@ impl<T> QueuedEntry<T> {
     }
 
     pub(super) fn format(&self) -> AggregateFormat<'_> {
-        AggregateFormat::new(&self.first.record.partition_key, self.first.record.explicit_hash_key)
+        AggregateFormat::new(self.first.record.partition_key(), self.first.record.explicit_hash_key())
     }
 
     /// The most bytes that it adds to an aggregate of several keys.
     pub(super) fn size_in_bundle(&self) -> usize {
-        self.format().among_others(self.items().map(|item| item.data.len()))
+        self.format().among_others(self.items().map(|item| item.record.data().len()))
     }
 
     /// Whether it may be aggregated. A plain record is in the right place in any shard, so this ends all resending.
@@ -131,7 +125,7 @@ impl<T> QueuedEntry<T> {
 
     /// Takes out all records but the first.
     pub(super) fn take_rest(&mut self) -> Vec<Box<AcceptedRecord<T>>> {
-        self.size = self.first.size();
+        self.size = self.first.record.size();
         mem::take(&mut self.rest)
     }
 
@@ -167,8 +161,8 @@ impl<T> QueuedEntry<T> {
     /// Whether a record has the same key and hash, and fits into an aggregate of this size.
     pub(super) fn can_add(&self, item: &AcceptedRecord<T>, limit: usize) -> bool {
         let (mine, other) = (&self.first.record, &item.record);
-        mine.partition_key == other.partition_key
-            && mine.explicit_hash_key == other.explicit_hash_key
+        mine.partition_key() == other.partition_key()
+            && mine.explicit_hash_key() == other.explicit_hash_key()
             && self.size_with(item) <= limit
     }
 
@@ -180,10 +174,10 @@ impl<T> QueuedEntry<T> {
     fn size_with(&self, item: &AcceptedRecord<T>) -> usize {
         let format = self.format();
         let so_far = if self.rest.is_empty() {
-            self.first.record.partition_key.len() + format.empty() + format.record(self.first.data.len())
+            self.first.record.partition_key().len() + format.empty() + format.record(self.first.record.data().len())
         } else {
             self.size
         };
-        so_far.saturating_add(format.record(item.data.len()))
+        so_far.saturating_add(format.record(item.record.data().len()))
     }
 }

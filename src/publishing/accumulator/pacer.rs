@@ -18,10 +18,7 @@ use super::{
     entry::{QueuedEntry, Slot},
     window::{QUOTA_PERIOD, Throughput, Window},
 };
-use crate::publishing::{
-    prepared::room,
-    shard_map::{ShardKey, ShardMap},
-};
+use crate::publishing::shard_map::{ShardKey, ShardMap};
 
 /// Pacing ends after this long without a throttle. It is longer than any backoff.
 const CALM: Duration = Duration::from_secs(15);
@@ -113,7 +110,7 @@ impl<T> Pacer<T> {
         let shard = self.map.learn(entry.hash(), shard);
         self.progress = Some(now);
         if let Some(lane) = self.lanes.get_mut(&shard) {
-            lane.freed.add(entry.items().map(|item| room(item.size())).sum(), now);
+            lane.freed.add(entry.items().map(|item| item.record.room()).sum(), now);
         }
         if let Some(lane) = self.sender_of(entry, shard) {
             lane.window.widen(entry.cost(), now);

@@ -27,8 +27,9 @@ pub(super) struct Packed<T> {
 }
 
 impl<T> Packed<T> {
-    pub(super) fn new(bundle_bytes: usize) -> Self {
-        Self { bundles: Vec::new(), entries: 0, bytes: 0, bundle_bytes, open: HashMap::default() }
+    /// `expected` is the number of bundles to reserve memory for.
+    pub(super) fn new(expected: usize, bundle_bytes: usize) -> Self {
+        Self { bundles: Vec::with_capacity(expected), entries: 0, bytes: 0, bundle_bytes, open: HashMap::default() }
     }
 
     /// The bytes that one more Kinesis record may have.
@@ -52,11 +53,9 @@ impl<T> Packed<T> {
     pub(super) fn push(&mut self, mut entry: QueuedEntry<T>, shard: Option<usize>, limits: Limits) {
         entry.attempts += 1;
         self.entries += 1;
-        if let Some(index) = self.bundle_for(&entry, shard, limits) {
-            let bundle = &mut self.bundles[index];
-            self.bytes -= bundle.size();
-            bundle.add(entry);
-            self.bytes += bundle.size();
+        if let Some((index, size)) = self.bundle_for(&entry, shard, limits) {
+            self.bytes += size - self.bundles[index].size();
+            self.bundles[index].add(entry, size);
             return;
         }
         if let Some(shard) = shard {
@@ -70,10 +69,10 @@ impl<T> Packed<T> {
         self.bundles.push(Bundle::new(entry));
     }
 
-    /// The index of the bundle that an entry can join.
-    fn bundle_for(&self, entry: &QueuedEntry<T>, shard: Option<usize>, limits: Limits) -> Option<usize> {
+    /// The index of the bundle that an entry can join, and its size afterwards.
+    fn bundle_for(&self, entry: &QueuedEntry<T>, shard: Option<usize>, limits: Limits) -> Option<(usize, usize)> {
         let index = *self.open.get(&shard?)?;
         let (before, after) = (self.bundles[index].size(), self.bundles[index].size_with(entry));
-        (after <= self.bundle_bytes && self.bytes - before + after <= limits.bytes).then_some(index)
+        (after <= self.bundle_bytes && self.bytes - before + after <= limits.bytes).then_some((index, after))
     }
 }

@@ -53,14 +53,15 @@ impl<T> Accumulator<T> {
         self.counts.requests += 1;
         let entries = bundles.iter().map(Bundle::put_entry).collect();
         let bytes = bundles.iter().map(Bundle::size).sum();
-        self.flights.insert(flight, Flight { sent_at: now, bytes, bundles });
+        let oldest = bundles.iter().flat_map(Bundle::entries).map(QueuedEntry::age).min();
+        self.flights.insert(flight, Flight { sent_at: now, bytes, bundles, oldest });
         Some(Request { flight, entries })
     }
 
     /// When to check again if nothing happens before.
     pub(crate) fn wake(&self, now: Instant) -> Option<Instant> {
         let rested = self.resting.keys().next().map(|(until, _)| *until);
-        let ready = self.ready.values().next().map(|oldest| oldest.first.since);
+        let ready = self.ready.oldest().map(|oldest| oldest.first.since);
         let since = self.pacer.backlogs().filter_map(Backlog::since).chain(ready).min();
         let expires = since.map(|since| since + self.rules.timeout);
         let due = if self.suspects.is_empty() { self.due() } else { Some(now) };
@@ -74,10 +75,10 @@ impl<T> Accumulator<T> {
     pub(super) fn is_full(&self) -> bool {
         let shards = self.map.as_ref().map_or(0, ListedMap::open_shards).min(self.rules.request_records);
         let has_all_records = match self.rules.aggregate {
-            Some(bytes) if shards > 0 => self.ready_bytes >= shards * bytes,
+            Some(bytes) if shards > 0 => self.ready.bytes() >= shards * bytes,
             _ => self.ready.len() >= self.rules.request_records,
         };
-        has_all_records || self.ready_bytes >= self.rules.request_bytes
+        has_all_records || self.ready.bytes() >= self.rules.request_bytes
     }
 
     /// An idle sink lists no shards, except to finish with a split or merge.
@@ -87,7 +88,7 @@ impl<T> Accumulator<T> {
 
     /// When the next request is due.
     fn due(&self) -> Option<Instant> {
-        let ready = self.ready.values().next().map(|oldest| {
+        let ready = self.ready.oldest().map(|oldest| {
             let is_urgent = self.is_full() || oldest.first.ticket < self.skip_linger;
             if is_urgent { oldest.first.accepted } else { oldest.first.accepted + self.rules.linger }
         });
@@ -116,7 +117,7 @@ impl<T> Accumulator<T> {
     fn pack(&mut self, now: Instant) -> Vec<Bundle<T>> {
         let room = self.window.saturating_sub(self.bytes_under_way());
         let limits = Limits { records: self.rules.request_records, bytes: self.rules.request_bytes.min(room) };
-        let mut packed = Packed::new(self.rules.aggregate.unwrap_or_default());
+        let mut packed = Packed::new(self.ready.len().min(limits.records), self.rules.aggregate.unwrap_or_default());
         // Of an odd number, they get the larger half every other time: a request may hold one record only. They do not
         // get the last free request if they have all others.
         let is_last = self.has_one_request_left()
@@ -130,8 +131,7 @@ impl<T> Accumulator<T> {
 
     fn pack_ready(&mut self, packed: &mut Packed<T>, limits: Limits, now: Instant) {
         let mut passed = Vec::new();
-        while let Some((_, mut entry)) = self.ready.pop_first() {
-            self.ready_bytes -= entry.size();
+        while let Some(mut entry) = self.ready.pop() {
             let shard = predicted(self.map.as_ref(), &entry);
             if packed.fits(&entry, shard, limits) {
                 self.fill(&mut entry, packed.room(limits));
@@ -145,17 +145,13 @@ impl<T> Accumulator<T> {
             self.hold_paced(now);
         }
         for entry in passed {
-            self.make_ready(entry);
+            self.ready.push(entry);
         }
     }
 
     /// Hands ready entries to the pacer until the oldest one is free to go.
     fn hold_paced(&mut self, now: Instant) {
-        while let Some(oldest) = self.ready.first_entry()
-            && self.pacer.paces(oldest.get(), now)
-        {
-            let entry = oldest.remove();
-            self.ready_bytes -= entry.size();
+        while let Some(entry) = self.ready.pop_if(|oldest| self.pacer.paces(oldest, now)) {
             self.pacer.hold(entry, now);
         }
     }

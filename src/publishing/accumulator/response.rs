@@ -23,7 +23,7 @@ use crate::{
         service::{FailureKind, ServiceFailure},
     },
     kinesis::Put,
-    publishing::{record::Published, shard_map::ListAnswer, warning::Warning},
+    publishing::{error::PublishError, record::Published, shard_map::ListAnswer, warning::Warning},
 };
 
 /// How many unreadable responses end the retries of a record. Two repeats pass over a proxy that breaks a response.
@@ -39,7 +39,7 @@ pub(crate) type Answer = Result<Vec<Result<Put, ServiceFailure>>, ServiceFailure
 impl<T> Accumulator<T> {
     /// Takes the response to a request.
     pub(crate) fn answer(&mut self, flight: u64, answer: Answer, now: Instant) {
-        let Some(Flight { sent_at, bytes, bundles }) = self.flights.remove(&flight) else { return };
+        let Some(Flight { sent_at, bytes, bundles, .. }) = self.flights.remove(&flight) else { return };
         self.counts.answered += 1;
         let took = now.saturating_duration_since(sent_at);
         self.counts.call_time += took;
@@ -152,7 +152,7 @@ impl<T> Accumulator<T> {
 
     /// The entry, if it may be retried.
     fn again(&mut self, mut entry: QueuedEntry<T>, failure: &ServiceFailure, now: Instant) -> Option<QueuedEntry<T>> {
-        entry.last = Some(failure.clone());
+        entry.last = Some(Box::new(failure.clone()));
         let is_shard_full = entry.is_throttled() && self.pacer.throttled(&mut entry, now);
         // Longer pauses would leave a full shard idle. But short ones would use up limited attempts within a second.
         let stays_short = is_shard_full && self.rules.attempts == u32::MAX;
@@ -192,7 +192,7 @@ impl<T> Accumulator<T> {
         if let Some(queue) = entry.queue_id.and_then(|queue_id| self.queues.get_mut(&queue_id)) {
             entry.take_rest().into_iter().rev().for_each(|item| queue.push_front(item));
         }
-        self.make_ready(entry);
+        self.ready.push(entry);
     }
 
     fn stored(&mut self, bundle: Bundle<T>, put: &Put, now: Instant) {
@@ -201,7 +201,7 @@ impl<T> Accumulator<T> {
             self.pacer.stored(&entry, put.shard.as_str(), now);
             for item in entry.items() {
                 self.counts.published += 1;
-                self.counts.bytes += item.size() as u64;
+                self.counts.bytes += item.record.size() as u64;
             }
             self.settle(entry, Some(now), |_| {
                 Ok(Published {
@@ -226,7 +226,7 @@ impl<T> Accumulator<T> {
     /// Settles records that are not retried any more. Their key queue is free afterwards, unless the rest of the entry
     /// is still in it.
     pub(super) fn give_up(&mut self, mut entry: QueuedEntry<T>, now: Instant, frees_queue: bool) {
-        let (stream, attempts, source) = (Arc::clone(&self.stream), entry.attempts, entry.last.clone());
+        let (stream, attempts, source) = (Arc::clone(&self.stream), entry.attempts, entry.last.as_deref().cloned());
         entry.queue_id = entry.queue_id.filter(|_| frees_queue);
         self.settle(entry, None, |item| {
             Err(KinesisError::GaveUp {
@@ -255,7 +255,8 @@ impl<T> Accumulator<T> {
                 self.counts.failures.count(cause);
             }
             let AcceptedRecord { record, completion, .. } = *item;
-            self.settled.push(SettledRecord { record, completion, attempts, outcome });
+            let outcome = outcome.map_err(|cause| PublishError::new(record.into_outgoing(), attempts, cause));
+            self.settled.push(SettledRecord { completion, outcome });
         }
         let Some(queue_id) = queue_id else { return };
         let next = self.queues.get_mut(&queue_id).and_then(VecDeque::pop_front);
@@ -266,7 +267,7 @@ impl<T> Accumulator<T> {
         match next {
             Some(mut next) => {
                 next.since = next.since.max(turn.unwrap_or(since));
-                self.make_ready(QueuedEntry::new(Some(queue_id), next));
+                self.ready.push(QueuedEntry::new(Some(queue_id), next));
             }
             None => drop(self.queues.remove(&queue_id)),
         }

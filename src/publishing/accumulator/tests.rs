@@ -1,11 +1,13 @@
 //! Step by step: what the accumulator sends and settles.
 
-use md5::{Digest, Md5};
+use bytes::Bytes;
+use foldhash::fast::FixedState;
 
 use super::*;
 use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{Put, PutEntry},
+    publishing::{record::Outgoing, shard_map::HashKey},
 };
 
 #[cfg(feature = "kpl")]
@@ -57,11 +59,12 @@ impl Machine {
     }
 
     fn accept_one(&mut self, record: Outgoing) -> bool {
-        let (number, data) = (self.next, record.payload.clone());
+        let number = self.next;
         self.next += 1;
-        let hash = record.partition_key.bytes().map(u64::from).sum();
-        let key = u128::from_be_bytes(Md5::digest(&record.partition_key).into());
-        self.accumulator.accept((record, data), Route { key, hash, is_quiet: hash == QUIET }, number, self.now)
+        let upper = record.partition_key.bytes().map(u64::from).sum();
+        let key = FixedState::default().hash_one(&record.partition_key);
+        let route = Route { key, hash_key: HashKey { upper, lower: 0 }, is_quiet: upper == QUIET };
+        self.accumulator.accept(Prepared::new(record).unwrap(), route, number, self.now)
     }
 
     fn after(&mut self, time: Duration) -> &mut Self {
@@ -101,12 +104,15 @@ impl Machine {
 
     /// The settled records: number and result.
     fn settled(&mut self) -> Vec<String> {
-        let told = self.accumulator.settled().into_iter().map(|settled| match settled.outcome {
-            Ok(_) => format!("{} stored", settled.completion),
-            Err(KinesisError::Refused { .. }) => format!("{} refused", settled.completion),
-            Err(KinesisError::GaveUp { attempts, .. }) => format!("{} given up after {attempts}", settled.completion),
-            Err(error) => format!("{} {error}", settled.completion),
-        });
+        let told =
+            self.accumulator.settled().into_iter().map(|settled| match settled.outcome.map_err(KinesisError::from) {
+                Ok(_) => format!("{} stored", settled.completion),
+                Err(KinesisError::Refused { .. }) => format!("{} refused", settled.completion),
+                Err(KinesisError::GaveUp { attempts, .. }) => {
+                    format!("{} given up after {attempts}", settled.completion)
+                }
+                Err(error) => format!("{} {error}", settled.completion),
+            });
         told.collect()
     }
 }

@@ -19,8 +19,8 @@ use foldhash::fast::RandomState;
 use md5::{Digest, Md5};
 
 use crate::publishing::{
-    record::Outgoing,
-    shard_map::{Route, ShardKey},
+    prepared::Prepared,
+    shard_map::{HashKey, Route, ShardKey},
 };
 
 /// The number of parts of all hashes: the upper 12 bits of a hash.
@@ -41,15 +41,14 @@ const LEAST_CAPACITY: usize = 64 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::publishing) struct Destination {
     /// The hash of its partition key.
-    pub(super) key: u128,
-    /// The upper half of its hash key.
-    pub(super) hash: u64,
+    pub(super) key: u64,
+    pub(super) hash_key: HashKey,
 }
 
 impl Destination {
-    pub(in crate::publishing) fn of(record: &Outgoing) -> Self {
-        let digest = u128::from_be_bytes(Md5::digest(&record.partition_key).into());
-        Self { key: digest, hash: (record.explicit_hash_key.unwrap_or(digest) >> 64) as u64 }
+    pub(in crate::publishing) fn of(record: &Prepared) -> Self {
+        let digest = u128::from_be_bytes(Md5::digest(record.partition_key()).into());
+        Self { key: HashKey::from(digest).lower, hash_key: record.explicit_hash_key().unwrap_or(digest).into() }
     }
 }
 
@@ -78,7 +77,7 @@ pub(super) enum Room {
 pub(super) struct Shares {
     limit: usize,
     total: usize,
-    keys: HashMap<u128, usize, RandomState>,
+    keys: HashMap<u64, usize, RandomState>,
     shards: HashMap<ShardKey, usize, RandomState>,
     /// The shard that owns each part of the hashes.
     shard_of: Vec<ShardKey>,
@@ -99,7 +98,7 @@ impl Shares {
     }
 
     pub(super) fn room(&self, destination: Destination, bytes: usize) -> Room {
-        let shard = self.shard_of[range_of(destination.hash)];
+        let shard = self.shard_of[range_of(destination.hash_key.upper)];
         let held = held_by(&self.keys, &destination.key) + held_by(&self.shards, &shard);
         let free = self.limit.saturating_sub(self.total);
         if held > free || self.capacities.get(&shard).is_some_and(|capacity| held > *capacity) {
@@ -112,10 +111,10 @@ impl Shares {
     }
 
     pub(super) fn enter(&mut self, destination: Destination, bytes: usize) -> Reservation {
-        let shard = self.shard_of[range_of(destination.hash)];
+        let shard = self.shard_of[range_of(destination.hash_key.upper)];
         self.total += bytes;
         let of_key = self.keys.entry(destination.key).or_default();
-        let route = Route { key: destination.key, hash: destination.hash, is_quiet: *of_key == 0 };
+        let route = Route { key: destination.key, hash_key: destination.hash_key, is_quiet: *of_key == 0 };
         *of_key += bytes;
         *self.shards.entry(shard).or_default() += bytes;
         Reservation { route, shard, bytes }
@@ -128,7 +127,7 @@ impl Shares {
     }
 
     pub(super) fn learn(&mut self, held: Reservation, shard: &str) {
-        self.shard_of[range_of(held.route.hash)] = ShardKey::of(shard);
+        self.shard_of[range_of(held.route.hash_key.upper)] = ShardKey::of(shard);
     }
 
     pub(super) fn limit_shards(&mut self, capacities: impl Iterator<Item = (ShardKey, usize)>) {
@@ -163,25 +162,29 @@ fn take<K: Eq + Hash>(held: &mut HashMap<K, usize, RandomState>, hash: K, bytes:
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::publishing::record::Outgoing;
 
     // S1
     #[test]
     fn the_hash_of_a_record_is_that_of_its_key_unless_it_is_explicit() {
         // The MD5 of "x" is 9dd4e461268c8034f5c8564e155c67a6.
-        let by_key = Destination::of(&Outgoing::new("x", ""));
-        assert_eq!(by_key, Destination { key: 0x9dd4_e461_268c_8034_f5c8_564e_155c_67a6, hash: 0x9dd4_e461_268c_8034 });
-        let by_hash = Destination::of(&Outgoing::new("x", "").explicit_hash_key(u128::MAX));
-        assert_eq!(by_hash, Destination { hash: u64::MAX, ..by_key });
+        let of = |record| Destination::of(&Prepared::new(record).unwrap());
+        let (key, hash_key) = (0xf5c8_564e_155c_67a6, 0x9dd4_e461_268c_8034_f5c8_564e_155c_67a6_u128.into());
+        assert_eq!(of(Outgoing::new("x", "")), Destination { key, hash_key });
+        assert_eq!(of(Outgoing::new("x", "").explicit_hash_key(7)), Destination { key, hash_key: 7_u128.into() });
     }
 
     // P4
     #[test]
     fn a_shard_is_known_by_the_records_that_it_stored_and_corrected_by_later_ones() {
         let mut shares = Shares::new(1_000);
-        let (one, other) = (Destination { key: 1, hash: 1 << 52 }, Destination { key: 2, hash: 2 << 52 });
+        let (one, other) = (
+            Destination { key: 1, hash_key: (1_u128 << 116).into() },
+            Destination { key: 2, hash_key: (2_u128 << 116).into() },
+        );
         let held = shares.enter(one, 600);
         assert_eq!(shares.room(other, 10), Room::OverShare, "both are in one assumed shard");
-        assert_eq!(shares.room(Destination { hash: u64::MAX, ..other }, 10), Room::Free);
+        assert_eq!(shares.room(Destination { hash_key: u128::MAX.into(), ..other }, 10), Room::Free);
         shares.learn(held, "shardId-000000000000");
         assert_eq!((shares.room(one, 10), shares.room(other, 10)), (Room::OverShare, Room::OverShare));
         let stored = shares.enter(other, 0);

@@ -9,7 +9,6 @@ use crate::{
     kinesis::Service,
     publishing::{
         accumulator::{Answer, Request, SettledRecord},
-        error::PublishError,
         shard_map::{ListAnswer, ListRequest},
     },
     util::mutex::lock,
@@ -96,8 +95,7 @@ impl SinkShared {
             return;
         }
         let mut failures = Vec::new();
-        for SettledRecord { record, completion, attempts, outcome } in settled {
-            let outcome = outcome.map_err(|cause| PublishError::new(record, attempts, cause));
+        for SettledRecord { completion, outcome } in settled {
             failures.extend(completion.completion.resolve(outcome));
         }
         let mut state = lock(&self.state);

@@ -8,7 +8,7 @@ use crate::{
     kinesis::Service,
     publishing::{
         accumulator::{Accumulator, PublishRules, SettledRecord},
-        admission::{Admission, Reservation, WaitingTicket},
+        admission::{Admission, Destination, Reservation, WaitingTicket},
         completion::Completion,
         error::PublishError,
         prepared::Prepared,
@@ -60,10 +60,11 @@ impl SinkState {
     pub(super) fn submit(
         &mut self,
         prepared: Prepared,
+        destination: Destination,
         completion: Completion,
         now: Instant,
     ) -> (Option<WaitingTicket>, bool) {
-        let (destination, bytes) = (prepared.destination(), prepared.room());
+        let bytes = prepared.room();
         if let Some(held) = self.admission.try_enter(destination, bytes) {
             return (None, self.accept(WaitingRecord { prepared, completion }, held, now));
         }
@@ -132,6 +133,6 @@ impl SinkState {
         held: Reservation,
         now: Instant,
     ) -> bool {
-        self.accumulator.accept(prepared.into_parts(), held.route, PendingRecord { completion, held }, now)
+        self.accumulator.accept(prepared, held.route, PendingRecord { completion, held }, now)
     }
 }

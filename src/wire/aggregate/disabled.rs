@@ -6,11 +6,11 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NoAggregates<'a>(PhantomData<&'a str>);
+pub(crate) struct NoAggregates<'a>(PhantomData<&'a [u8]>);
 
 #[expect(clippy::unused_self, reason = "it has the signatures of `AggregateFormat`")]
 impl<'a> NoAggregates<'a> {
-    pub(crate) fn new(_: &'a str, _: Option<u128>) -> Self {
+    pub(crate) fn new(_: &'a [u8], _: Option<u128>) -> Self {
         Self(PhantomData)
     }
 

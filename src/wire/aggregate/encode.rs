@@ -46,13 +46,13 @@ struct EncodedUserRecord {
 /// The key and hash that some user records share.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AggregateFormat<'a> {
-    partition_key: &'a str,
+    partition_key: &'a [u8],
     explicit_hash_key: Option<u128>,
 }
 
 impl<'a> AggregateFormat<'a> {
-    pub(crate) fn new(partition_key: &'a str, explicit_hash_key: Option<u128>) -> Self {
-        Self { partition_key, explicit_hash_key }
+    pub(crate) fn new(partition_key: &'a (impl AsRef<[u8]> + ?Sized), explicit_hash_key: Option<u128>) -> Self {
+        Self { partition_key: partition_key.as_ref(), explicit_hash_key }
     }
 
     /// The size of an aggregate without records.
@@ -78,7 +78,7 @@ impl<'a> AggregateFormat<'a> {
         let mut blob = Vec::with_capacity(size);
         blob.extend_from_slice(MAGIC);
         for (format, _) in keys.clone() {
-            put_field(&mut blob, PARTITION_KEY, format.partition_key.as_bytes());
+            put_field(&mut blob, PARTITION_KEY, format.partition_key);
         }
         for hash in keys.clone().filter_map(|(format, _)| format.explicit_hash_key) {
             put_field(&mut blob, EXPLICIT_HASH_KEY, hash.to_string().as_bytes());
@@ -202,7 +202,8 @@ mod tests {
             let sizes = keys.clone().map(|(format, records)| format.among_others(records.map(<[u8]>::len)));
             prop_assert!(blob.len() <= MAGIC.len() + sizes.sum::<usize>() + TRAILER);
             let records = keys.flat_map(|(format, records)| {
-                let (key, hash) = (format.partition_key, format.explicit_hash_key.map(|_| format.partition_key));
+                let key = str::from_utf8(format.partition_key).unwrap();
+                let hash = format.explicit_hash_key.map(|_| key);
                 records.map(move |data| (key, hash, Bytes::copy_from_slice(data)))
             });
             prop_assert_eq!(blob, encode_with_keys(records));
