@@ -144,6 +144,10 @@ async fn aggregates_across_keys(kcl: Kcl) {
     let mut site = Site::new("across-keys", 1).await;
     let sink = site.sink_across_keys();
     site.put_through(&sink, 60).await;
+    // It begins before the split: on an empty table it lists shards with a filter, which the emulator ignores.
+    let mut worker = Worker::start(kcl, &site, &[HORIZON]);
+    worker.handled(60).await;
+
     let [parent] = &site.shards().await[..] else { panic!("one shard") };
     let [lower, upper] = &site.kinesis.split(&site.name, parent).await;
     site.put_through(&sink, 60).await;
@@ -152,7 +156,6 @@ async fn aggregates_across_keys(kcl: Kcl) {
     assert_eq!(sink.stats().retries, 60, "the aggregate that met the split was resent");
 
     // In each shard it handles exactly the records whose results name that shard: no gap, and no repeat.
-    let mut worker = Worker::start(kcl, &site, &[HORIZON]);
     worker.handled(180).await;
     assert_eq!(site.take_over_from(worker).await.count(), 180);
     assert_eq!(site.progress.open(), 0);

@@ -286,7 +286,8 @@ async fn a_refused_aggregate_is_halved_until_only_its_culprit_fails() {
 async fn throttled_shards_get_aggregates_at_the_rate_of_their_bytes() {
     let service = Quota { shards: |_| 2, ..Quota::one_shard(1_000, 1) }.service();
     service.list_with(|| Ok(even(2, |shard| format!("{shard} of 2")).collect()));
-    let results = service.publisher().1.publish_all(across_keys(), distinct(100_000)).await;
+    let records = (0..25_000).map(|number| Outgoing::new(number.to_string(), vec![b'.'; 400]));
+    let results = service.publisher().1.publish_all(across_keys(), records).await;
     assert!(results.iter().all(Result::is_ok));
     let bytes: usize = service.stored().iter().map(|entry| entry.data.len()).sum();
     let percent = bytes as u128 * 100_000 / (2 * BYTES as u128) / service.millis();
