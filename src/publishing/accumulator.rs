@@ -10,15 +10,15 @@
 //!                           └── the call failed: nothing goes out until the circuit opens
 //! ```
 //!
-//! `request` builds the next request. `response` decides which failed entries are sent again. `backoff` says how long
-//! an entry waits, and `entry` is what waits. `pacer` holds ready entries back while their shard throttles, with a
-//! `window` and a `backlog` for each such shard. `packed` is a request that is being built, and `bundle` one of its
-//! Kinesis records. `ready` holds the entries that may go out. `busy_key` notices that order limits the rate.
+//! `request` builds the next request from the `ready` entries: `packed` says what fits, and a `bundle` is one of its
+//! Kinesis records. `response` decides which entries are sent again. `backoff` says how long an entry waits, and
+//! `entry` is what waits. `pacer` holds ready entries back while their shard throttles, with a `window` and a `backlog`
+//! for each such shard. `busy_key` notices that order limits the rate.
 //!
 //! It does no I/O and has no clock: the caller passes the time. An *entry* is a record, or several aggregated records
-//! of one key. It becomes one Kinesis record, unless records are aggregated across keys.
-//! With ordering, a key has one entry that is ready, in flight, backing off or
-//! suspect; its other records queue behind. [`Accumulator::settled`] returns the settled records.
+//! of one key. It becomes one Kinesis record, unless records are aggregated across keys. With ordering, a key has one
+//! entry that is ready, in flight, backing off or suspect; its other records queue behind. [`Accumulator::settled`]
+//! returns the settled records.
 //!
 //! **Order is by partition key, with one record of a key in flight.** PutRecords promises no order and fails entries
 //! one by one, so anything faster could store a later record before an earlier one. A key queue is identified by the
@@ -77,7 +77,7 @@ mod response;
 mod tests;
 mod window;
 
-use self::backoff::Backoff;
+use self::{backoff::Backoff, response::FreedKey};
 pub(crate) use crate::publishing::accumulator::{request::Request, response::Answer};
 
 /// How records are sent. The setters of [`PublishTo`](crate::PublishTo) document each.
@@ -142,6 +142,8 @@ pub(crate) struct Accumulator<T> {
     skip_linger: u64,
     /// Records that wait behind another record of their key, by the hash of the key.
     queues: HashMap<u64, VecDeque<Box<AcceptedRecord<T>>>, foldhash::fast::RandomState>,
+    /// Empty, except while a response is taken.
+    freed: Vec<FreedKey>,
     ready: Ready<T>,
     /// Entries that wait for a throttled shard. They leave others their part of each request.
     pacer: Pacer<T>,
@@ -177,6 +179,7 @@ impl<T> Accumulator<T> {
             next_ticket: 0,
             skip_linger: 0,
             queues: HashMap::default(),
+            freed: Vec::new(),
             ready: Ready::new(),
             pacer: Pacer::new(),
             resting: BTreeMap::new(),

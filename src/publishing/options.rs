@@ -162,9 +162,9 @@ impl PublishTo {
     }
 
     /// Like [`aggregate`](Self::aggregate), but records of different keys share an aggregate if they belong to one
-    /// shard, as in the KPL. Kinesis bills and limits by the record, so this saves most with small records of many keys.
-    /// Off by default. [`aggregate_up_to`](Self::aggregate_up_to) sets the size. An aggregate holds what arrives for its
-    /// shard within the [`linger`](Self::linger), whose default becomes 100 ms. Order by key holds.
+    /// shard, as in the KPL. Kinesis bills and limits by the record, so this saves most with small records of many
+    /// keys. Off by default. [`aggregate_up_to`](Self::aggregate_up_to) sets the size. An aggregate holds what arrives
+    /// for its shard within the [`linger`](Self::linger), whose default becomes 100 ms. Order by key holds.
     ///
     /// ```
     /// # use kinesis_stream::PublishTo;
@@ -172,9 +172,9 @@ impl PublishTo {
     /// # drop(clicks);
     /// ```
     ///
-    /// **Permissions.** It needs `kinesis:ListShards`. Each sink, and each call of `publish_all`, lists the shards before
-    /// its first request and after a split or merge, and sends nothing meanwhile, for 3 s at most. While it has records,
-    /// it also lists every five minutes. `kinesis:DescribeStreamSummary` is optional: see `AUTO` below.
+    /// **Permissions.** It needs `kinesis:ListShards`. Each sink, and each call of `publish_all`, lists the shards
+    /// before its first request and after a split or merge, and sends nothing meanwhile, for 3 s at most. While it has
+    /// records, it also lists every five minutes. `kinesis:DescribeStreamSummary` is optional: see `AUTO` below.
     ///
     /// **Splits and merges.** An aggregate that was under way during a split may land in a shard that does not own all
     /// of its records. The KCL drops such an aggregate, so the sink sends all of its records again, before later ones

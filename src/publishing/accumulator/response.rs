@@ -4,15 +4,10 @@
 //! record among five hundred, and only the culprit fails. Halving also finds the request size that a smaller server
 //! accepts.
 //!
-//! **An aggregate with a record that belongs to another shard is resent whole.** The KCL drops all of such an aggregate,
-//! also the records that are in the right shard. The keys stay blocked until then, so their order holds.
+//! **An aggregate with a record that belongs to another shard is resent whole.** The KCL drops all of it, also the
+//! records that are in the right shard. The keys stay blocked until then, so their order holds.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    mem, slice,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, iter, mem, slice, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
@@ -35,6 +30,16 @@ const SLOW: Duration = Duration::from_secs(5);
 
 /// The response of PutRecords: one result for each entry, in order, or one failure for all.
 pub(crate) type Answer = Result<Vec<Result<Put, ServiceFailure>>, ServiceFailure>;
+
+/// A key whose entry is settled.
+#[derive(Debug)]
+pub(super) struct FreedKey {
+    queue_id: u64,
+    /// When the delivery timeout of its next record begins, at the earliest.
+    since: Instant,
+    /// The service answered the first attempt, and the entry was not paced.
+    was_unhindered: bool,
+}
 
 impl<T> Accumulator<T> {
     /// Takes the response to a request.
@@ -91,6 +96,7 @@ impl<T> Accumulator<T> {
             for (bundle, put) in mem::take(&mut self.unconfirmed) {
                 self.placed(bundle, put, now);
             }
+            self.advance_keys();
         }
     }
 
@@ -110,6 +116,7 @@ impl<T> Accumulator<T> {
                 }
             }
         }
+        self.advance_keys();
         let mut pauses = BTreeMap::new();
         for entry in failed {
             if entry.first.since + self.rules.timeout <= now {
@@ -166,7 +173,8 @@ impl<T> Accumulator<T> {
         Some(entry)
     }
 
-    /// The service has stored a bundle. Its records are published if every reader will deliver them.
+    /// The service has stored a bundle. Its records are published if every reader will deliver them. Call
+    /// `advance_keys` afterwards.
     fn placed(&mut self, bundle: Bundle<T>, put: Put, now: Instant) {
         let Some(map) = &mut self.map else { return self.stored(bundle, &put, now) };
         map.learn(bundle.first.hash_key(), &put.shard, now);
@@ -203,7 +211,7 @@ impl<T> Accumulator<T> {
                 self.counts.published += 1;
                 self.counts.bytes += item.record.size() as u64;
             }
-            self.settle(entry, Some(now), |_| {
+            self.settle_records(entry, Some(now), |_| {
                 Ok(Published {
                     shard: put.shard.clone(),
                     sequence_number: put.sequence_number.clone(),
@@ -242,11 +250,22 @@ impl<T> Accumulator<T> {
     /// service answered: the delivery timeout of that next record begins then, since it could not be sent before.
     pub(super) fn settle(
         &mut self,
+        entry: QueuedEntry<T>,
+        turn: Option<Instant>,
+        outcome: impl FnMut(&AcceptedRecord<T>) -> Result<Published, KinesisError>,
+    ) {
+        self.settle_records(entry, turn, outcome);
+        self.advance_keys();
+    }
+
+    /// The first half of [`settle`](Self::settle): the key queue stays blocked until `advance_keys`.
+    fn settle_records(
+        &mut self,
         mut entry: QueuedEntry<T>,
         turn: Option<Instant>,
         mut outcome: impl FnMut(&AcceptedRecord<T>) -> Result<Published, KinesisError>,
     ) {
-        let was_unhindered = entry.attempts == 1 && entry.slot.is_none();
+        let was_unhindered = turn.is_some() && entry.attempts == 1 && entry.slot.is_none();
         self.pacer.vacate(&mut entry);
         let (queue_id, attempts, since) = (entry.queue_id, entry.attempts, entry.first.since);
         for item in entry.into_items() {
@@ -258,18 +277,29 @@ impl<T> Accumulator<T> {
             let outcome = outcome.map_err(|cause| PublishError::new(record.into_outgoing(), attempts, cause));
             self.settled.push(SettledRecord { completion, outcome });
         }
-        let Some(queue_id) = queue_id else { return };
-        let next = self.queues.get_mut(&queue_id).and_then(VecDeque::pop_front);
-        let is_limited_by_order = next.is_some() && was_unhindered && self.has_too_few_keys();
-        if self.busy_key.settled(queue_id, turn.filter(|_| is_limited_by_order)) {
-            self.warning = Some(Warning::BusyKeys);
-        }
-        match next {
-            Some(mut next) => {
-                next.since = next.since.max(turn.unwrap_or(since));
-                self.ready.push(QueuedEntry::new(Some(queue_id), next));
+        let since = turn.unwrap_or(since);
+        self.freed.extend(queue_id.map(|queue_id| FreedKey { queue_id, since, was_unhindered }));
+    }
+
+    /// Makes the next record of each freed key ready. Nearly every step misses the cache. In short loops of their own
+    /// the misses overlap, which saves a tenth of a sink's CPU.
+    fn advance_keys(&mut self) {
+        let freed = mem::take(&mut self.freed);
+        let mut next: Vec<_> = freed.iter().map(|key| self.queues.get_mut(&key.queue_id)?.pop_front()).collect();
+        for (key, next) in iter::zip(&freed, &mut next) {
+            if let Some(next) = next {
+                next.since = next.since.max(key.since);
             }
-            None => drop(self.queues.remove(&queue_id)),
+        }
+        for (FreedKey { queue_id, since, was_unhindered }, next) in iter::zip(freed, next) {
+            let is_limited_by_order = next.is_some() && was_unhindered && self.has_too_few_keys();
+            if self.busy_key.settled(queue_id, is_limited_by_order.then_some(since)) {
+                self.warning = Some(Warning::BusyKeys);
+            }
+            match next {
+                Some(next) => self.ready.push(QueuedEntry::new(Some(queue_id), next)),
+                None => drop(self.queues.remove(&queue_id)),
+            }
         }
     }
 
