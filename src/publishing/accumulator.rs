@@ -10,13 +10,15 @@
 //!                           └── the call failed: nothing goes out until the circuit opens
 //! ```
 //!
-//! `request` builds the next request. `response` decides which failed entries are sent again. `backoff` says how long
-//! an entry waits, and `entry` is what waits. `pacer` holds ready entries back while their shard throttles, with a
-//! `window` and a `backlog` for each such shard.
+//! `request` builds the next request from the `ready` entries: `packed` says what fits, and a `bundle` is one of its
+//! Kinesis records. `response` decides which entries are sent again. `backoff` says how long an entry waits, and
+//! `entry` is what waits. `pacer` holds ready entries back while their shard throttles, with a `window` and a `backlog`
+//! for each such shard. `busy_key` notices that order limits the rate.
 //!
-//! It does no I/O and has no clock: the caller passes the time. An *entry* becomes one entry of a request: a record, or
-//! several aggregated records of one key. With ordering, a key has one entry that is ready, in flight, backing off or
-//! suspect; its other records queue behind. [`Accumulator::settled`] returns the settled records.
+//! It does no I/O and has no clock: the caller passes the time. An *entry* is a record, or several aggregated records
+//! of one key. It becomes one Kinesis record, unless records are aggregated across keys. With ordering, a key has one
+//! entry that is ready, in flight, backing off or suspect; its other records queue behind. [`Accumulator::settled`]
+//! returns the settled records.
 //!
 //! **Order is by partition key, with one record of a key in flight.** PutRecords promises no order and fails entries
 //! one by one, so anything faster could store a later record before an earlier one. A key queue is identified by the
@@ -36,36 +38,46 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::{
     error::KinesisError,
+    kinesis::Put,
     publishing::{
         accumulator::{
             backlog::Backlog,
+            bundle::Bundle,
+            busy_key::BusyKey,
             entry::{AcceptedRecord, QueuedEntry},
             pacer::Pacer,
+            ready::Ready,
         },
+        error::PublishError,
         missing_stream::MissingStream,
-        record::{Outgoing, PublishOrder, Published},
-        shard_map::{Route, ShardKey},
+        prepared::Prepared,
+        record::{PublishOrder, Published},
+        shard_map::{ListedMap, Route, ShardKey},
         stats::{PublishFailures, PublishStats},
+        warning::Warning,
     },
     util::circuit::Circuit,
 };
 
 mod backlog;
 mod backoff;
+mod bundle;
+mod busy_key;
 mod entry;
 mod pacer;
+mod packed;
+mod ready;
 mod request;
 mod response;
 #[cfg(test)]
 mod tests;
 mod window;
 
-use self::backoff::Backoff;
+use self::{backoff::Backoff, response::FreedKey};
 pub(crate) use crate::publishing::accumulator::{request::Request, response::Answer};
 
 /// How records are sent. The setters of [`PublishTo`](crate::PublishTo) document each.
@@ -80,15 +92,15 @@ pub(crate) struct PublishRules {
     pub(crate) attempts: u32,
     /// How large an aggregate may be; none if there are to be none.
     pub(crate) aggregate: Option<usize>,
+    /// Whether records of different keys may share an aggregate.
+    pub(crate) across_keys: bool,
 }
 
-/// A record with its result. `T` is the value that was accepted with it.
+/// The result of a record. `T` is the value that was accepted with it.
 #[derive(Debug)]
 pub(crate) struct SettledRecord<T> {
-    pub(crate) record: Outgoing,
     pub(crate) completion: T,
-    pub(crate) attempts: u32,
-    pub(crate) outcome: Result<Published, KinesisError>,
+    pub(crate) outcome: Result<Published, PublishError>,
 }
 
 /// Counters since the start. [`PublishStats`] explains them.
@@ -109,7 +121,15 @@ struct PublishCounts {
 struct Flight<T> {
     sent_at: Instant,
     bytes: usize,
-    entries: Vec<QueuedEntry<T>>,
+    bundles: Vec<Bundle<T>>,
+    /// The [age](QueuedEntry::age) of its oldest entry.
+    oldest: Option<(u64, Instant)>,
+}
+
+impl<T> Flight<T> {
+    fn entries(&self) -> impl Iterator<Item = &QueuedEntry<T>> {
+        self.bundles.iter().flat_map(Bundle::entries)
+    }
 }
 
 /// See the module.
@@ -117,21 +137,24 @@ struct Flight<T> {
 pub(crate) struct Accumulator<T> {
     stream: Arc<str>,
     rules: PublishRules,
-    hasher: RandomState,
     next_ticket: u64,
     /// Records before this ticket do not linger.
     skip_linger: u64,
     /// Records that wait behind another record of their key, by the hash of the key.
     queues: HashMap<u64, VecDeque<Box<AcceptedRecord<T>>>, foldhash::fast::RandomState>,
-    /// By ticket: the oldest goes first.
-    ready: BTreeMap<u64, QueuedEntry<T>>,
-    ready_bytes: usize,
+    /// Empty, except while a response is taken.
+    freed: Vec<FreedKey>,
+    ready: Ready<T>,
     /// Entries that wait for a throttled shard. They leave others their part of each request.
     pacer: Pacer<T>,
     /// Failed entries, by the time at which they are ready again.
     resting: BTreeMap<(Instant, u64), QueuedEntry<T>>,
     /// Halves of refused requests: one record may have caused the refusal.
-    suspects: VecDeque<Vec<QueuedEntry<T>>>,
+    suspects: VecDeque<Vec<Bundle<T>>>,
+    /// None unless records are aggregated across keys.
+    map: Option<ListedMap>,
+    /// Aggregates in a shard that the map lacks. They wait for a listing to tell its range.
+    unconfirmed: Vec<(Bundle<T>, Put)>,
     flights: BTreeMap<u64, Flight<T>>,
     next_flight: u64,
     /// The most bytes that may be in flight. On a slow network, more of them would make all requests time out.
@@ -141,21 +164,23 @@ pub(crate) struct Accumulator<T> {
     backoff: Backoff,
     settled: Vec<SettledRecord<T>>,
     counts: PublishCounts,
+    busy_key: BusyKey,
+    warning: Option<Warning>,
 }
 
 impl<T> Accumulator<T> {
     pub(crate) fn new(stream: Arc<str>, rules: PublishRules) -> Self {
-        let hasher = RandomState::new();
-        let backoff = Backoff::new(hasher.hash_one(&stream));
+        let backoff = Backoff::new(RandomState::new().hash_one(&stream));
         Self {
             stream,
+            map: rules.across_keys.then(|| ListedMap::new(rules.timeout)),
+            unconfirmed: Vec::new(),
             rules,
-            hasher,
             next_ticket: 0,
             skip_linger: 0,
             queues: HashMap::default(),
-            ready: BTreeMap::new(),
-            ready_bytes: 0,
+            freed: Vec::new(),
+            ready: Ready::new(),
             pacer: Pacer::new(),
             resting: BTreeMap::new(),
             suspects: VecDeque::new(),
@@ -167,6 +192,8 @@ impl<T> Accumulator<T> {
             backoff,
             settled: Vec::new(),
             counts: PublishCounts::default(),
+            busy_key: BusyKey::default(),
+            warning: None,
         }
     }
 
@@ -174,19 +201,13 @@ impl<T> Accumulator<T> {
         Arc::clone(&self.stream)
     }
 
-    /// Accepts a record. `data` is its payload in the envelope of its headers. Returns whether the sender should check.
-    pub(super) fn accept(
-        &mut self,
-        (record, data): (Outgoing, Bytes),
-        route: Route,
-        completion: T,
-        now: Instant,
-    ) -> bool {
+    /// Accepts a record. Returns whether the sender should check.
+    pub(super) fn accept(&mut self, record: Prepared, route: Route, completion: T, now: Instant) -> bool {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
-        let item = Box::new(AcceptedRecord { ticket, record, data, route, accepted: now, since: now, completion });
+        let item = Box::new(AcceptedRecord { ticket, record, route, accepted: now, since: now, completion });
         let queue_id = match self.rules.order {
-            PublishOrder::ByKey => Some(self.hasher.hash_one(&item.record.partition_key)),
+            PublishOrder::ByKey => Some(route.key),
             PublishOrder::Relaxed => None,
         };
         if let Some(queue_id) = queue_id {
@@ -199,7 +220,7 @@ impl<T> Accumulator<T> {
             }
         }
         let (was_idle, was_full) = (self.ready.is_empty(), self.is_full());
-        self.make_ready(QueuedEntry::new(queue_id, item));
+        self.ready.push(QueuedEntry::new(queue_id, item));
         was_idle || self.is_full() && !was_full
     }
 
@@ -211,7 +232,7 @@ impl<T> Accumulator<T> {
 
     /// Whether the oldest ready record lingers.
     pub(crate) fn lingers(&self) -> bool {
-        self.ready.keys().next().is_some_and(|oldest| *oldest >= self.skip_linger)
+        self.ready.oldest().is_some_and(|oldest| oldest.first.ticket >= self.skip_linger)
     }
 
     /// Expires records that are too old, and makes entries ready whose backoff is over.
@@ -219,6 +240,10 @@ impl<T> Accumulator<T> {
     /// Only the oldest ready entry is looked at. Its time may have begun later than that of others, if it waited for
     /// long behind its key. In an outage, these expire later by that wait.
     pub(crate) fn pass(&mut self, now: Instant) {
+        if let Some(map) = &mut self.map {
+            map.pass(now);
+            self.confirm(now);
+        }
         while let Some(rested) = self.resting.first_entry().filter(|rested| rested.key().0 <= now) {
             let entry = rested.remove();
             self.retry(entry, now);
@@ -226,11 +251,7 @@ impl<T> Accumulator<T> {
         for entry in self.pacer.pass(self.rules.timeout, now) {
             self.expire(entry, now);
         }
-        while let Some(oldest) = self.ready.first_entry()
-            && oldest.get().first.since + self.rules.timeout <= now
-        {
-            let entry = oldest.remove();
-            self.ready_bytes -= entry.size();
+        while let Some(entry) = self.ready.pop_if(|oldest| oldest.first.since + self.rules.timeout <= now) {
             self.expire(entry, now);
         }
     }
@@ -240,9 +261,14 @@ impl<T> Accumulator<T> {
         mem::take(&mut self.settled)
     }
 
+    /// What to warn of since the last call.
+    pub(super) fn warning(&mut self) -> Option<Warning> {
+        self.warning.take().or_else(|| self.map.as_mut()?.warning())
+    }
+
     /// The lowest open ticket, or the next one: every record before it is settled.
     pub(crate) fn open_from(&self) -> u64 {
-        self.oldest().map_or(self.next_ticket, |oldest| oldest.ticket)
+        self.oldest().map_or(self.next_ticket, |(ticket, _)| ticket)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -250,6 +276,7 @@ impl<T> Accumulator<T> {
             && self.pacer.backlogs().all(|backlog| backlog.oldest().is_none())
             && self.resting.is_empty()
             && self.suspects.is_empty()
+            && self.unconfirmed.is_empty()
             && self.flights.is_empty()
     }
 
@@ -272,23 +299,22 @@ impl<T> Accumulator<T> {
             in_flight: self.next_ticket - published - failed,
             in_flight_bytes: 0,
             waiting: 0,
-            oldest: self.oldest().map(|oldest| now.saturating_duration_since(oldest.accepted)),
+            oldest: self.oldest().map(|(_, accepted)| now.saturating_duration_since(accepted)),
         }
     }
 
     /// Settles all open records with this error: the sender has ended.
     pub(crate) fn abandon(&mut self, error: &KinesisError) {
         let resting = mem::take(&mut self.resting).into_values();
-        let ready = mem::take(&mut self.ready).into_values().chain(self.pacer.drain());
-        let flights = mem::take(&mut self.flights).into_values().flat_map(|flight| flight.entries);
+        let flights = mem::take(&mut self.flights).into_values().flat_map(|flight| flight.bundles);
         let suspects = mem::take(&mut self.suspects).into_iter().flatten();
-        let entries: Vec<_> = resting.chain(ready).chain(flights).chain(suspects).collect();
-        self.ready_bytes = 0;
+        let unconfirmed = mem::take(&mut self.unconfirmed).into_iter().map(|(bundle, _)| bundle);
+        let sent = flights.chain(suspects).chain(unconfirmed).flat_map(Bundle::into_entries);
+        let entries: Vec<_> = resting.chain(self.pacer.drain()).chain(sent).collect();
         for entry in entries {
             self.settle(entry, None, |_| Err(error.clone()));
         }
-        while let Some((_, entry)) = self.ready.pop_first() {
-            self.ready_bytes -= entry.size();
+        while let Some(entry) = self.ready.pop() {
             self.settle(entry, None, |_| Err(error.clone()));
         }
     }
@@ -299,15 +325,17 @@ impl<T> Accumulator<T> {
         self.pacer.capacities(self.rules.timeout / 4, now)
     }
 
-    /// The head of a queue is always older than the records behind it.
-    fn oldest(&self) -> Option<&AcceptedRecord<T>> {
-        let ready = self.ready.values().take(1).chain(self.pacer.backlogs().filter_map(Backlog::oldest));
-        let entries = ready.chain(self.resting.values()).chain(self.flying());
-        entries.map(|entry| &*entry.first).min_by_key(|first| first.ticket)
+    /// The ticket of the oldest open record, and when it was accepted. The head of a queue is always older than the
+    /// records behind it.
+    fn oldest(&self) -> Option<(u64, Instant)> {
+        let ready = self.ready.oldest().into_iter().chain(self.pacer.backlogs().filter_map(Backlog::oldest));
+        let bundles = self.suspects.iter().flatten().chain(self.unconfirmed.iter().map(|(bundle, _)| bundle));
+        let entries = ready.chain(self.resting.values()).chain(bundles.flat_map(Bundle::entries));
+        entries.map(QueuedEntry::age).chain(self.flights.values().filter_map(|flight| flight.oldest)).min()
     }
 
-    fn flying(&self) -> impl Iterator<Item = &QueuedEntry<T>> {
-        self.flights.values().map(|flight| &flight.entries).chain(&self.suspects).flatten()
+    fn waits_for_listing(&self) -> bool {
+        self.map.as_ref().is_some_and(|map| map.waits_until().is_some())
     }
 
     /// Queues an entry for its next attempt.
@@ -316,13 +344,8 @@ impl<T> Accumulator<T> {
         if entry.is_throttled() {
             self.pacer.hold(entry, now);
         } else {
-            self.make_ready(entry);
+            self.ready.push(entry);
         }
-    }
-
-    fn make_ready(&mut self, entry: QueuedEntry<T>) {
-        self.ready_bytes += entry.size();
-        self.ready.insert(entry.first.ticket, entry);
     }
 
     /// Settles the records of an entry that are too old. The rest is ready again.

@@ -1,11 +1,17 @@
 //! Which shard owns a hash, as far as responses have told. Pure.
 //!
-//! **No call lists the shards.** A response names the shard of each stored record. A shard owns one range of hashes, so
+//! **Pacing needs no listing.** A response names the shard of each stored record. A shard owns one range of hashes, so
 //! it owns everything between two of its records. A split or a merge corrects itself with the next responses.
+//!
+//! Aggregates of several keys need the exact ranges: `listed` has them.
 
 use std::{collections::BTreeMap, hash::BuildHasher};
 
 use foldhash::fast::FixedState;
+
+mod listed;
+
+pub(super) use self::listed::{LONGEST_WAIT, ListAnswer, ListRequest, ListedMap};
 
 /// Bounds the memory if a server does not assign shards by hash.
 const MOST_RANGES: usize = 1 << 16;
@@ -24,11 +30,32 @@ impl ShardKey {
     }
 }
 
-/// What decides where a record waits if its shard is throttled.
+/// The hash key of a record. A `u128` would pad each record that waits to its alignment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct HashKey {
+    pub(super) upper: u64,
+    pub(super) lower: u64,
+}
+
+impl From<u128> for HashKey {
+    #[expect(clippy::cast_possible_truncation, reason = "each half is kept")]
+    fn from(number: u128) -> Self {
+        Self { upper: (number >> 64) as u64, lower: number as u64 }
+    }
+}
+
+impl From<HashKey> for u128 {
+    fn from(HashKey { upper, lower }: HashKey) -> Self {
+        Self::from(upper) << 64 | Self::from(lower)
+    }
+}
+
+/// What decides where a record waits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Route {
-    /// The upper half of its hash key.
-    pub(super) hash: u64,
+    /// The hash of its partition key.
+    pub(super) key: u64,
+    pub(super) hash_key: HashKey,
     /// The sink held no other record of its key when it accepted this one.
     pub(super) is_quiet: bool,
 }

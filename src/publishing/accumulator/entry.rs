@@ -1,42 +1,33 @@
-//! One entry of a request: a record, or aggregated records.
+//! What one key has under way: a record, or aggregated records.
 
-use std::iter;
+use std::{iter, mem};
 
-use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
 use crate::{
     error::service::{FailureKind, ServiceFailure},
-    kinesis::PutEntry,
     publishing::{
-        prepared::LEAST_COST,
-        record::Outgoing,
+        prepared::{LEAST_COST, Prepared},
         shard_map::{Route, ShardKey},
     },
     wire::aggregate::AggregateFormat,
 };
+
+/// After this many aggregates in a wrong shard, a record is sent plain.
+const MISPLACED_LIMIT: u8 = 2;
 
 /// An accepted record. It is boxed because it moves through several collections.
 #[derive(Debug)]
 pub(super) struct AcceptedRecord<T> {
     /// Grows with every accepted record.
     pub(super) ticket: u64,
-    pub(super) record: Outgoing,
-    /// The payload in the envelope of its headers.
-    pub(super) data: Bytes,
+    pub(super) record: Prepared,
     pub(super) route: Route,
     pub(super) accepted: Instant,
     /// Since when it may be sent: since it was accepted, or since the service stored or refused the record before it in
     /// its key. The delivery timeout counts from then on. Waiting for a shard that stores others postpones it.
     pub(super) since: Instant,
     pub(super) completion: T,
-}
-
-impl<T> AcceptedRecord<T> {
-    /// In bytes, as the service counts.
-    pub(super) fn size(&self) -> usize {
-        self.data.len() + self.record.partition_key.len()
-    }
 }
 
 /// The part of a shard's window that an entry takes while it is in flight or backs off.
@@ -64,21 +55,24 @@ pub(super) struct QueuedEntry<T> {
     pub(super) slot: Option<Slot>,
     /// How many responses to it could not be read. Each of these requests may have stored it.
     pub(super) unreadable: u32,
+    /// How many times it was stored in an aggregate that readers may drop.
+    pub(super) misplaced: u8,
     /// The last failure.
-    pub(super) last: Option<ServiceFailure>,
+    pub(super) last: Option<Box<ServiceFailure>>,
 }
 
 impl<T> QueuedEntry<T> {
     pub(super) fn new(queue_id: Option<u64>, first: Box<AcceptedRecord<T>>) -> Self {
         Self {
             queue_id,
-            size: first.size(),
+            size: first.record.size(),
             first,
             rest: Vec::new(),
             attempts: 0,
             backoff_step: 0,
             slot: None,
             unreadable: 0,
+            misplaced: 0,
             last: None,
         }
     }
@@ -92,8 +86,17 @@ impl<T> QueuedEntry<T> {
         self.size.max(LEAST_COST)
     }
 
+    /// The ticket of its first record, and when that was accepted.
+    pub(super) fn age(&self) -> (u64, Instant) {
+        (self.first.ticket, self.first.accepted)
+    }
+
     pub(super) fn hash(&self) -> u64 {
-        self.first.route.hash
+        self.first.route.hash_key.upper
+    }
+
+    pub(super) fn hash_key(&self) -> u128 {
+        self.first.route.hash_key.into()
     }
 
     pub(super) fn extend_timeout(&mut self, by: Duration) {
@@ -106,10 +109,24 @@ impl<T> QueuedEntry<T> {
         self.last.as_ref().is_some_and(|failure| failure.kind() == FailureKind::Throttled)
     }
 
-    pub(super) fn entry(&self) -> PutEntry {
-        let Outgoing { partition_key, explicit_hash_key, .. } = &self.first.record;
-        let data = if self.rest.is_empty() { self.first.data.clone() } else { self.aggregated() };
-        PutEntry { partition_key: partition_key.clone(), explicit_hash_key: *explicit_hash_key, data }
+    pub(super) fn format(&self) -> AggregateFormat<'_> {
+        AggregateFormat::new(self.first.record.partition_key(), self.first.record.explicit_hash_key())
+    }
+
+    /// The most bytes that it adds to an aggregate of several keys.
+    pub(super) fn size_in_bundle(&self) -> usize {
+        self.format().among_others(self.items().map(|item| item.record.data().len()))
+    }
+
+    /// Whether it may be aggregated. A plain record is in the right place in any shard, so this ends all resending.
+    pub(super) fn may_aggregate(&self) -> bool {
+        self.misplaced < MISPLACED_LIMIT
+    }
+
+    /// Takes out all records but the first.
+    pub(super) fn take_rest(&mut self) -> Vec<Box<AcceptedRecord<T>>> {
+        self.size = self.first.record.size();
+        mem::take(&mut self.rest)
     }
 
     /// The number of records.
@@ -127,14 +144,14 @@ impl<T> QueuedEntry<T> {
 
     /// Splits before the first record that does not match. The older part comes first.
     pub(super) fn split_at(self, matches: impl Fn(&AcceptedRecord<T>) -> bool) -> (Option<Self>, Option<Self>) {
-        let Self { queue_id, attempts, backoff_step, unreadable, .. } = self;
+        let Self { queue_id, attempts, backoff_step, unreadable, misplaced, .. } = self;
         let last = self.last.clone();
         let mut older: Vec<_> = self.into_items().collect();
         let later = older.split_off(older.iter().position(|item| !matches(item)).unwrap_or(older.len()));
         let entry = |items: Vec<Box<AcceptedRecord<T>>>| {
             let mut items = items.into_iter();
-            let mut entry =
-                Self { attempts, backoff_step, unreadable, last: last.clone(), ..Self::new(queue_id, items.next()?) };
+            let first = Self::new(queue_id, items.next()?);
+            let mut entry = Self { attempts, backoff_step, unreadable, misplaced, last: last.clone(), ..first };
             items.for_each(|item| entry.add(item));
             Some(entry)
         };
@@ -144,8 +161,8 @@ impl<T> QueuedEntry<T> {
     /// Whether a record has the same key and hash, and fits into an aggregate of this size.
     pub(super) fn can_add(&self, item: &AcceptedRecord<T>, limit: usize) -> bool {
         let (mine, other) = (&self.first.record, &item.record);
-        mine.partition_key == other.partition_key
-            && mine.explicit_hash_key == other.explicit_hash_key
+        mine.partition_key() == other.partition_key()
+            && mine.explicit_hash_key() == other.explicit_hash_key()
             && self.size_with(item) <= limit
     }
 
@@ -155,19 +172,12 @@ impl<T> QueuedEntry<T> {
     }
 
     fn size_with(&self, item: &AcceptedRecord<T>) -> usize {
-        let Outgoing { partition_key, explicit_hash_key, .. } = &self.first.record;
-        let format = AggregateFormat::new(partition_key, *explicit_hash_key);
+        let format = self.format();
         let so_far = if self.rest.is_empty() {
-            partition_key.len() + format.empty() + format.record(self.first.data.len())
+            self.first.record.partition_key().len() + format.empty() + format.record(self.first.record.data().len())
         } else {
             self.size
         };
-        so_far.saturating_add(format.record(item.data.len()))
-    }
-
-    fn aggregated(&self) -> Bytes {
-        let Outgoing { partition_key, explicit_hash_key, .. } = &self.first.record;
-        let records = self.items().map(|item| item.data.clone());
-        AggregateFormat::new(partition_key, *explicit_hash_key).encode(records)
+        so_far.saturating_add(format.record(item.record.data().len()))
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     kinesis::Service,
     publishing::{
         accumulator::{Answer, Request, SettledRecord},
-        error::PublishError,
+        shard_map::{ListAnswer, ListRequest},
     },
     util::mutex::lock,
 };
@@ -17,6 +17,7 @@ use crate::{
 /// The sender's next step.
 pub(in crate::publishing) struct SenderStep {
     pub(in crate::publishing) requests: Vec<Request>,
+    pub(in crate::publishing) listing: Option<ListRequest>,
     pub(in crate::publishing) service: Option<Arc<dyn Service>>,
     pub(in crate::publishing) wake: Option<Instant>,
     /// Nothing is left to send, and no handle remains.
@@ -30,19 +31,30 @@ impl SinkShared {
         let mut state = lock(&self.state);
         state.accumulator.pass(now);
         let settled = state.settled(now);
+        let listing = state.accumulator.take_listing(now);
         let mut requests = Vec::new();
         while let Some(request) = state.accumulator.take(now) {
             requests.push(request);
         }
         let step = SenderStep {
             requests,
+            listing,
             service: state.service.clone(),
             wake: state.accumulator.wake(now),
             is_done: state.is_closed && state.accumulator.is_empty(),
         };
+        let warning = state.accumulator.warning();
         drop(state);
+        if let Some(warning) = warning {
+            warning.log(&self.connection, &self.stream);
+        }
         self.tell(settled);
         step
+    }
+
+    /// Takes the answer to a listing of the shards.
+    pub(in crate::publishing) fn listed(&self, answer: ListAnswer) {
+        lock(&self.state).accumulator.listed(answer, Instant::now());
     }
 
     /// Takes a response.
@@ -83,8 +95,7 @@ impl SinkShared {
             return;
         }
         let mut failures = Vec::new();
-        for SettledRecord { record, completion, attempts, outcome } in settled {
-            let outcome = outcome.map_err(|cause| PublishError::new(record, attempts, cause));
+        for SettledRecord { completion, outcome } in settled {
             failures.extend(completion.completion.resolve(outcome));
         }
         let mut state = lock(&self.state);
