@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use futures::{
     FutureExt, StreamExt,
-    future::{BoxFuture, join},
+    future::{BoxFuture, try_join},
     stream::FuturesUnordered,
 };
 use tokio::{
@@ -107,7 +107,11 @@ async fn list(service: Arc<dyn Service>, shared: &SinkShared, ListRequest { desc
         let describe = describes.then(|| shared.connection.describes.shared(&*service, &shared.stream))?;
         Some(timeout(LONGEST_WAIT / 2, describe).await.ok()?.result.ok()?.ignores_keys)
     };
-    let (shards, ignores_keys) = join(all_shards(&*service, &shared.stream), ignores_keys).await;
+    // A stream that ignores keys needs no map, and that news must not wait for a slow listing.
+    let uses_keys =
+        ignores_keys.map(|ignores_keys| if ignores_keys == Some(true) { Err(()) } else { Ok(ignores_keys) });
+    let listed = try_join(all_shards(&*service, &shared.stream).map(Ok), uses_keys).await;
+    let (shards, ignores_keys) = listed.unwrap_or((Ok(Vec::new()), Some(true)));
     ListAnswer { shards, ignores_keys }
 }
 

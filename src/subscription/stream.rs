@@ -205,9 +205,18 @@ impl Subscription {
                 self.current = Some(page);
             }
             let admitted = self.context.sink.admitted(now);
+            let mut has_called_the_user = false;
+            let mut hides = |error: &KinesisError| {
+                has_called_the_user = true;
+                hides(error)
+            };
             if let event @ Poll::Ready(_) = self.poll_event(now, admitted, &mut hides) {
                 self.note(&event, admitted);
                 return event;
+            }
+            // That may have taken longer than the lease lasts.
+            if has_called_the_user {
+                continue;
             }
             if self.current.is_some() && admitted.new {
                 if let record @ Poll::Ready(_) = self.poll_record(reading) {

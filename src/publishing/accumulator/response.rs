@@ -18,7 +18,12 @@ use crate::{
         service::{FailureKind, ServiceFailure},
     },
     kinesis::Put,
-    publishing::{error::PublishError, record::Published, shard_map::ListAnswer, warning::Warning},
+    publishing::{
+        error::PublishError,
+        record::Published,
+        shard_map::{ListAnswer, ListedMap},
+        warning::Warning,
+    },
 };
 
 /// How many unreadable responses end the retries of a record. Two repeats pass over a proxy that breaks a response.
@@ -138,7 +143,10 @@ impl<T> Accumulator<T> {
         match failure.kind() {
             FailureKind::Rejected => true,
             FailureKind::Denied => !failure.has_unknown_credentials(),
-            FailureKind::NotFound => self.missing_stream.stays_missing(now),
+            FailureKind::NotFound => {
+                self.map.iter_mut().for_each(ListedMap::forget);
+                self.missing_stream.stays_missing(now)
+            }
             _ => false,
         }
     }

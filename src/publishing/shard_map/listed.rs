@@ -1,7 +1,8 @@
 //! The shards as ListShards reports them, for aggregates of several keys, and when to list them again. Pure.
 //!
 //! **The map predicts; the response decides.** The hash range of a shard never changes. So an aggregate is in the right
-//! place if the response names a shard whose range holds all of its records, however old the map is.
+//! place if the response names a shard whose range holds all of its records, however old the map is. Only a stream
+//! that is created anew gives old ids other ranges, so the sink lists again after the stream was missing or unused.
 //!
 //! **Responses correct the map.** An unknown shard means that the predicted one is closed: its range is a gap until a
 //! listing shows its children. A known shard whose range lacks the hash means that the stream ignores keys.
@@ -15,7 +16,10 @@ use foldhash::fast::RandomState;
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    error::service::ServiceFailure, kinesis::ListedShard, publishing::warning::Warning, types::id::ShardId,
+    error::service::{FailureKind, ServiceFailure},
+    kinesis::ListedShard,
+    publishing::warning::Warning,
+    types::id::ShardId,
     wire::hash_keys::HashKeys,
 };
 
@@ -28,6 +32,9 @@ const LONGEST_PAUSE: Duration = Duration::from_mins(1);
 
 /// How long a map without gaps serves, and how long a stream that ignores keys is assumed to do so.
 const LIFETIME: Duration = Duration::from_mins(5);
+
+/// After this long without a response, the stream may be another one of the same name.
+const IDLE: Duration = Duration::from_secs(10);
 
 /// A listing to make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +72,8 @@ pub(in crate::publishing) struct ListedMap {
     pause: Duration,
     longest_wait: Duration,
     waits_until: Option<Instant>,
+    /// When the last listing or record was answered.
+    heard_at: Option<Instant>,
     warning: Option<Warning>,
 }
 
@@ -80,6 +89,7 @@ impl ListedMap {
             pause: FIRST_PAUSE,
             longest_wait: LONGEST_WAIT.min(timeout / 2),
             waits_until: None,
+            heard_at: None,
             warning: None,
         }
     }
@@ -133,7 +143,11 @@ impl ListedMap {
                 self.waits_until = Some(now + self.longest_wait);
                 true
             }
-            NextListing::At(at) if at <= now => self.ignores_keys,
+            NextListing::At(_) if self.is_whole() && self.heard_at.is_some_and(|at| now >= at + IDLE) => {
+                self.waits_until = Some(now + self.longest_wait);
+                false
+            }
+            NextListing::At(at) if at <= now => self.ignores_keys || self.is_blank(),
             NextListing::At(_) | NextListing::UnderWay => return None,
         };
         self.next = NextListing::UnderWay;
@@ -142,7 +156,7 @@ impl ListedMap {
 
     /// Takes the answer to a listing.
     pub(in crate::publishing) fn answer(&mut self, ListAnswer { shards, ignores_keys }: ListAnswer, now: Instant) {
-        self.ignores_keys = ignores_keys.unwrap_or(self.ignores_keys);
+        (self.ignores_keys, self.heard_at) = (ignores_keys.unwrap_or(self.ignores_keys), Some(now));
         let failure = shards.map(|shards| self.replace(shards)).err();
         if self.ignores_keys {
             self.stop_predicting(now);
@@ -151,14 +165,23 @@ impl ListedMap {
         } else {
             self.next = NextListing::At(now + self.pause);
             self.pause = LONGEST_PAUSE.min(self.pause * 2);
-            if failure.is_some() {
+            let lasts = |kind| matches!(kind, FailureKind::Denied | FailureKind::NotFound | FailureKind::Rejected);
+            if failure.as_ref().is_some_and(|failure| self.waits_until.is_none() || lasts(failure.kind())) {
                 (self.waits_until, self.warning) = (None, Some(Warning::NoShardMap(failure)));
             }
         }
     }
 
+    /// Forgets the shards, because the stream is missing.
+    pub(in crate::publishing) fn forget(&mut self) {
+        if !self.ranges.is_empty() {
+            *self = Self { longest_wait: self.longest_wait, ..Self::new(Duration::ZERO) };
+        }
+    }
+
     /// Notes which shard stored a Kinesis record.
     pub(in crate::publishing) fn learn(&mut self, hash_key: u128, shard: &ShardId, now: Instant) {
+        self.heard_at = Some(now);
         match self.range_of(shard) {
             Some(range) if range.contains(hash_key) || self.ignores_keys => {}
             Some(_) => self.stop_predicting(now),

@@ -264,6 +264,42 @@ async fn a_stream_that_ignores_keys_gets_plain_records_with_one_warning() {
     }
 }
 
+// P5
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_is_created_anew_is_listed_anew() {
+    // The sink is idle meanwhile, or one of its requests finds no stream.
+    for (idle, refused_call) in [(20, None), (0, Some(1))] {
+        let missing = move |call, _: &[PutEntry]| match refused_call {
+            Some(refused) if refused == call => Outcome::Refused(FailureKind::NotFound),
+            _ => Outcome::Stored,
+        };
+        let stream = Stream::with(1, missing);
+        let sink = sink(&stream.service, across_keys());
+        publish(&sink, distinct(1)).await;
+        sleep(seconds(idle)).await;
+        *lock(&stream.layout) = Layout::default();
+        lock(&stream.layout).reshard(4, Duration::ZERO);
+        // The first key belongs to the shard whose id the sink knows with the range of the whole old stream.
+        let mut records: Vec<Outgoing> = distinct(100).skip(1).collect();
+        records[0].explicit_hash_key = Some(0);
+        publish(&sink, records.into_iter()).await;
+        assert_eq!(stream.repeats(100), [0; 3], "{idle}");
+    }
+}
+
+// P5
+#[tokio::test(start_paused = true)]
+async fn a_merge_repeats_nothing_if_one_listing_is_throttled() {
+    let stream = Stream::new(2);
+    let sink = sink(&stream.service, across_keys());
+    publish(&sink, numbered(100, 20)).await;
+    lock(&stream.layout).reshard(1, Duration::ZERO);
+    let (layout, mut failure) = (Arc::clone(&stream.layout), Some(FailureKind::Throttled));
+    stream.service.list_with(move || failure.take().map_or_else(|| Ok(lock(&layout).list()), Err));
+    publish(&sink, numbered(200, 20).skip(100)).await;
+    assert_eq!(stream.repeats(200), [0; 3]);
+}
+
 // P5, P3
 #[tokio::test(start_paused = true)]
 async fn a_refused_aggregate_is_halved_until_only_its_culprit_fails() {
