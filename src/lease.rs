@@ -421,8 +421,8 @@ impl Lease {
         is_same_stream(self.stream_created, created)
     }
 
-    /// No record behind the checkpoint arrived before this time, in Unix milliseconds by the service's clock. None unless
-    /// [`quiet`](Self#structfield.quiet) was stored with this epoch and this checkpoint.
+    /// No record after the checkpoint arrived before this time, in Unix milliseconds by the service's clock. None
+    /// unless [`quiet`](Self#structfield.quiet) was stored with this epoch and this checkpoint.
     #[must_use]
     pub fn quiet_until(&self) -> Option<i64> {
         quiet_until(self)
@@ -522,8 +522,8 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
 
     /// [`read_streams`](Self::read_streams), eventually consistent: each row may be as it was a short time ago.
     ///
-    /// The library calls it while a fleet is at rest, to see that this is still so. It reads consistently before it acts
-    /// on anything. A store implements it if such a read is cheaper. By default it calls `read_streams`.
+    /// The library calls it while a fleet is at rest, to see that this is still so. It reads consistently before it
+    /// acts on anything. A store implements it if such a read is cheaper. By default it calls `read_streams`.
     fn read_stale<'a>(
         &'a self,
         consumer: &'a str,
@@ -539,17 +539,18 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// gives the checkpoint: an old row keeps its own unless [`Take::forget_checkpoint`] is set, and a row without one
     /// gets [`Take::since`].
     /// [`Lease::wanted_by`] is cleared; parents, creation time and time to live are those of the take. A store keeps
-    /// the time to live in milliseconds at least. A store that [keeps weights](Self::keeps_weights) stores that of the take.
+    /// the time to live in milliseconds at least. A store that [keeps weights](Self::keeps_weights) stores that of the
+    /// take.
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>>;
 
     /// Shows that the holder lives: increases the counter and changes nothing else. Conditional on owner and epoch.
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write>;
 
-    /// A [renewal](Self::renew) that stores more in the same step: a [checkpoint](Self::checkpoint), the mark of an idle
-    /// shard, and a weight, each if it is given.
+    /// A [renewal](Self::renew) that stores more in the same step: a [checkpoint](Self::checkpoint), the mark of an
+    /// idle shard, and a weight, each if it is given.
     ///
-    /// A store may leave this out. By default it stores only the checkpoint. The next reader of an idle shard then reads
-    /// through the empty stretch again.
+    /// A store may leave this out. By default it stores only the checkpoint. The next reader of an idle shard then
+    /// reads through the empty stretch again.
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         match &renewal.checkpoint {
             Some(checkpoint) => self.checkpoint(held, checkpoint),

@@ -16,8 +16,8 @@
 //! most all of another's. So each such move makes the totals more even, and the fleet comes to rest.
 //!
 //! **By throughput** (E8). A shard moves if its owner's load in all streams exceeds, by a margin, what this instance
-//! would have with it. Each move lowers the sum of the squared loads, so the fleet comes to rest. A shard that is hotter
-//! than a whole share ends up alone on its instance and stays there. No two shards are swapped.
+//! would have with it. Each move lowers the sum of the squared loads, so the fleet comes to rest. A shard that is
+//! hotter than a whole share ends up alone on its instance and stays there. No two shards are swapped.
 
 use std::{
     cmp::Reverse,
@@ -54,7 +54,7 @@ pub(crate) enum HandOverRequest<'a> {
 
 /// What is made even.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Measure {
+pub(crate) enum BalanceBy {
     Leases,
     /// With a margin in percent.
     Load(u64),
@@ -97,7 +97,7 @@ impl<'a> Balance<'a> {
     }
 
     /// Moves shards to this instance until it has its share or `max_leases`. Returns those that it must request.
-    pub(crate) fn even_out(&mut self, measure: Measure, max_leases: usize) -> Vec<&'a ShardId> {
+    pub(crate) fn even_out(&mut self, measure: BalanceBy, max_leases: usize) -> Vec<&'a ShardId> {
         let mut wanted = Vec::new();
         while let Some((owner, shard)) = self.next_move(measure, max_leases) {
             let load = self.movable.get_mut(owner).and_then(|shards| shards.remove(shard)).unwrap_or(0);
@@ -110,11 +110,11 @@ impl<'a> Balance<'a> {
     }
 
     /// The shard to request first, and its owner. None if this instance has its share.
-    pub(crate) fn next_move(&self, measure: Measure, max_leases: usize) -> Option<(&'a str, &'a ShardId)> {
+    pub(crate) fn next_move(&self, measure: BalanceBy, max_leases: usize) -> Option<(&'a str, &'a ShardId)> {
         match measure {
             _ if self.shares[self.me].leases >= max_leases => None,
-            Measure::Leases => self.by_leases(),
-            Measure::Load(margin) => self.by_load(margin),
+            BalanceBy::Leases => self.by_leases(),
+            BalanceBy::Load(margin) => self.by_load(margin),
         }
     }
 
@@ -224,7 +224,7 @@ mod tests {
     fn asks(me: &str, own: usize, max_leases: usize, text: &str) -> String {
         let fleet = fleet(text);
         let (own, elsewhere) = (Share { leases: own, load: 0 }, Shares::new());
-        let wanted = Balance::new(me, own, &held(&fleet), &elsewhere).even_out(Measure::Leases, max_leases);
+        let wanted = Balance::new(me, own, &held(&fleet), &elsewhere).even_out(BalanceBy::Leases, max_leases);
         let wanted: Vec<&str> = wanted.into_iter().map(ShardId::as_str).collect();
         wanted.join(",")
     }
@@ -239,7 +239,7 @@ mod tests {
         for (own, mine, others, asks) in [(0, 0, 0, false), (0, 0, 1, true), (0, 3, 3, false), (1, 0, 9, false)] {
             let elsewhere = Shares::from([(me.into(), holding(mine)), (other.into(), holding(others))]);
             let mut balance = Balance::new(me, holding(own), &held, &elsewhere);
-            let wanted = balance.even_out(Measure::Leases, usize::MAX);
+            let wanted = balance.even_out(BalanceBy::Leases, usize::MAX);
             assert_eq!(
                 (wanted.len(), balance.into_shares()[me].leases),
                 (usize::from(asks), own + usize::from(asks)),
@@ -303,7 +303,7 @@ mod tests {
                 .collect();
             let share = |load| Share { leases: 1, load };
             let elsewhere = Shares::from([("me".into(), share(mine)), ("A".into(), share(theirs))]);
-            let wanted = Balance::new("me", share(own), &held, &elsewhere).even_out(Measure::Load(15), usize::MAX);
+            let wanted = Balance::new("me", share(own), &held, &elsewhere).even_out(BalanceBy::Load(15), usize::MAX);
             let load = |shard: &ShardId| held[shard.as_str().parse::<usize>().unwrap()].load;
             assert_eq!(wanted.into_iter().map(load).collect::<Vec<_>>(), expected, "{what}");
         }
@@ -333,8 +333,8 @@ mod tests {
                     })
                     .collect();
                 let elsewhere = Shares::new();
-                for shard in
-                    Balance::new(&names[me], Share::default(), &held, &elsewhere).even_out(Measure::Leases, usize::MAX)
+                for shard in Balance::new(&names[me], Share::default(), &held, &elsewhere)
+                    .even_out(BalanceBy::Leases, usize::MAX)
                 {
                     requesters[shard.as_str().parse::<usize>().unwrap()] = Some(me);
                 }

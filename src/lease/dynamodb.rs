@@ -100,8 +100,8 @@ use crate::{
 /// A row has the attributes of the Kinesis Client Library, the *KCL*, under its names and types: `leaseKey` (S),
 /// `leaseOwner` (S, absent while free), `leaseCounter` (N), `checkpoint` (S), `checkpointSubSequenceNumber` (N),
 /// `ownerSwitchesSinceCheckpoint` (N), `parentShardId` (SS, absent if there are none). This library adds `epoch` (N),
-/// `streamCreated` (N), `wantedBy` (S), `leaseTtlMillis` (N), `takeId` (S), `quietMark` (S), `weight` (N), `weightEpoch`
-/// (N), and at most one of these next to `checkpoint = TRIM_HORIZON`:
+/// `streamCreated` (N), `wantedBy` (S), `leaseTtlMillis` (N), `takeId` (S), `quietMark` (S), `weight` (N),
+/// `weightEpoch` (N), and at most one of these next to `checkpoint = TRIM_HORIZON`:
 ///
 /// | attribute | meaning |
 /// |---|---|

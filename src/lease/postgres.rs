@@ -22,7 +22,7 @@ mod table;
 
 use self::{
     name::TableName,
-    table::{Change, Table},
+    table::{RowChange, Table},
 };
 use crate::{
     error::{KinesisError, service::StoreError},
@@ -53,7 +53,8 @@ const TRIES: u32 = 5;
 /// # The table
 ///
 /// One table holds the leases of any number of consumers and streams. The role needs `SELECT`, `INSERT`, `UPDATE` and
-/// `DELETE` on it. [`create_if_missing`](Self::create_if_missing) creates it, or you do, with `CREATE TABLE leases` and:
+/// `DELETE` on it. [`create_if_missing`](Self::create_if_missing) creates it, or you do, with `CREATE TABLE leases`
+/// and:
 ///
 /// ```sql
 #[doc = include_str!("postgres/columns.sql")]
@@ -66,13 +67,14 @@ const TRIES: u32 = 5;
 ///
 /// # Connections
 ///
-/// Connections open on demand, and again after the server restarted. They hold no state: no prepared statement, setting,
-/// lock or open transaction. So PgBouncer works in transaction mode. Without [`tls`](Self::tls) they are not encrypted.
+/// Connections open on demand, and again after the server restarted. They hold no state: no prepared statement,
+/// setting, lock or open transaction. So PgBouncer works in transaction mode. Without [`tls`](Self::tls) they are not
+/// encrypted.
 ///
 /// A renewal, a checkpoint and a release are two round trips each. Other writes, and a read of all streams of a
 /// consumer, are one. A round trip times out after 10 s, and the wait for a locked row after 2 s. A statement that
-/// times out or is abandoned is cancelled on the server. PgBouncer may drop that cancellation: there, set `lock_timeout`
-/// for the role, or statements pile up while the whole table is locked.
+/// times out or is abandoned is cancelled on the server. PgBouncer may drop that cancellation: there, set
+/// `lock_timeout` for the role, or statements pile up while the whole table is locked.
 ///
 /// Errors and `Debug` show nothing of the connection string. A message of the server may name the role or the database.
 #[derive(Clone)]
@@ -150,7 +152,7 @@ impl PostgresLeaseStore {
     }
 
     /// A write of the holder.
-    async fn write_as(&self, held: &Held, change: Change<'_>) -> Result<Write, StoreError> {
+    async fn write_as(&self, held: &Held, change: RowChange<'_>) -> Result<Write, StoreError> {
         let mut row = self.table.find(&held.key).await?;
         for _ in 0..TRIES {
             let seen = match &row {
@@ -192,7 +194,7 @@ impl LeaseStore for PostgresLeaseStore {
     }
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as(held, Change::Renew(renewal)))
+        Box::pin(self.write_as(held, RowChange::Renew(renewal)))
     }
 
     fn keeps_weights(&self) -> bool {
@@ -204,19 +206,19 @@ impl LeaseStore for PostgresLeaseStore {
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as(held, Change::Release))
+        Box::pin(self.write_as(held, RowChange::Release))
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {
-        Box::pin(self.table.write(key, seen, Change::WantedBy(Some(by))))
+        Box::pin(self.table.write(key, seen, RowChange::WantedBy(Some(by))))
     }
 
     fn withdraw_ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        Box::pin(self.table.write(key, seen, Change::WantedBy(None)))
+        Box::pin(self.table.write(key, seen, RowChange::WantedBy(None)))
     }
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        Box::pin(self.table.write(key, seen, Change::Delete))
+        Box::pin(self.table.write(key, seen, RowChange::Delete))
     }
 }
 

@@ -1,8 +1,8 @@
 //! What the subscriptions of one instance share that have the same consumer and lease store (E7).
 //!
 //! **A shared read is as fresh as a separate one.** Subscriptions that ask at about the same time get their rows from
-//! one call, which begins after all of them have asked. It is consistent if one of them needs that. Nothing is cached, so
-//! no lease can look older than it is.
+//! one call, which begins after all of them have asked. It is consistent if one of them needs that. Nothing is cached,
+//! so no lease can look older than it is.
 
 use std::{
     collections::BTreeMap,
@@ -52,7 +52,7 @@ pub(crate) type Shares = BTreeMap<Arc<str>, Share>;
 
 /// A subscription that waits for its rows.
 #[derive(Debug)]
-struct Waiter {
+struct WaitingRead {
     stream: Arc<str>,
     consistency: Consistency,
     /// Gets none if the store reads one stream at a time.
@@ -64,7 +64,7 @@ struct Waiter {
 pub(crate) struct Siblings {
     began: Instant,
     /// Those who wait for the read that is about to begin. None if there is no such read.
-    gathering: Mutex<Option<Vec<Waiter>>>,
+    gathering: Mutex<Option<Vec<WaitingRead>>>,
     shares: Mutex<SharesByStream>,
 }
 
@@ -75,7 +75,7 @@ struct SharesByStream {
 }
 
 /// Ends the gathering of a read, also if its leader is dropped. Its waiters then ask again.
-struct Gathering<'a>(&'a Mutex<Option<Vec<Waiter>>>);
+struct Gathering<'a>(&'a Mutex<Option<Vec<WaitingRead>>>);
 
 impl Drop for Gathering<'_> {
     fn drop(&mut self) {
@@ -130,7 +130,7 @@ impl Siblings {
             let leads = {
                 let mut gathering = lock(&self.gathering);
                 let leads = gathering.is_none();
-                gathering.get_or_insert_default().push(Waiter {
+                gathering.get_or_insert_default().push(WaitingRead {
                     stream: Arc::clone(stream),
                     consistency,
                     rows: sender,

@@ -723,8 +723,9 @@ impl KinesisStream {
     ///
     /// The [weight](crate::Lease::weight) of a shard is the bytes a second that were read in about the last ten
     /// [renewal intervals](Self::renew_interval). Renewals and checkpoints store it, so it costs no write. An instance
-    /// asks for a shard if its owner has 20 % more load than the instance would have with the shard, and that has lasted
-    /// for twenty intervals or an instance has just joined or left. The loads of all streams of the consumer add up.
+    /// asks for a shard if its owner has 20 % more load than the instance would have with the shard, and that has
+    /// lasted for twenty intervals or an instance has just joined or left. The loads of all streams of the consumer add
+    /// up.
     ///
     /// Shards are counted as before while one of their owners lacks this setting, and on a store that keeps no weights,
     /// such as a file.

@@ -1,5 +1,5 @@
-//! A fleet in the middle of an upgrade: every second worker is of the last release. `.ci/run mixed` builds that one, and
-//! runs these tests.
+//! A fleet in the middle of an upgrade: every second worker is of the last release. `.ci/run mixed` builds that one,
+//! and runs these tests.
 
 use crate::{fleet::Kind, play_seeds};
 

@@ -85,8 +85,8 @@ pub(crate) async fn play(kind: Kind, seed: u64) -> Outcome {
     outcome.unwrap_or_else(|_| panic!("seed {seed} does not end: {:?}", storm.log))
 }
 
-/// Puts about sixty records a second. If they are skewed, one key has more than a quarter of them, so shares that are even
-/// by number are uneven by weight.
+/// Puts about sixty records a second. If they are skewed, one key has more than a quarter of them, so shares that are
+/// even by number are uneven by weight.
 async fn produce(source: Arc<Source>, mut rng: Rng, is_skewed: bool, done: Arc<AtomicBool>) {
     while !done.load(Ordering::Relaxed) {
         let key = if is_skewed && rng.one_in(4) { 0 } else { rng.below(KEYS) };

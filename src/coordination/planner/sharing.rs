@@ -11,9 +11,9 @@
 //! once, and `expiry` does not take that for a sign of life. If the owner lives and ignores the request, the request
 //! expires after `drain_timeout` plus a time to live, and the instance asks for another shard.
 //!
-//! **Weights count only if every owner writes them** (E8). An instance that counts shards would ask back what the others
-//! move by weight. An imbalance of weights must last before a shard moves, unless an instance has just joined or left, or
-//! this one has just gained or lost a shard. It is then evened out to well within the margin, so that noise
+//! **Weights count only if every owner writes them** (E8). An instance that counts shards would ask back what the
+//! others move by weight. An imbalance of weights must last before a shard moves, unless an instance has just joined or
+//! left, or this one has just gained or lost a shard. It is then evened out to well within the margin, so that noise
 //! does not reach the margin again.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -22,15 +22,15 @@ use tokio::time::{Duration, Instant};
 
 use super::{io::Action, scene::Scene, table::LeaseTable};
 use crate::{
-    coordination::balance::{Balance, HandOverRequest, HeldShard, Measure, load_of},
+    coordination::balance::{Balance, BalanceBy, HandOverRequest, HeldShard, load_of},
     lease::Lease,
     state::siblings::{Share, Shares},
     types::id::ShardId,
 };
 
 /// The margin at which loads count as uneven, and the one to which they are then evened out.
-const UNEVEN: Measure = Measure::Load(20);
-const EVEN: Measure = Measure::Load(10);
+const UNEVEN: BalanceBy = BalanceBy::Load(20);
+const EVEN: BalanceBy = BalanceBy::Load(10);
 
 /// The hand-over of every shard that another instance requested.
 pub(super) fn hand_overs(table: &LeaseTable) -> impl Iterator<Item = Action> {
@@ -87,8 +87,8 @@ impl Sharing {
         for held in &mut held {
             held.load = load(held.shard);
         }
-        // Under this owner id, `held` contains only the leases that others requested, and those of a twin. Some may have
-        // been released since the rows were read.
+        // Under this owner id, `held` contains only the leases that others requested, and those of a twin. Some may
+        // have been released since the rows were read.
         let given: BTreeSet<&ShardId> =
             held.iter().filter(|held| *held.owner == *table.me).map(|held| held.shard).collect();
         let own = local.shards.iter().filter(|(shard, view)| view.is_share() && !given.contains(shard));
@@ -97,7 +97,7 @@ impl Sharing {
 
         let is_uneven = is_weighed && balance.next_move(UNEVEN, most).is_some();
         let is_due = self.imbalance.is_due(is_uneven, balance.members(), settings.weight_memory(), table.read_at);
-        let measure = if is_weighed { is_due.then_some(EVEN) } else { Some(Measure::Leases) };
+        let measure = if is_weighed { is_due.then_some(EVEN) } else { Some(BalanceBy::Leases) };
         let mut wanted = measure.map_or_else(Vec::new, |measure| balance.even_out(measure, most));
         self.shares = balance.into_shares();
         wanted.sort();

@@ -4,10 +4,10 @@
 use super::items::Time;
 use crate::kinesis::records::{RecordSpans, RecordsBuilder, Span};
 
-/// The record at this position of a response, and the position behind it. None if it is in any other form, or malformed.
+/// The record at this position of a response, and the position after it. None if it is in any other form, or malformed.
 #[inline]
 pub(super) fn record(body: &[u8], position: usize) -> Option<(RecordSpans, usize)> {
-    let mut input = Input { rest: body.get(position..)?, end: body.len() };
+    let mut input = Unread { rest: body.get(position..)?, end: body.len() };
     // A map has a number of members, or ends with a mark.
     let members = match input.take()? {
         [0xbf] => None,
@@ -43,13 +43,13 @@ const BYTES: u8 = 0x40;
 const TEXT: u8 = 0x60;
 
 /// What is left of a response.
-struct Input<'b> {
+struct Unread<'b> {
     rest: &'b [u8],
     /// The length of the response.
     end: usize,
 }
 
-impl<'b> Input<'b> {
+impl<'b> Unread<'b> {
     fn position(&self) -> usize {
         self.end - self.rest.len()
     }

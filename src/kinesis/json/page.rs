@@ -12,14 +12,14 @@ use crate::kinesis::{
 
 /// A response of GetRecords. None if it is not ordinary.
 pub(super) fn fetched(body: &[u8]) -> Option<Fetched> {
-    let page = Page::parse(body)?;
+    let page = JsonPage::parse(body)?;
     let (records, next) = (page.records()?, page.iterator.map(|next| next.0.into_owned()));
     Some(Fetched { records, next, behind: page.behind.map(|behind| behind.max(0)), children: Vec::new() })
 }
 
 /// An event of a subscription. None if it is not ordinary.
 pub(super) fn pushed(payload: &[u8]) -> Option<Pushed> {
-    let page = Page::parse(payload)?;
+    let page = JsonPage::parse(payload)?;
     Some(Pushed {
         records: page.records()?,
         continuation: page.continuation.filter(|number| !number.0.is_empty()).map(|number| (*number.0).into()),
@@ -29,15 +29,15 @@ pub(super) fn pushed(payload: &[u8]) -> Option<Pushed> {
 }
 
 #[derive(Default)]
-struct Page<'j> {
-    records: Vec<Object<Record<'j>>>,
+struct JsonPage<'j> {
+    records: Vec<Object<JsonRecord<'j>>>,
     iterator: Option<Text<'j>>,
     continuation: Option<Text<'j>>,
     behind: Option<i64>,
     children: Option<Vec<IgnoredAny>>,
 }
 
-impl<'j> Members<'j> for Page<'j> {
+impl<'j> Members<'j> for JsonPage<'j> {
     fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<(), A::Error> {
         match name {
             b"Records" => self.records = value.next_value()?,
@@ -51,7 +51,7 @@ impl<'j> Members<'j> for Page<'j> {
     }
 }
 
-impl<'j> Page<'j> {
+impl<'j> JsonPage<'j> {
     fn parse(json: &'j [u8]) -> Option<Self> {
         let Object(page): Object<Self> = serde_json::from_slice(json).ok()?;
         page.children.as_ref().is_none_or(Vec::is_empty).then_some(page)
@@ -75,7 +75,7 @@ impl<'j> Page<'j> {
 }
 
 #[derive(Default)]
-struct Record<'j> {
+struct JsonRecord<'j> {
     /// As bytes, since decoding checks them anyway.
     base64: &'j [u8],
     partition_key: Option<Text<'j>>,
@@ -83,7 +83,7 @@ struct Record<'j> {
     seconds: Option<f64>,
 }
 
-impl<'j> Members<'j> for Record<'j> {
+impl<'j> Members<'j> for JsonRecord<'j> {
     fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<(), A::Error> {
         match name {
             b"Data" => self.base64 = value.next_value()?,
@@ -96,7 +96,7 @@ impl<'j> Members<'j> for Record<'j> {
     }
 }
 
-impl Record<'_> {
+impl JsonRecord<'_> {
     /// The most bytes that it takes in the buffer.
     fn bytes(&self) -> usize {
         let key = self.partition_key.as_ref().map_or(0, |key| key.0.len());

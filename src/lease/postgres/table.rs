@@ -26,13 +26,14 @@ use crate::{
 /// The row of a key. [`Table::on_row`] binds these parameters.
 const IS_ROW: &str = "consumer = $1 AND stream = $2 AND shard = $3";
 
-/// A condition that always holds, and limits the wait for a locked row in this transaction alone. The limit is below the
-/// default renewal interval, so an error names the cause. It also works through PgBouncer, which may drop a cancellation.
+/// A condition that always holds, and limits the wait for a locked row in this transaction alone. The limit is below
+/// the default renewal interval, so an error names the cause. It also works through PgBouncer, which may drop a
+/// cancellation.
 const LIMIT_WAIT: &str = "set_config('lock_timeout', '2s', true) IS NOT NULL";
 
 /// A write other than a take.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Change<'a> {
+pub(super) enum RowChange<'a> {
     Renew(&'a Renewal),
     Release,
     WantedBy(Option<&'a str>),
@@ -115,9 +116,9 @@ impl Table {
     }
 
     /// Changes a row if it is as seen.
-    pub(super) async fn write(&self, key: &LeaseKey, seen: Seen, change: Change<'_>) -> Result<Write, StoreError> {
+    pub(super) async fn write(&self, key: &LeaseKey, seen: Seen, change: RowChange<'_>) -> Result<Write, StoreError> {
         let written = match change {
-            Change::Renew(renewal) => {
+            RowChange::Renew(renewal) => {
                 let statement = self.update(
                     "checkpoint = coalesce($6, checkpoint), quiet = coalesce($7, quiet), \
                      weight = coalesce($8, weight), wanted_by = CASE WHEN $9 THEN NULL ELSE wanted_by END",
@@ -130,9 +131,11 @@ impl Table {
                 ];
                 self.if_seen(&statement, key, seen, &values).await
             }
-            Change::Release => self.if_seen(&self.update("owner = NULL"), key, seen, &[]).await,
-            Change::WantedBy(by) => self.if_seen(&self.update("wanted_by = $6"), key, seen, &[(&by, Type::TEXT)]).await,
-            Change::Delete => self.if_seen(&as_seen(&format!("DELETE FROM {}", self.name)), key, seen, &[]).await,
+            RowChange::Release => self.if_seen(&self.update("owner = NULL"), key, seen, &[]).await,
+            RowChange::WantedBy(by) => {
+                self.if_seen(&self.update("wanted_by = $6"), key, seen, &[(&by, Type::TEXT)]).await
+            }
+            RowChange::Delete => self.if_seen(&as_seen(&format!("DELETE FROM {}", self.name)), key, seen, &[]).await,
         };
         Ok(match written? {
             Write::Applied(_) => Write::Applied(()),

@@ -21,7 +21,7 @@ use crate::{
             checkpointer::Checkpointer,
             reading_state::{Reading, TermView},
             store_op::{StoreOp, StoredProgress},
-            throughput::Throughput,
+            throughput::WeightMeter,
             write_rate::WriteRate,
         },
         tracker::{Tracker, Watermark},
@@ -61,7 +61,7 @@ pub(crate) struct LeaseTerm {
     saved_at: Instant,
     commits: WriteRate,
     /// None unless the row keeps a weight.
-    pub(super) throughput: Option<Throughput>,
+    pub(super) throughput: Option<WeightMeter>,
     /// From then on another instance may hold the shard: the sending time of the last successful write plus the time to
     /// live (E3).
     deadline: Instant,

@@ -20,7 +20,7 @@ use crate::{
         lease_term::LeaseTerm,
         reading_state::Reading,
         store_op::{StoreOp, StoredProgress},
-        throughput::Throughput,
+        throughput::WeightMeter,
     },
     status::stats::{ShardState, ShardStats},
     types::{
@@ -73,7 +73,7 @@ impl Shard {
         term.renew_earlier(context.next_renewal_phase(), &context.settings);
         self.write(|inner| {
             let (memory, totals) = (context.settings.weight_memory(), (inner.counts.records, inner.counts.bytes));
-            term.throughput = lease.weight.map(|weight| Throughput::new(weight, memory, totals, sent_at));
+            term.throughput = lease.weight.map(|weight| WeightMeter::new(weight, memory, totals, sent_at));
             inner.term = Some(term);
             inner.counts.checkpoint = lease.checkpoint.clone().map(|checkpoint| (checkpoint, sent_at));
         });

@@ -10,7 +10,7 @@ pub(super) type Totals = (u64, u64);
 
 /// A moving average of the bytes a second that are read.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Throughput {
+pub(super) struct WeightMeter {
     weight: u64,
     /// About this much of the past counts.
     memory: Duration,
@@ -19,9 +19,9 @@ pub(super) struct Throughput {
     counts_from: Instant,
 }
 
-impl Throughput {
-    /// Continues from the weight that the last owner stored. That stays for a while, because the backlog of the hand-over
-    /// would inflate it.
+impl WeightMeter {
+    /// Continues from the weight that the last owner stored. That stays for a while, because the backlog of the
+    /// hand-over would inflate it.
     pub(super) fn new(weight: u64, memory: Duration, totals: Totals, now: Instant) -> Self {
         Self { weight, memory, counted: (now, totals), counts_from: if weight == 0 { now } else { now + memory } }
     }
@@ -59,7 +59,7 @@ mod tests {
         ];
         for (stored, records, bytes, gap, expected) in table {
             let start = Instant::now();
-            let mut throughput = Throughput::new(stored, Duration::from_secs(30), (0, 0), start);
+            let mut throughput = WeightMeter::new(stored, Duration::from_secs(30), (0, 0), start);
             let mut weight = stored;
             for millis in (1..=1_800_000 / gap).map(|write| write * gap) {
                 let read = records * millis / 1_000;
