@@ -149,6 +149,8 @@ async fn aggregates_across_keys(kcl: Kcl) {
     worker.handled(60).await;
 
     let [parent] = &site.shards().await[..] else { panic!("one shard") };
+    // A sink that was idle while the KCL started would list the shards first, and so not meet the split.
+    site.put_through(&sink, 60).await;
     let [lower, upper] = &site.kinesis.split(&site.name, parent).await;
     site.put_through(&sink, 60).await;
     site.kinesis.merge(&site.name, lower, upper).await;
@@ -156,8 +158,8 @@ async fn aggregates_across_keys(kcl: Kcl) {
     assert_eq!(sink.stats().retries, 60, "the aggregate that met the split was resent");
 
     // In each shard it handles exactly the records whose results name that shard: no gap, and no repeat.
-    worker.handled(180).await;
-    assert_eq!(site.take_over_from(worker).await.count(), 180);
+    worker.handled(240).await;
+    assert_eq!(site.take_over_from(worker).await.count(), 240);
     assert_eq!(site.progress.open(), 0);
 }
 

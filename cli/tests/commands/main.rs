@@ -278,6 +278,8 @@ async fn lag_jumps_over_the_stretch_that_a_row_marks_as_quiet() {
     let mark = format!("quiet/1 {epoch} {until}000 {}", row.checkpoint.unwrap());
     let renewal = Renewal::default().with_quiet(Some(mark.as_str().into()));
     leases.renew_with(&Held::new(row.key, "second", epoch), &renewal).await.unwrap();
+    // The service refuses a time in its future, and no reader writes such a mark.
+    tokio::time::sleep(std::time::Duration::from_millis(1_100)).await;
 
     let faults = site.kinesis.faults();
     faults.clear();
