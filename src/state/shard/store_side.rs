@@ -191,7 +191,10 @@ impl Shard {
             let generation = inner.tracker.generation();
             // A shard that drains reads nothing, so its row keeps the weight from before.
             let (totals, is_read) = ((inner.counts.records, inner.counts.bytes), !term.is_leaving());
-            let weight = term.throughput.as_mut().filter(|_| is_read).map(|throughput| throughput.weigh(totals, now));
+            let weight = term.throughput.as_mut().filter(|_| is_read).map(|throughput| {
+                let lag = inner.counts.behind(now, self.context.response_slack());
+                throughput.weigh(totals, lag.is_none_or(|lag| lag > settings.renew_interval), now)
+            });
             NextOp::Send(InFlightOp { store_op, held: term.held.clone(), weight, generation, is_bounded })
         });
         if let Some(rate) = rate {

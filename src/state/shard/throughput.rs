@@ -26,8 +26,9 @@ impl WeightMeter {
         Self { weight, memory, counted: (now, totals), counts_from: if weight == 0 { now } else { now + memory } }
     }
 
-    /// Enters what was read since the last call, and returns the weight.
-    pub(super) fn weigh(&mut self, totals: Totals, now: Instant) -> u64 {
+    /// Enters what was read since the last call, and returns the weight. That of a shard which lags does not fall: an
+    /// instance with a slow sink would look idle, and ask for more shards.
+    pub(super) fn weigh(&mut self, totals: Totals, lags: bool, now: Instant) -> u64 {
         let (since, (records, bytes)) = self.counted;
         if now < self.counts_from {
             self.counted = (now, totals);
@@ -36,7 +37,8 @@ impl WeightMeter {
             let read = u128::from((totals.1 - bytes).max((totals.0 - records) * LEAST_RECORD));
             let (memory, time) = (self.memory.as_millis(), (now - since).as_millis());
             let weight = (u128::from(self.weight) * memory + read * 1_000) / (memory + time).max(1);
-            (self.weight, self.counted) = (u64::try_from(weight).unwrap_or(u64::MAX), (now, totals));
+            let least = if lags { self.weight } else { 0 };
+            (self.weight, self.counted) = (u64::try_from(weight).unwrap_or(u64::MAX).max(least), (now, totals));
         }
         self.weight
     }
@@ -63,7 +65,7 @@ mod tests {
             let mut weight = stored;
             for millis in (1..=1_800_000 / gap).map(|write| write * gap) {
                 let read = records * millis / 1_000;
-                weight = throughput.weigh((read, read * bytes), start + Duration::from_millis(millis));
+                weight = throughput.weigh((read, read * bytes), false, start + Duration::from_millis(millis));
             }
             assert!(weight.abs_diff(expected) <= expected / 100, "{weight} for {expected}");
         }

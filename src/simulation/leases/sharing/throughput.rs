@@ -246,6 +246,28 @@ async fn a_long_drain_does_not_distort_the_weight() {
     assert_eq!(fleet.takes().await, 3);
 }
 
+// E8, A5
+#[tokio::test(start_paused = true)]
+async fn an_instance_whose_sink_hangs_asks_for_no_more_shards() {
+    let (mut fleet, sizes) = (Fleet::new(1, 8), [20; 8]);
+    fleet.join("healthy", true).await;
+    let stream = KinesisStream::new("s0").initial_position(KinesisPosition::horizon()).balance_by_throughput();
+    let mut subscription = fleet.harness.instance("hung").subscribe(stream).await;
+    let work = async {
+        while let Some(item) = subscription.next().await {
+            item.unwrap().ack();
+        }
+    };
+    tokio::select! {
+        () = work => unreachable!("the stream has no end"),
+        () = fleet.feed_sizes(200, &sizes) => {}
+    }
+    let takes = fleet.takes().await;
+    fleet.feed_sizes(400, &sizes).await;
+    let held = fleet.rows().await.iter().filter(|row| row.owner.as_deref() == Some("hung")).count();
+    assert_eq!((held, fleet.takes().await), (4, takes));
+}
+
 // E8, E7
 #[tokio::test(start_paused = true)]
 async fn many_small_streams_come_to_rest_if_only_some_instances_weigh() {
