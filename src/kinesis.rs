@@ -10,6 +10,7 @@
 //! - `json`: pages of records in JSON, read before the SDK sees them.
 //! - `body`: collects the body of a response. `spare_buffers`: into a buffer that was used before.
 //! - `fan_out`: the calls of enhanced fan-out, as a trait of their own. `sdk/fan_out` makes them.
+//! - `listing_pages`: when a listing of the shards is complete.
 //! - `malformed`: records with a field that does not parse.
 //! - `describes`: how the subscriptions of a connection share the account's quota of DescribeStreamSummary.
 //! - `date_header`: the service's clock, from the `Date` header of a response.
@@ -29,6 +30,7 @@ mod date_header;
 pub(crate) mod describes;
 mod fan_out;
 mod json;
+pub(crate) mod listing_pages;
 mod malformed;
 mod put_result;
 mod records;

@@ -35,7 +35,7 @@ pub(crate) struct Progress {
 #[derive(Clone, Debug)]
 pub(crate) struct Search {
     pub(crate) checkpoint: Checkpoint,
-    /// No record behind the checkpoint arrived before this time, in Unix milliseconds.
+    /// No record after the checkpoint arrived before this time, in Unix milliseconds.
     pub(crate) quiet_until: Option<i64>,
     /// Where the next read begins.
     place: Option<String>,

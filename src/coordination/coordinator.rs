@@ -6,7 +6,7 @@
 //!
 //! This file is the loop. The calls are in:
 //!
-//! - [`listing`] and [`listing_pages`]: the shards of the stream.
+//! - [`listing`]: the shards of the stream.
 //! - [`opener`]: taking a lease or moving a shard, and starting its reader.
 //! - [`requests`]: asking for shards, and deleting rows.
 //! - [`seek`]: the service's time for the position of a seek.
@@ -28,7 +28,7 @@ use tokio::{
 use tracing::Instrument;
 
 pub(crate) use self::seek::{Beginning, Seek};
-use self::{listing_pages::Sightings, opener::Opener};
+use self::{listing::Sightings, opener::Opener};
 use crate::{
     coordination::planner::{Action, FleetGauges, Input, ListingResult, Local, Planner, StartVerdict},
     error::{KinesisError, chain::Chain, service::StoreError, work::Work},
@@ -45,7 +45,6 @@ use crate::{
 };
 
 mod listing;
-pub(crate) mod listing_pages;
 mod opener;
 mod requests;
 mod seek;

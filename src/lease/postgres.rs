@@ -22,7 +22,7 @@ mod table;
 
 use self::{
     name::TableName,
-    table::{RowChange, Table},
+    table::{RowChange, SqlTable},
 };
 use crate::{
     error::{KinesisError, service::StoreError},
@@ -80,7 +80,7 @@ const TRIES: u32 = 5;
 #[derive(Clone)]
 #[must_use = "a store does nothing until a broker uses it"]
 pub struct PostgresLeaseStore {
-    table: Table,
+    table: SqlTable,
 }
 
 impl PostgresLeaseStore {
@@ -103,7 +103,7 @@ impl PostgresLeaseStore {
     ///
     /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
     pub fn from_config(config: Config, table: &str) -> Result<Self, KinesisError> {
-        Ok(Self { table: Table::new(TableName::parse(table)?, pool::Pool::new(config)?) })
+        Ok(Self { table: SqlTable::new(TableName::parse(table)?, pool::Pool::new(config)?) })
     }
 
     /// Creates the table at the first call if it is missing. Several instances may do so at once. The schema must

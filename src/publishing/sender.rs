@@ -21,9 +21,8 @@ use tokio::{
 use tracing::Instrument;
 
 use crate::{
-    coordination::coordinator::listing_pages::ListingPages,
     error::service::ServiceFailure,
-    kinesis::{ListedShard, Service},
+    kinesis::{ListedShard, Service, listing_pages::ListingPages},
     publishing::{
         accumulator::{Answer, Request},
         meter::PublishMeter,

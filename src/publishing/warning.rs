@@ -17,7 +17,7 @@ pub(super) enum Warning {
 }
 
 impl Warning {
-    /// Logs it once for a connection and a stream: each call of `publish_all` has a sink of its own.
+    /// Logs it once for a connection and a stream: each call of `publish_all` has a separate sink.
     pub(super) fn log(self, connection: &Connection, stream: &str) {
         match self {
             Self::BusyKeys if connection.is_first_warning(stream, "busy keys") => tracing::warn!(

@@ -8,15 +8,21 @@
 //! not found and an expired iterator each request it. The next listing then calls DescribeStreamSummary as well; one
 //! such call answers any number of failures in a row.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 
-use super::listing_pages::{ListedAt, Sightings, list_all};
 use crate::{
     coordination::planner::ListingResult,
-    error::{ErrorClass, KinesisError, service::FailureKind, work::Work},
+    error::{
+        ErrorClass, KinesisError,
+        service::{FailureKind, ServiceFailure},
+        work::Work,
+    },
+    kinesis::listing_pages::{ListedAt, ListingPages},
     state::context::SubscriptionContext,
+    types::id::ShardId,
+    util::mutex::lock,
 };
 
 /// Lists the shards, and checks the stream's creation time first if a failed call requested that. Reports a failure.
@@ -57,4 +63,21 @@ async fn shards(context: &SubscriptionContext, sightings: &Sightings) -> Result<
         return Err(KinesisError::StreamGone { stream, source });
     }
     Err(KinesisError::List { stream, source: failure })
+}
+
+/// The shards that the pages of a listing under way have shown, each with the time when its page came.
+pub(super) type Sightings = Arc<Mutex<Vec<(ShardId, Instant)>>>;
+
+/// All shards of the stream, page by page.
+async fn list_all(context: &SubscriptionContext, sightings: &Sightings) -> Result<Vec<ListedAt>, ServiceFailure> {
+    let mut pages = ListingPages::default();
+    loop {
+        let page = context.service.list(pages.next(&context.stream)).await?;
+        let now = Instant::now();
+        context.service_clock.saw(page.now);
+        lock(sightings).extend(page.shards.iter().map(|shard| (shard.id.clone(), now)));
+        if pages.add(page, now)? {
+            return Ok(pages.listed);
+        }
+    }
 }

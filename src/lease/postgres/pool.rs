@@ -107,7 +107,7 @@ impl Pool {
         Ok(Self::of(self.config, self.connector, size))
     }
 
-    /// Runs a statement as a transaction of its own.
+    /// Runs a statement as a separate transaction.
     pub(super) async fn query(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
         let query = async {
             let connection = self.connections.get().await.map_err(|error| match error {

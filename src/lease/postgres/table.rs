@@ -1,4 +1,4 @@
-//! The statements on the table. Each is a transaction of its own.
+//! The statements on the table. Each is a separate transaction.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,7 @@ use crate::{
     types::id::ShardId,
 };
 
-/// The row of a key. [`Table::on_row`] binds these parameters.
+/// The row of a key. [`SqlTable::on_row`] binds these parameters.
 const IS_ROW: &str = "consumer = $1 AND stream = $2 AND shard = $3";
 
 /// A condition that always holds, and limits the wait for a locked row in this transaction alone. The limit is below
@@ -42,7 +42,7 @@ pub(super) enum RowChange<'a> {
 
 /// A table and the connections to it.
 #[derive(Clone)]
-pub(super) struct Table {
+pub(super) struct SqlTable {
     pub(super) name: TableName,
     pub(super) pool: Pool,
     pub(super) create_if_missing: bool,
@@ -50,7 +50,7 @@ pub(super) struct Table {
     existed: Arc<AtomicBool>,
 }
 
-impl Table {
+impl SqlTable {
     pub(super) fn new(name: TableName, pool: Pool) -> Self {
         Self { name, pool, create_if_missing: false, existed: Arc::default() }
     }

@@ -3,19 +3,14 @@
 //! A listing ends with the page that has no token. A server that always returns a token would keep it from ending, so a
 //! listing that makes no progress fails: it repeats a token, or shows no new shard for many pages.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex},
-};
+use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 
 use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{ListedPage, ListedShard, Listing},
-    state::context::SubscriptionContext,
     types::id::ShardId,
-    util::mutex::lock,
 };
 
 /// How many pages in a row may show no new shard. A page has up to 1,000 shards.
@@ -23,26 +18,6 @@ const MOST_IDLE_PAGES: u32 = 100;
 
 /// A shard, and when the page that shows it came.
 pub(crate) type ListedAt = (ListedShard, Instant);
-
-/// The shards that the pages of a listing under way have shown, each with the time when its page came.
-pub(super) type Sightings = Arc<Mutex<Vec<(ShardId, Instant)>>>;
-
-/// All shards of the stream, page by page.
-pub(super) async fn list_all(
-    context: &SubscriptionContext,
-    sightings: &Sightings,
-) -> Result<Vec<ListedAt>, ServiceFailure> {
-    let mut pages = ListingPages::default();
-    loop {
-        let page = context.service.list(pages.next(&context.stream)).await?;
-        let now = Instant::now();
-        context.service_clock.saw(page.now);
-        lock(sightings).extend(page.shards.iter().map(|shard| (shard.id.clone(), now)));
-        if pages.add(page, now)? {
-            return Ok(pages.listed);
-        }
-    }
-}
 
 /// The pages so far.
 #[derive(Debug, Default)]
