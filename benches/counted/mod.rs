@@ -5,12 +5,15 @@ use std::time::Duration;
 use gungraun::{Callgrind, LibraryBenchmarkConfig, library_benchmark, library_benchmark_group, main};
 use kinesis_stream::prelude::*;
 
+use self::shapes::Shaped;
 use crate::work::{
     envelope::{self, Outbound},
     keys,
     reading::{Bare, Idle, Reading, bare_idle, kinesis},
     settling::{IN_FLIGHT, OneShard, OneShardInBatches, Order, ack as ack_all},
 };
+
+mod shapes;
 
 /// How many records each reading bench reads.
 const RECORDS: usize = 100_000;
@@ -202,9 +205,35 @@ fn by_key((shard, held): (OneShard, Vec<Delivery>)) -> OneShard {
 
 library_benchmark_group!(name = key, benchmarks = [unordered, by_key]);
 
+#[library_benchmark]
+#[bench::plain(Shaped::plain())]
+#[bench::resumed(Shaped::resumed())]
+fn in_batches_of_500(mut reader: Shaped) -> Shaped {
+    reader.batches(RECORDS);
+    reader
+}
+
+#[library_benchmark]
+#[bench::plain(Shaped::plain())]
+#[bench::resumed(Shaped::resumed())]
+fn in_folds_of_500(mut reader: Shaped) -> Shaped {
+    reader.folds(RECORDS);
+    reader
+}
+
+#[library_benchmark]
+#[bench::plain(Shaped::plain())]
+#[bench::resumed(Shaped::resumed())]
+fn in_order(mut reader: Shaped) -> Shaped {
+    reader.in_order(RECORDS);
+    reader
+}
+
+library_benchmark_group!(name = shaped, benchmarks = [in_batches_of_500, in_folds_of_500, in_order]);
+
 main!(
     config = LibraryBenchmarkConfig::default().tool(Callgrind::with_args(["--cache-sim=no"])),
-    library_benchmark_groups = [reading, shards, paced, idle, settling, headers_in, headers_out, key]
+    library_benchmark_groups = [reading, shards, paced, idle, settling, headers_in, headers_out, key, shaped]
 );
 
 /// Counts one bench or all of them, as the arguments say.
@@ -216,4 +245,5 @@ pub(crate) fn run() {
 pub(crate) fn smoke() {
     Bare::new(kinesis(4, 100, 100)).read(400);
     Reading::new(kinesis(4, 100, 100)).read(400);
+    Shaped::resumed().folds(1_000);
 }

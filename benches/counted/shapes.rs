@@ -1,0 +1,70 @@
+//! Reading into batches and folds. The records come in the order of their shard.
+
+use std::{convert::Infallible, hint::black_box, sync::Arc};
+
+use futures::stream::LocalBoxStream;
+use kinesis_stream::{SinkClaim, Tolerant, prelude::*};
+
+use crate::work::{
+    reading::kinesis,
+    setup::{Setup, rest, unpaced},
+};
+
+/// The records of a batch or a fold.
+const GROUP: usize = 500;
+
+/// A subscription to four shards, each of which has read a page ahead.
+#[derive(Debug)]
+pub(crate) struct Shaped {
+    records: Tolerant,
+    setup: Setup,
+}
+
+impl Shaped {
+    pub(crate) fn plain() -> Self {
+        Self::of(unpaced())
+    }
+
+    /// With `resume_from`, so that the library checks the order.
+    pub(crate) fn resumed() -> Self {
+        Self::of(unpaced().resume_from(async |_, epoch| Ok::<_, Infallible>(SinkClaim::new(epoch, None))))
+    }
+
+    fn of(stream: KinesisStream) -> Self {
+        let setup = Setup::new(kinesis(4, 1000, 100));
+        let stream = stream.initial_position(KinesisPosition::horizon()).read_limit(1000);
+        let records = setup.run(setup.broker.subscribe(stream)).expect("the stream exists").tolerant();
+        setup.run(rest());
+        Self { records, setup }
+    }
+
+    /// Acknowledges this many records in batches.
+    pub(crate) fn batches(&mut self, records: usize) {
+        let batches = (&mut self.records).batches(GROUP).expect("the batch size is allowed");
+        drain(&self.setup, batches.map_ok(Batch::ack).boxed_local(), records);
+    }
+
+    /// Acknowledges this many records in folds.
+    pub(crate) fn folds(&mut self, records: usize) {
+        let add = |bytes: &mut usize, record: &Delivery| {
+            *bytes += record.payload().len();
+            Ok::<_, Infallible>(1)
+        };
+        let folds = (&mut self.records).fold_by_shard(|_| 0, add).max_weight(GROUP);
+        drain(&self.setup, folds.map_ok(|fold| fold.acks.ack()).boxed_local(), records);
+    }
+
+    /// Processes this many records in order, and asks each batch for its position.
+    pub(crate) fn in_order(&mut self, records: usize) {
+        let batches = (&mut self.records).take(records).batches(GROUP).expect("the batch size is allowed");
+        let write = async |batch: Arc<Batch>| {
+            black_box(batch.sink_positions());
+            Ok::<_, Infallible>(())
+        };
+        self.setup.run(batches.process(4, write).in_order()).expect("no error");
+    }
+}
+
+fn drain(setup: &Setup, groups: LocalBoxStream<'_, Result<(), KinesisError>>, records: usize) {
+    setup.run(groups.take(records / GROUP).try_collect::<()>()).expect("no error");
+}
