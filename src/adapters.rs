@@ -1,11 +1,14 @@
 //! Adapters between a stream of deliveries and the user's sink. They run only while they are polled.
 //!
-//! 1. [`batches`]: many records at a time, over [`batch_builder`] (pure) and [`batch`] (what the user gets).
-//! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`] and [`halving_pace`].
+//! 1. [`batches`]: many records at a time, over [`batch_builder`] and [`batch`] (what the user gets).
+//! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`halving_pace`] and
+//!    [`part_retries`].
 //! 3. [`buffer_by`]: parallel work in the order of each key, over [`key_queues`] (pure) and [`frontiers`].
-//! 4. [`split`]: one delivery into many or none. [`fold`]: many into one value.
-//! 5. [`delivery_stream_ext`]: these adapters on every stream of deliveries.
-//! 6. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
+//! 4. [`split`]: one delivery into many or none. [`fold`]: many into one value, over [`shard_folds`].
+//! 5. [`resequencer`]: whole records in the order of their shard, over [`lane`] and [`gap_watch`]. It is part of
+//!    `batches` and `buffer_by`, and a stream in [`resequence`]. [`sink_wait`]: what a position waits for besides.
+//! 6. [`delivery_stream_ext`]: these adapters on every stream of deliveries.
+//! 7. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
 
 pub(crate) mod batch;
 mod batch_builder;
@@ -17,8 +20,15 @@ pub(crate) mod chunks;
 pub(crate) mod delivery_stream_ext;
 pub(crate) mod fold;
 mod frontiers;
+mod gap_watch;
 mod halving_pace;
 mod key_queues;
+mod lane;
 mod measure;
+mod part_retries;
 pub(crate) mod process;
+pub(crate) mod resequence;
+mod resequencer;
+pub(crate) mod shard_folds;
+mod sink_wait;
 pub(crate) mod split;

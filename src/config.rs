@@ -3,6 +3,7 @@
 //! - `redelivery`: when a record that was given back is redelivered, and when it becomes a dead letter or an error.
 //! - `dead_letter_function`: the function of a user that stores dead letters.
 //! - `max_age`: which records are too old to be delivered, and what happens to them.
+//! - `position_sink`: which sink stores the positions.
 //! - `fan_out`: which consumer of enhanced fan-out a subscription uses.
 //! - `settings`: all settings of one subscription, with their defaults.
 //! - `stream_arn`: streams that are given by their ARN.
@@ -16,6 +17,7 @@ pub(crate) mod dead_letter_function;
 pub(crate) mod fan_out;
 pub(crate) mod limits;
 pub(crate) mod max_age;
+pub(crate) mod position_sink;
 pub(crate) mod redelivery;
 pub(crate) mod settings;
 pub(crate) mod stream_arn;

@@ -7,7 +7,8 @@
 //! Read in this order:
 //!
 //! - `record`: [`Delivery`], the record with its payload,
-//! - `acker`: [`Acker`], which settles one record, or one part of it (`part_verdicts`),
+//! - `acker`: [`Acker`], which settles one record, or one part of it,
+//! - `split_record`: what the parts share: their verdicts (`part_verdicts`), and where they are (`part_stages`),
 //! - `ack_set`: [`AckSet`], many ackers without their records,
 //! - `positions`: what a sink may store with some deliveries,
 //! - `commit_all`: settling many deliveries with one checkpoint write per shard,
@@ -23,9 +24,11 @@ mod commit_all;
 #[cfg(feature = "json")]
 mod json;
 pub(crate) mod lease_handle;
+mod part_stages;
 mod part_verdicts;
 mod positions;
 mod record;
+mod split_record;
 
 pub use crate::delivery::{
     ack_set::AckSet,
@@ -33,4 +36,8 @@ pub use crate::delivery::{
     commit_all::commit_all,
     record::{Delivery, TryMapError},
 };
-pub(crate) use crate::delivery::{commit_all::ack_all, positions::sink_positions};
+pub(crate) use crate::delivery::{
+    acker::Arrival,
+    commit_all::ack_all,
+    positions::{awaited, sink_positions},
+};

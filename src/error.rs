@@ -14,6 +14,7 @@ use crate::{
         service::{Action, FailureKind, ServiceFailure, StoreError, shortened},
     },
     types::{
+        close_report::CloseReport,
         id::{SequenceNumber, ShardId},
         record::Record,
     },
@@ -389,8 +390,8 @@ pub enum KinesisError {
 
     /// A failure that only a person can end has lasted for the [`patience`](crate::KinesisStream::patience) of the
     /// subscription: a missing permission, credentials that do not load, a missing lease table, dead-letter stream or
-    /// consumer of enhanced fan-out, a table with another key, or a KMS key that cannot be used. The library keeps
-    /// trying, and yields this error once per patience.
+    /// consumer of enhanced fan-out, a table with another key, a KMS key that cannot be used, or a shard whose sets fail
+    /// while others commit. The library keeps trying, and yields this error once per patience.
     /// [`SubscriptionStats::failing`](crate::SubscriptionStats::failing) shows the failure from its beginning.
     #[error("stream {stream}: a failure has lasted for {} s, and only a person can end it", lasted.as_secs())]
     #[non_exhaustive]
@@ -399,8 +400,8 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The time since the first such failure. No call of this kind has succeeded since.
         lasted: Duration,
-        /// The last failure: [`Read`](Self::Read), [`List`](Self::List), [`Store`](Self::Store) or
-        /// [`DeadLetter`](Self::DeadLetter).
+        /// The last failure: [`Read`](Self::Read), [`List`](Self::List), [`Store`](Self::Store),
+        /// [`DeadLetter`](Self::DeadLetter) or [`Sink`](Self::Sink).
         source: Arc<Self>,
     },
 
@@ -471,6 +472,30 @@ pub enum KinesisError {
         /// The error of the function, or the timeout.
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
+
+    /// The [sets](crate::AckSet) or folds of a shard are given back again and again, while other shards commit. The
+    /// library keeps reading the shard again. The stream yields this only as the source of [`Lasting`](Self::Lasting).
+    #[error("stream {stream}, shard {shard}: its records were given back {failures} times in a row: {reason}")]
+    #[non_exhaustive]
+    Sink {
+        /// The stream.
+        stream: Arc<str>,
+        /// The shard.
+        shard: ShardId,
+        /// Failures in a row.
+        failures: u32,
+        /// The reason of the last one, as given to [`AckSet::nack_because`](crate::AckSet::nack_because).
+        reason: Arc<str>,
+    },
+
+    /// A [bounded read](crate::KinesisStream::stop_at) into a sink of the library has ended with work left. Nothing is
+    /// lost: run it again.
+    #[error("the bounded read is incomplete; run it again ({report})")]
+    #[non_exhaustive]
+    Incomplete {
+        /// What was left.
+        report: Arc<CloseReport>,
+    },
 }
 
 /// What a person can do about a consumer of enhanced fan-out that cannot be used.
@@ -534,6 +559,7 @@ impl KinesisError {
             | Self::Reset { .. }
             | Self::NotHeld { .. }
             | Self::DeadLetter { .. }
+            | Self::Sink { .. }
             | Self::DeadLetterFunction { .. } => ErrorClass::Transient,
             Self::CheckpointLost { .. } | Self::ShardGone { .. } | Self::StreamRecreated { .. } => ErrorClass::Loss,
             Self::Lasting { .. } => ErrorClass::Lasting,
@@ -550,6 +576,7 @@ impl KinesisError {
             | Self::Service { .. }
             | Self::DuplicateOwner { .. }
             | Self::Interrupted { .. }
+            | Self::Incomplete { .. }
             | Self::StreamGone { .. } => ErrorClass::Fatal,
         }
     }

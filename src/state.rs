@@ -6,6 +6,7 @@
 //! - [`context`]: the state that all tasks of one subscription share, with [`lifecycle`] and [`wakeups`],
 //! - [`shard`]: the state of one shard, behind one lock,
 //! - [`tracker`]: which deliveries of a shard are settled, and how far its checkpoint may move (the watermark),
+//! - [`stage`]: how far a delivery has come in its pipeline,
 //! - [`page`]: the records of one read, with `open_aggregate`, the user records of an aggregated one,
 //! - [`events`] and [`dead_letter_queue`]: what goes back to the stream and to the dead-letter writer,
 //! - [`shard_queue`]: the queue of both, from which one shard's records can be dropped,
@@ -44,6 +45,7 @@ pub(crate) mod shard_queue;
 pub(crate) mod siblings;
 pub(crate) mod sink_watch;
 pub(crate) mod snapshot;
+pub(crate) mod stage;
 pub(crate) mod traces;
 pub(crate) mod tracker;
 pub(crate) mod verdicts;

@@ -7,6 +7,7 @@
 use std::{
     fmt::{self, Display},
     slice,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
     vec,
 };
@@ -14,6 +15,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
+    config::position_sink::PositionSink,
     delivery::{Delivery, TryMapError, ack_all, commit_all, sink_positions},
     error::KinesisError,
     types::{commit::Commit, sink_position::SinkPosition},
@@ -52,6 +54,10 @@ use crate::{
 #[must_use = "a batch that is dropped is redelivered; commit or ack it"]
 pub struct Batch<T = Bytes> {
     pub(super) deliveries: Vec<Delivery<T>>,
+    /// The user asked for a position that the sink needs, and got none.
+    lacks_position: AtomicBool,
+    /// The user has looked at the deliveries.
+    was_read: AtomicBool,
 }
 
 #[cfg(feature = "json")]
@@ -77,6 +83,33 @@ impl Batch {
 }
 
 impl<T> Batch<T> {
+    fn of(deliveries: Vec<Delivery<T>>) -> Self {
+        Self { deliveries, lacks_position: false.into(), was_read: false.into() }
+    }
+
+    /// Checks a batch that is about to be acknowledged (Z4). If the user found no position and never looked at the
+    /// records, they cannot be in the sink. Then they are given back, and the subscription ends.
+    pub(super) fn checked(self) -> Result<Self, KinesisError> {
+        let Some(first) = self.deliveries.first().filter(|_| self.lacks_position.load(Relaxed)) else {
+            return Ok(self);
+        };
+        let (shard, context) = (first.shard(), &first.shard_state().context);
+        if self.was_read.load(Relaxed) {
+            context.warn_of_no_position(shard);
+            return Ok(self);
+        }
+        let problem = format!(
+            "a batch of shard {shard} had no position, and was acknowledged without being written; write its rows \
+             even then, or get exact positions from `process(..).in_order()` with one key for each record"
+        );
+        let error = KinesisError::invalid("sink", problem);
+        if context.lifecycle.is_running() {
+            context.fail(error.clone());
+        }
+        self.into_iter().for_each(Delivery::put_back);
+        Err(error)
+    }
+
     /// How many deliveries there are. A batch that comes from a stream has at least one.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -91,12 +124,13 @@ impl<T> Batch<T> {
 
     /// The deliveries, those of each shard in their order, and redelivered ones where they came.
     pub fn deliveries(&self) -> &[Delivery<T>] {
+        self.was_read.store(true, Relaxed);
         &self.deliveries
     }
 
     /// The deliveries, one after another.
     pub fn iter(&self) -> slice::Iter<'_, Delivery<T>> {
-        self.deliveries.iter()
+        self.deliveries().iter()
     }
 
     /// The payloads, one after another.
@@ -108,12 +142,24 @@ impl<T> Batch<T> {
     /// each shard and epoch. A batch of one shard ([`batches_by_shard`](crate::Subscription::batches_by_shard),
     /// [`process`](crate::Batches::process)) has one. See [`resume_from`](crate::KinesisStream::resume_from).
     ///
-    /// With [parts](Delivery::split) or [keyed batches](crate::Batches::group_by), a position covers only whole records
-    /// that are settled or in this batch, with all their predecessors. So it may be missing, or lie before rows of this
-    /// batch, which a restart then repeats. [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard) has exact ones.
+    /// A position never skips a record. Under `resume_from`, that of [`in_order`](crate::Process::in_order) is exact.
+    /// Elsewhere it stops before a record that was given back and is not settled. With [parts](Delivery::split) or
+    /// [keyed batches](crate::Batches::group_by), it stops before any that is neither settled nor whole in this batch.
+    /// So it may lie before rows of this batch, which a restart then repeats, or be missing. **Write the rows even
+    /// then.** If you acknowledge such a batch without having looked at its deliveries, they are given back and the
+    /// subscription ends with [`KinesisError::Invalid`].
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
-        sink_positions(&self.deliveries)
+        let found = sink_positions(&self.deliveries).into_iter().filter_map(|(last, position)| {
+            if position.is_none()
+                && last.shard_state().context.settings.position_sink == PositionSink::User
+                && last.counts()
+            {
+                self.lacks_position.store(true, Relaxed);
+            }
+            position
+        });
+        found.collect()
     }
 
     /// The deliveries that a sink with this position does not hold yet. Read the position in the transaction that
@@ -127,7 +173,7 @@ impl<T> Batch<T> {
     /// }
     /// ```
     pub fn not_in_sink<'a>(&'a self, stored: Option<&SinkPosition>) -> impl Iterator<Item = &'a Delivery<T>> {
-        self.iter().filter(move |delivery| stored.is_none_or(|stored| !stored.covers(&delivery.sink_position())))
+        self.iter().filter(move |delivery| stored.is_none_or(|stored| !stored.covers(&delivery.own_position())))
     }
 
     /// Maps every payload, as [`Delivery::map`] does.
@@ -161,7 +207,7 @@ impl<T> Batch<T> {
     /// Keeps the first `n` here and returns the rest, which is empty if there are no more than `n`.
     pub fn split_off(&mut self, n: usize) -> Self {
         let n = n.min(self.len());
-        Self { deliveries: self.deliveries.split_off(n) }
+        Self::of(self.deliveries.split_off(n))
     }
 
     /// Settles all, with one checkpoint write for each shard. Returns once the lease store holds the checkpoints, or
@@ -170,14 +216,15 @@ impl<T> Batch<T> {
     /// # Errors
     ///
     /// As [`Delivery::commit`], for the first shard whose write keeps failing. All records stay settled, and the
-    /// library keeps writing.
+    /// library keeps writing. [`KinesisError::Invalid`] if the batch cannot have been written: see
+    /// [`sink_positions`](Self::sink_positions).
     ///
     /// # Cancel safety
     ///
     /// Once this was polled, all are settled and their checkpoints will be written. A future that was never polled
     /// drops the batch.
     pub async fn commit(self) -> Result<Commit, KinesisError> {
-        commit_all(self.deliveries).await
+        commit_all(self.checked()?.deliveries).await
     }
 
     /// Settles the first `n`, as [`commit`](Self::commit) does, and gives the rest back, as [`nack`](Self::nack) does.
@@ -278,7 +325,7 @@ impl<T> Batch<T> {
 
     /// Settles all without waiting, as [`Delivery::ack`] does.
     pub fn ack(self) {
-        ack_all(self.deliveries);
+        ack_all(self.checked().unwrap_or_default().deliveries);
     }
 
     /// Gives all back, as [`Delivery::nack`] does.
@@ -330,7 +377,7 @@ impl<'a, T> IntoIterator for &'a Batch<T> {
 
 impl<T> FromIterator<Delivery<T>> for Batch<T> {
     fn from_iter<I: IntoIterator<Item = Delivery<T>>>(deliveries: I) -> Self {
-        Self { deliveries: deliveries.into_iter().collect() }
+        Self::of(deliveries.into_iter().collect())
     }
 }
 
@@ -342,12 +389,12 @@ impl<T> Extend<Delivery<T>> for Batch<T> {
 
 impl<T> Default for Batch<T> {
     fn default() -> Self {
-        Self { deliveries: Vec::new() }
+        Self::of(Vec::new())
     }
 }
 
 impl<T: fmt::Debug> fmt::Debug for Batch<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self).finish()
+        f.debug_list().entries(&self.deliveries).finish()
     }
 }

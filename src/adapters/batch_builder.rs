@@ -7,6 +7,9 @@
 //!
 //! **A batch grows until it is taken,** also past its deadline. A full one applies backpressure to its shard, so that
 //! the next records stay in their pages (B1).
+//!
+//! **A sink that stores positions gets whole records in their order** (Z4). So a batch for it ends between two records,
+//! and at each change of key.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -19,12 +22,16 @@ use super::{
 use crate::{
     budget::CountedBytes,
     delivery::Delivery,
-    state::{pending_work::PendingWork, shard::Backpressure},
+    state::{pending_work::PendingWork, shard::Backpressure, stage::Stage},
+    util::flush::FlushRequests,
 };
 
 /// A batch that may wait longer than this goes out early if a shard waits for its records. Shorter waits are not worth
 /// the look.
 const LONG_WAIT: Duration = Duration::from_secs(1);
+
+/// After this many small batches that a change of key has ended, a warning says so.
+const SMALL_GROUPS: u64 = 20;
 
 /// Whether a batch may hold records of several shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,8 +50,9 @@ struct WaitingBatch<T> {
     weight: usize,
     /// One for each run of records of a shard.
     bytes: Vec<CountedBytes>,
-    /// Some once it takes no more records.
-    closed: Option<Backpressure>,
+    /// It takes no more records.
+    is_closed: bool,
+    backpressure: Option<Backpressure>,
     /// A stream that ends by itself waits until its last records are in a batch that was yielded.
     work: Option<PendingWork>,
 }
@@ -63,11 +71,16 @@ impl<T> WaitingBatch<T> {
     }
 
     fn close(&mut self) {
-        self.closed = Some(Backpressure::on(self.first().shard_state()));
+        (self.is_closed, self.backpressure) = (true, Some(Backpressure::on(self.first().shard_state())));
     }
 
     fn is_due(&self, max_wait: Duration, now: Instant) -> bool {
-        self.closed.is_some() || now - self.since >= max_wait
+        self.is_closed || now - self.since >= max_wait
+    }
+
+    fn is_flushed(&self, flush: FlushRequests) -> bool {
+        let mut shards = self.batch.deliveries.chunk_by(Delivery::shares_shard);
+        flush.any() && shards.any(|run| flush.includes(&run[0].shard_state().context.gauges.flush_request))
     }
 
     /// Whether a bound, a hand-over, the end of a shard or the end of the stream waits for its records.
@@ -80,14 +93,13 @@ impl<T> WaitingBatch<T> {
 }
 
 /// What the source of the records does, which decides whether an unfinished batch goes out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum Supply {
     /// It may have more records ready.
     Flowing,
-    /// It has no record now.
-    Idle,
-    /// It has ended, or waits for verdicts.
-    Stopped,
+    /// It has no record now. The subscriptions that made these requests wait for verdicts.
+    Idle(FlushRequests),
+    Ended,
 }
 
 /// The batches that are being filled, or wait to be taken.
@@ -104,50 +116,120 @@ pub(super) struct BatchBuilder<T> {
     waiting: VecDeque<WaitingBatch<T>>,
     /// The index of the batch that got the last record.
     last: usize,
+    /// How many batches have ended small, at a change of key.
+    small_groups: u64,
 }
 
 impl<T> BatchBuilder<T> {
     pub(super) fn new(size: usize, max_wait: Duration, grouping: Grouping) -> Self {
-        Self { size, max_wait, grouping, weights: None, keys: None, waiting: VecDeque::new(), last: 0 }
+        Self { size, max_wait, grouping, weights: None, keys: None, waiting: VecDeque::new(), last: 0, small_groups: 0 }
     }
 
-    /// Adds a record. True if that closes a batch.
+    /// Adds a record or a part. True if that closes a batch.
+    #[inline]
     pub(super) fn add(&mut self, mut delivery: Delivery<T>) -> bool {
-        let (most, weight) =
-            self.weights.as_ref().map_or((usize::MAX, 0), |(most, weigh)| (*most, weigh.of(&delivery)));
-        let key = self.keys.as_ref().map(|(_, key)| key.of(&delivery)).inspect(|_| delivery.regroup());
+        let (key, weight) = self.measure(&delivery);
+        if key.is_some() && delivery.stage() != Stage::SINK {
+            delivery.regroup();
+        }
+        let displaces = self.make_place(&delivery, key, 1, weight);
+        self.waiting[self.last].push(delivery);
+        self.weigh_in(weight) || displaces
+    }
+
+    /// Adds the parts of a record. For a sink that stores positions, they stay together as far as their keys allow.
+    pub(super) fn add_parts(&mut self, parts: Vec<Delivery<T>>) -> bool {
+        if parts.first().is_none_or(|first| first.stage() != Stage::SINK) {
+            return parts.into_iter().fold(false, |closes, part| self.add(part) || closes);
+        }
+        let mut groups = Vec::<(Option<KeyHash>, usize, Vec<_>)>::new();
+        for part in parts {
+            let (key, weight) = self.measure(&part);
+            match groups.iter_mut().rfind(|(own, ..)| *own == key) {
+                Some((_, sum, group)) => {
+                    *sum = sum.saturating_add(weight);
+                    group.push(part);
+                }
+                None => groups.push((key, weight, vec![part])),
+            }
+        }
+        let (is_cut, mut closes) = (groups.len() > 1, false);
+        for (key, weight, mut group) in groups {
+            group.iter_mut().filter(|_| is_cut).for_each(Delivery::regroup);
+            closes |= self.make_place(&group[0], key, group.len(), weight);
+            group.into_iter().for_each(|part| self.waiting[self.last].push(part));
+            closes |= self.weigh_in(weight);
+        }
+        closes
+    }
+
+    fn measure(&self, delivery: &Delivery<T>) -> (Option<KeyHash>, usize) {
+        let weight = self.weights.as_ref().map_or(0, |(_, weigh)| weigh.of(delivery));
+        (self.keys.as_ref().map(|(_, key)| key.of(delivery)), weight)
+    }
+
+    fn most_weight(&self) -> usize {
+        self.weights.as_ref().map_or(usize::MAX, |(most, _)| *most)
+    }
+
+    /// Makes `last` the batch for this many deliveries, of which this is the first. True if that closes another one.
+    #[inline]
+    fn make_place(&mut self, first: &Delivery<T>, key: Option<KeyHash>, len: usize, weight: usize) -> bool {
         let fits = |waiting: &WaitingBatch<T>| {
-            weight <= most.saturating_sub(waiting.weight)
-                && (self.grouping == Grouping::Mixed || waiting.first().shares_generation(&delivery))
+            waiting.key == key
+                && waiting.batch.len() + len <= self.size
+                && weight <= self.most_weight().saturating_sub(waiting.weight)
+                && (self.grouping == Grouping::Mixed || waiting.first().shares_generation(first))
         };
-        let displaced = match self.place(&delivery, key) {
+        match self.place(first, key) {
             Some(at) if fits(&self.waiting[at]) => {
                 self.last = at;
-                None
+                false
             }
-            place => {
-                let displaced = place.or_else(|| self.oldest_at_the_bound()).inspect(|at| self.waiting[*at].close());
-                let (since, work, batch) = (Instant::now(), delivery.begin_work(), Batch::default());
-                self.last = self.waiting.len();
-                self.waiting.push_back(WaitingBatch {
-                    since,
-                    batch,
-                    key,
-                    weight: 0,
-                    bytes: Vec::new(),
-                    closed: None,
-                    work,
-                });
-                displaced
+            place => self.begin(first, key, place),
+        }
+    }
+
+    /// Begins a batch, and closes the one that it displaces. True if there is one.
+    fn begin(&mut self, first: &Delivery<T>, key: Option<KeyHash>, place: Option<usize>) -> bool {
+        if place.is_some_and(|at| self.waiting[at].key != key && self.waiting[at].batch.len() <= self.size / 10) {
+            self.small_groups += 1;
+            if self.small_groups == SMALL_GROUPS {
+                first.shard_state().context.warn_of_small_groups();
             }
-        };
+        }
+        let displaced = place.or_else(|| self.oldest_at_the_bound()).inspect(|at| self.waiting[*at].close());
+        self.last = self.waiting.len();
+        self.waiting.push_back(WaitingBatch {
+            since: Instant::now(),
+            batch: Batch::default(),
+            key,
+            weight: 0,
+            bytes: Vec::new(),
+            is_closed: false,
+            backpressure: None,
+            work: first.begin_work(),
+        });
+        displaced.is_some()
+    }
+
+    /// Adds weight to the batch that got the last record. True if it is full.
+    #[inline]
+    fn weigh_in(&mut self, weight: usize) -> bool {
+        let most = self.most_weight();
         let waiting = &mut self.waiting[self.last];
-        waiting.push(delivery);
-        waiting.weight += weight;
+        waiting.weight = waiting.weight.saturating_add(weight);
         if waiting.batch.len() >= self.size || waiting.weight >= most {
             waiting.close();
         }
-        displaced.is_some() || waiting.closed.is_some()
+        waiting.is_closed
+    }
+
+    /// Lets a shard deliver up to its bounds although it has full batches: the sink waits for something else (Z4).
+    pub(super) fn lift_backpressure(&mut self, shard: usize) {
+        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.first().record_key().shard == shard) {
+            waiting.backpressure = None;
+        }
     }
 
     /// Whether adding a record runs code of the user, which may take any time.
@@ -158,7 +240,7 @@ impl<T> BatchBuilder<T> {
     /// The oldest open batch, if there is no room for another one.
     fn oldest_at_the_bound(&self) -> Option<usize> {
         let (most, _) = self.keys.as_ref()?;
-        let mut open = self.waiting.iter().enumerate().filter(|(_, waiting)| waiting.closed.is_none());
+        let mut open = self.waiting.iter().enumerate().filter(|(_, waiting)| !waiting.is_closed);
         let (at, oldest) = open.next().filter(|_| 1 + open.count() >= *most)?;
         oldest.first().shard_state().context.warn_of_many_groups(*most);
         Some(at)
@@ -166,7 +248,7 @@ impl<T> BatchBuilder<T> {
 
     /// Whether a closed batch can be taken. `is_free` gets the first record of a batch.
     pub(super) fn has_closed(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> bool {
-        self.waiting.iter().any(|waiting| waiting.closed.is_some() && is_free(waiting.first()))
+        self.waiting.iter().any(|waiting| waiting.is_closed && is_free(waiting.first()))
     }
 
     /// The first free batch that is to go out now.
@@ -174,8 +256,10 @@ impl<T> BatchBuilder<T> {
         let now = Instant::now();
         let goes = |waiting: &WaitingBatch<T>| match supply {
             Supply::Flowing => waiting.is_due(self.max_wait, now),
-            Supply::Idle => waiting.is_due(self.max_wait, now) || waiting.is_awaited(self.max_wait),
-            Supply::Stopped => true,
+            Supply::Idle(flush) => {
+                waiting.is_due(self.max_wait, now) || waiting.is_flushed(flush) || waiting.is_awaited(self.max_wait)
+            }
+            Supply::Ended => true,
         };
         let at = self.waiting.iter().position(|waiting| is_free(waiting.first()) && goes(waiting))?;
         self.waiting.remove(at).map(|waiting| waiting.batch)
@@ -204,8 +288,8 @@ impl<T> BatchBuilder<T> {
     /// The index of the batch for this record. Records come in runs of one shard, so it tries the last one first.
     fn place(&self, delivery: &Delivery<T>, key: Option<KeyHash>) -> Option<usize> {
         let takes = |waiting: &WaitingBatch<T>| {
-            waiting.closed.is_none()
-                && waiting.key == key
+            !waiting.is_closed
+                && (waiting.key == key || delivery.stage() == Stage::SINK)
                 && (self.grouping == Grouping::Mixed || waiting.first().shares_shard(delivery))
         };
         let last = Some(self.last).filter(|last| self.waiting.get(*last).is_some_and(takes));

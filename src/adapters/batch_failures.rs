@@ -110,13 +110,18 @@ impl BatchFailures {
     }
 }
 
-/// What follows from the answer to a batch of this many records (A8).
-pub(super) fn after_call(len: usize, answer: Result<BatchFailures, impl Display>) -> AfterCall {
-    match answer {
-        Ok(failures) => AfterCall::Settle(failures.ends(len)),
-        Err(error) if len < 2 => AfterCall::Settle(vec![RecordEnd::Retry(Some(error.to_string())); len]),
-        Err(_) => AfterCall::Halve(len.div_ceil(2)),
-    }
+/// What follows from the answer to a batch of this many records (A8). `may_cut` says whether a half may begin at an index.
+pub(super) fn after_call(
+    len: usize,
+    answer: Result<BatchFailures, impl Display>,
+    may_cut: impl Fn(usize) -> bool,
+) -> AfterCall {
+    let error = match answer {
+        Ok(failures) => return AfterCall::Settle(failures.ends(len)),
+        Err(error) => error,
+    };
+    let cut = (1..len).filter(|at| may_cut(*at)).min_by_key(|at| at.abs_diff(len.div_ceil(2)));
+    cut.map_or_else(|| AfterCall::Settle(vec![RecordEnd::Retry(Some(error.to_string())); len]), AfterCall::Halve)
 }
 
 impl From<()> for BatchFailures {
@@ -182,8 +187,10 @@ mod tests {
             (0, Err("poison"), settled(Vec::new())),
         ];
         for (len, answer, expected) in table {
-            assert_eq!(after_call(len, answer.clone()), expected, "{len}, {answer:?}");
+            assert_eq!(after_call(len, answer.clone(), |_| true), expected, "{len}, {answer:?}");
         }
+        assert_eq!(after_call(9, Err("poison"), |at| at == 1 || at == 7), AfterCall::Halve(7));
+        assert_eq!(after_call(2, Err("poison"), |_| false), settled(vec![retry("poison"); 2]));
     }
 
     /// Which ranges of a batch a handler is called with, if it fails whenever one of the poison records is in it, and
@@ -193,7 +200,7 @@ mod tests {
         while let Some(range) = left.pop() {
             calls.push(range.clone());
             let answer = if poison.range(range.clone()).next().is_some() { Err("poison") } else { Ok(().into()) };
-            match after_call(range.len(), answer) {
+            match after_call(range.len(), answer, |_| true) {
                 AfterCall::Halve(first) => {
                     left.extend([range.start + first..range.end, range.start..range.start + first]);
                 }

@@ -2,19 +2,27 @@
 //!
 //! **In order, a record that failed stays here for its next attempt.** Giving it back would let later records pass it.
 //! It goes back only once this instance cannot redeliver it, and then blocks what is behind it.
+//!
+//! **A sink that stores positions gets a part only once all before it is settled** (Z4), and a part has whole records.
 
-use std::{mem, sync::Arc, thread, time::Duration};
+use std::{fmt::Display, mem, sync::Arc, thread, time::Duration};
 
 use tokio::time::Instant;
 
 use super::{
     batch::Batch,
-    batch_failures::{AfterCall, RecordEnd},
+    batch_failures::{AfterCall, BatchFailures, RecordEnd, after_call},
+    gap_watch::next_look,
+    sink_wait::{self, SetWait},
 };
 use crate::{
     config::redelivery::Reason,
-    delivery::{Delivery, ack_all},
-    state::{pending_work::PendingWork, settlement::RecordKey},
+    delivery::{Delivery, ack_all, awaited},
+    state::{
+        pending_work::PendingWork,
+        settlement::RecordKey,
+        stage::{SinkId, Stage},
+    },
 };
 
 /// How long a part that someone still holds is awaited after the handler's answer. A writer on another thread often
@@ -38,8 +46,11 @@ pub(super) struct BatchParts<T> {
     retry: Option<(Batch<T>, Option<Duration>)>,
     /// The next one is the last.
     rest: Vec<Batch<T>>,
-    in_order: bool,
+    /// Set with `in_order`.
+    sink: Option<SinkId>,
     is_halved: bool,
+    /// Since when the next part waits for records that are held elsewhere.
+    waits: Option<(Instant, SetWait)>,
     _work: Option<PendingWork>,
 }
 
@@ -49,6 +60,8 @@ pub(super) enum NextStep<T> {
     Call(Arc<Batch<T>>),
     /// Nothing, for this long.
     Pause(Duration),
+    /// The same, because earlier records are held elsewhere.
+    Await(Instant),
     /// All parts are settled, or settling them has no effect any more.
     Done,
     /// This record was given back, and nothing behind it may start.
@@ -57,23 +70,22 @@ pub(super) enum NextStep<T> {
 
 impl<T> BatchParts<T> {
     /// The whole batch is one part.
-    pub(super) fn new(batch: Batch<T>, in_order: bool) -> Self {
+    pub(super) fn new(batch: Batch<T>, sink: Option<SinkId>) -> Self {
         let work = batch.deliveries.first().and_then(Delivery::begin_work);
         Self {
             called: Arc::default(),
             answered: None,
             retry: None,
             rest: vec![batch],
-            in_order,
+            sink,
             is_halved: false,
+            waits: None,
             _work: work,
         }
     }
 
+    /// Call it once [`take_back`](Self::take_back) has the last part.
     pub(super) fn next(&mut self) -> NextStep<T> {
-        if let Some(pause) = self.take_back() {
-            return NextStep::Pause(pause);
-        }
         if self.must_wait() {
             return NextStep::Pause(LEASE_INTERVAL);
         }
@@ -85,7 +97,8 @@ impl<T> BatchParts<T> {
                 return NextStep::Pause(pause);
             }
             Some((failed, None)) => {
-                let again = tried_again(failed);
+                let is_whole = is_for_position(&failed);
+                let again = tried_again(failed, is_whole);
                 if again.is_empty() {
                     return self.next();
                 }
@@ -101,8 +114,30 @@ impl<T> BatchParts<T> {
             self.rest.drain(..).for_each(put_back);
             return NextStep::Done;
         }
+        if let Some(until) = self.awaits(&part) {
+            self.rest.push(part);
+            return NextStep::Await(until);
+        }
         self.called = Arc::new(part);
         NextStep::Call(Arc::clone(&self.called))
+    }
+
+    /// When to look again, if the position of this part would pass records that are held elsewhere.
+    fn awaits(&mut self, part: &Batch<T>) -> Option<Instant> {
+        let waits = self.waits.take();
+        let sink = self.sink.filter(|_| is_for_position(part))?;
+        let (obstacle, now) = (awaited(&part.deliveries)?, Instant::now());
+        let (since, set_wait) = self.waits.insert(waits.unwrap_or((now, SetWait::default())));
+        let shard = part.deliveries.first()?.shard_state();
+        sink_wait::note(shard, sink);
+        set_wait.look(shard, obstacle.pins > 0, now);
+        Some(next_look(*since, now))
+    }
+
+    /// Without `in_order`: the parts of records that failed in the last call, and the pause before their next attempt.
+    pub(super) fn take_failed(&mut self) -> Option<(Batch<T>, Duration)> {
+        let is_in_order = self.sink.is_some();
+        self.retry.take_if(|_| !is_in_order).map(|(failed, pause)| (failed, pause.unwrap_or_default()))
     }
 
     /// Whether no other call follows, because its shard is leaving.
@@ -124,10 +159,12 @@ impl<T> BatchParts<T> {
         self.rest.last()?.deliveries.first()
     }
 
-    /// The handler has finished with the part that it has. `then` says what follows for a part of this many records.
-    /// Returns whether a record is done.
-    pub(super) fn called(&mut self, then: impl FnOnce(usize) -> AfterCall) -> bool {
-        self.answered.insert((then(self.called.len()), Instant::now() + CLONE_LIMIT)).0.has_succeeded()
+    /// The handler has finished with the part that it has. Returns whether a record is done.
+    pub(super) fn called(&mut self, answer: Result<BatchFailures, impl Display>) -> bool {
+        let (deliveries, is_whole) = (&self.called.deliveries, is_for_position(&self.called));
+        let may_cut = |at: usize| !is_whole || deliveries[at - 1].record_key() != deliveries[at].record_key();
+        let then = after_call(deliveries.len(), answer, may_cut);
+        self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
     }
 
     /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
@@ -140,7 +177,7 @@ impl<T> BatchParts<T> {
             Ok(part) => part,
             Err(shared) => {
                 let is_soon = Instant::now() < until;
-                let blocks = self.in_order && then.has_failed() && Self::all_count(&shared);
+                let blocks = self.sink.is_some() && then.has_failed() && Self::all_count(&shared);
                 if is_soon || blocks {
                     (self.called, self.answered) = (shared, Some((then, until)));
                     return Some(if is_soon { CLONE_INTERVAL } else { LATE_CLONE_INTERVAL });
@@ -177,9 +214,14 @@ impl<T> BatchParts<T> {
     fn settle(&mut self, part: Batch<T>, ends: Vec<RecordEnd>) {
         // This instance may no longer redeliver, so the next holder of the shard does. A record that failed is given
         // back with everything behind it, even if it was rejected or has no attempt left.
-        let is_leaving = self.in_order && !keeps(&part);
+        let (in_order, keeps) = (self.sink.is_some(), keeps(&part));
+        let is_leaving = in_order && !keeps;
+        let Ok(part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
+        // A record counts for the breaker once it is whole, which takes one of many parts several attempts.
+        let is_struggling = self.is_halved || ends.iter().any(|end| *end != RecordEnd::Done);
         let (mut done, mut failed, mut pause) = (Vec::with_capacity(part.len()), Batch::default(), Duration::ZERO);
         for (delivery, end) in part.into_iter().zip(ends) {
+            let stays = in_order || keeps && delivery.is_part();
             let stays = match end {
                 RecordEnd::Done => {
                     done.push(delivery);
@@ -188,10 +230,8 @@ impl<T> BatchParts<T> {
                 end if is_leaving && !delivery.has_to_write(matches!(end, RecordEnd::Reject(_))) => {
                     Some((delivery, Duration::ZERO))
                 }
-                RecordEnd::Retry(why) => {
-                    delivery.fail(why.map_or(Reason::GivenBack, Reason::because), false, self.in_order)
-                }
-                RecordEnd::Unavailable(why) => delivery.fail(Reason::because(why), true, self.in_order),
+                RecordEnd::Retry(why) => delivery.fail(why.map_or(Reason::GivenBack, Reason::because), false, stays),
+                RecordEnd::Unavailable(why) => delivery.fail(Reason::because(why), true, stays),
                 RecordEnd::Reject(why) => {
                     delivery.reject(why);
                     None
@@ -203,6 +243,9 @@ impl<T> BatchParts<T> {
             }
         }
         // After the failures, so that these do not count towards an outage.
+        if let Some(part) = done.iter().find(|done| done.is_part() && (is_struggling || done.is_redelivery())) {
+            part.shard_state().context.sink_succeeded();
+        }
         ack_all(done);
         self.retry = (!failed.is_empty()).then_some((failed, Some(pause)));
     }
@@ -244,14 +287,22 @@ pub(super) fn put_back<T>(batch: Batch<T>) {
 }
 
 /// Whether this instance may redeliver the records of a part.
-fn keeps<T>(part: &Batch<T>) -> bool {
+pub(super) fn keeps<T>(part: &Batch<T>) -> bool {
     part.deliveries.first().is_some_and(Delivery::may_be_redelivered)
 }
 
+/// Whether the sink stores the position of this part.
+fn is_for_position<T>(part: &Batch<T>) -> bool {
+    part.deliveries.first().is_some_and(|first| first.stage() == Stage::SINK)
+}
+
 /// The records of a part, at their next attempt. Those that are too old by now go back to the stream, which disposes of
-/// them.
-fn tried_again<T>(failed: Batch<T>) -> Batch<T> {
+/// them. With `drops_failed`, so do the parts of a record that is given up or comes again anyway.
+pub(super) fn tried_again<T>(failed: Batch<T>, drops_failed: bool) -> Batch<T> {
     let now = Instant::now();
+    let (void, failed): (Batch<T>, Batch<T>) =
+        failed.into_iter().partition(|part| drops_failed && part.has_failed_sibling());
+    put_back(void);
     let (old, mut again): (Batch<T>, Batch<T>) = failed.into_iter().partition(|delivery| delivery.is_too_old(now));
     old.nack_after(Duration::ZERO);
     again.deliveries.iter_mut().for_each(Delivery::try_again);

@@ -30,12 +30,13 @@ use super::{
     batch::Batch,
     batch_builder::{BatchBuilder, Grouping, Supply},
     measure::Measure,
+    resequencer::{Passed, Resequencer, Scope},
 };
 use crate::{
     config::limits::{RECORDS_OF_A_READ, within},
     delivery::Delivery,
     error::KinesisError,
-    state::context::SubscriptionContext,
+    state::{context::SubscriptionContext, stage::Stage},
     subscription::{Subscription, Tolerant},
     util::{flush::FlushRequests, timer::Timer},
 };
@@ -59,6 +60,9 @@ const WHAT: &str = "batch size";
 ///   to fill. Only the error that ends a subscription, of class [`Fatal`](crate::ErrorClass::Fatal), is yielded
 ///   after the batch. Behind `stream::select_all`, it also comes at once.
 /// - **It ends** when its source ends. An unfinished batch is yielded at once before that.
+///
+/// Under [`resume_from`](crate::KinesisStream::resume_from), it [resequences](crate::DeliveryStreamExt::resequence) its
+/// source first.
 ///
 /// Records of an unfinished batch count as in flight. Dropping the stream gives them back without counting an
 /// attempt, whatever [`on_drop`](crate::KinesisStream::on_drop) says, and drops the source.
@@ -93,13 +97,15 @@ pub struct Batches<S = Subscription, T = Bytes, E = KinesisError> {
 impl<S, T, E> PinnedDrop for Batches<S, T, E> {
     // No handler saw the records of an unfinished batch, so even `ack_on_drop` does not acknowledge them.
     fn drop(self: Pin<&mut Self>) {
-        self.project().filling.builder.give_back(|_| true);
+        let filling = self.project().filling;
+        filling.builder.give_back(|_| true);
+        filling.resequencer.clear();
     }
 }
 
 /// All of the batches except their source.
-#[derive(Debug)]
 struct Filling<T, E> {
+    resequencer: Resequencer<T>,
     builder: BatchBuilder<T>,
     /// The last item of the source, which comes after the batches.
     error: Option<E>,
@@ -110,6 +116,27 @@ struct Filling<T, E> {
 }
 
 impl<T, E> Filling<T, E> {
+    /// Adds a record that has passed the resequencer. True if that closes a batch.
+    #[inline]
+    fn add(&mut self, record: Passed<T>) -> bool {
+        let first = match &record {
+            Passed::One(delivery) => delivery,
+            Passed::Parts(parts) => &parts[0],
+        };
+        if self.context.is_none() {
+            first.check_batch_size(self.builder.size);
+        }
+        // A handler has kept it and given it back. Later batches wait for it, so it can have no place before them.
+        if first.stage() == Stage::SINK && first.repeats() {
+            first.shard_state().context.warn_of_repeated_parts(first.shard());
+            first.shard_state().rewind(first.record_key().ticket);
+        }
+        match record {
+            Passed::One(delivery) => self.builder.add(delivery),
+            Passed::Parts(parts) => self.builder.add_parts(parts),
+        }
+    }
+
     /// Tells the subscription whether the next poll follows the last one at once, so that it need not read the clock.
     fn set_filling(&self, is_filling: bool) {
         if let Some(context) = &self.context {
@@ -140,7 +167,11 @@ impl<S, T, E> Batches<S, T, E> {
 
     fn new(source: S, size: usize, grouping: Grouping, context: Option<Arc<SubscriptionContext>>) -> Self {
         let builder = BatchBuilder::new(size, MAX_WAIT, grouping);
-        Self { source, filling: Filling { builder, error: None, ended: false, timer: Timer::default(), context } }
+        let resequencer = Resequencer::new(Scope::Resumed);
+        Self {
+            source,
+            filling: Filling { resequencer, builder, error: None, ended: false, timer: Timer::default(), context },
+        }
     }
 
     /// How long a batch waits for more records after its first one: 50 ms by default, a quarter of the time between two
@@ -173,7 +204,8 @@ impl<S, T, E> Batches<S, T, E> {
     /// batches. Keys are told apart by what they feed to a hasher.
     ///
     /// At most `max_groups` batches are open; 0 counts as 1. A further key makes the oldest one go out early, and a
-    /// warning says so once.
+    /// warning says so once. With [`in_order`](crate::Process::in_order) under
+    /// [`resume_from`](crate::KinesisStream::resume_from), a batch ends at each change of key instead.
     ///
     /// ```
     /// # use kinesis_stream::prelude::*;
@@ -206,14 +238,43 @@ impl<S, T, E> Batches<S, T, E> {
         self
     }
 
+    /// For a sink that takes the batches of a shard one after another, and retries each before the next.
+    pub(super) fn feed_sink(&mut self) {
+        self.filling.resequencer.feeds_sink = true;
+    }
+
     /// How many batches are being filled, or wait to be taken.
     pub(super) fn waiting(&self) -> usize {
         self.filling.builder.len()
     }
 
+    pub(super) fn holds_records(&self) -> bool {
+        self.waiting() > 0 || !self.filling.resequencer.is_empty()
+    }
+
+    /// Takes a part once more, as if it were redelivered.
+    pub(super) fn retry(self: Pin<&mut Self>, part: Delivery<T>) {
+        let filling = self.project().filling;
+        if let Some(part) = filling.resequencer.offer(part) {
+            filling.builder.add(part);
+        }
+    }
+
+    /// Polls the source no more. The records that are ready still go out.
+    pub(super) fn stop(self: Pin<&mut Self>) {
+        self.project().filling.resequencer.stop();
+    }
+
+    /// See [`BatchBuilder::lift_backpressure`].
+    pub(super) fn lift_backpressure(self: Pin<&mut Self>, shard: usize) {
+        self.project().filling.builder.lift_backpressure(shard);
+    }
+
     /// Gives back the batches of shards that are leaving.
     pub(super) fn give_back_recalled(self: Pin<&mut Self>) {
-        self.project().filling.builder.give_back(Delivery::is_recalled);
+        let filling = self.project().filling;
+        filling.builder.give_back(Delivery::is_recalled);
+        filling.resequencer.give_back_recalled();
     }
 
     /// The source, for its handles.
@@ -239,24 +300,22 @@ where
         filling.set_filling(false);
         let supply = loop {
             if filling.ended || has_closed {
-                break if filling.ended { Supply::Stopped } else { Supply::Flowing };
+                break if filling.ended { Supply::Ended } else { Supply::Flowing };
             }
-            match this.source.as_mut().poll_next(cx) {
-                Poll::Ready(Some(Ok(delivery))) => {
-                    if filling.context.is_none() {
-                        delivery.check_batch_size(filling.builder.size);
-                    }
-                    has_closed = filling.builder.add(delivery) && filling.builder.has_closed(&is_free);
+            match filling.resequencer.poll_record(this.source.as_mut(), cx) {
+                Poll::Ready(Some(Ok(record))) => {
+                    has_closed = filling.add(record) && filling.builder.has_closed(&is_free);
                     filling.set_filling(!filling.builder.calls_the_user());
                 }
                 Poll::Ready(Some(Err(error))) => {
                     if this.source.size_hint().1 != Some(0) {
                         return Poll::Ready(Some(Err(error)));
                     }
-                    (filling.error, filling.ended) = (Some(error), true);
+                    filling.error = Some(error);
+                    filling.resequencer.stop();
                 }
                 Poll::Ready(None) => filling.ended = true,
-                Poll::Pending => break if flush.any() { Supply::Stopped } else { Supply::Idle },
+                Poll::Pending => break Supply::Idle(flush),
             }
         };
         loop {

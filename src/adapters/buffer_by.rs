@@ -27,6 +27,7 @@ use super::{
     frontiers::Frontiers,
     key_queues::{KeyQueues, WorkEnd},
     measure::{KeyHash, Measure},
+    resequencer::{Resequencer, Scope},
 };
 use crate::{
     budget::CountedBytes,
@@ -69,6 +70,7 @@ impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
     fn drop(self: Pin<&mut Self>) {
         let work = self.project().work;
         give_back(work.admitted.drain(..).map(|(_, queued)| queued).chain(work.queues.clear()));
+        work.resequencer.clear();
     }
 }
 
@@ -94,6 +96,7 @@ impl<T> Queued<T> {
 
 /// All of a [`BufferBy`] except its source.
 struct KeyedWork<T, F, Fut> {
+    resequencer: Resequencer<T>,
     ended: bool,
     f: F,
     running: FuturesUnordered<TrackedWork<Fut>>,
@@ -134,7 +137,10 @@ impl<Fut: Future> Future for TrackedWork<Fut> {
 
 impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     pub(super) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self {
+        // Only the order of a whole shard lets a sink store positions.
+        let scope = if matches!(queue_by, QueueBy::Shard) { Scope::Resumed } else { Scope::Nothing };
         let work = KeyedWork {
+            resequencer: Resequencer::new(scope),
             ended: false,
             f,
             running: FuturesUnordered::new(),
@@ -304,7 +310,7 @@ where
             if !work.has_room() {
                 break;
             }
-            match this.source.as_mut().poll_next(cx) {
+            match work.resequencer.poll_delivery(this.source.as_mut(), cx) {
                 Poll::Ready(Some(Ok(delivery))) => work.accept(delivery),
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                 Poll::Ready(None) => {
@@ -340,8 +346,8 @@ where
     /// At least the running futures. Waiting deliveries may still be dropped without a result.
     fn size_hint(&self) -> (usize, Option<usize>) {
         let running = self.work.running.len();
-        let here = running + self.work.queues.len() + self.work.admitted.len();
-        let (_, most) = if self.work.ended { (0, Some(0)) } else { self.source.size_hint() };
+        let here = running + self.work.queues.len() + self.work.admitted.len() + self.work.resequencer.len();
+        let (_, most) = if self.work.resequencer.has_source() { self.source.size_hint() } else { (0, Some(0)) };
         (running, most.and_then(|most| most.checked_add(here)))
     }
 }

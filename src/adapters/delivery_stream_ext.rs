@@ -10,6 +10,7 @@ use super::{
     buffer_by::{BufferBy, QueueBy},
     fold::FoldByShard,
     measure::Measure,
+    resequence::Resequence,
     split::{FilterAcking, SplitEach},
 };
 use crate::{delivery::Delivery, error::KinesisError};
@@ -115,7 +116,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// it is [`buffer_by_key`](Self::buffer_by_key), with the shard in place of the key.
     ///
     /// This keeps the whole order of each shard. The children of a split or merge begin once all records of their
-    /// parents are settled.
+    /// parents are settled. Under [`resume_from`](crate::KinesisStream::resume_from), it
+    /// [resequences](Self::resequence) its source first.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -204,6 +206,38 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         FilterAcking { source: self, keeps }
     }
 
+    /// Puts the deliveries of each shard back into their order, in whole records, whatever the steps before it did.
+    ///
+    /// It holds a delivery until its record is whole and every earlier record of the shard has passed or is settled.
+    /// The [parts](Delivery::split) of a record then pass together, in the order of their split. If one is given back
+    /// above, the others are discarded and the record is redelivered, so none passes twice. A record that is given back
+    /// below makes its shard wait, and its redelivery passes first. Errors pass at once.
+    ///
+    /// ```
+    /// use kinesis_stream::prelude::*;
+    /// # async fn look_up(order: Delivery) -> Result<Delivery, KinesisError> { Ok(order) }
+    ///
+    /// fn enriched(orders: Subscription) -> impl Stream<Item = Result<Delivery, KinesisError>> {
+    ///     orders.tolerant().map_ok(look_up).try_buffer_unordered(64).resequence()
+    /// }
+    /// ```
+    ///
+    /// Held deliveries count in [`max_in_flight`](crate::KinesisStream::max_in_flight) and
+    /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes). If they stop the shard while the missing
+    /// record is in a step above, it delivers more after a second, up to twice these bounds, in case that step waits
+    /// for input. A record that always fails stops its shard: set
+    /// [`max_attempts`](crate::KinesisStream::max_attempts), or reject it.
+    ///
+    /// When a shard leaves, what is whole and in order still passes, and the rest is given back without spending an
+    /// attempt. Superseded deliveries do not pass.
+    ///
+    /// # Cancel safety
+    ///
+    /// `next` is cancel safe. Dropping the stream gives back what it holds.
+    fn resequence(self) -> Resequence<Self, T> {
+        Resequence::new(self, false)
+    }
+
     /// Folds the records of each shard into one value, such as a file, and yields it with an
     /// [`AckSet`](crate::AckSet). The library keeps no payload, so a fold can take millions of records.
     ///
@@ -211,9 +245,17 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// weight. An error [rejects](Delivery::reject) the record; leave the value unchanged then.
     ///
     /// A fold closes at [`max_weight`](FoldByShard::max_weight) (64 MiB), after [`max_wait`](FoldByShard::max_wait)
-    /// (1 minute), and when its shard is handed over, ends or closes. It first waits for earlier records that are still
-    /// under way, so it ends with a whole record; without [`resume_from`](crate::KinesisStream::resume_from), for a
-    /// second at most. A fold whose lease was lost is discarded. Errors pass at once.
+    /// (1 minute), and when its shard is handed over, ends or closes. Later records then begin the next fold, and
+    /// earlier ones that are still under way join it. Without [`resume_from`](crate::KinesisStream::resume_from), it
+    /// stops waiting for them after a second without one. A fold whose lease was lost is discarded. Errors pass at once.
+    ///
+    /// Under `resume_from`, its position is exact: it is yielded once every record up to there is in a fold or settled,
+    /// also in other sets and as a dead letter.
+    ///
+    /// `add` gets the deliveries as they come. Put [`resequence`](Self::resequence) in front if it needs their order, or
+    /// if a step gives [parts](Delivery::split) back. Otherwise the other parts of such a record are folded twice.
+    /// Under `resume_from` the library prevents that: it discards the fold and reads the shard again, and if that
+    /// repeats, it makes a fold of each record and warns.
     ///
     /// ```
     /// use std::io::Write;

@@ -1,14 +1,12 @@
 //! Long batches: the records of each shard are folded into one value, and their ackers into one set (A10).
 //!
-//! **A fold that is due waits for the records before its last one,** and for the other parts of that one. They may still
-//! be in a combinator above. Meanwhile its shard delivers nothing new, so the wait ends, unless such a record waits for
-//! later ones. So the wait has a limit where no sink stores the position.
+//! [`FoldByShard`] polls its source and keeps the time. `shard_folds` decides which fold a record goes into, and when a
+//! fold is complete.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -16,31 +14,19 @@ use futures::Stream;
 use pin_project::pin_project;
 use tokio::time::{Duration, Instant};
 
+use super::shard_folds::{FoldLimits, Folded, ShardFolds};
 use crate::{
-    delivery::{AckSet, Delivery},
-    state::shard::{Backpressure, Shard},
-    types::sink_position::SinkPosition,
+    config::position_sink::PositionSink,
+    delivery::Delivery,
+    state::stage::{SinkId, Stage},
     util::{flush::FlushRequests, timer::Timer},
 };
 
-/// How often open folds look whether they are due.
+/// How often open folds look whether they are due, and sealed ones whether they are complete.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a fold that is due waits for records that are elsewhere, without `resume_from`.
-const LONGEST_CLOSING: Duration = Duration::from_secs(1);
-
-/// The result of [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard) for some records of one shard.
-#[derive(Debug)]
-#[non_exhaustive]
-pub struct Folded<A> {
-    /// What the records were folded into.
-    pub value: A,
-    /// The duty to settle them.
-    pub acks: AckSet,
-    /// The shard, the epoch and the last record. With [`resume_from`](crate::KinesisStream::resume_from), store it with
-    /// the value. Write the folds of a shard in order, and none that [is superseded](AckSet::is_superseded).
-    pub position: SinkPosition,
-}
+/// A shard of which records come again twice within this time gets a fold for each record, until none has for as long.
+const REPEATS_WITHIN: Duration = Duration::from_mins(2);
 
 /// The stream of [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard).
 #[pin_project]
@@ -59,22 +45,17 @@ pub struct FoldByShard<S, A, I, F> {
 type FoldKey = (usize, u64);
 
 struct Folds<A> {
-    max_weight: usize,
-    max_wait: Duration,
-    open: BTreeMap<FoldKey, OpenFold<A>>,
+    limits: FoldLimits,
+    sink: SinkId,
+    /// They are those of a sink of the library.
+    is_own_sink: bool,
+    shards: BTreeMap<FoldKey, ShardFolds<A>>,
+    /// By the serial number of the shard: when a record last came again, and whether one had shortly before.
+    repeats: BTreeMap<usize, (Instant, bool)>,
     closed: VecDeque<Folded<A>>,
     look_at: Option<Instant>,
-    ended: bool,
-}
-
-struct OpenFold<A> {
-    shard: Arc<Shard>,
-    value: A,
-    acks: AckSet,
-    weight: usize,
-    since: Instant,
-    /// Since when it is due.
-    closing: Option<(Instant, Backpressure)>,
+    /// When the source has ended.
+    ended: Option<Instant>,
 }
 
 impl<A> Folds<A> {
@@ -84,72 +65,91 @@ impl<A> Folds<A> {
         init: impl FnOnce(&Delivery<T>) -> A,
         add: impl FnOnce(&mut A, &Delivery<T>) -> Result<usize, X>,
     ) {
-        let key = (delivery.record_key().shard, delivery.record_key().ticket.generation());
-        let fold = self.open.entry(key).or_insert_with(|| {
-            let (shard, value) = (Arc::clone(delivery.shard_state()), init(&delivery));
-            self.look_at = None;
-            OpenFold { shard, value, acks: AckSet::new(), weight: 0, since: Instant::now(), closing: None }
+        let (record, context) = (delivery.record_key(), &delivery.shard_state().context);
+        let folds = self.shards.entry((record.shard, record.ticket.generation())).or_insert_with(|| {
+            context.has_stage(Stage::SINK);
+            let stores_positions = self.is_own_sink || context.settings.position_sink == PositionSink::User;
+            let is_careful = self.repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
+            ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_careful)
         });
-        match add(&mut fold.value, &delivery) {
-            Ok(weight) => {
-                fold.weight = fold.weight.saturating_add(weight);
-                fold.acks.insert(delivery);
+        if folds.stores_positions() && delivery.repeats() {
+            context.warn_of_repeated_parts(delivery.shard());
+            let is_frequent = self.repeats.contains_key(&record.shard);
+            self.repeats.insert(record.shard, (Instant::now(), is_frequent));
+            if !folds.discard(record.ticket) {
+                return delivery.put_back();
             }
-            Err(reason) => delivery.reject(reason),
         }
-        if fold.weight >= self.max_weight || fold.closing.is_some() {
-            self.close(key);
+        let Some(is_whole) = delivery.enter_fold(folds.stores_positions()) else { return delivery.put_back() };
+        if is_whole {
+            context.record_arrived(Stage::SINK);
         }
-    }
-
-    /// Closes a fold that is due, unless it has to wait for a record. One that is superseded is discarded.
-    fn close(&mut self, key: FoldKey) {
-        let Some(mut fold) = self.open.remove(&key).filter(|fold| !fold.acks.is_superseded()) else { return };
-        let Some((position, is_whole)) = fold.acks.end() else { return };
-        let has_waited =
-            || self.ended || fold.closing.as_ref().is_some_and(|(since, _)| since.elapsed() >= LONGEST_CLOSING);
-        if is_whole || has_waited() && !fold.shard.context.settings.sink_decides() {
-            self.closed.push_back(Folded { value: fold.value, acks: fold.acks, position });
-        } else if !self.ended {
-            fold.closing.get_or_insert_with(|| (Instant::now(), Backpressure::on(&fold.shard)));
-            self.open.insert(key, fold);
+        if folds.add(delivery, &self.limits, init, add) {
+            if is_whole && folds.has_sealed() {
+                folds.close(&mut self.closed, &self.limits, None);
+            }
+            let now = Instant::now();
+            let due = now + LOOK_INTERVAL.min(self.limits.max_wait);
+            self.look_at = Some(self.look_at.map_or(due, |at| at.min(due)));
         }
     }
 
-    /// Closes the folds that are due, or all, and sets the time of the next look.
-    fn look(&mut self, closes_all: bool, now: Instant) {
-        let is_due = |fold: &OpenFold<A>| {
-            closes_all || fold.closing.is_some() || now - fold.since >= self.max_wait || fold.acks.is_leaving()
-        };
-        let due: Vec<_> = self.open.iter().filter(|(_, fold)| is_due(fold)).map(|(key, _)| *key).collect();
-        for key in due {
-            self.close(key);
-        }
-        let deadlines = self.open.values().filter_map(|fold| fold.since.checked_add(self.max_wait));
-        let next = deadlines.filter(|at| *at > now).fold(now + LOOK_INTERVAL, Instant::min);
-        self.look_at = (!self.open.is_empty()).then_some(next);
+    /// Seals the folds that are due, closes those that are complete, and sets the time of the next look.
+    fn look(&mut self, flush: Option<FlushRequests>, now: Instant) {
+        let max_wait = self.limits.max_wait;
+        self.repeats.retain(|_, (at, _)| now - *at < REPEATS_WITHIN);
+        self.shards.retain(|(shard, _), folds| {
+            folds.is_careful &= self.repeats.contains_key(shard);
+            let is_flushed = flush.is_some_and(|flush| flush.includes(&folds.shard.context.gauges.flush_request));
+            let is_due = |since| is_flushed || self.ended.is_some() || now - since >= max_wait || folds.is_leaving();
+            if folds.open_since().is_some_and(is_due) {
+                folds.seal();
+            }
+            folds.close(&mut self.closed, &self.limits, self.ended);
+            !folds.is_superseded()
+        });
+        let deadlines = self.shards.values().filter_map(|folds| folds.open_since()?.checked_add(max_wait));
+        self.look_at = (self.len() > 0).then(|| deadlines.fold(now + LOOK_INTERVAL, Instant::min));
+    }
+
+    fn len(&self) -> usize {
+        self.shards.values().map(ShardFolds::len).sum()
     }
 }
 
 impl<S, A, I, F> FoldByShard<S, A, I, F> {
     pub(super) fn new(source: S, init: I, add: F) -> Self {
-        let (max_weight, max_wait) = (64 << 20, Duration::from_mins(1));
-        let folds =
-            Folds { max_weight, max_wait, open: BTreeMap::new(), closed: VecDeque::new(), look_at: None, ended: false };
+        let folds = Folds {
+            limits: FoldLimits { max_weight: 64 << 20, max_wait: Duration::from_mins(1) },
+            sink: SinkId::unique(),
+            is_own_sink: false,
+            shards: BTreeMap::new(),
+            repeats: BTreeMap::new(),
+            closed: VecDeque::new(),
+            look_at: None,
+            ended: None,
+        };
         Self { source, init, add, folds, timer: Timer::default() }
+    }
+
+    /// For a sink of the library, which stores the positions.
+    #[cfg(feature = "object-store")]
+    pub(crate) fn of_own_sink(mut self) -> Self {
+        self.folds.is_own_sink = true;
+        self
     }
 
     /// The weight at which a fold closes, in the unit that `add` returns: 64 MiB by default. The record that reaches it
     /// still goes in, with all its parts.
     pub fn max_weight(mut self, weight: usize) -> Self {
-        self.folds.max_weight = weight;
+        self.folds.limits.max_weight = weight;
         self
     }
 
     /// How long after its first record a fold closes: 1 minute by default. Keep it below
     /// [`HealthLimits::unsettled`](crate::HealthLimits::unsettled).
     pub fn max_wait(mut self, wait: Duration) -> Self {
-        self.folds.max_wait = wait;
+        self.folds.limits.max_wait = wait;
         self
     }
 }
@@ -167,22 +167,25 @@ where
         let mut this = self.project();
         let (folds, flush) = (this.folds, FlushRequests::from_now());
         // A busy shard may fill one fold after another, so that the source is never pending.
-        if folds.look_at.is_none_or(|at| at <= Instant::now()) {
-            folds.look(false, Instant::now());
+        if folds.look_at.is_some_and(|at| at <= Instant::now()) {
+            folds.look(None, Instant::now());
         }
-        while folds.closed.is_empty() && !folds.ended {
-            let item = this.source.as_mut().poll_next(cx)?;
+        while folds.closed.is_empty() {
+            let item = if folds.ended.is_none() { this.source.as_mut().poll_next(cx)? } else { Poll::Pending };
             if let Poll::Ready(Some(delivery)) = item {
                 folds.add(delivery, &mut *this.init, &mut *this.add);
                 continue;
             }
-            folds.ended = item.is_ready();
-            let (closes_all, now) = (folds.ended || flush.any(), Instant::now());
-            if closes_all || folds.look_at.is_none_or(|at| at <= now) {
-                folds.look(closes_all, now);
+            let now = Instant::now();
+            folds.ended = folds.ended.or(item.is_ready().then_some(now));
+            if item.is_ready() || flush.any() || folds.look_at.is_some_and(|at| at <= now) {
+                folds.look(Some(flush), now);
             }
-            if folds.closed.is_empty() && !folds.ended {
-                ready!(folds.look_at.map_or(Poll::Pending, |at| this.timer.poll(at, cx)));
+            match folds.look_at {
+                _ if !folds.closed.is_empty() => {}
+                Some(at) => ready!(this.timer.poll(at, cx)),
+                None if folds.ended.is_some() => break,
+                None => return Poll::Pending,
             }
         }
         Poll::Ready(folds.closed.pop_front().map(Ok))
@@ -193,7 +196,7 @@ impl<S: fmt::Debug, A, I, F> fmt::Debug for FoldByShard<S, A, I, F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FoldByShard")
             .field("source", &self.source)
-            .field("open", &self.folds.open.len())
+            .field("open", &self.folds.len())
             .finish_non_exhaustive()
     }
 }

@@ -24,12 +24,17 @@ use tokio::time::Instant;
 use super::{
     batch::Batch,
     batch_builder::Grouping,
-    batch_failures::{BatchFailures, after_call},
+    batch_failures::BatchFailures,
     batch_parts::{BatchParts, CLONE_INTERVAL, NextStep, put_back},
     batches::Batches,
     halving_pace::HalvingPace,
+    part_retries::PartRetries,
 };
-use crate::{delivery::Delivery, state::settlement::RecordKey, util::timer::Timer};
+use crate::{
+    delivery::Delivery,
+    state::{settlement::RecordKey, shard::Shard, stage::SinkId},
+    util::timer::Timer,
+};
 
 /// How often to look whether a shard with waiting records is leaving this instance: a hand-over waits for open deliveries.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,6 +70,9 @@ where
     /// after [`max_attempts`](crate::KinesisStream::max_attempts) it becomes a
     /// [dead letter](crate::KinesisStream::dead_letter) or an error. The calls of one halving are one attempt.
     ///
+    /// A [part of a record](Delivery::split) that fails is retried alone, after the same pause and in a later batch.
+    /// Each part has its own attempts, and the first one to spend them gives the whole record up.
+    ///
     /// If the sink is down, every part fails. After 100 such calls without a success, halving slows down to ten calls a
     /// second. Answer [`BatchFailures::unavailable`], or set
     /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage), so that an outage spends no attempts.
@@ -90,7 +98,9 @@ where
     ///
     /// # Errors
     ///
-    /// The first error of the source. Records that are not settled by then are given back. Put
+    /// The first error of the source. Before that, running calls finish and the batches that wait get their call, for
+    /// at most [`drain_timeout`](crate::KinesisStream::drain_timeout). So what precedes a poison record is written. No
+    /// retry is awaited, and records that are not settled by then are given back. Put
     /// [`tolerant`](crate::Subscription::tolerant) in front, or a filter that takes the errors out.
     ///
     /// # Cancel safety
@@ -116,11 +126,14 @@ where
             resting: VecDeque::new(),
             pace: HalvingPace::default(),
             blocked: HashMap::new(),
-            in_order: false,
+            retries: PartRetries::new(),
+            awaiting: Vec::new(),
+            sink: None,
+            last_shard: None,
             look_at: None,
             timer: Timer::default(),
         };
-        Process { batches: self.grouped(Grouping::ByShard), calls }
+        Process { batches: self.grouped(Grouping::ByShard), calls, error: None }
     }
 }
 
@@ -131,6 +144,8 @@ pub struct Process<S, T, E, F, Fut> {
     #[pin]
     batches: Batches<S, T, E>,
     calls: Calls<T, F, Fut>,
+    /// The first error of the source, and when it came.
+    error: Option<(E, Instant)>,
 }
 
 #[pinned_drop]
@@ -140,6 +155,7 @@ impl<S, T, E, F, Fut> PinnedDrop for Process<S, T, E, F, Fut> {
         let calls = self.project().calls;
         calls.running.clear();
         calls.resting.clear();
+        calls.retries.clear();
     }
 }
 
@@ -154,7 +170,13 @@ struct Calls<T, F, Fut> {
     pace: HalvingPace,
     /// Shards of which a record was given back although its batches are to be in order.
     blocked: HashMap<usize, RecordKey>,
-    in_order: bool,
+    retries: PartRetries<T>,
+    /// The shards whose next call has just been put off for records that are held elsewhere.
+    awaiting: Vec<usize>,
+    /// Set with `in_order`.
+    sink: Option<SinkId>,
+    /// That of the last batch, for the settings of its subscription.
+    last_shard: Option<Arc<Shard>>,
     /// When to look for shards that are leaving.
     look_at: Option<Instant>,
     timer: Timer,
@@ -174,8 +196,22 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
     ///
     /// If the handler reports a failure while another task still holds the batch, the shard waits until that task drops
     /// it, however long that takes.
+    ///
+    /// # Exactly once
+    ///
+    /// Under [`resume_from`](crate::KinesisStream::resume_from), the [position](Batch::sink_positions) of each batch is
+    /// exact, whatever steps stand before it:
+    ///
+    /// - A batch has whole records in the order of their shard, and is halved only between records. A record with more
+    ///   parts or weight than a batch holds goes alone.
+    /// - With [`group_by`](Batches::group_by), a batch ends at each change of key. Only a record whose parts have
+    ///   several keys is cut, and a restart may repeat its first batches.
+    /// - A batch waits until earlier records that are held elsewhere are settled, dead letters included. The
+    ///   subscription ends with [`Invalid`](crate::KinesisError::Invalid) if a second sink of this kind waits for the
+    ///   same shard, or if an [`AckSet`](crate::AckSet) keeps it waiting for 10 s while the shard is at a bound.
     pub fn in_order(mut self) -> Self {
-        self.calls.in_order = true;
+        self.calls.sink = Some(SinkId::unique());
+        self.batches.feed_sink();
         self
     }
 }
@@ -215,7 +251,7 @@ where
             this.future.set(None);
             if let Some((_, parts)) = this.of {
                 // This drops the answer, which may hold the batch.
-                *this.has_succeeded = parts.called(|len| after_call(len, answer.map(Into::into)));
+                *this.has_succeeded = parts.called(answer.map(Into::into));
             }
         }
         while let Some(pause) = this.of.as_mut().and_then(|(_, parts)| parts.take_back())
@@ -245,14 +281,21 @@ where
             return put_back(batch);
         }
         first.count_batch();
+        self.last_shard = Some(Arc::clone(first.shard_state()));
         self.blocked.remove(&key.shard);
         self.busy.insert(key.shard);
-        self.advance(key.shard, BatchParts::new(batch, self.in_order));
+        self.advance(key.shard, BatchParts::new(batch, self.sink));
     }
 
     /// Goes on with a batch: calls the handler with its next part, rests, or leaves the shard to the next batch.
     fn advance(&mut self, shard: usize, mut parts: BatchParts<T>) {
         let now = Instant::now();
+        if let Some(pause) = parts.take_back() {
+            return self.resting.push_back(RestingBatch { shard, parts, until: now + pause });
+        }
+        if let Some((failed, pause)) = parts.take_failed() {
+            self.retries.add(failed, pause);
+        }
         if parts.is_searching()
             && let Err(until) = self.pace.admit(now)
         {
@@ -264,6 +307,10 @@ where
                 self.running.push(HandlerCall { future, of, has_succeeded: false, timer: Timer::default() });
             }
             NextStep::Pause(pause) => self.resting.push_back(RestingBatch { shard, parts, until: now + pause }),
+            NextStep::Await(until) => {
+                self.resting.push_back(RestingBatch { shard, parts, until });
+                self.awaiting.push(shard);
+            }
             NextStep::Done => _ = self.busy.remove(&shard),
             NextStep::Blocked(record) => {
                 self.blocked.insert(shard, record);
@@ -282,13 +329,28 @@ where
         }
     }
 
-    /// Waits until a rest is over, or until it is time to look for shards that are leaving.
-    fn poll_timer(&mut self, cx: &mut Context<'_>, has_waiting: bool, now: Instant) -> Poll<()> {
-        if !has_waiting && self.resting.is_empty() {
+    /// Until when calls may run after the source has failed at this time.
+    fn deadline(&self, failed_at: Instant) -> Instant {
+        let context =
+            self.last_shard.as_ref().map(|shard| &shard.context).filter(|context| context.lifecycle.can_settle());
+        failed_at + context.map_or(Duration::ZERO, |context| context.settings.drain_timeout)
+    }
+
+    /// Waits until a rest or a pause is over, until it is time to look for shards that are leaving, or until `deadline`.
+    fn poll_timer(
+        &mut self,
+        cx: &mut Context<'_>,
+        has_waiting: bool,
+        deadline: Option<Instant>,
+        now: Instant,
+    ) -> Poll<()> {
+        let due = [self.retries.due_at(), deadline].into_iter().flatten().min();
+        if !has_waiting && self.resting.is_empty() && due.is_none() {
             return Poll::Pending;
         }
         let look_at = *self.look_at.get_or_insert(now + LOOK_INTERVAL);
-        let at = self.resting.iter().filter(|_| self.has_room()).map(|batch| batch.until).fold(look_at, Instant::min);
+        let rests = self.resting.iter().filter(|_| self.has_room()).map(|batch| batch.until);
+        let at = rests.chain(due).fold(look_at, Instant::min);
         self.timer.poll(at, cx)
     }
 }
@@ -310,9 +372,12 @@ where
             let now = Instant::now();
             if calls.look_at.take_if(|at| *at <= now).is_some() {
                 this.batches.as_mut().give_back_recalled();
+                calls.retries.give_back_recalled();
                 calls.wake(|_, batch| batch.parts.is_recalled());
             }
+            calls.retries.take_due(now, |part| this.batches.as_mut().retry(part));
             calls.wake(|calls, batch| batch.until <= now && calls.has_room());
+            calls.awaiting.drain(..).for_each(|shard| this.batches.as_mut().lift_backpressure(shard));
             if let Poll::Ready(Some(Some((shard, parts, has_succeeded)))) = calls.running.poll_next_unpin(cx) {
                 if has_succeeded {
                     calls.pace = HalvingPace::default();
@@ -321,16 +386,25 @@ where
                 continue;
             }
             if calls.has_room() {
-                match this.batches.as_mut().poll_free(cx, |first| !calls.busy.contains(&first.record_key().shard))? {
-                    Poll::Ready(Some(batch)) => {
+                match this.batches.as_mut().poll_free(cx, |first| !calls.busy.contains(&first.record_key().shard)) {
+                    Poll::Ready(Some(Ok(batch))) => {
                         calls.start(batch);
                         continue;
                     }
-                    Poll::Ready(None) if calls.busy.is_empty() => return Poll::Ready(Ok(())),
+                    Poll::Ready(Some(Err(error))) => {
+                        this.error.get_or_insert((error, now));
+                        this.batches.as_mut().stop();
+                        continue;
+                    }
+                    Poll::Ready(None) if calls.busy.is_empty() && this.error.is_none() => return Poll::Ready(Ok(())),
                     Poll::Ready(None) | Poll::Pending => {}
                 }
             }
-            ready!(calls.poll_timer(cx, this.batches.waiting() > 0, now));
+            let deadline = this.error.as_ref().map(|(_, at)| calls.deadline(*at));
+            if let Some((error, _)) = this.error.take_if(|_| calls.running.is_empty() || deadline <= Some(now)) {
+                return Poll::Ready(Err(error));
+            }
+            ready!(calls.poll_timer(cx, this.batches.holds_records(), deadline, now));
         }
     }
 }
@@ -340,7 +414,7 @@ impl<S: fmt::Debug, T, E, F, Fut> fmt::Debug for Process<S, T, E, F, Fut> {
         f.debug_struct("Process")
             .field("batches", &self.batches)
             .field("n", &self.calls.n)
-            .field("in_order", &self.calls.in_order)
+            .field("in_order", &self.calls.sink.is_some())
             .field("running", &self.calls.running.len())
             .field("waiting", &self.batches.waiting())
             .finish_non_exhaustive()

@@ -23,7 +23,27 @@ pub struct SplitEach<S, F, U> {
 }
 
 /// No handler has seen them, so dropping this gives them back.
-struct WaitingParts<U>(vec::IntoIter<Delivery<U>>);
+pub(super) struct WaitingParts<U>(vec::IntoIter<Delivery<U>>);
+
+impl<U> WaitingParts<U> {
+    pub(super) fn new(parts: Vec<Delivery<U>>) -> Self {
+        Self(parts.into_iter())
+    }
+
+    pub(super) fn next(&mut self) -> Option<Delivery<U>> {
+        self.0.next()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+}
+
+impl<U> Default for WaitingParts<U> {
+    fn default() -> Self {
+        Self::new(Vec::new())
+    }
+}
 
 impl<U> Drop for WaitingParts<U> {
     fn drop(&mut self) {
@@ -33,7 +53,7 @@ impl<U> Drop for WaitingParts<U> {
 
 impl<S, F, U> SplitEach<S, F, U> {
     pub(super) fn new(source: S, split: F) -> Self {
-        Self { parts: WaitingParts(vec::IntoIter::default()), source, split }
+        Self { parts: WaitingParts::default(), source, split }
     }
 }
 

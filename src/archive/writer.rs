@@ -3,10 +3,12 @@
 use std::{
     collections::HashMap,
     fmt,
+    future::ready,
+    pin::{Pin, pin},
     sync::{Arc, Mutex, OnceLock},
 };
 
-use futures::{Stream, TryStreamExt, channel::oneshot};
+use futures::{Stream, StreamExt, TryStreamExt, channel::oneshot};
 use object_store::{ObjectStore, path::Path};
 
 use super::{
@@ -17,10 +19,12 @@ use super::{
     shard_log::{Head, ShardLog},
 };
 use crate::{
-    adapters::{delivery_stream_ext::DeliveryStreamExt, fold::Folded},
+    adapters::{delivery_stream_ext::DeliveryStreamExt, resequence::Resequence, shard_folds::Folded},
+    config::position_sink::{OwnSink, PositionSink},
     delivery::Delivery,
     error::KinesisError,
     position::resume::SinkClaim,
+    state::{context::SubscriptionContext, pending_work::PendingWork},
     subscription::descriptor::KinesisStream,
     types::id::ShardId,
     util::mutex::lock,
@@ -28,6 +32,8 @@ use crate::{
 
 /// With this many commits in flight, the archive applies backpressure.
 const COMMITS: usize = 16;
+
+const NOT_CLAIMED: &str = "the archive has not claimed their shard; subscribe to `archive.resume(..)`";
 
 /// The archive of one stream, under a prefix of an object store. See the [module](super) for an example.
 ///
@@ -38,14 +44,23 @@ pub struct Archive {
     prefix: Path,
     /// For each shard, the entry that the next commit must follow.
     heads: Arc<Mutex<HashMap<ShardId, Arc<Head>>>>,
-    /// The stream that was given to `resume`.
+    /// The stream that was given to `resume`, and another one that was, too.
     stream: Arc<OnceLock<Arc<str>>>,
+    second_stream: Arc<OnceLock<Arc<str>>>,
+    sink: OwnSink,
 }
 
 impl Archive {
     /// An archive under `prefix`, which may be empty. The store must support [`object_store::PutMode::Create`].
     pub fn new(store: Arc<dyn ObjectStore>, prefix: impl Into<Path>) -> Self {
-        Self { store, prefix: prefix.into(), heads: Arc::default(), stream: Arc::default() }
+        Self {
+            store,
+            prefix: prefix.into(),
+            heads: Arc::default(),
+            stream: Arc::default(),
+            second_stream: Arc::default(),
+            sink: OwnSink::default(),
+        }
     }
 
     /// Sets [`resume_from`](KinesisStream::resume_from), so that each shard resumes after its last commit and its
@@ -57,23 +72,27 @@ impl Archive {
         let (archive, stream) = (self.clone(), stream.into());
         // An ARN ends with the name.
         let name: Arc<str> = stream.name().rsplit('/').next().unwrap_or_default().into();
-        self.stream.get_or_init(|| Arc::clone(&name));
-        stream.resume_from(move |shard, epoch| archive.clone().claim(Arc::clone(&name), shard, epoch))
+        if *self.stream.get_or_init(|| Arc::clone(&name)) != name {
+            self.second_stream.get_or_init(|| Arc::clone(&name));
+        }
+        let claim = move |shard, epoch| archive.clone().claim(Arc::clone(&name), shard, epoch);
+        stream.resume_from(claim).own_sink(self.sink.clone())
     }
 
-    /// Writes and settles the items until their stream ends.
+    /// Writes and settles the items until their stream ends. Any steps may stand before it: it
+    /// [resequences](crate::DeliveryStreamExt::resequence) them.
     ///
     /// The open files of a shard are committed together: at a limit of `files`, and when the shard is handed over, ends
     /// or closes. If a commit fails, the archive logs a warning and reads the shard again from its last commit. An item
     /// that cannot be encoded rejects its record; the other items of that record may still be archived. A bounded read
     /// waits for its last commits, and retries those that fail.
     ///
-    /// Do not give a part back above the archive: its whole record is redelivered, which repeats the other parts.
-    ///
     /// # Errors
     ///
-    /// The first error of `items`. [`KinesisError::Invalid`] at the first commit if their subscription was not made
-    /// with [`resume`](Self::resume).
+    /// - The first error of `items`, after the open files are committed.
+    /// - [`KinesisError::Invalid`] if an item's subscription was not made with [`resume`](Self::resume), or if the items
+    ///   come from two streams. Give each stream its own archive.
+    /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     ///
     /// # Cancel safety
     ///
@@ -88,13 +107,70 @@ impl Archive {
         C: Encoder<T>,
         E: From<KinesisError> + Send,
     {
-        let folds = items.fold_by_shard(|_| OpenFiles::new(), |open, item| open.add(&files, item));
-        let folds = folds.max_weight(files.max_bytes).max_wait(files.max_wait);
+        self.check_stream()?;
+        let (mut error, mut source) = (None, None);
+        // An error ends the items. Their subscription lives on until the commits are done.
+        let items = items.scan((), |(), item| {
+            let item = item.and_then(|item| Ok(self.admit(item, &mut source)?));
+            ready(item.map_err(|failed| error = Some(failed)).ok().map(Ok))
+        });
+        let report = {
+            let folds =
+                Resequence::new(items, true).fold_by_shard(|_| OpenFiles::new(), |open, item| open.add(&files, item));
+            let folds = pin!(folds.of_own_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
+            self.commit_all(folds).await?;
+            self.sink.final_report()
+        };
+        error.map_or(Ok(()), Err)?;
+        let Some(report) = report else { return Ok(()) };
+        let report = report.await;
+        if report.reached_stop && report.unfinished.is_empty() {
+            Ok(())
+        } else {
+            Err(KinesisError::Incomplete { report }.into())
+        }
+    }
+
+    fn check_stream(&self) -> Result<(), KinesisError> {
+        let Some((first, second)) = self.stream.get().zip(self.second_stream.get()) else { return Ok(()) };
+        let problem = format!("it holds one stream; given: {first} and {second}. Give each its own archive and prefix");
+        Err(KinesisError::invalid("archive", problem))
+    }
+
+    /// Refuses an item for whose shard the archive has no claim. `source` is the subscription of the item before.
+    fn admit<T>(
+        &self,
+        item: Delivery<T>,
+        source: &mut Option<Arc<SubscriptionContext>>,
+    ) -> Result<Delivery<T>, KinesisError> {
+        let context = &item.shard_state().context;
+        if source.as_ref().is_some_and(|source| Arc::ptr_eq(source, context)) {
+            return Ok(item);
+        }
+        let is_resumed = matches!(&context.settings.position_sink, PositionSink::Own(sink) if *sink == self.sink);
+        let problem =
+            if source.as_ref().is_some_and(|other| other.lifecycle.is_running() && context.lifecycle.is_running()) {
+                "they come from two subscriptions; give each its own archive and prefix"
+            } else if is_resumed || context.verdicts.is_enabled() && self.stream.get().is_some() {
+                *source = Some(Arc::clone(context));
+                return Ok(item);
+            } else {
+                NOT_CLAIMED
+            };
+        item.put_back();
+        Err(KinesisError::invalid("items", problem))
+    }
+
+    /// Commits the folds of each shard in their order.
+    async fn commit_all<T, C: Encoder<T>>(
+        &self,
+        folds: Pin<&mut (impl Stream<Item = Result<Folded<OpenFiles<C>>, KinesisError>> + Send)>,
+    ) -> Result<(), KinesisError> {
         let mut latest = HashMap::new();
         let commit_in_order = |fold: Folded<OpenFiles<C>>| {
             let (running, ended) = oneshot::channel::<()>();
             let previous = latest.insert(fold.position.shard().clone(), ended);
-            let work = fold.acks.begin_work();
+            let work = fold.acks.context().and_then(PendingWork::begin);
             async move {
                 if let Some(previous) = previous {
                     _ = previous.await;
@@ -108,6 +184,9 @@ impl Archive {
     }
 
     async fn claim(self, stream: Arc<str>, shard: ShardId, epoch: u64) -> Result<SinkClaim, ArchiveError> {
+        if let Some(own) = self.stream.get().filter(|own| **own != stream) {
+            return Err(ArchiveError::OtherStream(own.to_string()));
+        }
         let head = ShardLog::new(&*self.store, &self.prefix, &shard).claim(&stream, epoch).await?;
         let claim = SinkClaim::new(head.entry.epoch, head.entry.position.clone());
         if head.entry.epoch == epoch {
@@ -125,15 +204,13 @@ impl Archive {
         let shard = position.shard().clone();
         let head = || lock(&self.heads).get(&shard).cloned();
         // A test subscription does not call `resume_from`.
-        if let Some(stream) = self.stream.get().filter(|_| acks.is_of_a_test())
+        if let Some(stream) = self.stream.get().filter(|_| acks.context().is_some_and(|of| of.verdicts.is_enabled()))
             && head().is_none_or(|head| head.entry.epoch != position.epoch())
         {
             let claim = self.clone().claim(Arc::clone(stream), shard.clone(), position.epoch()).await;
             _ = claim.map_err(|cause| KinesisError::invalid("archive", cause.to_string()))?;
         }
-        let last = head().ok_or_else(|| {
-            KinesisError::invalid("items", "the archive has not claimed their shard; subscribe to `archive.resume(..)`")
-        })?;
+        let last = head().ok_or_else(|| KinesisError::invalid("items", NOT_CLAIMED))?;
         let committed = match open.finish().await {
             Ok(files) => ShardLog::new(&*self.store, &self.prefix, &shard).commit(&last, files, position).await,
             Err(cause) => Err(ArchiveError::Encode(cause)),

@@ -85,8 +85,14 @@ impl ShardReturnedBytes {
         own > 0 && {
             let all = &*self.0.all.0;
             let (total, share) = (all.bytes.load(SeqCst), all.limit / cmp::max(1, all.shards.load(SeqCst)));
-            total >= all.limit && own >= share || total >= all.limit.saturating_mul(2)
+            total >= all.limit && own >= share || self.is_overfull()
         }
+    }
+
+    /// Whether the records of all shards have reached twice the limit.
+    pub(crate) fn is_overfull(&self) -> bool {
+        let all = &*self.0.all.0;
+        all.bytes.load(SeqCst) >= all.limit.saturating_mul(2)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    config::{fan_out::FanOut, max_age::MaxAge, redelivery::Retries},
+    config::{fan_out::FanOut, max_age::MaxAge, position_sink::PositionSink, redelivery::Retries},
     position::{KinesisPosition, resume::ResumeFrom},
 };
 
@@ -38,6 +38,8 @@ pub(crate) struct Settings {
     pub(crate) start_at: Option<KinesisPosition>,
     pub(crate) initial_position: Option<KinesisPosition>,
     pub(crate) resume_from: Option<ResumeFrom>,
+    /// A test subscription keeps this, though it calls no `resume_from`.
+    pub(crate) position_sink: PositionSink,
     pub(crate) create_if_missing: Option<u32>,
     pub(crate) aggregates: Aggregates,
     pub(crate) on_drop: OnDrop,
@@ -88,6 +90,7 @@ impl Default for Settings {
             start_at: None,
             initial_position: None,
             resume_from: None,
+            position_sink: PositionSink::None,
             create_if_missing: None,
             aggregates: Aggregates::default(),
             on_drop: OnDrop::default(),

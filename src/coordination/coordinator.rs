@@ -208,6 +208,9 @@ impl Coordinator {
                     self.shards.get_or_open(context, &listed.id).seen(&listed, row.as_ref());
                 }
             }
+            Action::Succeeded(parents) => {
+                self.shards.all().iter().for_each(|shard| shard.set_succeeded(parents.contains(&shard.id)));
+            }
             Action::Leave(shard) => self.with(&shard, |shard| shard.leave(self.drained_at())),
             Action::HandOver(row, requester) => self.hand_over(&row, &requester),
             Action::Forget(shard) => self.shards.forget(&shard),

@@ -423,13 +423,14 @@ impl Planner {
         if self.known.stream.is_open() {
             self.resets.begin_pass(scene);
         }
-        let due = self.resets.due(scene, now);
+        let (due, mut succeeded) = (self.resets.due(scene, now), BTreeSet::new());
         if let Some(verdicts) = self.verdicts(local) {
             takes.add_resets(scene, &verdicts, due);
             takes.add_ready(scene, &verdicts, &self.resets);
             let is_ready = |shard: &ShardId| matches!(verdicts.get(shard), Some(ShardVerdict::Ready(_)));
             let ready = self.known.stream.shards.takeable().filter(|shard| is_ready(&shard.id));
             seen.extend(ready.map(|shard| (shard.clone(), self.known.table.row(&shard.id).cloned())));
+            succeeded = self.known.stream.succeeded(&verdicts);
         }
         let (steps, unowned) = takes.steps(scene);
         self.unowned.enter(unowned, &self.known.settings, now);
@@ -440,7 +441,7 @@ impl Planner {
         let is_early = now < self.started_at + 2 * self.known.settings.lease_ttl;
         let awaited = if is_early { takes.would_take.iter().filter(is_awaited).count() } else { 0 };
         let gauges = FleetGauges { awaited, unowned, others_in_sight: self.known.table.has_others_in_sight() };
-        self.actions.extend([Action::Seen(seen), Action::Gauges(gauges)]);
+        self.actions.extend([Action::Seen(seen), Action::Succeeded(succeeded), Action::Gauges(gauges)]);
         if takes.has_given_up {
             self.listings.due_by(now + TRY_AGAIN_AFTER);
         }

@@ -78,6 +78,10 @@ impl DeadLetterWriter {
             let Some(spent) = self.context.dead_letter_queue.take() else { break };
             let shard = self.shards.get(&spent.shard);
             match shard.map(|shard| (shard.take_up_letter(spent.ticket, now), shard)) {
+                Some((HandOut::Out(..), shard)) if shard.has_letter(&spent.record.extended_sequence_number()) => {
+                    shard.settle_spent(spent.ticket, spent.settlement);
+                    self.context.dead_letter_done();
+                }
                 Some((HandOut::Out(..), shard)) => self.write(shard, spent, now),
                 Some((HandOut::NotNow, _)) => in_doubt.push(spent),
                 Some((HandOut::Stale, _)) | None => self.context.dead_letter_done(),
@@ -130,7 +134,7 @@ impl DeadLetterWriter {
             rejected = spent.wish == Wish::Reject, reason = %spent.reason,
             "a record was given up and written as a dead letter"
         );
-        shard.count(|counts| counts.dead_letters += 1);
+        shard.letter_written(spent.record.extended_sequence_number());
         shard.settle_spent(spent.ticket, spent.settlement);
     }
 

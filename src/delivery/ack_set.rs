@@ -9,13 +9,11 @@ use crate::{
     state::{
         breaker::FailedAttempt,
         shard::Shard,
-        tracker::{Obstacle, Ticket},
+        stage::{SinkId, Stage},
+        tracker::{Obstacle, Pin, Place, Ticket},
     },
     status::warnings::{Cause, log_failure},
-    types::{
-        commit::Commit, extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber,
-        sink_position::SinkPosition,
-    },
+    types::{commit::Commit, id::SequenceNumber, sink_position::SinkPosition},
 };
 
 /// The duty to settle any number of deliveries, for work that stays open for minutes: a file, a window. It holds no
@@ -24,7 +22,8 @@ use crate::{
 ///
 /// **Giving it back reads its shards again from their checkpoints,** in order, under a new lease. That also repeats
 /// later records that were acknowledged, supersedes all other deliveries and sets of these shards, and spends no
-/// attempt. Dropping it gives it back, whatever [`on_drop`](crate::KinesisStream::on_drop) says.
+/// attempt. Dropping it gives it back, whatever [`on_drop`](crate::KinesisStream::on_drop) says. If a retry fails too,
+/// the next ones wait for [`retry_backoff`](crate::KinesisStream::retry_backoff), and the health is stalled.
 ///
 /// Settle it once it [is leaving](Self::is_leaving): hand-overs and the children of a shard wait for it.
 /// [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard) takes care of that.
@@ -42,7 +41,8 @@ use crate::{
 pub struct AckSet {
     /// By the serial number and the generation of the shard.
     ranges: BTreeMap<(usize, u64), ShardRange>,
-    len: usize,
+    /// The fold that fills it, if the sink stores the positions of that.
+    sink: SinkId,
 }
 
 /// The records of one generation of one shard.
@@ -50,42 +50,41 @@ struct ShardRange {
     shard: Arc<Shard>,
     epoch: u64,
     /// The first one. None if the generation was over by then.
-    pinned: Option<Ticket>,
-    last: (Ticket, ExtendedSequenceNumber),
+    pin: Option<Pin>,
+    last: Place,
     records: usize,
+    deliveries: usize,
     /// All of them, only in a test that looks at verdicts.
     logged: Vec<SequenceNumber>,
 }
 
 impl ShardRange {
-    fn position(&self, (ticket, number): (Ticket, ExtendedSequenceNumber)) -> SinkPosition {
-        SinkPosition::of_delivery(self.shard.id.clone(), self.epoch, ticket.ordinal(), number)
-    }
-
     fn lease(&self) -> LeaseToken {
         LeaseToken::new(Arc::clone(&self.shard), self.epoch, self.last.0)
     }
 
     fn merge(&mut self, mut other: Self) {
-        if let Some((one, another)) = self.pinned.zip(other.pinned) {
-            self.shard.settle_set(one.max(another), 0);
-            self.pinned = Some(one.min(another));
+        if let Some((one, another)) = self.pin.zip(other.pin) {
+            let (first, later) = if one.ticket <= another.ticket { (one, another) } else { (another, one) };
+            self.shard.unpin(later, 0);
+            self.pin = Some(first);
         }
         if other.last.0 > self.last.0 {
             self.last = other.last;
         }
         self.records += other.records;
+        self.deliveries += other.deliveries;
         self.logged.append(&mut other.logged);
     }
 
     fn ack(self) -> (Arc<Shard>, Vec<Ticket>) {
-        let Self { shard, pinned, last, records, logged, .. } = self;
+        let Self { shard, pin, last, records, logged, .. } = self;
         for number in &logged {
             shard.context.verdicts.set_settled(&shard.id, number, None);
         }
         shard.context.sink_succeeded();
-        if let Some(pinned) = pinned {
-            shard.settle_set(pinned, records);
+        if let Some(pin) = pin {
+            shard.settle_set(pin, records);
         }
         (shard, vec![last.0])
     }
@@ -96,10 +95,11 @@ impl ShardRange {
         for number in &logged {
             context.verdicts.set_settled(&shard.id, number, Some((Wish::Retry, reason)));
         }
-        if shard.rewind(last.0) && context.lifecycle.is_running() {
+        let is_failure = context.lifecycle.is_running();
+        if shard.rewind_after(last.0, Some(reason).filter(|_| is_failure)) && is_failure {
             shard.count(|counts| counts.given_back += records as u64);
-            let attempt =
-                FailedAttempt { records: records as u64, is_declared: false, is_last: false, pause: Duration::ZERO };
+            let (records, pause) = (records as u64, Duration::ZERO);
+            let attempt = FailedAttempt { records, is_declared: false, is_last: false, pause, stage: Stage::SINK };
             context.sink.failed(attempt, &mut None, reason);
             let what = "a set of records was given back: its shard is read again from the checkpoint";
             let severity = context.warnings.severity(Cause::of_consumer(what), Cure::Either);
@@ -114,6 +114,10 @@ impl AckSet {
         Self::default()
     }
 
+    pub(crate) fn of_sink(sink: SinkId) -> Self {
+        Self { ranges: BTreeMap::new(), sink }
+    }
+
     /// Takes over the duty of a delivery, a part or an acker, of any shard. Needs no runtime.
     pub fn insert(&mut self, delivery: impl Into<Acker>) {
         let acker: Acker = delivery.into();
@@ -121,10 +125,10 @@ impl AckSet {
         let place = || (ticket, delivered.record.extended_sequence_number());
         let range = self.ranges.entry((delivered.shard.serial, ticket.generation())).or_insert_with(|| {
             let (shard, epoch) = (Arc::clone(&delivered.shard), delivered.epoch);
-            ShardRange { shard, epoch, pinned: None, last: place(), records: 0, logged: Vec::new() }
+            ShardRange { shard, epoch, pin: None, last: place(), records: 0, deliveries: 0, logged: Vec::new() }
         });
         // The parts of a record mostly follow each other, and count once then.
-        if (range.records == 0 || ticket != range.last.0) && range.shard.join_set(ticket, &mut range.pinned) {
+        if (range.records == 0 || ticket != range.last.0) && range.shard.join_set(ticket, self.sink, &mut range.pin) {
             range.records += 1;
             if range.shard.context.verdicts.joined_set(&range.shard.id, &delivered.record.sequence_number) {
                 range.logged.push(delivered.record.sequence_number.clone());
@@ -133,13 +137,12 @@ impl AckSet {
         if ticket > range.last.0 {
             range.last = place();
         }
-        self.len += 1;
+        range.deliveries += 1;
         acker.skip();
     }
 
     /// Takes over the duty of another set.
     pub fn merge(&mut self, mut other: Self) {
-        self.len += other.len;
         for (key, mut range) in mem::take(&mut other.ranges) {
             if let Some(own) = self.ranges.remove(&key) {
                 range.merge(own);
@@ -151,13 +154,13 @@ impl AckSet {
     /// How many deliveries it stands for.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.len
+        self.ranges.values().map(|range| range.deliveries).sum()
     }
 
     /// Whether it stands for no delivery.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.ranges.is_empty()
     }
 
     /// The leases of its shards, to await [`LeaseToken::leaving`].
@@ -177,38 +180,62 @@ impl AckSet {
         self.ranges.values().any(|range| !range.shard.counts(range.last.0))
     }
 
+    /// Removes the deliveries of the shards for which it [is superseded](Self::is_superseded). They are delivered again,
+    /// here or elsewhere, so a window that kept them would count them twice.
+    ///
+    /// ```
+    /// fn count(window: &mut kinesis_stream::AckSet) -> usize {
+    ///     window.remove_superseded();
+    ///     window.len()
+    /// }
+    /// ```
+    pub fn remove_superseded(&mut self) {
+        for (_, range) in self.ranges.extract_if(.., |_, range| !range.shard.counts(range.last.0)) {
+            range.give_back(&Reason::Dropped);
+        }
+    }
+
     /// The positions to store in your sink with these records, at most one for each shard. Each covers only whole
     /// records that are settled or in this set, with all their predecessors.
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let position = |range: &ShardRange| {
-            let is_own =
-                |obstacle: Obstacle| !obstacle.is_open && obstacle.pins == 1 && Some(obstacle.ticket) == range.pinned;
-            Some(range.position(range.shard.reach(range.last.clone(), is_own)?))
+            let is_own = |obstacle: &Obstacle| {
+                obstacle.stage.is_none()
+                    && obstacle.pins == 1
+                    && range.pin.is_some_and(|pin| pin.ticket == obstacle.ticket)
+            };
+            let reach = range.shard.reach(range.last.0.generation(), is_own).ok()?;
+            let place = if reach.obstacle_to(range.last.0).is_some() { reach.last? } else { range.last.clone() };
+            Some(range.shard.position(range.epoch, place))
         };
         self.ranges.values().filter_map(position).collect()
     }
 
-    /// For a set of one shard: the position of its last record, and whether all records up to it are settled or in
-    /// sets. Records that wait for a redelivery count only if the sink stores positions.
-    pub(crate) fn end(&self) -> Option<(SinkPosition, bool)> {
-        let range = self.ranges.values().next()?;
-        let is_strict = range.shard.context.settings.sink_decides();
-        let reached =
-            range.shard.reach(range.last.clone(), |obstacle| !obstacle.is_open || obstacle.is_returned && !is_strict);
-        Some((range.position(range.last.clone()), reached.as_ref() == Some(&range.last)))
+    /// For a set of one shard: its epoch and its last record. `beyond` is the end of the settled records behind that,
+    /// which its position covers from now on.
+    pub(crate) fn end(&mut self, beyond: Option<Place>) -> Option<(u64, Place)> {
+        let range = self.ranges.values_mut().next()?;
+        if let Some(beyond) = beyond.filter(|beyond| range.last.0 < beyond.0) {
+            range.last = beyond;
+        }
+        Some((range.epoch, range.last.clone()))
     }
 
-    /// Keeps the bounded read of a set of one shard open, so that it retries a set that is given back.
-    #[cfg(feature = "object-store")]
-    pub(crate) fn begin_work(&self) -> Option<crate::state::pending_work::PendingWork> {
-        crate::state::pending_work::PendingWork::begin(&self.ranges.values().next()?.shard.context)
+    /// Discards a set whose records are still open, because they come again.
+    pub(crate) fn forget(mut self) {
+        for range in mem::take(&mut self.ranges).into_values() {
+            for number in &range.logged {
+                range.shard.context.verdicts.set_settled(&range.shard.id, number, None);
+            }
+            range.pin.into_iter().for_each(|pin| range.shard.unpin(pin, range.records));
+        }
     }
 
-    /// Whether the feature `testing` made its deliveries.
+    /// The subscription of a set of one shard.
     #[cfg(feature = "object-store")]
-    pub(crate) fn is_of_a_test(&self) -> bool {
-        self.ranges.values().any(|range| !range.logged.is_empty())
+    pub(crate) fn context(&self) -> Option<&Arc<crate::state::context::SubscriptionContext>> {
+        Some(&self.ranges.values().next()?.shard.context)
     }
 
     /// Settles all without waiting, as [`Delivery::ack`](crate::Delivery::ack) does.
@@ -229,7 +256,8 @@ impl AckSet {
         stored(self.settle()).await
     }
 
-    /// Gives all back: their shards are read again within [`renew_interval`](crate::KinesisStream::renew_interval).
+    /// Gives all back: their shards are read again within [`renew_interval`](crate::KinesisStream::renew_interval),
+    /// or after a backoff if they have failed before.
     pub fn nack(mut self) {
         self.give_back(&Reason::GivenBack);
     }
@@ -272,6 +300,6 @@ impl<D: Into<Acker>> FromIterator<D> for AckSet {
 
 impl fmt::Debug for AckSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AckSet").field("len", &self.len).field("shards", &self.ranges.len()).finish()
+        f.debug_struct("AckSet").field("len", &self.len()).field("shards", &self.ranges.len()).finish()
     }
 }

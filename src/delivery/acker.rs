@@ -1,31 +1,20 @@
 //! Settling one delivery: ack, commit, nack, or drop.
 
-use std::{
-    fmt, mem,
-    ops::Deref,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    thread,
-    time::Duration,
-};
+use std::{fmt, ops::Deref, sync::Arc, thread, time::Duration};
 
 use crate::{
     config::{
         redelivery::{Reason, RedeliveryDecision, Wish},
         settings::OnDrop,
     },
-    delivery::{
-        lease_handle::LeaseToken,
-        part_verdicts::{FailedPart, PartVerdicts},
-    },
+    delivery::{lease_handle::LeaseToken, part_stages::Rank, part_verdicts::FailedPart, split_record::SplitRecord},
     error::KinesisError,
     state::{
         breaker::{FailedAttempt, StreakId},
         events::Returned,
         settlement::Settlement,
         shard::{ReturnOutcome, Shard},
+        stage::Stage,
         tracker::Ticket,
     },
     types::{commit::Commit, record::Kept},
@@ -51,6 +40,8 @@ pub(super) struct DeliveredRecord {
     pub(super) record: RecordHolder,
     /// An adapter has taken it out of the order of its shard.
     pub(super) is_regrouped: bool,
+    /// How many resequencers it has reached.
+    pub(super) stage: Stage,
     /// The streak in which the record first failed.
     pub(super) first_failure: Option<StreakId>,
     settled: bool,
@@ -61,7 +52,7 @@ pub(super) struct DeliveredRecord {
 /// Where a delivery finds its record.
 pub(super) enum RecordHolder {
     Whole(Kept),
-    Part(Arc<SplitRecord>),
+    Part(Arc<SplitRecord>, Rank),
 }
 
 impl Deref for RecordHolder {
@@ -71,37 +62,22 @@ impl Deref for RecordHolder {
     fn deref(&self) -> &Kept {
         match self {
             Self::Whole(record) => record,
-            Self::Part(split) => &split.record,
+            Self::Part(split, _) => &split.record,
         }
     }
 }
 
-/// A record that was split. Its parts share this, and the last one to go settles the record (A9).
-pub(super) struct SplitRecord {
-    whole: Acker,
-    record: Kept,
-    /// The bytes of the record that each part stands for.
-    pub(super) share: usize,
-    /// A part has reached the sink.
-    is_written: AtomicBool,
-    pub(super) verdicts: Mutex<PartVerdicts>,
-}
-
-impl Drop for SplitRecord {
-    fn drop(&mut self) {
-        let verdicts = mem::take(self.verdicts.get_mut().unwrap_or_else(PoisonError::into_inner));
-        let whole = &mut *self.whole.delivered;
-        whole.first_failure = verdicts.first_failure;
-        Settlement::adopt(&mut whole.settlement, verdicts.settlements);
-        let Some(FailedPart { attempts, wish, reason }) = verdicts.worst else {
-            return self.whole.settle(*self.is_written.get_mut());
-        };
-        whole.attempts = attempts;
-        if let Some((wish, reason)) = verdicts.logged {
-            whole.shard.context.verdicts.given_back(&whole.shard.id, &self.record.sequence_number, wish, &reason);
-        }
-        self.whole.return_as(wish, reason);
-    }
+/// What a resequencer learns of a delivery that reaches it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arrival {
+    /// It is a whole record, and nothing is missing before it.
+    Next,
+    /// Its record is whole, and may have to wait for earlier ones.
+    Whole,
+    /// Other parts of its record are missing.
+    Partial,
+    /// Its attempt has failed, or its generation is over.
+    Void,
 }
 
 impl Acker {
@@ -109,37 +85,63 @@ impl Acker {
     /// [`Delivery::split`](crate::Delivery::split).
     #[must_use]
     pub fn split(mut self, parts: usize) -> Vec<Self> {
-        let DeliveredRecord { ticket, epoch, attempts, is_redelivery, first_failure, .. } = *self.delivered;
+        let DeliveredRecord { ticket, epoch, attempts, is_redelivery, first_failure, stage, .. } = *self.delivered;
+        let rank = self.rank();
         let split = if let Some(split) = self.split_record().cloned() {
+            split.change(|stages| stages.add(stage, parts));
             self.note_settled();
             split
         } else {
-            let record = Kept::clone(&self.delivered.record);
-            let (share, verdicts) =
-                (record.bytes() / parts.max(1), PartVerdicts { first_failure, ..PartVerdicts::default() });
-            Arc::new(SplitRecord { whole: self, record, share, is_written: false.into(), verdicts: verdicts.into() })
+            Arc::new(SplitRecord::new(self, parts))
         };
-        let part = |_| {
-            let (shard, record) = (Arc::clone(&split.whole.delivered.shard), RecordHolder::Part(Arc::clone(&split)));
+        let part = |rank| {
+            let (shard, record) =
+                (Arc::clone(&split.whole.delivered.shard), RecordHolder::Part(Arc::clone(&split), rank));
             let mut part = Self::new(shard, ticket, epoch, record, attempts);
-            (part.delivered.is_redelivery, part.delivered.first_failure) = (is_redelivery, first_failure);
+            let delivered = &mut *part.delivered;
+            (delivered.is_redelivery, delivered.first_failure, delivered.stage) = (is_redelivery, first_failure, stage);
             part
         };
-        (0..parts).map(part).collect()
+        rank.divide(parts).map(part).collect()
     }
 
     /// The record of which this is a part.
     pub(super) fn split_record(&self) -> Option<&Arc<SplitRecord>> {
         match &self.delivered.record {
             RecordHolder::Whole(_) => None,
-            RecordHolder::Part(split) => Some(split),
+            RecordHolder::Part(split, _) => Some(split),
         }
+    }
+
+    pub(super) fn rank(&self) -> Rank {
+        if let RecordHolder::Part(_, rank) = self.delivered.record { rank } else { Rank::WHOLE }
+    }
+
+    /// Moves it to another stage (A12).
+    #[inline]
+    pub(super) fn arrive(&mut self, stage: Stage) -> Arrival {
+        let before = std::mem::replace(&mut self.delivered.stage, stage);
+        let DeliveredRecord { shard, ticket, .. } = &*self.delivered;
+        shard.context.has_stage(stage);
+        let Some(split) = self.split_record() else {
+            return match shard.arrive(*ticket, stage) {
+                Ok(true) => Arrival::Next,
+                Ok(false) => Arrival::Whole,
+                Err(_) => Arrival::Void,
+            };
+        };
+        let least = split.change(|stages| {
+            stages.remove(before);
+            stages.add(stage, 1);
+        });
+        least.map_or(Arrival::Void, |least| if least < stage { Arrival::Partial } else { Arrival::Whole })
     }
 
     #[inline]
     pub(super) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: RecordHolder, attempts: u32) -> Self {
         let delivered = DeliveredRecord {
             is_regrouped: false,
+            stage: Stage::DELIVERED,
             shard,
             ticket,
             epoch,
@@ -231,18 +233,22 @@ impl Acker {
     /// Notes that the shard has settled the record.
     pub(super) fn note_settled(&mut self) {
         self.delivered.settled = true;
-        if let DeliveredRecord { shard, record: RecordHolder::Whole(record), first_failure, .. } = &*self.delivered {
-            shard.context.verdicts.acked(&shard.id, &record.sequence_number);
-            first_failure.inspect(|first| shard.context.sink.recovered(*first));
+        let DeliveredRecord { shard, record, first_failure, stage, .. } = &*self.delivered;
+        match record {
+            RecordHolder::Whole(record) => {
+                shard.context.verdicts.acked(&shard.id, &record.sequence_number);
+                first_failure.inspect(|first| shard.context.sink.recovered(*first));
+            }
+            RecordHolder::Part(split, _) => _ = split.change(|stages| stages.remove(*stage)),
         }
         if let Some(settlement) = self.delivered.settlement.take() {
             settlement.settled();
         }
     }
 
-    fn settle(&mut self, is_written: bool) {
+    pub(super) fn settle(&mut self, is_written: bool) {
         match self.split_record() {
-            Some(split) if is_written => split.is_written.store(true, Relaxed),
+            Some(split) if is_written => split.written(),
             Some(_) => {}
             None if is_written => self.delivered.shard.ack(&[self.delivered.ticket]),
             None => self.delivered.shard.skip(&[self.delivered.ticket]),
@@ -270,9 +276,9 @@ impl Acker {
     /// Notes the verdict on a failed attempt, and takes the attempt back if the sink may be to blame (B2, B3). Returns
     /// what is to become of the record.
     pub(super) fn note_failure(&mut self, wish: Wish, reason: &Reason, is_declared: bool) -> Wish {
-        let DeliveredRecord { shard, ticket, record, attempts, first_failure, .. } = &mut *self.delivered;
+        let DeliveredRecord { shard, ticket, record, attempts, first_failure, stage, .. } = &mut *self.delivered;
         let (context, retries) = (&shard.context, &shard.context.settings.retries);
-        let mut of_parts = if let RecordHolder::Part(split) = &*record { Some(lock(&split.verdicts)) } else { None };
+        let mut of_parts = if let RecordHolder::Part(split, _) = &*record { Some(lock(&split.verdicts)) } else { None };
         // The parts of a record fail as one.
         let first_failure = if let Some(verdicts) = &mut of_parts {
             verdicts.log(wish, reason);
@@ -287,8 +293,8 @@ impl Acker {
         }
         let is_last = !matches!(retries.next(wish, *attempts), RedeliveryDecision::Redeliver(_));
         let pause = doubled(retries.first_pause, retries.longest_pause, *attempts);
-        let excused =
-            context.sink.failed(FailedAttempt { records: 1, is_declared, is_last, pause }, first_failure, reason);
+        let attempt = FailedAttempt { records: 1, is_declared, is_last, pause, stage: *stage };
+        let excused = context.sink.failed(attempt, first_failure, reason);
         context.warn_if_sink_fails();
         let Some(pause) = excused else { return wish };
         *attempts = attempts.saturating_sub(1);
@@ -300,10 +306,9 @@ impl Acker {
         if let Some(settlement) = &self.delivered.settlement {
             settlement.returned();
         }
-        let DeliveredRecord { shard, ticket, attempts, record, settlement, .. } = &mut *self.delivered;
-        if let RecordHolder::Part(split) = record {
-            lock(&split.verdicts).add(FailedPart { attempts: *attempts, wish, reason }, settlement.take());
-            let next = shard.context.settings.retries.next(wish, *attempts);
+        let DeliveredRecord { shard, ticket, attempts, record, settlement, stage, .. } = &mut *self.delivered;
+        if let RecordHolder::Part(split, _) = record {
+            let next = split.failed(*stage, FailedPart { attempts: *attempts, wish, reason }, settlement.take());
             return if shard.redelivers(*ticket) { ReturnOutcome::Queued(next) } else { ReturnOutcome::Stale };
         }
         let record = record.detached();

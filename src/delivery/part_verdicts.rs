@@ -2,6 +2,7 @@
 
 use crate::{
     config::redelivery::{Reason, Wish},
+    delivery::part_stages::PartStages,
     state::{breaker::StreakId, settlement::Settlement},
 };
 
@@ -31,6 +32,11 @@ pub(super) struct PartVerdicts {
     pub(super) logged: Option<(Wish, Reason)>,
     pub(super) first_failure: Option<StreakId>,
     pub(super) settlements: Vec<Settlement>,
+    pub(super) stages: PartStages,
+    /// A part was given back with attempts left.
+    pub(super) is_retried: bool,
+    /// A part is in a fold whose position is stored.
+    pub(super) is_folded: bool,
 }
 
 impl PartVerdicts {

@@ -14,8 +14,11 @@ use crate::{
     config::redelivery::{Reason, RedeliveryDecision, Wish},
     dead_letters::dead_letter::DeadLetter,
     delivery::{
-        acker::{Acker, RecordHolder},
+        acker::{Acker, Arrival, RecordHolder},
         lease_handle::LeaseToken,
+        part_stages::Rank,
+        positions::position_of_run,
+        split_record::SplitRecord,
     },
     error::KinesisError,
     position::KinesisPosition,
@@ -24,6 +27,7 @@ use crate::{
         pending_work::PendingWork,
         settlement::{OutcomeWatch, RecordKey, Settlement, TrackedOutcome},
         shard::Shard,
+        stage::Stage,
         traces,
         tracker::Ticket,
     },
@@ -34,7 +38,7 @@ use crate::{
         record::{Aggregated, Headers, Kept, Record, system_time},
         sink_position::SinkPosition,
     },
-    util::{mutex::lock, redacted::HiddenPayload},
+    util::redacted::HiddenPayload,
 };
 
 /// A delivered record, and the duty to settle it. `T` is the type of the payload: the record's bytes, or a
@@ -202,10 +206,19 @@ impl<T> Delivery<T> {
     /// The position to store in your sink, in the transaction that writes the effect of this record: see
     /// [`resume_from`](crate::KinesisStream::resume_from). A [part](Self::split) has the position of its whole record,
     /// so do not store that: see [`Batch::sink_positions`](crate::Batch::sink_positions).
+    ///
+    /// It stands for all earlier records of the shard, so take it behind
+    /// [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard) or
+    /// [`resequence`](crate::DeliveryStreamExt::resequence). Elsewhere, an error in the log says once if a record comes
+    /// too late.
     pub fn sink_position(&self) -> SinkPosition {
+        position_of_run(self, self)
+    }
+
+    /// The same, only to compare it.
+    pub(crate) fn own_position(&self) -> SinkPosition {
         let delivered = &self.acker.delivered;
-        let (shard, record) = (delivered.shard.id.clone(), delivered.record.extended_sequence_number());
-        SinkPosition::of_delivery(shard, delivered.epoch, delivered.ticket.ordinal(), record)
+        delivered.shard.position(delivered.epoch, (delivered.ticket, delivered.record.extended_sequence_number()))
     }
 
     /// The lease under which the record was delivered. Long work can ask it whether this instance still holds the
@@ -416,8 +429,9 @@ impl<T> Delivery<T> {
     /// the record, and go through every adapter, into other tasks, or into different sinks.
     ///
     /// The record is settled once all parts are. If any was rejected, the record is; otherwise, if any was given back,
-    /// the record is. **A retry repeats the whole record,** so also the parts that succeeded. A record without parts is
-    /// [skipped](Self::skip). `commit` on a part returns [`Commit::Deferred`] while others are open or have failed.
+    /// the record is. **A redelivery repeats the whole record,** so also the parts that succeeded, unless a
+    /// [resequencer](crate::DeliveryStreamExt::resequence) has held them back. [`process`](crate::Batches::process)
+    /// retries a part alone. A record without parts is [skipped](Self::skip). `commit` on a part returns [`Commit::Deferred`] while others are open or have failed.
     ///
     /// ```
     /// # use kinesis_stream::Delivery;
@@ -520,7 +534,47 @@ impl<T> Delivery<T> {
 
     /// Whether another part of its record was given back or rejected.
     pub(crate) fn has_failed_sibling(&self) -> bool {
-        self.acker.split_record().is_some_and(|split| lock(&split.verdicts).worst.is_some())
+        self.open_parts().is_none()
+    }
+
+    /// How many deliveries its record has that are not settled. None if one has failed.
+    pub(crate) fn open_parts(&self) -> Option<usize> {
+        self.acker.split_record().map(Arc::as_ref).map_or(Some(1), SplitRecord::open_parts)
+    }
+
+    /// Orders the parts of a record.
+    pub(crate) fn rank(&self) -> Rank {
+        self.acker.rank()
+    }
+
+    pub(crate) fn stage(&self) -> Stage {
+        self.acker.delivered.stage
+    }
+
+    /// Notes that it has reached a resequencer.
+    #[inline]
+    pub(crate) fn arrive(&mut self, stage: Stage) -> Arrival {
+        self.acker.arrive(stage)
+    }
+
+    /// Notes that a part has to pass the last resequencer again.
+    pub(crate) fn step_back(&mut self) {
+        self.acker.arrive(self.stage().previous());
+    }
+
+    /// Notes that a fold is about to take it. Returns whether its record is whole then, or none if the record comes
+    /// again anyway.
+    pub(crate) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
+        self.acker.split_record().map_or(Some(true), |split| split.enter_fold(stores_position))
+    }
+
+    /// Whether an earlier attempt of its record has reached the sink. Only the first delivery of an attempt says so.
+    pub(crate) fn repeats(&self) -> bool {
+        self.is_redelivery() && self.shard_state().take_repeat(self.acker.delivered.ticket)
+    }
+
+    pub(crate) fn is_regrouped(&self) -> bool {
+        self.acker.delivered.is_regrouped
     }
 
     /// Notes that it leaves the order of its shard.

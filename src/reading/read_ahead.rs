@@ -7,7 +7,11 @@
 use std::{panic::resume_unwind, pin::Pin, sync::Arc};
 
 use futures::stream::{Stream, unfold};
-use tokio::{runtime::Handle, select, time::Instant};
+use tokio::{
+    runtime::Handle,
+    select,
+    time::{Instant, sleep_until},
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
@@ -24,10 +28,11 @@ use crate::{
 /// It is `Sync`, so that futures that borrow a subscription can move to other threads.
 pub(crate) type Pages = Pin<Box<dyn Stream<Item = (Arc<Shard>, Page)> + Send + Sync>>;
 
-/// Starts reading at once, and yields each page when the shard has room for its records. All reads run on the runtime
-/// that calls this: the stream may be polled on one that ends earlier.
+/// Starts reading at once, or after the backoff of a set that failed (A10), and yields each page when the shard has room
+/// for its records. All reads run on the runtime that calls this: the stream may be polled on one that ends earlier.
 pub(crate) fn pages(reader: Reader) -> Pages {
-    Box::pin(unfold(ReadAhead::start(reader, Handle::current()), step))
+    let retry_at = reader.shard().take_retry_at().filter(|at| Instant::now() < *at);
+    Box::pin(unfold(ReadAhead::start(reader, retry_at, Handle::current()), step))
 }
 
 /// The read that runs while the user works through a page. Dropping this aborts the read.
@@ -47,11 +52,11 @@ enum NextPage {
 }
 
 impl ReadAhead {
-    fn start(reader: Reader, runtime: Handle) -> Self {
+    fn start(reader: Reader, not_before: Option<Instant>, runtime: Handle) -> Self {
         Self {
             shard: Arc::clone(reader.shard()),
             generation: reader.opening().generation,
-            next: NextPage::Reading(AbortOnDropHandle::new(runtime.spawn(read(reader)))),
+            next: NextPage::Reading(AbortOnDropHandle::new(runtime.spawn(read(reader, not_before)))),
             runtime,
         }
     }
@@ -87,7 +92,11 @@ impl ReadAhead {
     }
 }
 
-async fn read(reader: Reader) -> Option<(Reader, Page)> {
+async fn read(reader: Reader, not_before: Option<Instant>) -> Option<(Reader, Page)> {
+    if let Some(at) = not_before {
+        let stop = reader.opening().stop.clone();
+        stop.run_until_cancelled(sleep_until(at)).await?;
+    }
     reader.next_page().await.inspect(|(reader, page)| reader.shard().expect_page(page))
 }
 
@@ -107,5 +116,5 @@ async fn step(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
         shard.room(ahead.generation).await.ok()?;
     }
     page.unpark();
-    Some(((shard, page), ReadAhead::start(reader, ahead.runtime)))
+    Some(((shard, page), ReadAhead::start(reader, None, ahead.runtime)))
 }

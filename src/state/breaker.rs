@@ -4,6 +4,9 @@
 //! that failed in an earlier streak, and fails again, is probably poison: it does not count towards an outage. So a run
 //! of poison records opens the breaker once, and then spends its attempts.
 //!
+//! **A record that gets past the step that failed is a success of that step.** A fold acknowledges once a minute, so its
+//! arrivals have to end the streak of a lookup above it. Only an acknowledgement ends one of the sink itself.
+//!
 //! **Probes follow the clock, not their verdicts.** A probe may never get one: it can wait behind its key, or in a
 //! chunk that fills by count. So probes grow until a verdict arrives.
 //!
@@ -15,7 +18,7 @@ use std::num::NonZeroU64;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Duration, Instant};
 
-use crate::{config::redelivery::Reason, status::stats::SinkFailure};
+use crate::{config::redelivery::Reason, state::stage::Stage, status::stats::SinkFailure};
 
 /// How many different records fail in a row before the sink is to blame.
 const OUTAGE_RECORDS: u64 = 10;
@@ -48,6 +51,8 @@ pub(crate) struct FailedAttempt {
     pub(crate) is_last: bool,
     /// The usual pause before the next attempt.
     pub(crate) pause: Duration,
+    /// How far it had come.
+    pub(crate) stage: Stage,
 }
 
 /// Which records the stream may deliver.
@@ -86,6 +91,8 @@ struct Streak {
     failed_at: Instant,
     reason: Reason,
     is_declared: bool,
+    /// How far the records had come at most.
+    stage: Stage,
     /// A record kept its last attempt, because nothing showed that the sink works.
     has_spared: bool,
     /// Some while the breaker is open.
@@ -117,7 +124,7 @@ impl Breaker {
         reason: &Reason,
         now: Instant,
     ) -> Option<Duration> {
-        let FailedAttempt { records, is_declared, is_last, pause } = attempt;
+        let FailedAttempt { records, is_declared, is_last, pause, stage } = attempt;
         first.take_if(|first| self.last_outage == Some((*first, true)));
         if self.suspects(*first) && !is_declared {
             return None;
@@ -129,10 +136,12 @@ impl Breaker {
             failed_at: now,
             reason: Reason::GivenBack,
             is_declared,
+            stage,
             has_spared: false,
             probes: None,
         });
         (streak.failed_at, streak.reason, streak.is_declared) = (now, reason.clone(), is_declared);
+        streak.stage = streak.stage.max(stage);
         if first.is_none() {
             (*first, streak.records, streak.grew_at) = (Some(self.id), streak.records + records, now);
         }
@@ -158,6 +167,11 @@ impl Breaker {
         }
         self.id = StreakId(self.id.0.saturating_add(1));
         streak.probes.map(|_| now - streak.since)
+    }
+
+    /// Whether a record that reaches this stage has passed every step that failed in the streak.
+    pub(super) fn is_ended_by(&self, stage: Stage) -> bool {
+        self.streak.as_ref().is_some_and(|streak| streak.stage < stage)
     }
 
     /// Notes the success of a record that first failed in this streak.
@@ -233,8 +247,13 @@ mod tests {
     use super::*;
 
     const GRACE: Duration = Duration::from_mins(2);
-    const NACK: FailedAttempt =
-        FailedAttempt { records: 1, is_declared: false, is_last: false, pause: Duration::from_secs(1) };
+    const NACK: FailedAttempt = FailedAttempt {
+        records: 1,
+        is_declared: false,
+        is_last: false,
+        pause: Duration::from_secs(1),
+        stage: Stage::DELIVERED,
+    };
     const LAST: FailedAttempt = FailedAttempt { is_last: true, ..NACK };
     const DECLARED: FailedAttempt = FailedAttempt { is_declared: true, ..LAST };
 

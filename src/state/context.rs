@@ -4,16 +4,17 @@
 use std::{
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
+use futures::FutureExt;
 use tokio::time::{Instant, timeout};
 
 use crate::{
     budget::{Budget, ReturnedBytes},
-    config::{max_age::TooOld, settings::Settings},
+    config::{max_age::TooOld, position_sink::PositionSink, settings::Settings},
     error::{
         ErrorClass, KinesisError,
         chain::Chain,
@@ -27,7 +28,7 @@ use crate::{
         context::advice::GivenAdvice, dead_letter_queue::DeadLetterQueue, distribution::Distribution, events::Events,
         lease_reads::LeaseReadLimit, lifecycle::Lifecycle, pauses::Pauses, push_consumer::PushConsumer,
         read_health::ReadHealth, retention::Retention, service_clock::ServiceClock, siblings::Siblings,
-        sink_watch::SinkWatch, verdicts::VerdictLog, wakeups::Wakeups,
+        sink_watch::SinkWatch, stage::Stage, verdicts::VerdictLog, wakeups::Wakeups,
     },
     status::{
         failures::Failures,
@@ -109,6 +110,12 @@ pub(crate) struct Gauges {
     pub(crate) reached_stop: AtomicBool,
     /// The last record went into a batch, and the stream is polled again at once, without code of the user in between.
     pub(crate) is_filling_batch: AtomicBool,
+    /// The last stage of the pipeline that a delivery has reached.
+    last_stage: AtomicU8,
+    /// The number of the stream's last [request to flush](crate::util::flush).
+    pub(crate) flush_request: AtomicUsize,
+    /// The serial number of the shard whose set last moved a checkpoint, and when. None if that shard has failed since.
+    pub(crate) last_commit: Mutex<Option<(usize, Instant)>>,
 }
 
 impl SubscriptionContext {
@@ -119,6 +126,15 @@ impl SubscriptionContext {
         store: Arc<dyn LeaseStore>,
     ) -> Arc<Self> {
         let Identity { consumer, stream, owner } = identity;
+        let lifecycle = Lifecycle::new();
+        if let PositionSink::Own(sink) = &settings.position_sink {
+            let lifecycle = lifecycle.clone();
+            let report = move || {
+                let lifecycle = lifecycle.clone();
+                (!lifecycle.is_running()).then(|| async move { lifecycle.over().await }.boxed())
+            };
+            sink.attach(settings.must_reach_stop.then(|| Box::new(report) as _));
+        }
         Arc::new(Self {
             meter: Meter::new(&stream, &consumer),
             sink: SinkWatch::new(&settings, &owner, &stream),
@@ -140,7 +156,7 @@ impl SubscriptionContext {
             events: Events::default(),
             dead_letter_queue: DeadLetterQueue::default(),
             wakeups: Wakeups::default(),
-            lifecycle: Lifecycle::new(),
+            lifecycle,
             gauges: Gauges::default(),
             stop: OnceLock::new(),
             retention: Retention::default(),
@@ -263,6 +279,29 @@ impl SubscriptionContext {
             tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
             self.events.nudge();
         }
+    }
+
+    /// Notes that a whole record has reached a resequencer or a fold, which ends an outage of the steps above it (B2).
+    #[inline]
+    pub(crate) fn record_arrived(&self, stage: Stage) {
+        if self.sink.is_ended_by(stage) {
+            self.sink_succeeded();
+        }
+    }
+
+    /// Notes that the pipeline has this stage.
+    #[inline]
+    pub(crate) fn has_stage(&self, stage: Stage) {
+        if self.gauges.last_stage.load(Ordering::Relaxed) < stage.0 {
+            self.gauges.last_stage.fetch_max(stage.0, Ordering::Relaxed);
+        }
+    }
+
+    /// The last stage of the pipeline, as far as it is known. One that stores positions has a stage before any record
+    /// has reached it.
+    pub(crate) fn last_stage(&self) -> Stage {
+        let least = u8::from(self.settings.position_sink != PositionSink::None);
+        Stage(self.gauges.last_stage.load(Ordering::Relaxed).max(least))
     }
 
     /// Warns if the sink is to blame for a failure (B2, B3).

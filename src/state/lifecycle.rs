@@ -18,7 +18,7 @@ pub(crate) enum LifecycleStage {
 }
 
 /// See the module. It only moves forward.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Lifecycle(Watched<LifecycleStage>);
 
 impl Lifecycle {

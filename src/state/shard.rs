@@ -10,6 +10,8 @@
 //! - `view`: a snapshot that answers questions,
 //! - `reader_side`: the steps of the reader and its pages,
 //! - `consumer_side`: the steps of the stream and its deliveries,
+//! - `order_side`: the steps of resequencers, and of sinks that store positions,
+//! - `set_side`: the steps of sets; `set_retries`: what is remembered of those that failed,
 //! - `backpressure`: how an adapter holds new records back,
 //! - `old_records`: what becomes of a record that is too old to be delivered,
 //! - `write_rate`: whether commits cost many writes,
@@ -31,9 +33,12 @@ mod counts;
 mod inner;
 mod lease_term;
 mod old_records;
+mod order_side;
 mod overdue;
 mod reader_side;
 mod reading_state;
+mod set_retries;
+mod set_side;
 mod shards;
 mod store_op;
 mod store_side;
@@ -43,7 +48,7 @@ mod write_rate;
 
 pub(crate) use crate::state::shard::{
     backpressure::Backpressure,
-    consumer_side::{ClockReading, HandOut, PendingCommit, ReturnOutcome},
+    consumer_side::{ClockReading, HandOut, PendingCommit, ReturnOutcome, Unsettled},
     counts::ShardCounts,
     inner::{GenerationOver, Shard, ShardOpening},
     lease_term::GRAIN,

@@ -13,7 +13,10 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{redelivery::Reason, settings::Settings},
-    state::breaker::{Admitted, Breaker, FailedAttempt, StreakId},
+    state::{
+        breaker::{Admitted, Breaker, FailedAttempt, StreakId},
+        stage::Stage,
+    },
     status::stats::SinkFailure,
     util::mutex::lock,
 };
@@ -49,6 +52,11 @@ impl SinkWatch {
         let mut breaker = self.is_failing.load(Relaxed).then(|| lock(&self.breaker))?;
         self.is_failing.store(false, Relaxed);
         breaker.succeeded(Instant::now())
+    }
+
+    #[inline]
+    pub(crate) fn is_ended_by(&self, stage: Stage) -> bool {
+        self.is_failing.load(Relaxed) && lock(&self.breaker).is_ended_by(stage)
     }
 
     pub(crate) fn recovered(&self, first: StreakId) {

@@ -1,25 +1,27 @@
 //! Takes the snapshot that the user and the metrics see.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, atomic::Ordering},
-    time::SystemTime,
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use crate::{
-    state::{
-        context::SubscriptionContext,
-        shard::{Shard, Shards},
-    },
-    status::stats::{LeaseCounts, ShardState, ShardStats, SubscriptionStats},
+    state::{context::SubscriptionContext, shard::Shards},
+    status::stats::{LeaseCounts, SubscriptionStats},
+    types::record::system_time,
 };
 
-/// A snapshot of a subscription and its shards. It takes one short lock for each shard.
+/// A snapshot of a subscription and its shards. It takes a few short locks for each shard.
 pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> SubscriptionStats {
     let gauges = &context.gauges;
     let bytes_held = context.budget.held();
     let known = shards.all();
     let shards: Vec<_> = known.iter().map(|shard| shard.stats()).collect();
+    let watermarks = known.iter().zip(&shards).filter_map(|(shard, stats)| {
+        let (counts, acked_until) = shard.watermark();
+        counts.then(|| (stats.delivered_until, acked_until.and_then(system_time)))
+    });
+    let (delivered_until, acked_until) =
+        watermarks.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1))).unwrap_or_default();
+    let failing_sets = || known.iter().filter_map(|shard| shard.failing_sets()).max_by_key(|failure| failure.lasted);
+    let sink_failure = context.sink.failure(shards.iter().any(|shard| shard.in_flight > 0));
     SubscriptionStats {
         stream: Arc::clone(&context.stream),
         consumer: Arc::clone(&context.consumer),
@@ -38,21 +40,12 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
         failing: context.failing(),
         errors: context.errors(),
         last_loss: context.last_loss(),
-        delivered_until: delivered_until(&known, &shards),
-        sink_failure: context.sink.failure(shards.iter().any(|shard| shard.in_flight > 0)),
+        delivered_until,
+        acked_until,
+        sink_failure: sink_failure
+            .into_iter()
+            .chain(failing_sets())
+            .max_by_key(|failure| (failure.is_paused, failure.lasted)),
         shards,
     }
-}
-
-/// The earliest watermark (B8). A shard that ended here stands in for its children until one of them is known.
-fn delivered_until(shards: &[Arc<Shard>], stats: &[ShardStats]) -> Option<SystemTime> {
-    let lineages: Vec<_> = shards.iter().map(|shard| shard.lineage()).collect();
-    let parents: BTreeSet<_> = lineages.iter().flat_map(|(parents, _)| parents).collect();
-    let counted = stats.iter().zip(&lineages).filter(|(shard, (_, ended_here))| match shard.state {
-        ShardState::Elsewhere => false,
-        ShardState::Ended => *ended_here && !parents.contains(&shard.shard),
-        ShardState::Released => !parents.contains(&shard.shard),
-        _ => true,
-    });
-    counted.map(|(shard, _)| shard.delivered_until).min().flatten()
 }

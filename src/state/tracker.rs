@@ -6,12 +6,18 @@
 //!
 //! **A pin keeps the watermark before a record,** settled or not. An `AckSet` pins its first record and settles all of
 //! its records at once, so that they merge into ranges like any others (A10).
+//!
+//! **An open record has a [`Stage`].** The first one that has not reached a stage is the *gap* of that stage: a
+//! resequencer passes what lies before it (A12).
 
 use std::collections::{BTreeMap, VecDeque};
 
 use tokio::time::{Duration, Instant};
 
-use crate::types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber};
+use crate::{
+    state::stage::{SinkId, Stage},
+    types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
+};
 
 /// The most positions between the oldest open record and the newest record, settled ones included, unless
 /// `max_in_flight` is larger.
@@ -29,6 +35,10 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
+    pub(crate) fn first_of(generation: u64) -> Self {
+        Self { generation, offset: 0 }
+    }
+
     pub(crate) fn generation(self) -> u64 {
         self.generation
     }
@@ -63,7 +73,14 @@ struct TrackedRecord {
 
 #[derive(Debug)]
 enum RecordState {
-    Open { since: Instant, arrived_at: Option<i64>, returned: bool },
+    /// `setback` is the highest stage from which it had to begin again.
+    Open {
+        since: Instant,
+        arrived_at: Option<i64>,
+        returned: bool,
+        stage: Stage,
+        setback: Option<Stage>,
+    },
     Settled,
 }
 
@@ -74,10 +91,17 @@ impl TrackedRecord {
     }
 }
 
+/// The first record of a set, and whose set it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pin {
+    pub(crate) ticket: Ticket,
+    pub(crate) sink: SinkId,
+}
+
 /// The pins of one record, with its times.
 #[derive(Debug)]
 struct Pins {
-    count: usize,
+    sinks: Vec<SinkId>,
     since: Instant,
     arrived_at: Option<i64>,
 }
@@ -86,9 +110,33 @@ struct Pins {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Obstacle {
     pub(crate) ticket: Ticket,
-    pub(crate) is_open: bool,
+    /// None if it is settled, and only a pin holds it.
+    pub(crate) stage: Option<Stage>,
     pub(crate) is_returned: bool,
+    /// It was given back at some time, so later records may have passed it.
+    pub(crate) is_set_back: bool,
     pub(crate) pins: usize,
+    /// Whose set it begins, if all its pins are of one sink.
+    pub(crate) sink: Option<SinkId>,
+}
+
+/// A record, by its ticket and its number.
+pub(crate) type Place = (Ticket, ExtendedSequenceNumber);
+
+/// How far a position may go.
+#[derive(Clone, Debug)]
+pub(crate) struct Reach {
+    /// None if the first record of the generation is in the way.
+    pub(crate) last: Option<Place>,
+    /// What follows it. None if no delivered record does.
+    pub(crate) obstacle: Option<Obstacle>,
+}
+
+impl Reach {
+    /// What keeps a position from covering this record.
+    pub(crate) fn obstacle_to(&self, ticket: Ticket) -> Option<Obstacle> {
+        self.obstacle.filter(|obstacle| obstacle.ticket <= ticket)
+    }
 }
 
 /// The end of the settled run: every record below `upto` is settled, and `number` is the last of them.
@@ -125,6 +173,14 @@ pub(crate) struct Tracker {
     returned: usize,
     settled_entries: usize,
     merge_at: usize,
+    /// For each stage that was asked for: no gap lies before this position.
+    cursors: Vec<(Stage, u64)>,
+    /// How often a record has reached a stage.
+    arrivals: u64,
+    /// Records before this position are delivered beyond the bounds.
+    probes_until: u64,
+    /// The gap for which the shard waits at a bound, and since when.
+    stalled_by: Option<(Ticket, Instant)>,
 }
 
 impl Tracker {
@@ -142,6 +198,10 @@ impl Tracker {
             returned: 0,
             settled_entries: 0,
             merge_at: LOOSE,
+            cursors: Vec::new(),
+            arrivals: 0,
+            probes_until: 0,
+            stalled_by: None,
         }
     }
 
@@ -191,7 +251,13 @@ impl Tracker {
             last: offset,
             is_pinned: false,
             number,
-            state: RecordState::Open { since: now, arrived_at, returned: false },
+            state: RecordState::Open {
+                since: now,
+                arrived_at,
+                returned: false,
+                stage: Stage::DELIVERED,
+                setback: None,
+            },
         });
         Ticket { generation: self.generation, offset }
     }
@@ -216,14 +282,14 @@ impl Tracker {
 
     /// Counts an open record as one of a set. If it is the first of the set, it takes the set's pin. False if the ticket
     /// is stale or settled.
-    pub(crate) fn join_set(&mut self, ticket: Ticket, pinned: &mut Option<Ticket>) -> bool {
+    pub(crate) fn join_set(&mut self, ticket: Ticket, sink: SinkId, pin: &mut Option<Pin>) -> bool {
         let Some(index) = self.find(ticket) else { return false };
         let RecordState::Open { since, arrived_at, .. } = self.entries[index].state else { return false };
         self.in_sets += 1;
-        if pinned.is_none_or(|pinned| ticket < pinned) {
+        if pin.is_none_or(|pin| ticket < pin.ticket) {
             self.entries[index].is_pinned = true;
-            self.pins.entry(ticket.offset).or_insert(Pins { count: 0, since, arrived_at }).count += 1;
-            if let Some(before) = pinned.replace(ticket) {
+            self.pins.entry(ticket.offset).or_insert(Pins { sinks: Vec::new(), since, arrived_at }).sinks.push(sink);
+            if let Some(before) = pin.replace(Pin { ticket, sink }) {
                 self.unpin(before, 0);
             }
         }
@@ -231,11 +297,11 @@ impl Tracker {
     }
 
     /// Removes the pin of a set with this many records. False if the ticket is stale.
-    pub(crate) fn unpin(&mut self, ticket: Ticket, records: usize) -> bool {
+    pub(crate) fn unpin(&mut self, Pin { ticket, sink }: Pin, records: usize) -> bool {
         let Some((index, pins)) = self.find(ticket).zip(self.pins.get_mut(&ticket.offset)) else { return false };
         self.in_sets -= records;
-        pins.count -= 1;
-        if pins.count == 0 {
+        pins.sinks.extract_if(.., |own| *own == sink).next();
+        if pins.sinks.is_empty() {
             self.pins.remove(&ticket.offset);
             self.entries[index].is_pinned = false;
             self.advance();
@@ -243,30 +309,88 @@ impl Tracker {
         true
     }
 
-    /// The last record up to `last` that no obstacle precedes or is, apart from those that `passes` accepts.
-    pub(crate) fn reach(
-        &self,
-        last: (Ticket, ExtendedSequenceNumber),
-        passes: impl Fn(Obstacle) -> bool,
-    ) -> Option<(Ticket, ExtendedSequenceNumber)> {
-        let ticket = |offset| Ticket { generation: self.generation, offset };
-        if last.0.generation != self.generation {
-            return None;
-        }
+    pub(crate) fn has_sets(&self) -> bool {
+        !self.pins.is_empty()
+    }
+
+    /// The last record that no obstacle precedes or is, apart from those that `passes` accepts.
+    pub(crate) fn reach(&self, mut passes: impl FnMut(&Obstacle) -> bool) -> Reach {
+        let place = |(offset, number): (u64, &ExtendedSequenceNumber)| {
+            (Ticket { generation: self.generation, offset }, number.clone())
+        };
         let mut before = self.watermark.as_ref().map(|mark| (mark.upto - 1, &mark.number));
-        for entry in self.entries.iter().take_while(|entry| entry.last <= last.0.offset) {
-            let obstacle = || Obstacle {
-                ticket: ticket(entry.last),
-                is_open: matches!(entry.state, RecordState::Open { .. }),
-                is_returned: matches!(entry.state, RecordState::Open { returned: true, .. }),
-                pins: self.pins.get(&entry.last).map_or(0, |pins| pins.count),
-            };
-            if !entry.is_settled() && !passes(obstacle()) {
-                return before.map(|(offset, number)| (ticket(offset), number.clone()));
+        for entry in &self.entries {
+            let obstacle = (!entry.is_settled()).then(|| self.obstacle(entry)).filter(|obstacle| !passes(obstacle));
+            if obstacle.is_some() {
+                return Reach { last: before.map(place), obstacle };
             }
             before = Some((entry.last, &entry.number));
         }
-        Some(last)
+        Reach { last: before.map(place), obstacle: None }
+    }
+
+    /// Notes that an open record has reached a stage.
+    #[inline]
+    pub(crate) fn set_stage(&mut self, ticket: Ticket, to: Stage) {
+        if let Some((stage, _)) = self.open_record(ticket) {
+            *stage = to;
+            self.arrivals += 1;
+        }
+    }
+
+    /// Notes that an open record has to reach the stages after this one again.
+    pub(crate) fn set_back(&mut self, ticket: Ticket, to: Stage, is_in_sink: bool) {
+        let Some((stage, setback)) = self.open_record(ticket) else { return };
+        *setback = (*setback).max(Some(if is_in_sink { Stage::SINK } else { *stage }));
+        *stage = to.min(*stage);
+        for (_, cursor) in self.cursors.iter_mut().filter(|(stage, _)| to < *stage) {
+            *cursor = ticket.offset.min(*cursor);
+        }
+    }
+
+    /// Whether an earlier attempt of a record has reached the sink. Only the first call after that attempt says so.
+    pub(crate) fn take_repeat(&mut self, ticket: Ticket) -> bool {
+        let Some((_, setback @ Some(Stage::SINK))) = self.open_record(ticket) else { return false };
+        *setback = Some(Stage::DELIVERED);
+        true
+    }
+
+    /// The first record that is open and has not reached this stage.
+    #[inline]
+    pub(crate) fn gap(&mut self, of: Stage) -> Option<Obstacle> {
+        let at = self.cursors.iter().position(|(stage, _)| *stage == of).unwrap_or_else(|| {
+            self.cursors.push((of, 0));
+            self.cursors.len() - 1
+        });
+        let offset = self.cursors[at].1.max(self.entries.front()?.last);
+        let from = self.find(Ticket { generation: self.generation, offset })?;
+        let gap = self
+            .entries
+            .range(from..)
+            .find(|entry| matches!(entry.state, RecordState::Open { stage, .. } if stage < of));
+        self.cursors[at].1 = gap.map_or(self.next, |gap| gap.last);
+        gap.map(|gap| self.obstacle(gap))
+    }
+
+    pub(crate) fn arrivals(&self) -> u64 {
+        self.arrivals
+    }
+
+    /// Whether a record is neither settled nor in a set.
+    pub(crate) fn is_open(&self, ticket: Ticket) -> bool {
+        self.find(ticket).is_some_and(|index| matches!(self.entries[index].state, RecordState::Open { .. }))
+    }
+
+    /// Admits this many records beyond the bounds, because the shard has waited for this gap since then.
+    pub(crate) fn probe(&mut self, gap: Ticket, records: usize, since: Instant) {
+        self.probes_until = self.probes_until.max(self.next + records as u64);
+        self.stalled_by = Some((gap, since));
+    }
+
+    /// The record for which the shard waits at a bound, and since when.
+    pub(crate) fn stalled_by(&self) -> Option<(&SequenceNumber, Instant)> {
+        let (gap, since) = self.stalled_by.filter(|(gap, _)| self.is_open(*gap))?;
+        Some((self.entries[self.find(gap)?].number.sequence_number(), since))
     }
 
     /// Notes that every record from before this time was read in this generation.
@@ -283,6 +407,15 @@ impl Tracker {
             _ => None,
         });
         returned.or(self.pages.front().map(|page| page.arrived_at)).unwrap_or(self.read_until)
+    }
+
+    /// The time before which every record is settled or in a set.
+    pub(crate) fn acked_until(&self) -> Option<i64> {
+        let open = self.entries.iter().find_map(|entry| match entry.state {
+            RecordState::Open { arrived_at, .. } => Some(arrived_at),
+            RecordState::Settled => None,
+        });
+        open.unwrap_or_else(|| self.delivered_until())
     }
 
     /// When the oldest unsettled record was first delivered, and when it arrived.
@@ -335,6 +468,11 @@ impl Tracker {
         self.open < max_in_flight && (span < MAX_SPAN || span < max_in_flight as u64 || !self.pins.is_empty())
     }
 
+    /// Whether a probe admits one more record, up to twice the bound.
+    pub(crate) fn is_probing(&self, max_in_flight: usize) -> bool {
+        self.next < self.probes_until && self.open < max_in_flight.saturating_mul(2)
+    }
+
     /// The oldest unsettled record, and the time of its first delivery.
     pub(crate) fn oldest(&self) -> Option<(&SequenceNumber, Instant)> {
         Some((self.entries.front()?.number.sequence_number(), self.front_times()?.0))
@@ -358,6 +496,28 @@ impl Tracker {
         }
         *returned = value;
         true
+    }
+
+    fn open_record(&mut self, ticket: Ticket) -> Option<(&mut Stage, &mut Option<Stage>)> {
+        let index = self.find(ticket)?;
+        let RecordState::Open { stage, setback, .. } = &mut self.entries[index].state else { return None };
+        Some((stage, setback))
+    }
+
+    fn obstacle(&self, entry: &TrackedRecord) -> Obstacle {
+        let sinks = entry.is_pinned.then(|| self.pins.get(&entry.last)).flatten().map_or(&[][..], |pins| &pins.sinks);
+        let (stage, is_returned, is_set_back) = match entry.state {
+            RecordState::Open { stage, returned, setback, .. } => (Some(stage), returned, setback.is_some()),
+            RecordState::Settled => (None, false, false),
+        };
+        Obstacle {
+            ticket: Ticket { generation: self.generation, offset: entry.last },
+            stage,
+            is_returned,
+            is_set_back,
+            pins: sinks.len(),
+            sink: sinks.first().copied().filter(|first| sinks.iter().all(|sink| sink == first)),
+        }
     }
 
     /// The index of the entry that covers this position. Until a range is merged, the index is plain arithmetic.
@@ -459,6 +619,35 @@ mod tests {
         assert_eq!((tracker.open(), tracker.held()), (1, 1));
         assert!(tracker.settle(tickets[0]));
         assert_eq!(mark(&tracker).as_deref(), Some("1"));
+    }
+
+    // A12
+    #[test]
+    fn the_gap_of_a_stage_is_the_first_open_record_that_has_not_reached_it() {
+        let (first, second) = (Stage::DELIVERED.next(), Stage::DELIVERED.next().next());
+        // A step and its record; the gaps of both stages after it.
+        let table = [
+            ('1', 1, Some(0), Some(0)),
+            ('1', 0, Some(2), Some(0)),
+            ('s', 2, Some(3), Some(0)),
+            ('2', 0, Some(3), Some(1)),
+            ('1', 3, None, Some(1)),
+            ('n', 0, Some(0), Some(0)),
+            ('2', 0, None, Some(1)),
+            ('s', 1, None, Some(3)),
+            ('2', 3, None, None),
+        ];
+        let mut tracker = Tracker::new();
+        let tickets = handed_out(&mut tracker, 4);
+        for row @ (step, record, of_first, of_second) in table {
+            match step {
+                's' => assert!(tracker.settle(tickets[record])),
+                'n' => tracker.set_back(tickets[record], Stage::DELIVERED, false),
+                _ => tracker.set_stage(tickets[record], if step == '1' { first } else { second }),
+            }
+            let gaps = [first, second].map(|stage| tracker.gap(stage).map(|gap| gap.ticket.offset));
+            assert_eq!(gaps, [of_first, of_second], "{row:?}");
+        }
     }
 
     // A5

@@ -71,6 +71,11 @@ mod log {
             self.0.get_or_init(|| Watched::new(Records::new()));
         }
 
+        #[cfg(feature = "object-store")]
+        pub(crate) fn is_enabled(&self) -> bool {
+            self.0.get().is_some()
+        }
+
         /// The record is open for as long as it is in this set. False if nothing is kept.
         pub(crate) fn joined_set(&self, shard: &ShardId, number: &SequenceNumber) -> bool {
             self.0.get().inspect(|_| *lock(&self.1).entry((shard.clone(), number.clone())).or_default() += 1).is_some()
@@ -146,6 +151,11 @@ mod log {
 
     #[expect(clippy::unused_self, reason = "the same methods as with the feature")]
     impl VerdictLog {
+        #[cfg(feature = "object-store")]
+        pub(crate) fn is_enabled(&self) -> bool {
+            false
+        }
+
         pub(crate) fn joined_set(&self, _: &ShardId, _: &SequenceNumber) -> bool {
             false
         }

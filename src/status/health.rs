@@ -74,7 +74,8 @@ impl HealthLimits {
     }
 
     /// How old the oldest unsettled delivery of a shard may be: 5 minutes by default. Choose it above the longest time
-    /// of your handler and its retries.
+    /// of your handler and its retries. A tenth of it applies to a record for which a
+    /// [resequencer](crate::DeliveryStreamExt::resequence) waits while its shard is stopped at a bound.
     pub const fn unsettled(mut self, limit: Duration) -> Self {
         self.unsettled = limit;
         self
@@ -155,7 +156,7 @@ pub enum Stall {
         /// How many.
         shards: usize,
     },
-    /// Your sink is unavailable, or every record fails.
+    /// Your sink is unavailable, every record fails, or the sets of a shard keep being given back.
     Sink(SinkFailure),
 }
 
@@ -242,10 +243,11 @@ impl SubscriptionStats {
             let error = shard.last_error.as_ref().map(|(error, _)| error.clone());
             return Some(Stall::Unanswered { shard: shard.shard.clone(), lasted, error });
         }
-        let open = self.unpaused().filter_map(|shard| Some((shard, shard.oldest.as_ref()?)));
-        if let Some((shard, (number, age))) = open.max_by_key(|(_, (_, age))| *age)
-            && *age > limits.unsettled
-        {
+        let overdue = self.unpaused().filter_map(|shard| {
+            let oldest = shard.oldest.as_ref().filter(|(_, age)| *age > limits.unsettled);
+            Some((shard, oldest.or(shard.stalled_by.as_ref().filter(|(_, age)| *age > limits.unsettled / 10))?))
+        });
+        if let Some((shard, (number, age))) = overdue.max_by_key(|(_, (_, age))| *age) {
             let (shard, sequence_number) = (shard.shard.clone(), number.clone());
             return Some(Stall::Unsettled { shard, sequence_number, age: *age });
         }
@@ -304,11 +306,12 @@ mod tests {
     fn each_limit_decides_from_one_moment_on() {
         type Change = fn(&mut SubscriptionStats, u64);
         // What grows, the last value that is well, and the word after it.
-        let table: [(Change, u64, &str); 5] = [
+        let table: [(Change, u64, &str); 6] = [
             (|stats, lag| stats.shards[1].behind = Some(seconds(lag)), 300, "behind"),
             (|stats, lasted| stats.shards[1].unanswered = Some(seconds(lasted)), 30, "stalled"),
             (|stats, lasted| stats.failing.push(failing(lasted, false)), 60, "stalled"),
             (|stats, age| stats.shards[0].oldest = Some(("7".into(), seconds(age))), 300, "stalled"),
+            (|stats, age| stats.shards[0].stalled_by = Some(("7".into(), seconds(age))), 30, "stalled"),
             (|stats, shards| stats.unowned = shards.try_into().unwrap(), 0, "stalled"),
         ];
         for (row, (change, well, word)) in table.into_iter().enumerate() {

@@ -56,10 +56,14 @@ pub struct SubscriptionStats {
     pub failing: Vec<OngoingFailure>,
     /// The earliest [`ShardStats::delivered_until`] of this instance's shards. None while that of one is not known,
     /// while a shard has no owner, and between the end of a shard and the start of its children. Records may still be in
-    /// your own combinators.
+    /// your own combinators: close windows by [`acked_until`](Self::acked_until).
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
     pub delivered_until: Option<SystemTime>,
-    /// Set while your sink is unavailable, or while every record fails.
+    /// The watermark for windows: every record of this instance's shards that arrived before this time is settled or
+    /// in an [`AckSet`](crate::AckSet), whatever steps lie in between. None when `delivered_until` is.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
+    pub acked_until: Option<SystemTime>,
+    /// Set while your sink is unavailable, while every record fails, or while the sets of a shard keep being given back.
     pub sink_failure: Option<SinkFailure>,
     /// How many errors of each class there were, also those that [`tolerant`](crate::Subscription::tolerant) hides and
     /// those that nobody has taken from the stream. Watch [`loss`](ErrorCounts::loss).
@@ -254,6 +258,9 @@ pub struct ShardStats {
     /// The oldest of them, and the time since its first delivery.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub oldest: Option<(SequenceNumber, Duration)>,
+    /// The record for which a resequencer waits while the shard is at a bound, and for how long.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) stalled_by: Option<(SequenceNumber, Duration)>,
     /// The checkpoint in the lease row, and the time since it was stored or read.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub checkpoint: Option<(Checkpoint, Duration)>,

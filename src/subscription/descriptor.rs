@@ -10,6 +10,7 @@ use crate::{
         fan_out::FanOut,
         limits::{RECORDS_OF_A_READ, check_name, within},
         max_age::TooOld,
+        position_sink::PositionSink,
         redelivery::DeadLetterFormat,
         settings::{Aggregates, OnDrop, Settings},
         stream_arn::{check_stream, is_arn},
@@ -173,13 +174,13 @@ impl KinesisStream {
     ///   began.
     /// - **The lease store** still decides which instance reads a shard, and which shards are finished. Use one that
     ///   lasts.
-    /// - **Write in order.** The position stands for all records before it. So do not
-    ///   [give back](crate::Delivery::nack) a record and write later ones of its shard. Use
-    ///   [`process`](crate::Batches::process) with [`in_order`](crate::Process::in_order), or
-    ///   [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard), or write one batch after the other and end the
-    ///   pipeline at an error. [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) writes the keys of a shard
-    ///   out of order, so behind it the rows need a unique key as well.
-    /// - **Records that are given up** are passed by the position. If none may be lost, write them to the sink, too.
+    /// - **The position stands for all records before it.** So [`batches`](crate::DeliveryStreamExt::batches) and
+    ///   [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard) [resequence](crate::DeliveryStreamExt::resequence)
+    ///   their input. Any steps may stand before [`in_order`](crate::Process::in_order) and
+    ///   [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard), whose positions are exact. Put `resequence()` before
+    ///   a sink that takes positions in another way, and write the records of a shard one after another.
+    /// - **Records that the handler rejects** are passed by the position of their batch. If none may be lost, write them
+    ///   to the sink, too.
     /// - **A [seek](crate::Seeker) moves reading,** and not the position in the sink, until the next transaction.
     ///
     /// `claim` may be called again with the same epoch, and its future may be dropped. If it fails, or does not answer
@@ -194,6 +195,14 @@ impl KinesisStream {
         E: Into<Box<dyn Error + Send + Sync>>,
     {
         self.settings.resume_from = Some(ResumeFrom::new(claim));
+        self.settings.position_sink = PositionSink::User;
+        self
+    }
+
+    /// Says that the function of `resume_from` is that of a sink of the library.
+    #[cfg(feature = "object-store")]
+    pub(crate) fn own_sink(mut self, sink: crate::config::position_sink::OwnSink) -> Self {
+        self.settings.position_sink = PositionSink::Own(sink);
         self
     }
 

@@ -5,15 +5,20 @@
 
 use tokio::time::{Duration, Instant};
 
+use crate::state::shard::Unsettled;
+
 /// After this time without a verdict, unfinished chunks are asked to go out.
 const FLUSH_AFTER: Duration = Duration::from_millis(100);
 
 /// After this time without a verdict, the stream ends.
 const END_AFTER: Duration = Duration::from_secs(4);
 
-/// How many records are unsettled, and since when.
+/// The same while a resequencer or a fold waits for a record, which a slow step above it may still give back.
+const END_WITH_GAP_AFTER: Duration = Duration::from_secs(30);
+
+/// What is unsettled, and since when.
 #[derive(Debug, Default)]
-pub(super) struct LastVerdicts(Option<(usize, Instant)>);
+pub(super) struct LastVerdicts(Option<(Unsettled, Instant)>);
 
 /// What the stream does, and when it looks again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,13 +29,14 @@ pub(super) enum Ending {
 }
 
 impl LastVerdicts {
-    pub(super) fn next(&mut self, unsettled: usize, now: Instant) -> Ending {
+    pub(super) fn next(&mut self, unsettled: Unsettled, now: Instant) -> Ending {
         self.0.take_if(|(before, _)| *before != unsettled);
         let (_, since) = *self.0.get_or_insert((unsettled, now));
-        if unsettled == 0 || now >= since + END_AFTER {
+        let end = since + if unsettled.is_under_way { END_WITH_GAP_AFTER } else { END_AFTER };
+        if unsettled.records == 0 || now >= end {
             Ending::End
         } else if now >= since + FLUSH_AFTER {
-            Ending::Flush(since + END_AFTER)
+            Ending::Flush(end)
         } else {
             Ending::Wait(since + FLUSH_AFTER)
         }
@@ -43,17 +49,21 @@ mod tests {
 
     // B6
     #[test]
-    fn each_verdict_begins_the_wait_anew() {
+    fn each_verdict_or_arrival_begins_the_wait_anew() {
         let (mut verdicts, start) = (LastVerdicts::default(), Instant::now());
         let at = |millis| start + Duration::from_millis(millis);
-        for (unsettled, now, expected) in [
-            (5, 0, Ending::Wait(at(100))),
-            (5, 100, Ending::Flush(at(4_000))),
-            (4, 9_000, Ending::Wait(at(9_100))),
-            (4, 13_000, Ending::End),
-            (0, 13_000, Ending::End),
+        for (records, arrivals, is_under_way, now, expected) in [
+            (5, 0, false, 0, Ending::Wait(at(100))),
+            (5, 0, false, 100, Ending::Flush(at(4_000))),
+            (4, 0, false, 9_000, Ending::Wait(at(9_100))),
+            (4, 0, false, 13_000, Ending::End),
+            (4, 1, true, 13_000, Ending::Wait(at(13_100))),
+            (4, 1, true, 20_000, Ending::Flush(at(43_000))),
+            (4, 2, true, 42_000, Ending::Wait(at(42_100))),
+            (4, 2, true, 72_000, Ending::End),
+            (0, 2, false, 72_000, Ending::End),
         ] {
-            assert_eq!(verdicts.next(unsettled, at(now)), expected, "at {now}");
+            assert_eq!(verdicts.next(Unsettled { records, arrivals, is_under_way }, at(now)), expected, "at {now}");
         }
     }
 }

@@ -30,7 +30,7 @@ use crate::{
         events::{Event, Redelivery, Returned},
         page::Page,
         page_entry::PageEntry,
-        shard::{ClockReading, HandOut, Shard, Shards},
+        shard::{ClockReading, HandOut, Shard, Shards, Unsettled},
     },
     status::stats::SubscriptionStats,
     subscription::{
@@ -252,7 +252,7 @@ impl Subscription {
             self.context.wakeups.pass_now();
             return Poll::Ready(());
         }
-        let unsettled = is_all_delivered.then(|| self.shards.all().iter().map(|shard| shard.unsettled()).sum());
+        let unsettled = is_all_delivered.then(|| self.unsettled());
         let ending = unsettled.map(|unsettled| self.last_verdicts.next(unsettled, now));
         let look_at = match ending {
             Some(Ending::End) => {
@@ -270,10 +270,19 @@ impl Subscription {
         }
         self.busy_until = None;
         if admitted.next_probe.is_some() || matches!(ending, Some(Ending::Flush(_))) {
-            flush::request();
+            flush::request(&self.context.gauges.flush_request);
         }
         let times = [self.check_events_at.filter(|_| admitted.redeliveries), admitted.next_probe, look_at];
         times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx))
+    }
+
+    fn unsettled(&self) -> Unsettled {
+        let stage = self.context.last_stage();
+        self.shards.all().iter().map(|shard| shard.unsettled(stage)).fold(Unsettled::default(), |all, one| Unsettled {
+            records: all.records + one.records,
+            arrivals: all.arrivals + one.arrivals,
+            is_under_way: all.is_under_way || one.is_under_way,
+        })
     }
 
     /// Notes an item that the stream yields.

@@ -45,6 +45,11 @@ impl SinkPosition {
         Self { shard, epoch, delivery, record }
     }
 
+    /// Orders the positions of one shard.
+    pub(crate) fn order(&self) -> (u64, u64) {
+        (self.epoch, self.delivery)
+    }
+
     /// The shard.
     #[must_use]
     pub fn shard(&self) -> &ShardId {
@@ -76,7 +81,7 @@ impl PartialOrd for SinkPosition {
         if self.shard != other.shard {
             return None;
         }
-        match (self.epoch, self.delivery).cmp(&(other.epoch, other.delivery)) {
+        match self.order().cmp(&other.order()) {
             Ordering::Equal if self.record != other.record => None,
             order => Some(order),
         }

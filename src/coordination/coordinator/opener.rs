@@ -133,6 +133,9 @@ impl Opener {
         let Some(opened) = shard.open_at(step.place.checkpoint.clone(), step.reader.is_some()) else {
             return StepOutcome::Interrupted;
         };
+        if matches!(step.purpose, Purpose::Reset(_)) {
+            shard.moved_to(step.place.checkpoint.clone());
+        }
         if let Some((opening, plan)) = opened.reading.clone().zip(step.reader) {
             let reader = self.reader(shard, opening, (step, plan), placed).await;
             // It fails only if the subscription was dropped, and then no one needs the pages.

@@ -1,6 +1,9 @@
 //! What goes into the planner, and what comes out.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tokio::time::{Duration, Instant};
 
@@ -98,6 +101,8 @@ pub(crate) enum Action {
     Listed(Vec<ShardId>),
     /// These shards are ready to be read, and have these rows.
     Seen(Vec<(ListedShard, Option<Lease>)>),
+    /// These shards are read to their end, and a child of each is ready or done.
+    Succeeded(BTreeSet<ShardId>),
     /// Stop reading a shard that left the stream.
     Leave(ShardId),
     /// Hand the shard of this row over to the instance that asks for it.

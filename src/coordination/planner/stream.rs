@@ -121,6 +121,13 @@ impl StreamState {
         Some(lineage::verdicts(self.shards.shards(), &progress.collect(), initial))
     }
 
+    /// The shards with a child that is ready or done. They hold no watermark back any more (B8).
+    pub(super) fn succeeded(&self, verdicts: &Verdicts) -> BTreeSet<ShardId> {
+        let has_begun =
+            |shard: &&ListedShard| matches!(verdicts.get(&shard.id), Some(ShardVerdict::Ready(_) | ShardVerdict::Done));
+        self.shards.shards().filter(has_begun).flat_map(|child| &child.parents).cloned().collect()
+    }
+
     /// Whether the listing lacks the children of a shard that ended here and is still listed. They appear a little
     /// later.
     pub(super) fn misses_children(&self, local: &Local) -> bool {

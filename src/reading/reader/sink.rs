@@ -11,9 +11,7 @@ use std::sync::Arc;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::Reader;
-use crate::{
-    budget::Forecast, error::KinesisError, position::Checkpoint, state::shard::ShardCounts, util::backoff::doubled,
-};
+use crate::{budget::Forecast, error::KinesisError, state::shard::ShardCounts, util::backoff::doubled};
 
 /// How long one answer may take. The question is then repeated.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
@@ -102,8 +100,8 @@ impl Reader {
         self.shard.count(ShardCounts::placed);
         let position = claim.into_position();
         tracing::info!(position = position.as_ref().map(tracing::field::display), "the sink has answered");
-        if let (SinkDecides::Beginning, Some(position)) = (question.decides, position) {
-            self.resume = Checkpoint::After(position.extended_sequence_number().clone()).origin();
+        if let (SinkDecides::Beginning, Some(place)) = (question.decides, self.shard.resume_at(position.as_ref())) {
+            self.resume = place.origin();
             self.forecast = Forecast::Unknown;
         }
         Asked::Answered

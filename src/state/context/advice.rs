@@ -18,6 +18,10 @@ pub(super) struct GivenAdvice {
     old_records: AtomicBool,
     many_groups: AtomicBool,
     many_writes: AtomicBool,
+    small_groups: AtomicBool,
+    no_position: AtomicBool,
+    late_record: AtomicBool,
+    repeated_parts: AtomicBool,
 }
 
 /// Whether this is the first time that this advice is due.
@@ -54,6 +58,50 @@ impl SubscriptionContext {
             tracing::warn!(
                 stream = %self.stream, consumer = %self.consumer, max_groups,
                 "more keys are active than `max_groups` of `group_by`: the oldest batch goes out early (logged once)"
+            );
+        }
+    }
+
+    /// Warns, once per subscription, that batches end early because their key changes (A11).
+    pub(crate) fn warn_of_small_groups(&self) {
+        if is_first(&self.given_advice.small_groups) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer,
+                "batches are small because their keys alternate: under `resume_from`, `in_order` ends a batch at each \
+                 change of key. Group inside the handler instead of with `group_by` (logged once)"
+            );
+        }
+    }
+
+    /// Warns, once per subscription, that a batch was written without a position (Z4).
+    pub(crate) fn warn_of_no_position(&self, shard: &ShardId) {
+        if is_first(&self.given_advice.no_position) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer, %shard,
+                "a batch without a position was acknowledged: its rows are lost unless they were written, and a \
+                 restart repeats them. Use `process(..).in_order()` (logged once)"
+            );
+        }
+    }
+
+    /// Logs, once per subscription, that a sink's position has passed a record that was still under way (Z4).
+    pub(crate) fn warn_of_late_record(&self, shard: &ShardId) {
+        if is_first(&self.given_advice.late_record) {
+            tracing::error!(
+                stream = %self.stream, consumer = %self.consumer, %shard,
+                "a record reached the sink after a later one: the position of the sink has passed it, so it may be \
+                 lost. Put `resequence()` directly before the sink (logged once)"
+            );
+        }
+    }
+
+    /// Warns, once per subscription, that a fold had taken parts of a record that came again (A10).
+    pub(crate) fn warn_of_repeated_parts(&self, shard: &ShardId) {
+        if is_first(&self.given_advice.repeated_parts) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer, %shard,
+                "a record came again after it had reached the sink: its shard is read again, and if that repeats, each \
+                 record gets its own fold. Put `resequence()` before `fold_by_shard` (logged once)"
             );
         }
     }

@@ -23,11 +23,14 @@ use crate::{
         shard::{
             inner::{Shard, ShardInner},
             lease_term::LeaseTerm,
+            set_retries::SetRetries,
             store_op::StoredProgress,
         },
-        tracker::{Obstacle, Ticket},
+        stage::Stage,
+        tracker::Ticket,
     },
-    types::{commit::Commit, extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
+    status::stats::ShardState,
+    types::{commit::Commit, extended_sequence_number::ExtendedSequenceNumber},
     util::watched::Watched,
 };
 
@@ -62,9 +65,19 @@ impl ClockReading {
     }
 }
 
+/// The delivered records of some shards that are not settled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Unsettled {
+    pub(crate) records: usize,
+    /// Grows when a record reaches a resequencer.
+    pub(crate) arrivals: u64,
+    /// A resequencer or a fold waits for one of them.
+    pub(crate) is_under_way: bool,
+}
+
 /// What settling some records came to.
 #[derive(Clone, Copy, Debug)]
-struct Settled {
+pub(super) struct Settled {
     /// How many were unsettled before.
     count: u64,
     /// Whether any ticket was stale, or settled before.
@@ -106,9 +119,13 @@ impl Shard {
         });
     }
 
-    /// How many delivered records are unsettled.
-    pub(crate) fn unsettled(&self) -> usize {
-        self.write(|inner| inner.tracker.open())
+    /// What the end of a bounded read waits for. `stage` is the last one of the pipeline.
+    pub(crate) fn unsettled(&self, stage: Stage) -> Unsettled {
+        self.write(|inner| Unsettled {
+            records: inner.tracker.open(),
+            arrivals: inner.tracker.arrivals(),
+            is_under_way: inner.tracker.gap(stage).is_some(),
+        })
     }
 
     /// Delivers the next record of a page.
@@ -233,59 +250,33 @@ impl Shard {
         })
     }
 
-    /// Moves a record into the set with this pin (A10). False if its ticket is stale.
-    pub(crate) fn join_set(&self, ticket: Ticket, pinned: &mut Option<Ticket>) -> bool {
-        self.write(|inner| inner.tracker.join_set(ticket, pinned))
-    }
-
-    /// Settles the set with this pin.
-    pub(crate) fn settle_set(&self, pinned: Ticket, records: usize) {
-        self.settle(&[], |inner, _| inner.tracker.unpin(pinned, records));
-    }
-
-    /// Gives the lease up, so that the shard is read again from its checkpoint. False if the ticket is stale.
-    pub(crate) fn rewind(&self, ticket: Ticket) -> bool {
-        let rewinds = self.write_and_wake(|inner| {
-            inner.current(ticket.generation())?.leave(Instant::now());
-            inner.aside = None;
-            Some(inner.rewound.replace(ticket.generation()) != inner.rewound)
-        });
-        if rewinds == Some(true) {
-            self.context.events.finish(false);
-            self.context.wakeups.wake_renewer(&self.id);
-            self.drop_waiting();
-            self.wake();
-        }
-        rewinds == Some(true)
-    }
-
-    /// Whether it was rewound. Once its lease is released, only the first call says so.
-    pub(crate) fn take_rewind(&self) -> bool {
-        self.write(|inner| {
-            let generation = inner.tracker.generation();
-            inner.rewound.take_if(|rewound| *rewound != generation).or(inner.rewound).is_some()
-        })
-    }
-
-    /// See [`Tracker::reach`](crate::state::tracker::Tracker::reach).
-    pub(crate) fn reach(
-        &self,
-        last: (Ticket, ExtendedSequenceNumber),
-        passes: impl Fn(Obstacle) -> bool,
-    ) -> Option<(Ticket, ExtendedSequenceNumber)> {
-        self.write(|inner| inner.tracker.reach(last, passes))
-    }
-
     /// Notes that a read at this time of the service found no record up to the tip (B8).
     pub(crate) fn idle_at(&self, generation: u64, time: i64) {
         /// A record is not readable at the very time of its arrival.
         const MARGIN_MILLIS: i64 = 1_000;
-        self.write(|inner| inner.tracker.read_until(generation, time.saturating_sub(MARGIN_MILLIS)));
+        self.write(|inner| {
+            inner.tracker.read_until(generation, time.saturating_sub(MARGIN_MILLIS));
+            // The sink has taken a set whose answer was lost, or its records are left out now.
+            if inner.delivers(generation) && inner.tracker.is_drained() {
+                inner.set_retries = SetRetries::default();
+            }
+        });
     }
 
-    /// Its parents, and whether this subscription has stored its end.
-    pub(crate) fn lineage(&self) -> (Vec<ShardId>, bool) {
-        self.write(|inner| (inner.parents.clone(), inner.ended_here))
+    /// Whether it counts for the watermarks of the subscription, and its [`Tracker::acked_until`]. A shard that ended
+    /// here stands in for its children until one of them is ready.
+    ///
+    /// [`Tracker::acked_until`]: crate::state::tracker::Tracker::acked_until
+    pub(crate) fn watermark(&self) -> (bool, Option<i64>) {
+        self.write(|inner| {
+            let counts = match inner.state() {
+                ShardState::Elsewhere => false,
+                ShardState::Ended => inner.ended_here && !inner.is_succeeded,
+                ShardState::Released => !inner.is_succeeded,
+                _ => true,
+            };
+            (counts, inner.tracker.acked_until())
+        })
     }
 
     /// Takes a record back from the user: it is redelivered after a pause, or disposed of if it used up its attempts.
@@ -294,9 +285,12 @@ impl Shard {
         // Who drops a delivery while the shard leaves has not decided about it: the next holder may have it again.
         let has_to_write = self.has_to_write(wish, attempts)
             && (returned.reason != Reason::Dropped || self.redelivers(returned.ticket));
-        let outcome = self.put_down(returned, has_to_write, |returned| self.dispose(returned));
         let is_given_up =
             !matches!(self.context.settings.retries.next(wish, attempts), RedeliveryDecision::Redeliver(_));
+        if !is_given_up {
+            self.set_back(returned.ticket, Stage::DELIVERED, false);
+        }
+        let outcome = self.put_down(returned, has_to_write, |returned| self.dispose(returned));
         if outcome == ReturnOutcome::Elsewhere && is_given_up {
             self.log_lost(1);
         }
@@ -417,7 +411,7 @@ impl Shard {
     }
 
     /// Settles records. `then` runs under the same lock and learns how many were settled.
-    fn settle<T>(&self, tickets: &[Ticket], then: impl FnOnce(&mut ShardInner, Settled) -> T) -> T {
+    pub(super) fn settle<T>(&self, tickets: &[Ticket], then: impl FnOnce(&mut ShardInner, Settled) -> T) -> T {
         let (result, freed, may_end) = self.write_and_wake(|inner| {
             let had_room = self.is_within_bounds(&inner.tracker);
             let mut settled = Settled { count: 0, any_stale: false };

@@ -11,11 +11,13 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     budget::ShardReturnedBytes,
     kinesis::ListedShard,
+    position::Checkpoint,
     state::{
         context::SubscriptionContext,
         page::Page,
-        shard::{counts::ShardCounts, lease_term::LeaseTerm},
-        tracker::Tracker,
+        shard::{counts::ShardCounts, lease_term::LeaseTerm, set_retries::SetRetries},
+        stage::SinkId,
+        tracker::{Ticket, Tracker},
     },
     types::{
         extended_sequence_number::ExtendedSequenceNumber,
@@ -44,6 +46,8 @@ pub(crate) struct Shard {
     pub(crate) halvings: AtomicU32,
     /// How many adapters hold its new records back.
     pub(super) backpressure: AtomicUsize,
+    /// How many of its parts were given back or rejected.
+    pub(super) failed_parts: AtomicUsize,
     inner: Mutex<ShardInner>,
     /// Notified whenever a record may become deliverable, and when the lease was renewed or is over.
     pub(super) room: Arc<Notify>,
@@ -71,7 +75,15 @@ pub(super) struct ShardInner {
     pub(super) ended_here: bool,
     /// The generation of which an `AckSet` was given back. The shard is read again in the next one.
     pub(super) rewound: Option<u64>,
-    pub(super) parents: Vec<ShardId>,
+    pub(super) set_retries: SetRetries,
+    /// The last seek: the epoch and ordinal at which it opened the shard, and its place.
+    pub(super) seek: Option<((u64, u64), Checkpoint)>,
+    /// The last two sinks that waited with a position.
+    pub(super) waiting_sinks: [Option<SinkId>; 2],
+    /// The latest record whose position the user took outside of a resequencer.
+    pub(super) last_position: Option<Ticket>,
+    /// It is read to its end, and a child is ready or done.
+    pub(super) is_succeeded: bool,
     /// The children that the last page named.
     pub(super) children: Vec<ListedShard>,
     /// The last reader gave up, so the shard is taken again only after a listing.
@@ -119,7 +131,11 @@ impl Shard {
             sink_epoch: 0,
             ended_here: false,
             rewound: None,
-            parents: Vec::new(),
+            set_retries: SetRetries::default(),
+            seek: None,
+            waiting_sinks: [None; 2],
+            last_position: None,
+            is_succeeded: false,
             children: Vec::new(),
             gave_up: false,
             last_covered: None,
@@ -136,6 +152,7 @@ impl Shard {
             returned_bytes,
             halvings: AtomicU32::new(0),
             backpressure: AtomicUsize::new(0),
+            failed_parts: AtomicUsize::new(0),
             inner: Mutex::new(inner),
             room,
         }
@@ -166,7 +183,14 @@ impl Shard {
 
     /// Whether the consumer takes one more new record.
     pub(super) fn has_room(&self, tracker: &Tracker) -> bool {
-        self.is_within_bounds(tracker) && self.backpressure.load(Ordering::SeqCst) == 0 && !self.is_paused()
+        let is_probing =
+            || tracker.is_probing(self.context.settings.max_in_flight) && !self.returned_bytes.is_overfull();
+        (self.takes_more(tracker) || is_probing()) && !self.is_paused()
+    }
+
+    /// Whether neither a bound nor an adapter holds its new records back.
+    pub(super) fn takes_more(&self, tracker: &Tracker) -> bool {
+        self.is_within_bounds(tracker) && self.backpressure.load(Ordering::SeqCst) == 0
     }
 
     /// Whether the bounds allow one more new record (A5).

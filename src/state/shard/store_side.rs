@@ -19,6 +19,7 @@ use crate::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
         lease_term::LeaseTerm,
         reading_state::Reading,
+        set_retries::SetRetries,
         store_op::{StoreOp, StoredProgress},
         throughput::WeightMeter,
     },
@@ -89,7 +90,8 @@ impl Shard {
             let opening =
                 ShardOpening { generation: inner.tracker.begin(), epoch: term.held.epoch, stop: term.stop.clone() };
             let progress = term.progress();
-            (inner.aside, inner.full, inner.ended_here) = (None, None, false);
+            (inner.aside, inner.full, inner.ended_here, inner.is_succeeded) = (None, None, false, false);
+            inner.waiting_sinks = [None; 2];
             inner.children.clear();
             if reads {
                 (inner.was_opened, inner.gave_up) = (true, false);
@@ -140,11 +142,15 @@ impl Shard {
     pub(crate) fn seen(&self, listed: &ListedShard, row: Option<&Lease>) {
         let holder = row.and_then(|row| Some((row.owner.clone()?, row.epoch)));
         self.write(|inner| {
-            inner.parents.clone_from(&listed.parents);
             inner.service.is_closed = listed.closed;
             inner.service.hash_keys = listed.hash_keys;
             inner.elsewhere = holder.filter(|(owner, _)| *owner != self.context.owner);
         });
+    }
+
+    /// Notes whether it is read to its end and a child is ready or done.
+    pub(crate) fn set_succeeded(&self, is_succeeded: bool) {
+        self.write(|inner| inner.is_succeeded = is_succeeded);
     }
 
     /// Notified when the lease was renewed or is over.
@@ -169,6 +175,7 @@ impl Shard {
         self.write(|inner| {
             (inner.was_opened, inner.last_covered, inner.children) = (false, None, Vec::new());
             (inner.ended_here, inner.gave_up, inner.service) = (false, false, ServiceStatus::default());
+            (inner.seek, inner.set_retries) = (None, SetRetries::default());
         });
     }
 
@@ -339,6 +346,7 @@ impl Shard {
             bytes_held: self.bytes_held.load(Ordering::Relaxed),
             in_flight: inner.tracker.open(),
             oldest: inner.tracker.oldest().map(|(number, since)| (number.clone(), now - since)),
+            stalled_by: inner.tracker.stalled_by().map(|(number, since)| (number.clone(), now - since)),
             checkpoint: inner.counts.checkpoint.as_ref().map(|(at, since)| (at.clone(), now - *since)),
             records: inner.counts.records,
             bytes: inner.counts.bytes,
@@ -367,7 +375,7 @@ impl ShardInner {
         if is_read { self.counts.behind(now, slack) } else { Some(Duration::ZERO) }
     }
 
-    fn state(&self) -> ShardState {
+    pub(super) fn state(&self) -> ShardState {
         match self.term.as_ref().map(LeaseTerm::view).filter(|term| term.reading != Reading::Unread) {
             Some(term) if term.is_leaving => ShardState::Draining,
             Some(term) if term.reading.is_at_end() => ShardState::Ending,

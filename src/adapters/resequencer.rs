@@ -1,0 +1,237 @@
+//! Puts deliveries back into the order of their shards, in whole records (A12).
+//!
+//! It stamps each arrival with a [`Stage`], and the shard's tracker says which record is the first that has not reached
+//! that stage. Records before this *gap* pass, and a [`Lane`] holds the others. A record that is settled elsewhere, or
+//! given back below, moves the gap without telling anybody. So while it holds records, it also looks on a timer.
+
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use futures::Stream;
+use tokio::time::Instant;
+
+use super::{
+    gap_watch::{next_look, wait_at_the_end},
+    lane::Lane,
+    split::WaitingParts,
+};
+use crate::{
+    config::position_sink::PositionSink,
+    delivery::{Arrival, Delivery},
+    state::stage::Stage,
+    util::timer::Timer,
+};
+
+/// Which deliveries it puts in order. The others pass as they come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    Nothing,
+    /// Those of a subscription whose positions the user stores.
+    Resumed,
+    All,
+}
+
+/// A record that has passed.
+pub(super) enum Passed<T> {
+    One(Delivery<T>),
+    Parts(Vec<Delivery<T>>),
+}
+
+/// The serial number and the generation of a shard.
+type LaneKey = (usize, u64);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Open,
+    /// It ended at this time. Other tasks may still close a gap.
+    Ended(Instant),
+    /// It is not polled any more, and nothing is awaited.
+    Stopped,
+}
+
+/// See the module.
+pub(super) struct Resequencer<T> {
+    scope: Scope,
+    /// What passes goes to a sink that stores positions. Parts in other branches then have to be settled first.
+    pub(super) feeds_sink: bool,
+    /// The rest of the record that is being yielded.
+    parts: WaitingParts<T>,
+    /// None of them is empty.
+    lanes: BTreeMap<LaneKey, Lane<T>>,
+    /// The lanes whose first record may be able to pass.
+    due: Vec<LaneKey>,
+    source: Source,
+    /// When a record was last held, and when to look at the lanes. None before the next poll has read the clock.
+    held_at: Option<Instant>,
+    look_at: Option<Instant>,
+    timer: Timer,
+}
+
+impl<T> Resequencer<T> {
+    pub(super) fn new(scope: Scope) -> Self {
+        Self {
+            scope,
+            feeds_sink: false,
+            parts: WaitingParts::default(),
+            lanes: BTreeMap::new(),
+            due: Vec::new(),
+            source: Source::Open,
+            held_at: None,
+            look_at: None,
+            timer: Timer::default(),
+        }
+    }
+
+    /// How many deliveries it holds.
+    pub(super) fn len(&self) -> usize {
+        self.parts.len() + self.lanes.values().map(Lane::len).sum::<usize>()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lanes.is_empty() && self.parts.len() == 0
+    }
+
+    pub(super) fn has_source(&self) -> bool {
+        self.source == Source::Open
+    }
+
+    /// Ends as soon as it has passed what can pass now.
+    pub(super) fn stop(&mut self) {
+        self.source = Source::Stopped;
+        self.due.extend(self.lanes.keys());
+    }
+
+    /// Gives back all that it holds.
+    pub(super) fn clear(&mut self) {
+        self.parts = WaitingParts::default();
+        self.lanes.clear();
+    }
+
+    /// Gives back the records of shards that are leaving.
+    pub(super) fn give_back_recalled(&mut self) {
+        self.lanes.retain(|_, lane| !lane.is_recalled());
+    }
+
+    /// The next delivery in order. Errors pass at once.
+    pub(super) fn poll_delivery<E>(
+        &mut self,
+        mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Delivery<T>, E>>> {
+        loop {
+            if let Some(part) = self.parts.next() {
+                return Poll::Ready(Some(Ok(part)));
+            }
+            match ready!(self.poll_record(source.as_mut(), cx)?) {
+                Some(Passed::One(delivery)) => return Poll::Ready(Some(Ok(delivery))),
+                Some(Passed::Parts(parts)) => self.parts = WaitingParts::new(parts),
+                None => return Poll::Ready(None),
+            }
+        }
+    }
+
+    /// The next record in order, with all its parts.
+    #[inline]
+    pub(super) fn poll_record<E>(
+        &mut self,
+        mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Passed<T>, E>>> {
+        loop {
+            if !self.lanes.is_empty()
+                && let Some(parts) = self.pass()
+            {
+                return Poll::Ready(Some(Ok(Passed::Parts(parts))));
+            }
+            if self.source == Source::Open {
+                match source.as_mut().poll_next(cx)? {
+                    Poll::Ready(Some(delivery)) => match self.offer(delivery) {
+                        Some(delivery) => return Poll::Ready(Some(Ok(Passed::One(delivery)))),
+                        None => continue,
+                    },
+                    Poll::Ready(None) => {
+                        (self.source, self.look_at) = (Source::Ended(Instant::now()), None);
+                        continue;
+                    }
+                    Poll::Pending if self.lanes.is_empty() => return Poll::Pending,
+                    Poll::Pending => {}
+                }
+            }
+            if self.lanes.is_empty() || self.source == Source::Stopped {
+                self.lanes.clear();
+                return Poll::Ready(None);
+            }
+            ready!(self.timer.poll(self.look_at.unwrap_or_else(Instant::now), cx));
+        }
+    }
+
+    /// Takes a delivery. Returns it if it passes at once.
+    #[inline]
+    pub(super) fn offer(&mut self, delivery: Delivery<T>) -> Option<Delivery<T>> {
+        let is_ordered = match self.scope {
+            Scope::Nothing => false,
+            Scope::Resumed => matches!(delivery.shard_state().context.settings.position_sink, PositionSink::User),
+            Scope::All => true,
+        };
+        if is_ordered { self.order(delivery) } else { Some(delivery) }
+    }
+
+    fn order(&mut self, mut delivery: Delivery<T>) -> Option<Delivery<T>> {
+        let record = delivery.record_key();
+        let key = (record.shard, record.ticket.generation());
+        let arrival = delivery.arrive(if self.feeds_sink { Stage::SINK } else { delivery.stage().next() });
+        match arrival {
+            Arrival::Next if !self.lanes.contains_key(&key) => return Some(delivery),
+            Arrival::Void => {
+                self.lanes.entry(key).and_modify(|lane| lane.release(record.ticket));
+                delivery.put_back();
+            }
+            _ => {
+                self.lanes.entry(key).or_insert_with(|| Lane::new(delivery.shard_state())).hold(delivery);
+                self.held_at = None;
+            }
+        }
+        if arrival != Arrival::Partial && self.lanes.contains_key(&key) {
+            self.due.push(key);
+        }
+        None
+    }
+
+    /// A held record that may pass now.
+    fn pass(&mut self) -> Option<Vec<Delivery<T>>> {
+        let now = Instant::now();
+        if self.held_at.is_none() {
+            self.held_at = Some(now);
+            self.look_at = Some(self.look_at.unwrap_or(now).min(next_look(now, now)));
+        }
+        if self.look_at.is_none_or(|at| at <= now) {
+            self.look(now);
+        }
+        while let Some(key) = self.due.last().copied() {
+            let parts = self.lanes.get_mut(&key).and_then(Lane::pass);
+            if self.lanes.get(&key).is_some_and(Lane::is_empty) {
+                self.lanes.remove(&key);
+            }
+            if parts.is_none() || !self.lanes.contains_key(&key) {
+                self.due.pop();
+            }
+            if parts.is_some() {
+                return parts;
+            }
+        }
+        if let Source::Ended(since) = self.source {
+            self.lanes.retain(|_, lane| now - since < wait_at_the_end(&lane.shard.context));
+        }
+        None
+    }
+
+    fn look(&mut self, now: Instant) {
+        self.lanes.values_mut().for_each(|lane| lane.look(now));
+        self.due.clear();
+        self.due.extend(self.lanes.keys());
+        self.look_at = Some(next_look(self.held_at.unwrap_or(now), now));
+    }
+}

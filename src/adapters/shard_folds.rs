@@ -1,0 +1,258 @@
+//! The folds of one generation of one shard (A10).
+//!
+//! A fold has no place for payloads, so it cannot hold deliveries back as a resequencer does. It cuts the shard
+//! instead: a fold that is due is *sealed* at its last record. Later records begin the next fold, and earlier ones that
+//! are still under way join the sealed one. It is complete once none of those is left, and then its position is exact.
+//!
+//! **What a fold has taken, it cannot give back.** If a record comes again after some of its parts went in, the fold is
+//! discarded and the shard read again. If that repeats, each record gets its own fold, which can be discarded alone.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use tokio::time::{Duration, Instant};
+
+use super::{
+    gap_watch::{GapWatch, wait_at_the_end},
+    sink_wait,
+};
+use crate::{
+    delivery::{AckSet, Delivery},
+    state::{
+        shard::{Backpressure, Shard},
+        stage::{SinkId, Stage},
+        tracker::{Obstacle, Place, Ticket},
+    },
+    types::sink_position::SinkPosition,
+};
+
+/// How long a sealed fold waits for its next record, if no sink stores its position.
+const STRAGGLERS: Duration = Duration::from_secs(1);
+
+/// The result of [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard) for some records of one shard.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Folded<A> {
+    /// What the records were folded into.
+    pub value: A,
+    /// The duty to settle them.
+    pub acks: AckSet,
+    /// The shard, the epoch and the last record. No other fold of the lease has it, so it can name a file. With
+    /// [`resume_from`](crate::KinesisStream::resume_from), store it with the value. Write the folds of a shard in order,
+    /// and none that [is superseded](AckSet::is_superseded).
+    pub position: SinkPosition,
+}
+
+/// When a fold is due.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FoldLimits {
+    pub(super) max_weight: usize,
+    pub(super) max_wait: Duration,
+}
+
+/// See the module.
+pub(super) struct ShardFolds<A> {
+    pub(super) shard: Arc<Shard>,
+    first: Ticket,
+    /// Set if the sink stores their positions.
+    sink: Option<SinkId>,
+    /// Each record has its own fold.
+    pub(super) is_careful: bool,
+    /// In the order of their last records.
+    sealed: VecDeque<Fold<A>>,
+    open: Option<Fold<A>>,
+    /// The last record of the folds that were yielded, and how many of them had only earlier ones.
+    yielded: Option<Ticket>,
+    stragglers: u64,
+    watch: GapWatch,
+    backpressure: Option<Backpressure>,
+}
+
+struct Fold<A> {
+    value: A,
+    acks: AckSet,
+    weight: usize,
+    first: Ticket,
+    last: Ticket,
+    /// When it began. Once it is sealed: when it was, or last got a record.
+    since: Instant,
+}
+
+/// What becomes of the first sealed fold.
+enum Verdict {
+    /// With the end of the settled records behind it, if the sink stores its position.
+    Complete(Option<Place>),
+    Waits(Obstacle),
+    Void,
+}
+
+impl<A> ShardFolds<A> {
+    pub(super) fn new<T>(first: &Delivery<T>, sink: Option<SinkId>, is_careful: bool) -> Self {
+        Self {
+            shard: Arc::clone(first.shard_state()),
+            first: first.record_key().ticket,
+            sink,
+            is_careful,
+            sealed: VecDeque::new(),
+            open: None,
+            yielded: None,
+            stragglers: 0,
+            watch: GapWatch::default(),
+            backpressure: None,
+        }
+    }
+
+    pub(super) fn stores_positions(&self) -> bool {
+        self.sink.is_some()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.sealed.len() + usize::from(self.open.is_some())
+    }
+
+    pub(super) fn has_sealed(&self) -> bool {
+        !self.sealed.is_empty()
+    }
+
+    /// When the open fold began.
+    pub(super) fn open_since(&self) -> Option<Instant> {
+        self.open.as_ref().map(|fold| fold.since)
+    }
+
+    /// Whether no new record follows, or nothing counts any more.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.shard.awaits(self.first)
+    }
+
+    pub(super) fn is_superseded(&self) -> bool {
+        !self.shard.counts(self.first)
+    }
+
+    /// Adds a delivery to its fold. Returns whether that is a sealed one, or has just begun.
+    pub(super) fn add<T, X: std::fmt::Display>(
+        &mut self,
+        delivery: Delivery<T>,
+        limits: &FoldLimits,
+        init: impl FnOnce(&Delivery<T>) -> A,
+        add: impl FnOnce(&mut A, &Delivery<T>) -> Result<usize, X>,
+    ) -> bool {
+        let (ticket, sink) = (delivery.record_key().ticket, self.sink.unwrap_or_default());
+        let new = || {
+            let (value, acks) = (init(&delivery), AckSet::of_sink(sink));
+            Fold { value, acks, weight: 0, first: ticket, last: ticket, since: Instant::now() }
+        };
+        let is_sealed = self.is_careful || self.sealed.back().is_some_and(|fold| ticket <= fold.last);
+        let begins = !is_sealed && self.open.is_none();
+        let fold = if is_sealed {
+            let at = self.sealed.partition_point(|fold| fold.last < ticket);
+            if self.is_careful && self.sealed.get(at).is_none_or(|fold| fold.last != ticket) {
+                self.sealed.insert(at, new());
+            }
+            self.sealed[at].since = Instant::now();
+            &mut self.sealed[at]
+        } else {
+            self.open.get_or_insert_with(new)
+        };
+        match add(&mut fold.value, &delivery) {
+            Ok(weight) => {
+                fold.weight = fold.weight.saturating_add(weight);
+                (fold.first, fold.last) = (fold.first.min(ticket), fold.last.max(ticket));
+                fold.acks.insert(delivery);
+            }
+            Err(reason) => delivery.reject(reason),
+        }
+        let is_full = !is_sealed && fold.weight >= limits.max_weight;
+        if is_full {
+            self.seal();
+        }
+        is_sealed || is_full || begins
+    }
+
+    /// Discards the fold that holds an earlier attempt of this record. False if it has other records, too, so that the
+    /// shard is read again.
+    pub(super) fn discard(&mut self, ticket: Ticket) -> bool {
+        let own = |fold: &Fold<A>| (fold.first, fold.last) == (ticket, ticket);
+        let sealed = self.sealed.iter().position(own).and_then(|at| self.sealed.remove(at));
+        let Some(fold) = sealed.or_else(|| self.open.take_if(|fold| own(fold))) else {
+            self.shard.rewind(ticket);
+            return false;
+        };
+        fold.acks.forget();
+        true
+    }
+
+    pub(super) fn seal(&mut self) {
+        self.sealed.extend(self.open.take().map(|fold| Fold { since: Instant::now(), ..fold }));
+    }
+
+    /// Moves the sealed folds that are complete to `closed`. `ended` is when the source has ended.
+    pub(super) fn close(&mut self, closed: &mut VecDeque<Folded<A>>, limits: &FoldLimits, ended: Option<Instant>) {
+        let now = Instant::now();
+        while let Some(fold) = self.sealed.front() {
+            match self.judge(fold, ended, now) {
+                Verdict::Complete(end) => {
+                    closed.extend(self.sealed.pop_front().and_then(|fold| self.finish(fold, end)))
+                }
+                Verdict::Waits(obstacle) => {
+                    self.wait(&obstacle, now);
+                    break;
+                }
+                Verdict::Void => {
+                    self.shard.rewind(self.first);
+                    (self.sealed, self.open) = (VecDeque::new(), None);
+                }
+            }
+        }
+        let is_crowded = self.is_crowded(limits);
+        self.backpressure =
+            is_crowded.then(|| self.backpressure.take().unwrap_or_else(|| Backpressure::on(&self.shard)));
+    }
+
+    fn judge(&self, fold: &Fold<A>, ended: Option<Instant>, now: Instant) -> Verdict {
+        let passes = |obstacle: &Obstacle| match self.sink {
+            Some(sink) => obstacle.stage.is_none() && obstacle.sink == Some(sink) && obstacle.ticket <= fold.last,
+            None => obstacle.stage.is_none() || obstacle.is_returned,
+        };
+        let Ok(reach) = self.shard.reach(fold.last.generation(), passes) else { return Verdict::Void };
+        let Some(obstacle) = reach.obstacle_to(fold.last) else { return Verdict::Complete(self.sink.and(reach.last)) };
+        if self.sink.is_none() {
+            let has_waited = ended.is_some() || now - fold.since >= STRAGGLERS;
+            return if has_waited { Verdict::Complete(None) } else { Verdict::Waits(obstacle) };
+        }
+        let is_lost = obstacle.is_returned && !self.shard.redelivers(obstacle.ticket);
+        let is_late = ended.is_some_and(|since| now - since >= wait_at_the_end(&self.shard.context));
+        if is_lost || is_late { Verdict::Void } else { Verdict::Waits(obstacle) }
+    }
+
+    fn wait(&mut self, obstacle: &Obstacle, now: Instant) {
+        if let Some(sink) = self.sink {
+            sink_wait::note(&self.shard, sink);
+            if obstacle.stage.is_some_and(|stage| stage < Stage::SINK) {
+                self.watch.look(&self.shard, obstacle, now);
+            }
+        }
+    }
+
+    /// Whether the sealed folds hold two folds' weight, and more than a resequencer would.
+    fn is_crowded(&self, limits: &FoldLimits) -> bool {
+        let most = self.shard.context.settings.max_in_flight;
+        let (weight, items) = self
+            .sealed
+            .iter()
+            .fold((0_usize, 0), |(weight, items), fold| (weight.saturating_add(fold.weight), items + fold.acks.len()));
+        self.sealed.len() >= most || items >= most && weight / 2 >= limits.max_weight
+    }
+
+    /// None if all its records were rejected.
+    fn finish(&mut self, Fold { value, mut acks, .. }: Fold<A>, end: Option<Place>) -> Option<Folded<A>> {
+        let (epoch, (ticket, number)) = acks.end(end)?;
+        let position = if self.yielded < Some(ticket) {
+            self.yielded = Some(ticket);
+            self.shard.position(epoch, (ticket, number))
+        } else {
+            // Its last record may have ended an earlier fold. No generation has ordinals this low.
+            self.stragglers += 1;
+            SinkPosition::of_delivery(self.shard.id.clone(), epoch, self.stragglers, number)
+        };
+        Some(Folded { value, acks, position })
+    }
+}

@@ -1,0 +1,89 @@
+//! Where the open parts of a split record are, and in which order they were made (A12): pure.
+
+use crate::state::stage::Stage;
+
+/// How many open parts each stage has.
+#[derive(Debug, Default)]
+pub(super) struct PartStages {
+    open: usize,
+    /// Those that have reached a resequencer. Most pipelines have none, and then this allocates nothing.
+    ahead: Vec<(Stage, usize)>,
+}
+
+impl PartStages {
+    pub(super) fn add(&mut self, stage: Stage, parts: usize) {
+        self.open += parts;
+        match self.ahead.iter_mut().find(|(own, _)| *own == stage) {
+            Some((_, count)) => *count += parts,
+            None if stage == Stage::DELIVERED => {}
+            None => self.ahead.push((stage, parts)),
+        }
+    }
+
+    pub(super) fn remove(&mut self, stage: Stage) {
+        self.open -= 1;
+        if let Some((_, count)) = self.ahead.iter_mut().find(|(own, _)| *own == stage) {
+            *count -= 1;
+        }
+    }
+
+    pub(super) fn open(&self) -> usize {
+        self.open
+    }
+
+    /// The stage of the record: that of its hindmost part. None if no part is open.
+    pub(super) fn least(&self) -> Option<Stage> {
+        if self.open > self.ahead.iter().map(|(_, count)| count).sum() {
+            return Some(Stage::DELIVERED);
+        }
+        self.ahead.iter().filter(|(_, count)| *count > 0).map(|(stage, _)| *stage).min()
+    }
+}
+
+/// The place of a part in its record: a range, which its own parts divide. So nested splits keep their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    first: u64,
+    width: u64,
+}
+
+impl Rank {
+    pub(super) const WHOLE: Self = Self { first: 0, width: u64::MAX };
+
+    pub(super) fn divide(self, parts: usize) -> impl Iterator<Item = Self> {
+        let width = self.width / (parts as u64).max(1);
+        (0..parts).map(move |index| Self { first: self.first + index as u64 * width, width })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // A12
+    #[test]
+    fn a_record_has_the_stage_of_its_hindmost_open_part() {
+        let (mut stages, first) = (PartStages::default(), Stage::DELIVERED.next());
+        stages.add(Stage::DELIVERED, 3);
+        // A part goes from one stage to another, or is settled; the stage of the record after that.
+        for (from, to, least) in [
+            (Stage::DELIVERED, Some(Stage::SINK), Some(Stage::DELIVERED)),
+            (Stage::DELIVERED, Some(first), Some(Stage::DELIVERED)),
+            (Stage::DELIVERED, None, Some(first)),
+            (first, None, Some(Stage::SINK)),
+            (Stage::SINK, None, None),
+        ] {
+            stages.remove(from);
+            to.into_iter().for_each(|to| stages.add(to, 1));
+            assert_eq!(stages.least(), least, "{from:?} to {to:?}");
+        }
+    }
+
+    // A12
+    #[test]
+    fn nested_parts_keep_the_order_of_their_splits() {
+        let ranks: Vec<_> =
+            Rank::WHOLE.divide(3).zip([1_000, 0, 7]).flat_map(|(rank, parts)| rank.divide(parts)).collect();
+        assert!(ranks.len() == 1_007 && ranks.is_sorted_by(|one, next| one < next));
+    }
+}

@@ -1,0 +1,118 @@
+//! The steps of the adapters that put a shard's records in order, or store its position (A12, Z4).
+
+use std::sync::atomic::Ordering::{Acquire, Release};
+
+use tokio::time::Instant;
+
+use crate::{
+    state::{
+        shard::inner::{GenerationOver, Shard, ShardInner},
+        stage::{SinkId, Stage},
+        tracker::{Obstacle, Place, Reach, Ticket},
+    },
+    types::sink_position::SinkPosition,
+};
+
+impl ShardInner {
+    /// Fails unless the records of this generation can still be settled.
+    fn check(&mut self, generation: u64) -> Result<(), GenerationOver> {
+        (self.current(generation).is_some() && self.rewound != Some(generation)).then_some(()).ok_or(GenerationOver)
+    }
+}
+
+impl Shard {
+    /// Notes that a whole record has reached a stage. Returns whether all records before it have.
+    #[inline]
+    pub(crate) fn arrive(&self, ticket: Ticket, stage: Stage) -> Result<bool, GenerationOver> {
+        let is_next = self.write(|inner| {
+            inner.check(ticket.generation())?;
+            inner.tracker.set_stage(ticket, stage);
+            Ok(inner.tracker.gap(stage).is_none_or(|gap| ticket < gap.ticket))
+        })?;
+        self.context.record_arrived(stage);
+        Ok(is_next)
+    }
+
+    /// Notes that a record has to reach the stages after this one again. `is_in_sink`: a part of it is in a fold.
+    pub(crate) fn set_back(&self, ticket: Ticket, to: Stage, is_in_sink: bool) {
+        self.write(|inner| inner.tracker.set_back(ticket, to, is_in_sink));
+    }
+
+    /// Whether an earlier attempt of a record has reached the sink. Only the first call after that attempt says so.
+    pub(crate) fn take_repeat(&self, ticket: Ticket) -> bool {
+        self.write(|inner| inner.tracker.take_repeat(ticket))
+    }
+
+    /// Notes that a part was given back or rejected.
+    pub(crate) fn part_failed(&self) {
+        self.failed_parts.fetch_add(1, Release);
+    }
+
+    /// Changes whenever a part has failed.
+    pub(crate) fn failed_parts(&self) -> usize {
+        self.failed_parts.load(Acquire)
+    }
+
+    /// The first record of this generation that is neither settled nor at this stage.
+    pub(crate) fn gap(&self, generation: u64, stage: Stage) -> Result<Option<Obstacle>, GenerationOver> {
+        self.write(|inner| inner.check(generation).map(|()| inner.tracker.gap(stage)))
+    }
+
+    /// See [`Tracker::reach`](crate::state::tracker::Tracker::reach).
+    pub(crate) fn reach(
+        &self,
+        generation: u64,
+        passes: impl FnMut(&Obstacle) -> bool,
+    ) -> Result<Reach, GenerationOver> {
+        self.write(|inner| inner.check(generation).map(|()| inner.tracker.reach(passes)))
+    }
+
+    /// If a bound has stopped the shard, admits this many more records, and notes since when it waits for the gap.
+    /// False if it has room anyway.
+    pub(crate) fn probe(&self, gap: Ticket, records: usize, since: Instant) -> bool {
+        let is_stopped = self.write(|inner| {
+            let is_stopped = inner.check(gap.generation()).is_ok() && !self.takes_more(&inner.tracker);
+            if is_stopped {
+                inner.tracker.probe(gap, records, since);
+            }
+            is_stopped
+        });
+        if is_stopped && records > 0 {
+            self.wake();
+        }
+        is_stopped
+    }
+
+    /// Whether no new record comes until one is settled: it is at a bound, or has delivered its last one.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.write(|inner| {
+            !self.is_within_bounds(&inner.tracker) || inner.term.as_ref().is_some_and(|term| term.is_all_handed_out())
+        })
+    }
+
+    /// Notes that a sink waits with its position. True if another one does, too.
+    pub(crate) fn sink_waits(&self, sink: SinkId) -> bool {
+        self.write(|inner| {
+            let [before, last] = inner.waiting_sinks;
+            if last != Some(sink) {
+                inner.waiting_sinks = [last, Some(sink)];
+            }
+            last != Some(sink) && before == Some(sink)
+        })
+    }
+
+    /// Notes that the user took the position of these records, which no resequencer has seen. True if a later record
+    /// has been settled with its position.
+    pub(crate) fn position_taken(&self, first: Ticket, last: Ticket) -> bool {
+        self.write(|inner| {
+            let later = inner.last_position.filter(|taken| taken.shares_generation(first) && last < *taken);
+            inner.last_position = inner.last_position.max(Some(last));
+            later.is_some_and(|later| inner.tracker.is_open(first) && !inner.tracker.is_open(later))
+        })
+    }
+
+    /// The position of a record of this shard.
+    pub(crate) fn position(&self, epoch: u64, (ticket, number): Place) -> SinkPosition {
+        SinkPosition::of_delivery(self.id.clone(), epoch, ticket.ordinal(), number)
+    }
+}

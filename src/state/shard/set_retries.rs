@@ -1,0 +1,128 @@
+//! What a shard remembers of the sets that were given back (A10): pure, with the time passed in.
+//!
+//! Each such set ends the lease, and with it all that the tracker knows. This outlives the lease, until a set moves the
+//! checkpoint.
+
+use std::collections::HashSet;
+
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    config::{redelivery::Reason, settings::Settings},
+    types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
+    util::backoff::doubled,
+};
+
+/// The most dead letters that are remembered.
+const MOST_LETTERS: usize = 10_000;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct SetRetries {
+    streak: Option<FailedSets>,
+    /// Records that are dead letters already, and that a retry reads again.
+    letters: HashSet<ExtendedSequenceNumber>,
+}
+
+/// A set that was given back.
+#[derive(Debug)]
+pub(super) struct FailedSet {
+    pub(super) epoch: u64,
+    /// The oldest unsettled record of its shard.
+    pub(super) from: Option<SequenceNumber>,
+    pub(super) reason: Reason,
+}
+
+/// The sets that were given back in a row.
+#[derive(Debug)]
+pub(super) struct FailedSets {
+    pub(super) since: Instant,
+    pub(super) failures: u32,
+    pub(super) last: FailedSet,
+    retry_at: Option<Instant>,
+    /// Since when other shards have committed, or when the stream last said that this lasts.
+    alone_since: Option<Instant>,
+}
+
+impl SetRetries {
+    /// Notes a failure. `commit` is when another shard last committed. Returns the streak if it is time to say that it
+    /// lasts: the sink is not down, so waiting does not help (X2).
+    pub(super) fn failed(
+        &mut self,
+        set: FailedSet,
+        commit: Option<Instant>,
+        settings: &Settings,
+        now: Instant,
+    ) -> Option<&FailedSets> {
+        // Another owner may have made progress in between.
+        let before =
+            self.streak.take().filter(|before| set.epoch == before.last.epoch + 1 || set.from == before.last.from);
+        let (since, retries, alone_since) =
+            before.map_or((now, 0, None), |before| (before.since, before.failures, before.alone_since));
+        let pause = doubled(settings.retries.first_pause, settings.retries.longest_pause, retries);
+        let alone_since = commit.filter(|at| since <= *at && retries > 0).map(|at| alone_since.unwrap_or(at));
+        let lasts = alone_since.is_some_and(|alone| now - alone >= settings.patience);
+        let streak = self.streak.insert(FailedSets {
+            since,
+            failures: retries.saturating_add(1),
+            last: set,
+            retry_at: Some(now + if retries == 0 { Duration::ZERO } else { pause }),
+            alone_since: if lasts { Some(now) } else { alone_since },
+        });
+        lasts.then_some(streak)
+    }
+
+    /// When the next reader may begin. Only the first call after a failure says so.
+    pub(super) fn take_retry_at(&mut self) -> Option<Instant> {
+        self.streak.as_mut()?.retry_at.take()
+    }
+
+    /// The streak, if a retry has failed and no other owner has had the shard since. `epoch` is its last known one.
+    pub(super) fn repeated(&self, epoch: Option<u64>) -> Option<&FailedSets> {
+        self.streak.as_ref().filter(|streak| streak.failures > 1 && epoch <= Some(streak.last.epoch + 1))
+    }
+
+    /// Notes a dead letter. It matters only if a set of the shard is open or has failed.
+    pub(super) fn letter_written(&mut self, record: ExtendedSequenceNumber, has_sets: bool) {
+        if (has_sets || self.streak.is_some()) && self.letters.len() < MOST_LETTERS {
+            self.letters.insert(record);
+        }
+    }
+
+    pub(super) fn has_letter(&self, record: &ExtendedSequenceNumber) -> bool {
+        self.letters.contains(record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // A10, X2
+    #[test]
+    fn retries_back_off_and_last_only_while_other_shards_commit() {
+        // The second of the failure, its epoch and oldest record, another shard's last commit; the pause, and whether
+        // the failure lasts.
+        let table = [
+            (10, 1, "a", Some(5), 0, false),
+            (20, 2, "a", Some(5), 1, false),
+            (200, 3, "b", Some(5), 2, false),
+            (300, 4, "b", Some(290), 4, false),
+            (409, 5, "b", Some(400), 8, false),
+            (410, 9, "b", Some(400), 16, true),
+            (529, 10, "b", Some(500), 32, false),
+            (600, 11, "b", None, 60, false),
+            (700, 12, "b", Some(690), 60, false),
+            (900, 14, "c", Some(890), 0, false),
+        ];
+        let (mut retries, settings, start) = (SetRetries::default(), Settings::default(), Instant::now());
+        let at = |second| start + Duration::from_secs(second);
+        for (second, epoch, from, commit, pause, lasts) in table {
+            let set = FailedSet { epoch, from: Some(from.into()), reason: Reason::GivenBack };
+            assert_eq!(retries.failed(set, commit.map(at), &settings, at(second)).is_some(), lasts, "at {second}");
+            assert_eq!([retries.take_retry_at(), retries.take_retry_at()], [Some(at(second + pause)), None]);
+            assert_eq!(retries.repeated(Some(epoch + 1)).is_some(), pause > 0, "at {second}");
+            assert!(retries.repeated(Some(epoch + 2)).is_none());
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The steps of sets: joining one, settling it, and reading its shard again (A10).
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use crate::{
+    config::redelivery::Reason,
+    error::KinesisError,
+    position::Checkpoint,
+    state::{
+        shard::{
+            inner::Shard,
+            set_retries::{FailedSet, SetRetries},
+        },
+        stage::SinkId,
+        tracker::{Pin, Ticket},
+    },
+    status::stats::SinkFailure,
+    types::{extended_sequence_number::ExtendedSequenceNumber, sink_position::SinkPosition},
+    util::mutex::lock,
+};
+
+impl Shard {
+    /// Moves a record into the set with this pin. False if its ticket is stale.
+    pub(crate) fn join_set(&self, ticket: Ticket, sink: SinkId, pin: &mut Option<Pin>) -> bool {
+        self.write(|inner| inner.tracker.join_set(ticket, sink, pin))
+    }
+
+    /// Takes a pin away: its set has merged with another one, or is discarded while its records are still open.
+    pub(crate) fn unpin(&self, pin: Pin, records: usize) {
+        self.settle(&[], |inner, _| inner.tracker.unpin(pin, records));
+    }
+
+    /// Settles the set with this pin.
+    pub(crate) fn settle_set(&self, pin: Pin, records: usize) {
+        let has_moved = self.settle(&[], |inner, _| {
+            let has_moved = inner.tracker.unpin(pin, records) && inner.tracker.covers(pin.ticket);
+            if has_moved && inner.rewound != Some(pin.ticket.generation()) {
+                inner.set_retries = SetRetries::default();
+            }
+            has_moved
+        });
+        if has_moved {
+            *lock(&self.context.gauges.last_commit) = Some((self.serial, Instant::now()));
+        }
+    }
+
+    /// Gives the lease up, so that the shard is read again from its checkpoint. False if the ticket is stale.
+    pub(crate) fn rewind(&self, ticket: Ticket) -> bool {
+        self.rewind_after(ticket, None)
+    }
+
+    /// The same after a failure, if there is one. Failures in a row delay the next reader.
+    pub(crate) fn rewind_after(&self, ticket: Ticket, failure: Option<&Reason>) -> bool {
+        let (context, now, mut lasting) = (&self.context, Instant::now(), None);
+        let commit = failure.and_then(|_| {
+            let mut commit = lock(&context.gauges.last_commit);
+            commit.take_if(|(shard, _)| *shard == self.serial);
+            commit.map(|(_, at)| at)
+        });
+        let rewinds = self.write_and_wake(|inner| {
+            let term = inner.current(ticket.generation())?;
+            term.leave(now);
+            let epoch = term.held.epoch;
+            inner.aside = None;
+            let is_first = inner.rewound.replace(ticket.generation()) != inner.rewound;
+            if let Some(reason) = failure.filter(|_| is_first) {
+                let from = inner.tracker.oldest().map(|(number, _)| number.clone());
+                let set = FailedSet { epoch, from, reason: reason.clone() };
+                let streak = inner.set_retries.failed(set, commit, &context.settings, now);
+                lasting = streak.map(|streak| (streak.failures, now - streak.since, reason.to_string().into()));
+            }
+            Some(is_first)
+        });
+        if rewinds != Some(true) {
+            return false;
+        }
+        context.events.finish(false);
+        context.wakeups.wake_renewer(&self.id);
+        self.drop_waiting();
+        self.wake();
+        if let Some((failures, lasted, reason)) = lasting {
+            let (stream, shard) = (Arc::clone(&context.stream), self.id.clone());
+            let source = Arc::new(KinesisError::Sink { stream: Arc::clone(&stream), shard, failures, reason });
+            self.report(KinesisError::Lasting { stream, lasted, source });
+        }
+        true
+    }
+
+    /// Whether it was rewound. Once its lease is released, only the first call says so.
+    pub(crate) fn take_rewind(&self) -> bool {
+        self.write(|inner| {
+            let generation = inner.tracker.generation();
+            inner.rewound.take_if(|rewound| *rewound != generation).or(inner.rewound).is_some()
+        })
+    }
+
+    /// When a new reader may begin, if a set was given back before.
+    pub(crate) fn take_retry_at(&self) -> Option<Instant> {
+        self.write(|inner| inner.set_retries.take_retry_at())
+    }
+
+    /// Set while its sets are given back again and again.
+    pub(crate) fn failing_sets(&self) -> Option<SinkFailure> {
+        self.write(|inner| {
+            let is_ours = inner.term.is_some() || inner.elsewhere.is_none() && !inner.is_succeeded;
+            let streak = inner.set_retries.repeated(inner.term.as_ref().map(|term| term.held.epoch));
+            streak.filter(|_| is_ours).map(|streak| SinkFailure {
+                reason: format!("shard {}: {}", self.id, streak.last.reason),
+                lasted: streak.since.elapsed(),
+                is_paused: false,
+            })
+        })
+    }
+
+    /// Notes that a record is a dead letter now.
+    pub(crate) fn letter_written(&self, record: ExtendedSequenceNumber) {
+        self.write(|inner| {
+            inner.counts.dead_letters += 1;
+            inner.set_retries.letter_written(record, inner.tracker.has_sets());
+        });
+    }
+
+    /// Whether a record became a dead letter before a set made the shard read it again.
+    pub(crate) fn has_letter(&self, record: &ExtendedSequenceNumber) -> bool {
+        self.write(|inner| inner.set_retries.has_letter(record))
+    }
+
+    /// Notes that a seek has opened the current generation at this place.
+    pub(crate) fn moved_to(&self, place: Checkpoint) {
+        self.write(|inner| {
+            inner.set_retries = SetRetries::default();
+            let first = Ticket::first_of(inner.tracker.generation()).ordinal();
+            inner.seek = inner.term.as_ref().filter(|_| !place.is_end()).map(|term| ((term.held.epoch, first), place));
+        });
+    }
+
+    /// Where the shard resumes if the sink has this position. A seek holds until the sink has a position from after it,
+    /// also under later leases (Z1).
+    pub(crate) fn resume_at(&self, position: Option<&SinkPosition>) -> Option<Checkpoint> {
+        let seek = self.write(|inner| inner.seek.clone());
+        let seek = seek.filter(|(opened, _)| position.is_none_or(|position| position.order() < *opened));
+        let stored = position.map(|position| Checkpoint::After(position.extended_sequence_number().clone()));
+        seek.map(|(_, place)| place).or(stored)
+    }
+}
