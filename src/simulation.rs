@@ -8,6 +8,7 @@ mod adapters;
 mod leases;
 mod lifecycle;
 mod model;
+mod pipelines;
 mod positions;
 mod publishing;
 mod random;

@@ -1,6 +1,6 @@
 //! Where shards open and where reading stops.
 
-mod exactly_once;
+pub(super) mod exactly_once;
 mod exits;
 mod forced_start;
 mod from_rows;

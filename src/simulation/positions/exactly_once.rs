@@ -26,7 +26,7 @@ use crate::{
     wire::aggregate::encode_with_keys,
 };
 
-mod sink;
+pub(crate) mod sink;
 mod storm;
 
 /// Writes records to the sink, and does not settle them.

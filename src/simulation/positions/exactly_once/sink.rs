@@ -34,7 +34,7 @@ struct Tables {
 
 /// A sink that instances share.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sink {
+pub(crate) struct Sink {
     tables: Arc<Mutex<Tables>>,
     pub(super) flaw: Option<LeftOut>,
 }
@@ -45,7 +45,7 @@ impl Sink {
     }
 
     /// The stream, which resumes where this sink says.
-    pub(super) fn resumes(&self, stream: KinesisStream) -> KinesisStream {
+    pub(crate) fn resumes(&self, stream: KinesisStream) -> KinesisStream {
         let sink = self.clone();
         stream.resume_from(move |shard, epoch| {
             let sink = sink.clone();
@@ -66,7 +66,7 @@ impl Sink {
     }
 
     /// The first step of the recipe.
-    pub(super) fn claim(&self, shard: &ShardId, epoch: u64) -> SinkClaim {
+    pub(crate) fn claim(&self, shard: &ShardId, epoch: u64) -> SinkClaim {
         let mut tables = lock(&self.tables);
         let (held, position) = tables.shards.entry(shard.clone()).or_default();
         let is_refused = *held > epoch;
@@ -79,7 +79,7 @@ impl Sink {
     }
 
     /// The second step: one transaction, which moves the shard to this position. Each row has a position, too.
-    pub(super) fn write(&self, to: &SinkPosition, rows: Vec<(SinkPosition, String)>) -> Result<(), &'static str> {
+    pub(crate) fn write(&self, to: &SinkPosition, rows: Vec<(SinkPosition, String)>) -> Result<(), &'static str> {
         let mut tables = lock(&self.tables);
         let Tables { shards, rows: table, .. } = &mut *tables;
         let (held, position) = shards.entry(to.shard().clone()).or_default();
@@ -103,7 +103,7 @@ impl Sink {
     }
 
     /// The part of a transaction that [`LeftOut::Transaction`] leaves for later.
-    pub(super) fn move_to(&self, to: &SinkPosition) {
+    pub(crate) fn move_to(&self, to: &SinkPosition) {
         lock(&self.tables).shards.insert(to.shard().clone(), (to.epoch(), Some(to.clone())));
     }
 
@@ -112,7 +112,7 @@ impl Sink {
         lock(&self.tables).claims.clone()
     }
 
-    pub(super) fn rows(&self) -> Vec<String> {
+    pub(crate) fn rows(&self) -> Vec<String> {
         lock(&self.tables).rows.clone()
     }
 }

@@ -1,0 +1,154 @@
+//! Steps before the archive (Z5, A12).
+
+use futures::{StreamExt, TryStreamExt, future::join, stream::select};
+use tokio::time::{sleep, timeout};
+
+use super::steps::{
+    Bucket, EACH_ONCE, Item, Items, Tally, files, in_chunks, index, items, kill_after, look_up, nack_once, parts,
+    split, take_out, tally, to_end,
+};
+use crate::{
+    DeliveryStreamExt, FailureKind, KinesisError, KinesisPosition, KinesisStream, Subscription,
+    simulation::{
+        model::{
+            harness::{Harness, horizon, millis, range, seconds},
+            script::Rule,
+            scripted_service::ServiceOp,
+        },
+        sinks::database::{dead, during, produce},
+    },
+};
+
+/// Items whose names begin with their stream, as in `t:a3`.
+fn with_stream(subscription: Subscription) -> Items {
+    let named = |item: Item| {
+        let stream = item.stream().to_owned();
+        item.map(|name| format!("{stream}:{name}"))
+    };
+    items(subscription).map_ok(named).boxed()
+}
+
+/// Writes the streams `s` and `t` to one archive, which has to be refused. Then each is read on its own from where it
+/// resumes.
+async fn mix_two_streams(resumes_both: bool) {
+    let (one, other, bucket) = (Harness::new(&["a"]), Harness::new(&["a"]), Bucket::default());
+    let second = || KinesisStream::new("t").initial_position(KinesisPosition::horizon()).stop_at_tip();
+    one.kinesis.put("a", 10);
+    other.kinesis.put("a", 100);
+    let archive = bucket.archive();
+    let own = one.instance("me").subscribe(archive.resume(horizon().stop_at_tip())).await;
+    let foreign = other.instance("me").subscribe(if resumes_both { archive.resume(second()) } else { second() }).await;
+    let mixed = timeout(seconds(300), archive.write(select(with_stream(own), with_stream(foreign)), files(60))).await;
+    sleep(seconds(30)).await;
+
+    one.kinesis.put("a", 90);
+    let archive = bucket.archive();
+    let own = one.instance("next").subscribe(archive.resume(horizon().stop_at_tip())).await;
+    to_end(archive.write(with_stream(own), files(60))).await.unwrap();
+    let foreign = with_stream(other.instance("next").subscribe(second()).await);
+    let rest: Vec<_> = to_end(foreign.map_ok(|item| item.payload().clone()).take(100).try_collect()).await.unwrap();
+    let tally = tally(&[bucket.rows().await, rest].concat(), &[range("s:a", 0..100), range("t:a", 0..100)].concat());
+    assert!(matches!(mixed, Ok(Err(KinesisError::Invalid { .. }))), "{mixed:?}, {tally:?}");
+    assert_eq!(tally, EACH_ONCE);
+}
+
+// Z5
+#[tokio::test(start_paused = true)]
+async fn an_archive_refuses_the_items_of_a_second_stream_and_loses_none() {
+    Box::pin(mix_two_streams(false)).await;
+}
+
+// Z5
+#[tokio::test(start_paused = true)]
+async fn an_archive_refuses_a_second_stream_that_resumes_from_it_and_loses_none() {
+    Box::pin(mix_two_streams(true)).await;
+}
+
+// Z5, A9, B4
+#[tokio::test(start_paused = true)]
+async fn a_pause_in_the_middle_of_a_record_repeats_no_part() {
+    let (harness, bucket) = (Harness::new(&["a"]), Bucket::default());
+    harness.kinesis.put("a", 2);
+    let archive = bucket.archive();
+    let subscription = harness.instance("me").subscribe(archive.resume(horizon())).await;
+    let pauser = subscription.pauser();
+    let lookup = |item: Item| async move {
+        sleep(millis(50)).await;
+        Ok(item)
+    };
+    let looked_up = split(items(subscription), 100).buffer_by(2, |item| item.payload().bytes().last(), lookup);
+    let script = async {
+        harness.until(1_225).await;
+        pauser.pause();
+        harness.until(5_000).await;
+        pauser.resume();
+        harness.until(60_000).await;
+    };
+    during(archive.write(looked_up, files(20)), script).await;
+    assert_eq!(tally(&bucket.rows().await, &parts(2, 100)), EACH_ONCE);
+}
+
+/// Archives 500 records, of which one is given back after a lookup of this many seconds.
+async fn backfill(lookup: u64) -> (Result<(), KinesisError>, Tally) {
+    let (harness, bucket) = (Harness::new(&["a"]), Bucket::default());
+    harness.kinesis.put("a", 500);
+    let archive = bucket.archive();
+    let items = items(harness.instance("me").subscribe(archive.resume(horizon().stop_at_tip())).await);
+    let takes = move |item: &Item| seconds(if index(item) == 250 && item.attempt() == 1 { lookup } else { 0 });
+    let items = nack_once(look_up(items, 64, takes), |item| index(item) == 250);
+    let result = to_end(archive.write(items, files(60))).await;
+    (result, tally(&bucket.rows().await, &range("a", 0..500)))
+}
+
+// B6, A12
+#[tokio::test(start_paused = true)]
+async fn a_backfill_waits_for_a_lookup_that_fails_late() {
+    let (result, tally) = backfill(5).await;
+    assert_eq!((result.is_ok(), tally), (true, EACH_ONCE), "{result:?}");
+}
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn a_backfill_that_ends_with_work_left_is_an_error() {
+    let (result, tally) = backfill(40).await;
+    assert!(result.is_err(), "{tally:?}");
+}
+
+// A10, A12
+#[tokio::test(start_paused = true)]
+async fn files_are_committed_in_time_while_a_chunk_holds_the_rest_of_a_record() {
+    let (harness, bucket) = (Harness::new(&["a"]), Bucket::default());
+    let archive = bucket.archive();
+    let items = items(harness.instance("me").subscribe(archive.resume(horizon())).await);
+    let samples = async {
+        let mut archived = vec![0];
+        for _ in 0..6 {
+            sleep(seconds(9)).await;
+            archived.push(bucket.rows().await.len());
+        }
+        sleep(seconds(20)).await;
+        archived
+    };
+    let script = join(produce(&harness, "a", 1_000, millis(500)), samples);
+    let ((), archived) = during(archive.write(in_chunks(split(items, 7)), files(5)), script).await;
+    assert!(archived.is_sorted_by(|earlier, later| earlier < later), "{archived:?}");
+    // The last 24 parts fill no chunk.
+    assert_eq!(tally(&bucket.rows().await, &parts(996, 7)), EACH_ONCE);
+}
+
+// Z5, A7
+#[tokio::test(start_paused = true)]
+async fn no_commit_passes_a_rejected_record_before_its_dead_letter_is_written() {
+    let (harness, bucket) = (Harness::new(&["a"]), Bucket::default());
+    harness.kinesis.put("a", 10);
+    let [first, second] = ["first", "second"].map(|owner| harness.instance(owner));
+    first.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Throttled);
+    for instance in [first, second] {
+        let archive = bucket.archive();
+        let items = items(instance.subscribe(archive.resume(horizon().dead_letter("dead"))).await);
+        let items = take_out(items, |item| index(item) == 5, |item: Item| item.reject("malformed"));
+        kill_after(30, &instance, archive.write(items, files(1))).await;
+    }
+    assert_eq!(tally(&bucket.rows().await, &[range("a", 0..5), range("a", 6..10)].concat()), EACH_ONCE);
+    assert_eq!(Vec::from_iter(dead(&harness)), ["a5"]);
+}

@@ -1,0 +1,121 @@
+//! Windows behind other steps, and the watermark through resharding (B8).
+
+use std::{
+    collections::BTreeMap,
+    sync::Mutex,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use futures::{Stream, TryStreamExt, future::join};
+use tokio::time::{interval, sleep};
+
+use super::steps::{Item, items, look_up};
+use crate::{
+    AckSet, Delivery, KinesisError, StatsHandle,
+    simulation::{
+        model::harness::{Harness, horizon, millis, seconds},
+        sinks::database::during,
+    },
+    util::mutex::lock,
+};
+
+fn minute(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60
+}
+
+/// The service's present.
+fn now(harness: &Harness) -> SystemTime {
+    UNIX_EPOCH + millis(harness.kinesis.millis().try_into().unwrap())
+}
+
+/// The recipe of `docs/pipelines.md`.
+async fn count_by_minute<T>(
+    mut clicks: impl Stream<Item = Result<Delivery<T>, KinesisError>> + Unpin,
+    stats: StatsHandle,
+    mut add: impl AsyncFnMut(u64, usize),
+) -> Result<(), KinesisError> {
+    let (mut windows, mut ticks) = (BTreeMap::<u64, AckSet>::new(), interval(seconds(1)));
+    loop {
+        let has_ended = tokio::select! {
+            click = clicks.try_next() => match click? {
+                Some(click) => {
+                    windows.entry(click.arrived_at().map_or(0, minute)).or_default().insert(click);
+                    continue;
+                }
+                None => true,
+            },
+            _ = ticks.tick() => false,
+        };
+        let open = stats.snapshot().delivered_until.map_or(0, minute);
+        let due: Vec<_> = windows.extract_if(.., |at, acks| has_ended || *at < open || acks.is_leaving()).collect();
+        for (at, acks) in due {
+            add(at, acks.len()).await;
+            acks.ack();
+        }
+        if has_ended {
+            return Ok(());
+        }
+    }
+}
+
+/// An instance that notes each window that goes out, behind a step of this many seconds.
+async fn count(harness: &Harness, owner: &str, step: u64, windows: &Mutex<Vec<(u64, usize)>>) {
+    let subscription = harness.instance(owner).subscribe(horizon()).await;
+    let stats = subscription.stats_handle();
+    let clicks = look_up(items(subscription), 64, move |_| seconds(step));
+    count_by_minute(clicks, stats, async |at, count| lock(windows).push((at, count))).await.unwrap();
+}
+
+// B8, A10
+#[tokio::test(start_paused = true)]
+async fn a_window_whose_lease_a_peer_takes_is_counted_once() {
+    let (harness, windows) = (Harness::new(&["a"]), Mutex::default());
+    let first = minute(now(&harness));
+    harness.kinesis.put("a", 50);
+    let peer = async {
+        harness.until(2_000).await;
+        harness.steal("a", "peer").await;
+        count(&harness, "peer", 0, &windows).await;
+    };
+    during(join(count(&harness, "me", 0, &windows), peer), sleep(seconds(120))).await;
+    assert_eq!(*lock(&windows), [(first, 50)]);
+}
+
+// B8, A12
+#[tokio::test(start_paused = true)]
+async fn a_window_waits_for_records_in_a_step_before_it() {
+    let (harness, windows) = (Harness::new(&["a"]), Mutex::default());
+    let first = minute(now(&harness));
+    let clicks = async {
+        harness.kinesis.put("a", 25);
+        sleep(seconds(first * 60 + 59) - now(&harness).duration_since(UNIX_EPOCH).unwrap()).await;
+        harness.kinesis.put("a", 25);
+        sleep(seconds(60)).await;
+    };
+    during(count(&harness, "me", 5, &windows), clicks).await;
+    assert_eq!(*lock(&windows), [(first, 50)]);
+}
+
+// B8, H4
+#[tokio::test(start_paused = true)]
+async fn the_watermark_of_each_instance_returns_after_a_merge_whose_child_is_split_at_once() {
+    let harness = Harness::new(&["a", "b"]);
+    let one = harness.instance("one").subscribe(horizon()).await;
+    let two = harness.instance("two").subscribe(horizon()).await;
+    let stats = [one.stats_handle(), two.stats_handle()];
+    let [one, two] = [one, two]
+        .map(|subscription| look_up(items(subscription), 1, |_| millis(4_500)).map_ok(Item::ack).try_collect::<()>());
+    let script = async {
+        harness.until(30_000).await;
+        assert_ne!(harness.owner("a").await, harness.owner("b").await);
+        // The owner of `b` ends it later, and reads `c` to its end before the other one has seen that it is ready.
+        harness.kinesis.put("b", 1);
+        harness.kinesis.merge(["a", "b"], "c");
+        harness.kinesis.split("c", ["d", "e"]);
+        harness.until(100_000).await;
+        assert_ne!(harness.owner("d").await, harness.owner("e").await);
+        stats.map(|stats| stats.snapshot().delivered_until.map(|until| now(&harness).duration_since(until).unwrap()))
+    };
+    let ages = during(join(one, two), script).await;
+    assert!(ages.iter().all(|age| age.is_some_and(|age| age <= seconds(12))), "{ages:?}");
+}
