@@ -6,6 +6,7 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
+    slice,
     sync::Arc,
     time::Duration,
 };
@@ -14,15 +15,21 @@ use aws_sdk_dynamodb::types::AttributeValue;
 use flate2::read::GzDecoder;
 use futures::{StreamExt, TryStreamExt, stream};
 use kinesis_stream::{
-    Checkpoint, ConnectedKinesisBroker, DeadLetter, DynamoDbLeaseStore, EmbeddedLeaseStore, ExtendedSequenceNumber,
-    Held, KinesisBroker, KinesisPosition, KinesisStream, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Outgoing,
-    Record, Seen, SinkPosition, Take, Write,
+    Checkpoint, ConnectedKinesisBroker, DeadLetter, DeliveryStreamExt, DynamoDbLeaseStore, EmbeddedLeaseStore,
+    ExtendedSequenceNumber, Held, KinesisBroker, KinesisPosition, KinesisStream, Lease, LeaseKey, LeaseStore,
+    MemoryLeaseStore, Outgoing, Record, Seen, SinkPosition, Take, Write,
+    archive::{
+        Archive, Files, JsonLines,
+        object_store::{ObjectStore, ObjectStoreExt, memory::InMemory, path::Path as ObjectPath},
+    },
+    payload,
 };
 use kinesis_stream_support::{DynamoDb, Emulator, unique};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
+/// The releases with a file for each format. Later ones have only what they added.
 const RELEASES: [&str; 2] = ["170130a", "17a39a2"];
 const STREAM: &str = "stream";
 const TABLE: &str = "leases";
@@ -39,7 +46,7 @@ fn json<T: DeserializeOwned>(release: &str, file: &str) -> T {
     serde_json::from_slice(&fs::read(path(release, file)).expect("the file exists")).expect("it is JSON")
 }
 
-/// The data of the records in a file, by partition key.
+/// The data in a file: of records by partition key, or of objects by path.
 fn stored(release: &str, file: &str) -> BTreeMap<String, Vec<u8>> {
     let texts: BTreeMap<String, String> = json(release, file);
     texts.into_iter().map(|(key, text)| (key, aws_smithy_types::base64::decode(text).expect("Base64"))).collect()
@@ -188,20 +195,26 @@ async fn take_over(store: impl LeaseStore, release: &str) {
     }
 }
 
+/// A copy of a lease file, which the test removes.
+fn unpacked(release: &str, file: &str) -> PathBuf {
+    let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join(unique("release"));
+    let mut packed = GzDecoder::new(File::open(path(release, file)).expect("the file exists"));
+    io::copy(&mut packed, &mut File::create(&copy).expect("the folder is writable")).expect("it is gzip");
+    copy
+}
+
 #[tokio::test]
 async fn lease_files_are_taken_over_also_after_a_kill() {
     for release in RELEASES {
         for file in ["leases.redb.gz", "leases-killed.redb.gz"] {
-            let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join(unique("release"));
-            let mut packed = GzDecoder::new(File::open(path(release, file)).unwrap());
-            io::copy(&mut packed, &mut File::create(&copy).unwrap()).unwrap();
+            let copy = unpacked(release, file);
             take_over(EmbeddedLeaseStore::open(&copy).unwrap(), release).await;
             fs::remove_file(copy).unwrap();
         }
     }
 }
 
-fn items(release: &str) -> Vec<Item> {
+fn item(attributes: HashMap<String, BTreeMap<String, Value>>) -> Item {
     let text = |value: &Value| value.as_str().expect("a string").to_owned();
     let attribute = |mut typed: BTreeMap<String, Value>| match typed.pop_first().expect("a type") {
         (_, Value::Bool(value)) => AttributeValue::Bool(value),
@@ -209,8 +222,11 @@ fn items(release: &str) -> Vec<Item> {
         (kind, value) if kind == "N" => AttributeValue::N(text(&value)),
         (_, value) => AttributeValue::S(text(&value)),
     };
-    let items: Vec<HashMap<String, _>> = json(release, "dynamodb.json");
-    items.into_iter().map(|item| item.into_iter().map(|(name, typed)| (name, attribute(typed))).collect()).collect()
+    attributes.into_iter().map(|(name, typed)| (name, attribute(typed))).collect()
+}
+
+fn items(release: &str) -> Vec<Item> {
+    json::<Vec<_>>(release, "dynamodb.json").into_iter().map(item).collect()
 }
 
 async fn table(items: Vec<Item>) -> (DynamoDb, DynamoDbLeaseStore) {
@@ -229,6 +245,75 @@ async fn lease_tables_are_taken_over() {
         let (_server, store) = table(items(release)).await;
         take_over(store, release).await;
     }
+}
+
+/// Checks every field of the row that a2508d8 stored, and that a take keeps the checkpoint.
+async fn take_over_idle_shard(store: impl LeaseStore, weight: Option<u64>) {
+    let row = Lease::new(LeaseKey::new("default", STREAM, shard(0)), Seen::new(1, 2))
+        .with_checkpoint(Some(Checkpoint::Since(1_700_000_000_123)))
+        .with_owner(Some("owner".into()))
+        .with_quiet(Some("quiet/1 1 1767225600000 since 1700000000123 ms".into()))
+        .with_weight(weight);
+    assert_eq!(rows(&store).await, slice::from_ref(&row));
+    assert_eq!(row.quiet_until(), Some(1_767_225_600_000));
+    let taken = store.take(&Take::new(row.key.clone(), "new").with_seen(Some(row.seen()))).await;
+    let Ok(Write::Applied(lease)) = taken else { panic!("{taken:?}") };
+    assert_eq!((lease.epoch, lease.checkpoint), (2, row.checkpoint));
+}
+
+#[tokio::test]
+async fn a_lease_file_with_a_quiet_mark_is_taken_over() {
+    let copy = unpacked("a2508d8", "leases.redb.gz");
+    take_over_idle_shard(EmbeddedLeaseStore::open(&copy).unwrap(), None).await;
+    fs::remove_file(copy).unwrap();
+}
+
+#[tokio::test]
+async fn a_lease_table_with_a_quiet_mark_and_a_weight_is_taken_over() {
+    let (_server, store) = table(vec![item(json("a2508d8", "dynamodb.json"))]).await;
+    take_over_idle_shard(store, Some(4_096)).await;
+}
+
+#[tokio::test]
+async fn an_archive_is_continued_after_its_position_and_keeps_its_files() {
+    let (kinesis, broker) = start(1, MemoryLeaseStore::new()).await;
+    let (_, archived) = kinesis.put(STREAM, "key", r#""old""#).await;
+    let (_, added) = kinesis.put(STREAM, "key", r#""new""#).await;
+    let position = |entry: &[u8]| -> SinkPosition {
+        payload::json::<Value>(entry).unwrap()["position"].as_str().unwrap().parse().unwrap()
+    };
+    // The emulator refuses the sequence numbers of other streams, so the last commit gets one of this stream.
+    let mut old = stored("a2508d8", "archive.json");
+    let commit = old.get_mut("archive/_log/shardId-000000000000/000000000/000000000001.json").unwrap();
+    let number = position(commit).extended_sequence_number().sequence_number().clone();
+    *commit = str::from_utf8(commit).unwrap().replace(number.as_str(), &archived).into();
+    let resumed_at = position(commit);
+    let bucket = Arc::new(InMemory::new());
+    for (path, content) in &old {
+        bucket.put(&ObjectPath::parse(path).unwrap(), content.clone().into()).await.unwrap();
+    }
+
+    let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
+    let all = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let texts = broker.subscribe(archive.resume(all)).await.unwrap().split_each(payload::json_lines::<String>);
+    timeout(PATIENCE, archive.write(texts, Files::new(JsonLines::plain))).await.unwrap().unwrap();
+
+    let (mut objects, mut listing) = (BTreeMap::new(), bucket.list(None));
+    while let Some(object) = listing.try_next().await.unwrap() {
+        let content = bucket.get(&object.location).await.unwrap().bytes().await.unwrap();
+        objects.insert(object.location.to_string(), content.to_vec());
+    }
+    for (path, content) in old {
+        assert_eq!(objects.remove(&path), Some(content), "{path}");
+    }
+    let (log, files): (Vec<_>, Vec<_>) = objects.iter().partition(|(path, _)| path.starts_with("archive/_log/"));
+    let [(path, content)] = files[..] else { panic!("{files:?}") };
+    assert!(path.starts_with("archive/data/"), "{path}");
+    assert_eq!(payload::json_lines::<String>(content).unwrap(), ["new"]);
+    assert_eq!(position(log[0].1), resumed_at, "the claim keeps the position");
+    let committed = position(log[log.len() - 1].1);
+    assert!(committed.epoch() > resumed_at.epoch());
+    assert_eq!(committed.extended_sequence_number().sequence_number().as_str(), added);
 }
 
 /// A lease that 170130a holds, of a shard without parents.
