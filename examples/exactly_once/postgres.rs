@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use kinesis_stream::{Batch, ShardId, SinkPosition};
+use kinesis_stream::{Batch, Delivery, ShardId, SinkPosition};
 use tokio_postgres::{Client, NoTls};
 
 use crate::{
@@ -77,19 +77,26 @@ impl Postgres {
         Ok((row.try_get(0)?, row.try_get(1)?))
     }
 
-    pub(crate) async fn write(&self, batch: &Batch, to: &SinkPosition) -> Result<(), Failure> {
+    pub(crate) async fn write(
+        &self,
+        batch: &Batch,
+        first: &Delivery,
+        to: Option<&SinkPosition>,
+    ) -> Result<(), Failure> {
         // After an error the connection is dropped, which ends the transaction.
         let client = self.client().await?;
         client.batch_execute(self.statements.begin).await?;
-        let (shard, epoch) = (to.shard().as_str(), i64::try_from(to.epoch())?);
+        let (shard, epoch) = (first.shard().as_str(), i64::try_from(first.epoch())?);
         let Some(row) = client.query_opt(self.statements.lock, &[&shard, &epoch]).await? else {
-            return Err(overtaken(to));
+            return Err(overtaken(first));
         };
         let events = missing(batch, row.try_get(0)?)?;
         // An earlier transaction may have taken effect without an answer. The position never moves back.
         if !events.is_empty() {
             client.execute(self.statements.insert, &[&shard, &events]).await?;
-            client.execute(self.statements.advance, &[&shard, &epoch, &to.to_string()]).await?;
+            if let Some(to) = to {
+                client.execute(self.statements.advance, &[&shard, &epoch, &to.to_string()]).await?;
+            }
         }
         client.batch_execute(self.statements.commit).await?;
         self.keep(client);

@@ -2,7 +2,7 @@
 
 use std::{env, fs, path::PathBuf};
 
-use kinesis_stream::{Batch, ShardId, SinkClaim, SinkPosition};
+use kinesis_stream::{Batch, Delivery, ShardId, SinkClaim, SinkPosition};
 
 use crate::{Failure, postgres::Postgres, sqlite::Sqlite};
 
@@ -94,10 +94,12 @@ impl Sink {
 
     /// Writes a batch of one shard in one transaction. An error if another worker has the shard by now.
     pub(crate) async fn write(&self, batch: &Batch) -> Result<(), Failure> {
-        let Some(to) = batch.sink_positions().pop() else { return Ok(()) };
+        let Some(first) = batch.iter().next() else { return Ok(()) };
+        // A batch may have no position, for example if it holds only a part of a record. It must be written anyway.
+        let to = batch.sink_positions().pop();
         match self {
-            Self::Postgres(postgres) => postgres.write(batch, &to).await,
-            Self::Sqlite(sqlite) => sqlite.write(batch, &to),
+            Self::Postgres(postgres) => postgres.write(batch, first, to.as_ref()).await,
+            Self::Sqlite(sqlite) => sqlite.write(batch, first, to.as_ref()),
         }
     }
 
@@ -130,6 +132,6 @@ fn parsed(position: Option<String>) -> Result<Option<SinkPosition>, Failure> {
 }
 
 /// The answer to a transaction of a worker that was overtaken.
-pub(crate) fn overtaken(to: &SinkPosition) -> Failure {
-    format!("another worker has shard {}: the sink no longer holds epoch {}", to.shard(), to.epoch()).into()
+pub(crate) fn overtaken(event: &Delivery) -> Failure {
+    format!("another worker has shard {}: the sink no longer holds epoch {}", event.shard(), event.epoch()).into()
 }

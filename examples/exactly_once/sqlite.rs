@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use kinesis_stream::{Batch, ShardId, SinkPosition};
+use kinesis_stream::{Batch, Delivery, ShardId, SinkPosition};
 use rusqlite::{Connection, OptionalExtension};
 use tokio::task::block_in_place;
 
@@ -60,10 +60,10 @@ impl Sqlite {
         self.step(|connection| Ok(connection.query_one(self.statements.claim, (shard.as_str(), epoch), read)?))
     }
 
-    pub(crate) fn write(&self, batch: &Batch, to: &SinkPosition) -> Result<(), Failure> {
+    pub(crate) fn write(&self, batch: &Batch, first: &Delivery, to: Option<&SinkPosition>) -> Result<(), Failure> {
         self.step(|connection| {
             connection.execute_batch(self.statements.begin)?;
-            let written = self.transaction(connection, batch, to);
+            let written = self.transaction(connection, batch, first, to);
             if written.is_err() && !connection.is_autocommit() {
                 connection.execute_batch("ROLLBACK")?;
             }
@@ -71,17 +71,23 @@ impl Sqlite {
         })
     }
 
-    fn transaction(&self, connection: &Connection, batch: &Batch, to: &SinkPosition) -> Result<(), Failure> {
-        let (shard, epoch) = (to.shard().as_str(), i64::try_from(to.epoch())?);
+    fn transaction(
+        &self,
+        connection: &Connection,
+        batch: &Batch,
+        first: &Delivery,
+        to: Option<&SinkPosition>,
+    ) -> Result<(), Failure> {
+        let (shard, epoch) = (first.shard().as_str(), i64::try_from(first.epoch())?);
         let position = connection.query_row(self.statements.lock, (shard, epoch), |row| row.get(0)).optional()?;
-        let Some(position) = position else { return Err(overtaken(to)) };
+        let Some(position) = position else { return Err(overtaken(first)) };
         let mut insert = connection.prepare_cached(self.statements.insert)?;
         let events = missing(batch, position)?;
         for event in &events {
             insert.execute((shard, event))?;
         }
         // An earlier transaction may have taken effect without an answer. The position never moves back.
-        if !events.is_empty() {
+        if let Some(to) = to.filter(|_| !events.is_empty()) {
             connection.execute(self.statements.advance, (shard, epoch, to.to_string()))?;
         }
         connection.execute_batch(self.statements.commit)?;

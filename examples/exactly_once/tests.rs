@@ -1,6 +1,6 @@
 //! What goes wrong without each part of the recipe. With `EXACTLY_ONCE_POSTGRES` the tests use that server, too.
 
-use std::{env, sync::Arc};
+use std::{env, sync::Arc, time::Duration};
 
 use kinesis_stream::{MemoryLeaseStore, prelude::*};
 use kinesis_stream_support::{Emulator, unique};
@@ -44,7 +44,9 @@ impl Workers {
                 async move { sink.claim(&shard, epoch).await }
             });
         let events = broker.connect().await.unwrap().subscribe(events).await.unwrap();
-        events.tolerant().batches(2).unwrap().take(batches).try_collect().await.unwrap()
+        // On a busy machine, the default wait would end a batch after one event.
+        let pairs = events.tolerant().batches(2).unwrap().max_wait(Duration::from_mins(1));
+        pairs.take(batches).try_collect().await.unwrap()
     }
 }
 
@@ -156,6 +158,24 @@ async fn a_worker_that_dies_halfway_leaves_nothing_behind() {
 async fn without_the_transaction_events_are_repeated() {
     let counts = killed_halfway(|statements, _| (statements.begin, statements.commit) = ("", ""));
     assert!(counts.await.into_iter().all(|counts| counts == TWO_REPEATS));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_without_a_position_is_written_and_fenced() {
+    for (sink, place) in sinks(|_, _| ()).await {
+        let mut workers = Workers::new().await;
+        let events = workers.read(&sink, 1).await.remove(0);
+        let parts = events.into_iter().flat_map(|event| event.split(|text| [text.slice(..1), text.slice(1..)]));
+        let (initials, rests): (Batch, Batch) = parts.partition(|part| part.payload().len() == 1);
+        assert_eq!(initials.sink_positions(), []);
+        sink.write(&initials).await.unwrap();
+        assert!(sink.rows().await.unwrap()[0].ends_with("position none"));
+        workers.read(&sink, 1).await;
+        assert_eq!(rests.sink_positions(), []);
+        sink.write(&rests).await.unwrap_err();
+        assert_eq!(sink.count().await.unwrap(), Counts { events: 2, distinct: 2 });
+        place.remove().await.unwrap();
+    }
 }
 
 #[test]
