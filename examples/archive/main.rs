@@ -1,4 +1,5 @@
-//! Archives CloudWatch Logs events to compressed files, each exactly once. The pipeline is in `worker.rs`.
+//! Archives CloudWatch Logs events to compressed files, each exactly once. The pipeline is in `worker.rs`. In front of
+//! the archive, a lookup reorders the events and fails for some.
 //!
 //! `cargo run --example archive` publishes 1,000 gzip records to an emulator, archives their events to a folder, reads
 //! the files back, and fails unless each event is there once. `--kill-after 1000` kills the consumer again and again.
@@ -30,6 +31,8 @@ mod chaos;
 #[path = "../exactly_once/fleet.rs"]
 mod fleet;
 mod logs;
+#[path = "../exactly_once/lookup.rs"]
+mod lookup;
 mod place;
 mod reader;
 mod trial;

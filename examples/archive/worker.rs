@@ -9,7 +9,7 @@ use kinesis_stream::{
     prelude::*,
 };
 
-use crate::{Failure, place::Place};
+use crate::{Failure, lookup::looked_up, place::Place};
 
 /// The name of the stream.
 pub(crate) const STREAM: &str = "logs";
@@ -28,7 +28,7 @@ async fn archive(broker: &ConnectedKinesisBroker, logs: KinesisStream, archive: 
         // Small files, so that a short run has many commits. The defaults are 64 MiB and 60 s.
         .max_bytes(32 << 10)
         .max_wait(Duration::from_millis(500));
-    archive.write(events, files).await
+    archive.write(looked_up(events), files).await
 }
 
 /// What a worker needs to know.
@@ -57,6 +57,7 @@ pub(crate) async fn run(work: Work) -> Result<(), Failure> {
     let second = Duration::from_secs(1);
     let logs = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).poll_interval(second / 4);
     let logs = logs.list_interval(second).renew_interval(second).lease_ttl(3 * second).drain_timeout(3 * second / 2);
+    let logs = logs.retry_backoff(second / 10..=second);
     let logs = if stop_at_tip { logs.stop_at_tip() } else { logs };
     let archived = archive(&broker, logs, Archive::new(place.open()?, place.prefix)).await;
     broker.shutdown().await;

@@ -10,7 +10,8 @@
 //!
 //! Three workers share a stream. This program publishes events, kills workers with `SIGKILL`, pauses them with
 //! `SIGSTOP` for longer than their leases live, and splits and merges shards, all at random. Then it has the database
-//! count: every event must be there once. The table has no unique key that would hide a repeat.
+//! count: every event must be there once. The table has no unique key that would hide a repeat. In front of the
+//! sink, a lookup reorders the events and fails for some (`lookup.rs`).
 //!
 //! Three parts make this work; `tests.rs` shows what happens without each of them:
 //!
@@ -35,6 +36,7 @@ use crate::{sink::Place, worker::Work};
 
 mod chaos;
 mod fleet;
+mod lookup;
 mod postgres;
 mod sink;
 mod sqlite;

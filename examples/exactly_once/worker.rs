@@ -10,6 +10,7 @@ use tokio::{
 
 use crate::{
     Failure,
+    lookup::looked_up,
     sink::{Place, Sink},
 };
 
@@ -58,7 +59,7 @@ pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
         // Whatever failed, a smaller batch would not help. The same records come again, in order.
         Ok::<_, Failure>(written.map_or_else(BatchFailures::all, |()| BatchFailures::none()))
     };
-    let written = events.tolerant().batches(50)?.process(4, write).in_order().await;
+    let written = looked_up(events.tolerant()).batches(50)?.process(4, write).in_order().await;
     broker.shutdown().await;
     Ok(written?)
 }
