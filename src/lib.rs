@@ -98,6 +98,7 @@
 //! | [`Batches::process`], [`BatchFailures`] | a handler of batches: poison records are found by halving, and all is settled |
 //! | [`DeliveryStreamExt`], [`BufferBy`] | batches, and parallel work that keeps the order of each partition key |
 //! | [`Delivery::split`], [`AckSet`], [`FoldByShard`] | one record into many, and many into a file or a window |
+//! | [`Resequence`] | whole records in the order of their shard, behind any steps |
 //! | [`ChunkStreamExt`], [`TryChunkStreamExt`] | chunks of any stream, with a time limit |
 //! | [`KinesisStream::max_attempts`], [`KinesisStream::dead_letter`] | records that keep failing |
 //! | [`KinesisStream::max_age`], [`TooOld`] | records that are too old |

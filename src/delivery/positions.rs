@@ -24,43 +24,51 @@ pub(crate) fn sink_positions<T>(deliveries: &[Delivery<T>]) -> Vec<(&Delivery<T>
 
 fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Option<SinkPosition>)> {
     deliveries.sort_by_key(|delivery| ticket(delivery));
-    let (first, last) = (*deliveries.first()?, *deliveries.last()?);
+    let last = *deliveries.last()?;
     let is_cut = deliveries.iter().any(|delivery| delivery.is_part() || delivery.is_regrouped());
-    let (held, stage) = (whole_records(deliveries, |_| false), last.stage());
-    // Whole records in their order may go in several batches, which the sink writes one after another.
-    let is_ahead =
-        |obstacle: &Obstacle| !is_cut && !obstacle.is_set_back && obstacle.stage.is_none_or(|at| at >= stage);
+    let (held, shard) = (whole_records(&deliveries, |_| false), last.shard_state());
+    // Whole records in their order may go in several batches, which the sink writes one after another. Those in earlier
+    // batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
+    let given = is_unchecked(last).then(|| shard.last_exact_position());
+    let is_ahead = |obstacle: &Obstacle| {
+        let has_passed = |stage| given.map_or(stage >= last.stage(), |given| Some(obstacle.ticket) <= given);
+        !is_cut && !obstacle.is_set_back && obstacle.stage.is_none_or(has_passed)
+    };
     let mut is_held = walk(&held);
-    let reach = last.shard_state().reach(ticket(last).generation(), |obstacle| {
+    let reach = shard.reach(ticket(last).generation(), |obstacle| {
         obstacle.ticket <= ticket(last) && (is_held(obstacle) || is_ahead(obstacle))
     });
-    let position = match reach {
-        Ok(reach) if reach.obstacle_to(ticket(last)).is_some() => {
-            reach.last.map(|place| last.shard_state().position(last.epoch(), place))
-        }
-        Err(_) if is_cut => None,
-        _ => Some(position_of_run(first, last)),
-    };
+    let Ok(reach) = reach else { return Some((last, (!is_cut).then(|| last.own_position()))) };
+    let is_exact = reach.obstacle_to(ticket(last)).is_none();
+    if is_exact && given.is_some() {
+        shard.exact_position_taken(ticket(last));
+    }
+    // Records that have overtaken these are in the sink already, and a restart must not repeat them.
+    let may_be_overtaken = last.stage() != Stage::SINK && shard.context.settings.position_sink == PositionSink::User;
+    let place = |place| shard.position(last.epoch(), place);
+    let position = if is_exact && !may_be_overtaken { Some(last.own_position()) } else { reach.last.map(place) };
     Some((last, position))
 }
 
-/// The position of the last one. Outside of a resequencer nothing says that they come in order, so this checks it.
-pub(super) fn position_of_run<T>(first: &Delivery<T>, last: &Delivery<T>) -> SinkPosition {
-    let shard = last.shard_state();
-    if shard.context.settings.position_sink == PositionSink::User
-        && last.stage() == Stage::DELIVERED
-        && shard.position_taken(ticket(first), ticket(last))
-    {
+/// The position of one delivery. It has no other to fall back on, so a wrong one can only be reported.
+pub(super) fn position_of<T>(delivery: &Delivery<T>) -> SinkPosition {
+    let shard = delivery.shard_state();
+    if is_unchecked(delivery) && shard.position_taken(ticket(delivery)) {
         shard.context.warn_of_late_record(&shard.id);
     }
-    last.own_position()
+    delivery.own_position()
+}
+
+/// Whether the user stores its position, although it has passed no resequencer.
+fn is_unchecked<T>(delivery: &Delivery<T>) -> bool {
+    delivery.stage() == Stage::DELIVERED && delivery.shard_state().context.settings.position_sink == PositionSink::User
 }
 
 /// What has to be settled before a sink may store the position of a batch that has records of one generation in their
 /// order. The rest of a record that was cut by its keys comes in the next batches.
 pub(crate) fn awaited<T>(deliveries: &[Delivery<T>]) -> Option<Obstacle> {
     let last = deliveries.last()?;
-    let held = whole_records(deliveries.iter().collect(), Delivery::is_regrouped);
+    let held = whole_records(&Vec::from_iter(deliveries), Delivery::is_regrouped);
     let mut is_held = walk(&held);
     last.shard_state().reach(ticket(last).generation(), |obstacle| is_held(obstacle)).ok()?.obstacle_to(ticket(last))
 }
@@ -70,7 +78,7 @@ fn ticket<T>(delivery: &Delivery<T>) -> Ticket {
 }
 
 /// The records of which all open parts are among these sorted deliveries, or of which one `stands_for_all`.
-fn whole_records<T>(deliveries: Vec<&Delivery<T>>, stands_for_all: impl Fn(&Delivery<T>) -> bool) -> Vec<Ticket> {
+fn whole_records<T>(deliveries: &[&Delivery<T>], stands_for_all: impl Fn(&Delivery<T>) -> bool) -> Vec<Ticket> {
     let records = deliveries.chunk_by(|one, next| ticket(one) == ticket(next));
     let whole = records.filter(|parts| stands_for_all(parts[0]) || parts[0].open_parts() == Some(parts.len()));
     whole.map(|parts| ticket(parts[0])).collect()

@@ -17,7 +17,7 @@ use crate::{
         acker::{Acker, Arrival, RecordHolder},
         lease_handle::LeaseToken,
         part_stages::Rank,
-        positions::position_of_run,
+        positions::position_of,
         split_record::SplitRecord,
     },
     error::KinesisError,
@@ -212,7 +212,7 @@ impl<T> Delivery<T> {
     /// [`resequence`](crate::DeliveryStreamExt::resequence). Elsewhere, an error in the log says once if a record comes
     /// too late.
     pub fn sink_position(&self) -> SinkPosition {
-        position_of_run(self, self)
+        position_of(self)
     }
 
     /// The same, only to compare it.

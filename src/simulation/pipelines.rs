@@ -4,8 +4,10 @@
 
 mod archive;
 mod folds;
+mod guards;
+mod resequence;
 mod retries;
 mod steps;
 mod table;
 mod two_sinks;
-mod windows;
+pub(super) mod windows;

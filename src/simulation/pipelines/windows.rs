@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    pin::pin,
     sync::Mutex,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -11,7 +12,7 @@ use tokio::time::{interval, sleep};
 
 use super::steps::{Item, items, look_up};
 use crate::{
-    AckSet, Delivery, KinesisError, StatsHandle,
+    AckSet, Delivery, DeliveryStreamExt, KinesisError, StatsHandle,
     simulation::{
         model::harness::{Harness, horizon, millis, seconds},
         sinks::database::during,
@@ -29,12 +30,13 @@ fn now(harness: &Harness) -> SystemTime {
 }
 
 /// The recipe of `docs/pipelines.md`.
-async fn count_by_minute<T>(
-    mut clicks: impl Stream<Item = Result<Delivery<T>, KinesisError>> + Unpin,
+pub(in crate::simulation) async fn count_by_minute<T>(
+    clicks: impl Stream<Item = Result<Delivery<T>, KinesisError>>,
     stats: StatsHandle,
     mut add: impl AsyncFnMut(u64, usize),
 ) -> Result<(), KinesisError> {
-    let (mut windows, mut ticks) = (BTreeMap::<u64, AckSet>::new(), interval(seconds(1)));
+    let (mut clicks, mut ticks) = (pin!(clicks.resequence()), interval(seconds(1)));
+    let mut windows = BTreeMap::<u64, AckSet>::new();
     loop {
         let has_ended = tokio::select! {
             click = clicks.try_next() => match click? {
@@ -46,9 +48,12 @@ async fn count_by_minute<T>(
             },
             _ = ticks.tick() => false,
         };
-        let open = stats.snapshot().delivered_until.map_or(0, minute);
-        let due: Vec<_> = windows.extract_if(.., |at, acks| has_ended || *at < open || acks.is_leaving()).collect();
-        for (at, acks) in due {
+        let open = stats.snapshot().acked_until.map_or(0, minute);
+        let is_due = |at: &u64, acks: &mut AckSet| {
+            acks.remove_superseded();
+            (has_ended || *at < open || acks.is_leaving()) && acks.leases().all(|lease| lease.is_held())
+        };
+        for (at, acks) in windows.extract_if(.., is_due).filter(|(_, acks)| !acks.is_empty()) {
             add(at, acks.len()).await;
             acks.ack();
         }

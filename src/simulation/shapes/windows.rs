@@ -1,52 +1,22 @@
 //! The watermark of arrival times (B8).
 
-use std::{
-    collections::BTreeMap,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeMap, time::UNIX_EPOCH};
 
-use futures::TryStreamExt;
-use tokio::time::{Duration, interval, sleep};
+use tokio::time::{Duration, sleep};
 
 use super::modes;
 use crate::{
-    AckSet, FailureKind, KinesisError, Subscription, Tolerant,
+    FailureKind, Subscription,
     simulation::{
         model::{
             harness::{Harness, horizon, millis, next, seconds},
             script::Rule,
             scripted_service::ServiceOp,
         },
+        pipelines::windows::count_by_minute,
         sinks::database::during,
     },
 };
-
-/// The recipe of `docs/pipelines.md`.
-async fn count_by_minute(mut clicks: Tolerant, mut add: impl AsyncFnMut(u64, usize)) -> Result<(), KinesisError> {
-    let minute = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
-    let (mut windows, mut ticks) = (BTreeMap::<u64, AckSet>::new(), interval(Duration::from_secs(1)));
-    loop {
-        let has_ended = tokio::select! {
-            click = clicks.try_next() => match click? {
-                Some(click) => {
-                    windows.entry(click.arrived_at().map_or(0, minute)).or_default().insert(click);
-                    continue;
-                }
-                None => true,
-            },
-            _ = ticks.tick() => false,
-        };
-        let open = clicks.stats().delivered_until.map_or(0, minute);
-        let due: Vec<_> = windows.extract_if(.., |at, acks| has_ended || *at < open || acks.is_leaving()).collect();
-        for (at, acks) in due {
-            add(at, acks.len()).await;
-            acks.ack();
-        }
-        if has_ended {
-            return Ok(());
-        }
-    }
-}
 
 // B8
 #[tokio::test(start_paused = true)]
@@ -68,7 +38,8 @@ async fn the_minutes_of_a_backlog_with_a_hot_shard_are_counted_whole() {
             *counts.entry(minute).or_default() += count;
             writes += 1;
         };
-        during(count_by_minute(subscription.tolerant(), add), sleep(seconds(90))).await;
+        let stats = subscription.stats_handle();
+        during(count_by_minute(subscription.tolerant(), stats, add), sleep(seconds(90))).await;
         assert_eq!((counts, writes), (expected, 60), "splits: {splits}");
         assert_eq!(harness.checkpoint("cold").await, "after cold119");
     }

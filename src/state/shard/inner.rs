@@ -80,8 +80,9 @@ pub(super) struct ShardInner {
     pub(super) seek: Option<((u64, u64), Checkpoint)>,
     /// The last two sinks that waited with a position.
     pub(super) waiting_sinks: [Option<SinkId>; 2],
-    /// The latest record whose position the user took outside of a resequencer.
+    /// The latest record whose position the user took outside of a resequencer: of a delivery, and of a batch.
     pub(super) last_position: Option<Ticket>,
+    pub(super) last_exact_position: Option<Ticket>,
     /// It is read to its end, and a child is ready or done.
     pub(super) is_succeeded: bool,
     /// The children that the last page named.
@@ -135,6 +136,7 @@ impl Shard {
             seek: None,
             waiting_sinks: [None; 2],
             last_position: None,
+            last_exact_position: None,
             is_succeeded: false,
             children: Vec::new(),
             gave_up: false,

@@ -101,14 +101,23 @@ impl Shard {
         })
     }
 
-    /// Notes that the user took the position of these records, which no resequencer has seen. True if a later record
-    /// has been settled with its position.
-    pub(crate) fn position_taken(&self, first: Ticket, last: Ticket) -> bool {
+    /// Notes that the user took the position of a record that no resequencer has seen. True if a later record has been
+    /// settled with its position.
+    pub(crate) fn position_taken(&self, ticket: Ticket) -> bool {
         self.write(|inner| {
-            let later = inner.last_position.filter(|taken| taken.shares_generation(first) && last < *taken);
-            inner.last_position = inner.last_position.max(Some(last));
-            later.is_some_and(|later| inner.tracker.is_open(first) && !inner.tracker.is_open(later))
+            let later = inner.last_position.filter(|taken| taken.shares_generation(ticket) && ticket < *taken);
+            inner.last_position = inner.last_position.max(Some(ticket));
+            later.is_some_and(|later| inner.tracker.is_open(ticket) && !inner.tracker.is_open(later))
         })
+    }
+
+    /// The same for the last record of a batch before which nothing was missing.
+    pub(crate) fn exact_position_taken(&self, ticket: Ticket) {
+        self.write(|inner| inner.last_exact_position = inner.last_exact_position.max(Some(ticket)));
+    }
+
+    pub(crate) fn last_exact_position(&self) -> Option<Ticket> {
+        self.write(|inner| inner.last_exact_position)
     }
 
     /// The position of a record of this shard.
