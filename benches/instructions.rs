@@ -1,7 +1,7 @@
 //! How many instructions per record the parts of the library take. Noise does not affect this count.
 //!
 //! ```sh
-//! cargo install gungraun-runner --version 0.20.0 --locked    # once; it also needs valgrind
+//! cargo install gungraun-runner --version 0.20.1 --locked    # once; it also needs valgrind
 //! cargo bench --bench instructions                           # all, and the table
 //! cargo bench --bench instructions -- '**::settling::**'     # one group
 //! ```
