@@ -4,10 +4,12 @@
 //! - [`scripted_service`] and [`scripted_table`]: the service and the lease table as one instance sees them. Each has a
 //!   [`script`] of faults and a log of its calls.
 //! - [`put_service`]: a service that accepts records as the test plans it.
+//! - [`host`]: a runtime with a separate clock.
 //! - [`harness`]: instances, and shorthands for tests.
 
 pub(super) mod clock;
 pub(super) mod harness;
+pub(super) mod host;
 pub(super) mod kinesis;
 pub(super) mod network;
 pub(super) mod put_service;

@@ -3,6 +3,8 @@
 //! In a [`storm`] all instances share one clock. In a [`fleet`] each has a separate clock, and the lease table is behind
 //! a network. Each instance has a [`worker`], with settings of [`consumers`]. A [`churn`] changes the stream, a
 //! [`nemesis`] injects faults, and an [`oracle`] sees everything and checks the invariants.
+//!
+//! In [`pipelines`] the seed also draws the pipeline, and only what its sink holds is judged.
 
 pub(super) mod churn;
 pub(super) mod consumers;
@@ -10,5 +12,6 @@ pub(super) mod fleet;
 pub(super) mod moves;
 pub(super) mod nemesis;
 pub(super) mod oracle;
+mod pipelines;
 pub(super) mod storm;
 pub(super) mod worker;

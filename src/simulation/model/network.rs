@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     simulation::random::oracle::RecordedTable,
     types::id::ShardId,
@@ -36,6 +36,23 @@ type Arrival = Box<dyn FnOnce(&Network) + Send>;
 
 /// The lease table of a fleet.
 pub(crate) type FleetTable = SpoilableTable<RecordedTable>;
+
+/// The rows behind the network.
+pub(crate) trait Rows: LeaseStore + fmt::Debug + 'static {
+    /// Notes that a release is sent. Returns what happens when it arrives.
+    fn send_release(&self, held: Held) -> impl FnOnce(&Self) -> Result<Write, StoreError> + Send + 'static {
+        move |rows| at_once(rows.release(&held))
+    }
+}
+
+impl Rows for MemoryLeaseStore {}
+
+impl Rows for FleetTable {
+    fn send_release(&self, held: Held) -> impl FnOnce(&Self) -> Result<Write, StoreError> + Send + 'static {
+        let settled = self.settled(&held);
+        move |rows| at_once(rows.release_with(&held, settled))
+    }
+}
 
 /// All messages that are under way.
 pub(crate) struct Network {
@@ -55,7 +72,8 @@ impl Network {
         Self { clock, under_way: Mutex::default() }
     }
 
-    fn send(&self, lag: u64, arrival: impl FnOnce(&Self) + Send + 'static) {
+    /// Sends a message that arrives after this many milliseconds.
+    pub(crate) fn send(&self, lag: u64, arrival: impl FnOnce(&Self) + Send + 'static) {
         if lag == 0 {
             return arrival(self);
         }
@@ -86,9 +104,9 @@ impl fmt::Debug for Network {
 
 /// The lease table as one instance sees it through the network.
 #[derive(Debug)]
-pub(crate) struct NetworkedTable {
+pub(crate) struct NetworkedTable<R = FleetTable> {
     network: Arc<Network>,
-    rows: Arc<FleetTable>,
+    rows: Arc<R>,
     pub(crate) script: Script<TableOp, StoreError>,
     state: Arc<Mutex<State>>,
     replica: StaleReads,
@@ -135,14 +153,9 @@ enum Outcome {
     Failed(StoreError),
 }
 
-impl NetworkedTable {
+impl<R: Rows> NetworkedTable<R> {
     /// `lag`: the upper bound for the time that a request, and a response, takes, in milliseconds.
-    pub(crate) fn new(
-        network: &Arc<Network>,
-        rows: &Arc<FleetTable>,
-        (ttl, lag): (Duration, u64),
-        mut rng: Rng,
-    ) -> Self {
+    pub(crate) fn new(network: &Arc<Network>, rows: &Arc<R>, (ttl, lag): (Duration, u64), mut rng: Rng) -> Self {
         let replica = StaleReads::new(Rng(rng.below(u64::MAX)), Duration::from_secs(10));
         let state = State { rng, lag, ttl, calls: BTreeMap::new(), deadlines: BTreeMap::new() };
         Self {
@@ -173,7 +186,7 @@ impl NetworkedTable {
         &self,
         op: TableOp,
         shard: Option<&ShardId>,
-        act: impl FnOnce(&FleetTable) -> Result<T, StoreError> + Send + 'static,
+        act: impl FnOnce(&R) -> Result<T, StoreError> + Send + 'static,
     ) -> StoreFuture<'static, T> {
         let fault = self.script.enter(op, shard.cloned(), String::new());
         let mut state = lock(&self.state);
@@ -210,7 +223,7 @@ impl NetworkedTable {
         &'a self,
         op: TableOp,
         held: &'a Held,
-        act: impl FnOnce(&FleetTable) -> Result<Write, StoreError> + Send + 'static,
+        act: impl FnOnce(&R) -> Result<Write, StoreError> + Send + 'static,
     ) -> StoreFuture<'a, Write> {
         let (sent, call) = (Instant::now(), self.call(op, Some(&held.key.shard), act));
         async move {
@@ -229,7 +242,7 @@ fn at_once<T>(answer: StoreFuture<'_, T>) -> Result<T, StoreError> {
     answer.now_or_never().expect("the table answers at once")
 }
 
-impl LeaseStore for NetworkedTable {
+impl<R: Rows> LeaseStore for NetworkedTable<R> {
     fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
         Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
     }
@@ -278,8 +291,7 @@ impl LeaseStore for NetworkedTable {
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        let (sending, settled) = (held.clone(), self.rows.settled(held));
-        self.write(TableOp::Release, held, move |rows| at_once(rows.release_with(&sending, settled)))
+        self.write(TableOp::Release, held, self.rows.send_release(held.clone()))
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {

@@ -222,9 +222,9 @@ impl Fleet {
             self.network.deliver();
             self.churn.show_due();
             let (first, all) = (self.rng.index(self.nodes.len().max(1)), self.nodes.len());
-            (0..all).for_each(|n| self.nodes[(first + n) % all].step(step, now));
+            (0..all).for_each(|n| self.nodes[(first + n) % all].host.step(step, now));
             for (node, _) in &mut self.leaving {
-                node.step(step, now);
+                node.host.step(step, now);
             }
         }
         self.remove_departed();

@@ -22,7 +22,7 @@ impl Fleet {
             22 => self.begin_outage(),
             23 if self.clock_rates == ClockRates::Bursting => {
                 if let Some(n) = self.any() {
-                    self.nodes[n].fast_until = self.clock.millis() + self.rng.below(3_000);
+                    self.nodes[n].host.fast_until = self.clock.millis() + self.rng.below(3_000);
                 }
             }
             24 => {
@@ -91,7 +91,7 @@ impl Fleet {
     pub(super) fn stop(&mut self) {
         let Some(n) = self.any() else { return };
         let until = self.clock.millis() + self.rng.below(40_000);
-        self.nodes[n].stopped_until = until;
+        self.nodes[n].host.stopped_until = until;
         self.note(&format!("{} is stopped until {until} ms", self.nodes[n].owner));
         if self.rng.one_in(20) {
             let owner = self.nodes[n].owner.clone();

@@ -1,15 +1,11 @@
-//! One simulated process: a runtime with a separate clock that moves only when the driver steps it.
+//! One simulated process: a subscription and its worker on a [`Host`].
 
 use std::{
     fmt,
     sync::{Arc, Mutex},
 };
 
-use tokio::{
-    runtime::{Builder, Runtime},
-    task::JoinHandle,
-    time::{Duration, Instant, advance, sleep, sleep_until},
-};
+use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
 
 use super::super::worker::Worker;
 use crate::{
@@ -17,7 +13,7 @@ use crate::{
     kinesis::Service,
     lease::LeaseStore,
     position::{Checkpoint, KinesisPosition},
-    simulation::model::{harness::seconds, network::NetworkedTable, scripted_service::ScriptedService},
+    simulation::model::{harness::seconds, host::Host, network::NetworkedTable, scripted_service::ScriptedService},
     state::context::{Identity, SubscriptionContext},
     status::stats::{ShardState, ShardStats},
     subscription::{close::Closer, descriptor::KinesisStream, seek::Seeker, start, stats_handle::StatsHandle},
@@ -31,18 +27,9 @@ pub(super) struct Node {
     pub(super) most: usize,
     pub(super) service: Arc<ScriptedService>,
     pub(super) table: Arc<NetworkedTable>,
-    runtime: Runtime,
+    pub(super) host: Host,
     handles: Arc<Mutex<Option<(Closer, StatsHandle, Seeker)>>>,
     worker: JoinHandle<()>,
-    start: Instant,
-    /// Microseconds on its clock since its start, and the rate of its clock in thousandths of the outer clock's.
-    time: u64,
-    pub(super) speed: u64,
-    /// Its clock runs faster until this time of the outer clock.
-    pub(super) fast_until: u64,
-    /// It is stopped until this time of the outer clock.
-    pub(super) stopped_until: u64,
-    was_stopped: bool,
 }
 
 /// The settings of a new node.
@@ -62,9 +49,9 @@ impl Node {
         service: impl FnOnce() -> ScriptedService,
     ) -> Self {
         let Setup { owner, most, speed, stream, mut worker } = setup;
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-        let entered = runtime.enter();
-        let (start, table, service) = (Instant::now(), Arc::new(table()), Arc::new(service()));
+        let host = Host::new(&mut Builder::new_current_thread(), speed);
+        let entered = host.runtime.enter();
+        let (table, service) = (Arc::new(table()), Arc::new(service()));
         drop(entered);
         let (name, settings) = stream.max_leases(most).checked().unwrap();
         let identity = Identity { consumer: "test".into(), stream: name.into(), owner: owner.as_str().into() };
@@ -76,7 +63,7 @@ impl Node {
         let handles = Arc::new(Mutex::new(None));
         worker.table = Some(Arc::clone(&table));
         let open = Arc::clone(&handles);
-        let worker = runtime.spawn(async move {
+        let worker = host.runtime.spawn(async move {
             let subscription = loop {
                 match start::start(context()).await {
                     Ok(subscription) => break subscription,
@@ -88,46 +75,13 @@ impl Node {
             *lock(&open) = Some((subscription.closer(), subscription.stats_handle(), subscription.seeker()));
             worker.work(subscription).await;
         });
-        Self {
-            owner,
-            most,
-            service,
-            table,
-            runtime,
-            handles,
-            worker,
-            start,
-            time: 0,
-            speed,
-            fast_until: 0,
-            stopped_until: 0,
-            was_stopped: false,
-        }
-    }
-
-    /// Lets this many milliseconds of the outer clock pass, up to `now`. A process that was stopped first finds its
-    /// clock ahead by all the time that it missed.
-    pub(super) fn step(&mut self, millis: u64, now: u64) {
-        let speed = if now < self.fast_until { self.speed * 3 } else { self.speed };
-        self.time += millis * speed;
-        if now < self.stopped_until {
-            self.was_stopped = true;
-            return;
-        }
-        let (missed, until) = (self.was_stopped, self.start + Duration::from_micros(self.time));
-        self.was_stopped = false;
-        self.runtime.block_on(async {
-            if missed {
-                advance(until.saturating_duration_since(Instant::now())).await;
-            }
-            sleep_until(until).await;
-        });
+        Self { owner, most, service, table, host, handles, worker }
     }
 
     pub(super) fn heal(&mut self) {
         self.service.script.heal();
         self.table.heal();
-        (self.fast_until, self.stopped_until) = (0, 0);
+        self.host.heal();
     }
 
     /// How many shards it reads or still drains. A shard whose end is stored only waits for its release.
@@ -146,7 +100,7 @@ impl Node {
         if !self.worker.is_finished() {
             return false;
         }
-        let ended = self.runtime.block_on(&mut self.worker);
+        let ended = self.host.runtime.block_on(&mut self.worker);
         assert!(!ended.is_err_and(|error| error.is_panic()), "a worker has panicked");
         true
     }
@@ -158,13 +112,13 @@ impl Node {
     /// Begins to close its subscription. `None` if it has not subscribed yet.
     pub(super) fn close(&self) -> Option<JoinHandle<CloseReport>> {
         let (closer, ..) = lock(&self.handles).clone()?;
-        Some(self.runtime.spawn(async move { closer.close().await }))
+        Some(self.host.runtime.spawn(async move { closer.close().await }))
     }
 
     /// Begins to read again from the oldest record. `None` if it has not subscribed yet.
     pub(super) fn seek_back(&self) -> Option<JoinHandle<Result<(), KinesisError>>> {
         let (.., seeker) = lock(&self.handles).clone()?;
-        Some(self.runtime.spawn(async move { seeker.seek(KinesisPosition::horizon()).await }))
+        Some(self.host.runtime.spawn(async move { seeker.seek(KinesisPosition::horizon()).await }))
     }
 
     /// Drops its subscription.
@@ -174,7 +128,7 @@ impl Node {
 
     /// The result of one of its tasks that has ended.
     pub(super) fn outcome<T>(&self, task: JoinHandle<T>) -> T {
-        self.runtime.block_on(task).unwrap()
+        self.host.runtime.block_on(task).unwrap()
     }
 }
 

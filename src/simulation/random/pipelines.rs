@@ -1,0 +1,71 @@
+//! A fleet whose pipeline is drawn: a source, up to four steps, and a sink ([`plan`]). Processes come and go, streams
+//! split and merge, and the sink and the lease table fail. The [`oracle`] knows only what the streams, the sink and the
+//! dead letters hold:
+//!
+//! 1. Every item is in the sink or in a dead letter, or was filtered. An exactly-once sink has it once, seeks aside.
+//! 2. After the last fault the pipeline finishes. While nothing moves for long, health is not ok.
+//! 3. `is_complete()` and an `Ok` of a bounded write imply the first rule.
+//! 4. What the pipeline holds stays within the documented bounds.
+//!
+//! `KINESIS_STREAM_PIPELINES=7` plays one seed, `KINESIS_STREAM_PIPELINES=0..2000` a range. `KINESIS_STREAM_LOG=100`
+//! prints the last 100 entries of the log of each run. A seed replays exactly.
+
+use std::panic::catch_unwind;
+
+use kinesis_stream_support::{ReplayHint, Rng, seeds};
+
+use self::{fleet::Fleet, plan::Plan};
+
+mod archive;
+mod content;
+mod endings;
+mod fleet;
+mod item;
+mod node;
+mod oracle;
+mod plain_sinks;
+mod plan;
+mod position_sinks;
+mod source;
+mod steps;
+mod table;
+mod world;
+
+const SEEDS: &str = "KINESIS_STREAM_PIPELINES";
+const STEPS: usize = 24;
+
+/// Plays a seed. Returns the fingerprint of its log.
+fn play(seed: u64) -> u64 {
+    let _names = ReplayHint(SEEDS, seed);
+    let mut rng = Rng(seed);
+    let mut fleet = Fleet::begin(Plan::draw(&mut rng), rng);
+    for _ in 0..STEPS {
+        fleet.step();
+    }
+    fleet.finish();
+    fleet.world.oracle().fingerprint()
+}
+
+/// What is wrong with the run of a seed, in one line.
+fn failure(seed: u64) -> Option<String> {
+    let panic = catch_unwind(|| play(seed)).err()?;
+    let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+    let violation = text.and_then(|text| text.lines().next()).unwrap_or("a panic");
+    Some(format!("seed {seed}: {violation} | {:?}", Plan::draw(&mut Rng(seed))))
+}
+
+// A5, A7 to A11, B1 to B8, Z1 to Z4
+#[test]
+fn any_pipeline_keeps_the_guarantees() {
+    let failures: Vec<String> = seeds(SEEDS, 200).filter_map(failure).collect();
+    assert!(failures.is_empty(), "{} seeds of {SEEDS} fail:\n{}", failures.len(), failures.join("\n"));
+}
+
+// A failed seed can be replayed.
+#[test]
+fn the_same_seed_replays_the_same_pipeline() {
+    for seed in seeds(SEEDS, 20) {
+        let outcome = || catch_unwind(|| play(seed)).map_err(|panic| panic.downcast_ref::<String>().cloned());
+        assert_eq!(outcome(), outcome(), "seed {seed}");
+    }
+}

@@ -1,0 +1,154 @@
+//! The archive, on an object store in memory that fails now and then.
+
+use std::{
+    collections::BTreeSet,
+    fmt,
+    future::poll_fn,
+    sync::{Arc, Mutex, mpsc},
+};
+
+use futures::{FutureExt, stream::BoxStream};
+use object_store::{
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, memory::InMemory, path::Path,
+};
+use tokio::task::spawn_blocking;
+
+use super::{
+    item::{Flow, Item, Payload},
+    oracle::Place,
+    plan::Folding,
+    world::{Failure, World},
+};
+use crate::{
+    Delivery, KinesisError,
+    archive::{Archive, EncodeError, Encoder, Files},
+    simulation::model::harness::millis,
+    util::mutex::lock,
+};
+
+/// The objects, which all processes share.
+#[derive(Default)]
+pub(super) struct Bucket {
+    objects: InMemory,
+    /// The files that the oracle knows.
+    published: Mutex<BTreeSet<Path>>,
+}
+
+impl Bucket {
+    /// Copies an object, which is how the archive publishes a file. Returns the items of a file that is new.
+    async fn copy(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<Vec<Item>> {
+        self.objects.copy_opts(from, to, options).await?;
+        let content = self.objects.get(to).await?.bytes().await?;
+        let is_new = lock(&self.published).insert(to.clone());
+        Ok(str::from_utf8(&content).unwrap().lines().filter(|_| is_new).map(Item::from_line).collect())
+    }
+}
+
+/// The archive of one subscription.
+pub(super) fn open(world: &Arc<World>) -> Archive {
+    Archive::new(Arc::new(Store(Arc::clone(world))), "")
+}
+
+/// Writes a flow to the archive.
+///
+/// The archive finishes its files on the blocking pool, which has one thread here. That thread is kept busy during each
+/// poll and does its work right after it, so that no race decides the order of events.
+pub(super) async fn write(archive: &Archive, flow: Flow, folding: Folding) -> Result<(), KinesisError> {
+    let files = Files::new(Lines::default).max_bytes(folding.items).max_wait(millis(folding.wait));
+    let mut write = archive.write(flow, files).boxed();
+    poll_fn(|cx| {
+        let ((polling, polled), (working, worked)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
+        drop(spawn_blocking(move || polled.recv()));
+        let poll = write.poll_unpin(cx);
+        drop(spawn_blocking(move || drop(working)));
+        drop(polling);
+        _ = worked.recv();
+        poll
+    })
+    .await
+}
+
+/// A file with one item in each line.
+#[derive(Default)]
+struct Lines(String);
+
+impl Encoder<Payload> for Lines {
+    fn extension(&self) -> &'static str {
+        "txt"
+    }
+
+    fn add(&mut self, delivery: &Delivery<Payload>) -> Result<usize, EncodeError> {
+        self.0.push_str(&delivery.payload().item.to_line());
+        Ok(1)
+    }
+
+    fn finish(self) -> Result<Vec<u8>, EncodeError> {
+        Ok(self.0.into_bytes())
+    }
+}
+
+/// The bucket behind the faults of a sink.
+struct Store(Arc<World>);
+
+impl Store {
+    fn error(&self, failure: Failure) -> Error {
+        self.0.oracle().note(&format!("a call on the object store fails: {failure}"));
+        Error::Generic { store: "simulated", source: failure.into() }
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Display for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("simulated")
+    }
+}
+
+/// The result of the bucket, which responds at once.
+fn at_once<T>(answer: impl Future<Output = T>) -> T {
+    answer.now_or_never().expect("the bucket answers at once")
+}
+
+#[async_trait::async_trait]
+impl ObjectStore for Store {
+    async fn put_opts(&self, path: &Path, content: PutPayload, options: PutOptions) -> Result<PutResult> {
+        let staged = path.as_ref().strip_prefix("_staging/").and_then(|name| name.split_once('-'));
+        let (shard, path) = (staged.map(|(shard, _)| shard.parse().unwrap()), path.clone());
+        let put = move |world: &World| Ok(at_once(world.bucket.objects.put_opts(&path, content, options)));
+        self.0.call(shard.into_iter().collect(), put).await.map_err(|failure| self.error(failure))?
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        let (from, to) = (from.clone(), to.clone());
+        let copy = move |world: &World| {
+            Ok(at_once(world.bucket.copy(&from, &to, options)).map(|items| world.oracle().written(Place::Sink, &items)))
+        };
+        self.0.call(Vec::new(), copy).await.map_err(|failure| self.error(failure))?
+    }
+
+    async fn put_multipart_opts(&self, path: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+        self.0.bucket.objects.put_multipart_opts(path, options).await
+    }
+
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        self.0.bucket.objects.get_opts(path, options).await
+    }
+
+    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        self.0.bucket.objects.delete_stream(paths)
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.0.bucket.objects.list(prefix)
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        self.0.bucket.objects.list_with_delimiter(prefix).await
+    }
+}

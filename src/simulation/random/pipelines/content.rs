@@ -1,0 +1,78 @@
+//! One stream: records arrive, and shards split and merge.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use kinesis_stream_support::Rng;
+
+use super::item::RecordId;
+use crate::{
+    DeadLetter,
+    simulation::model::{clock::Clock, kinesis::Kinesis},
+};
+
+pub(super) struct Content {
+    pub(super) kinesis: Arc<Kinesis>,
+    stream: usize,
+    /// The open shards, each with the number of its user records.
+    open: BTreeMap<u64, u64>,
+    shards: u64,
+    /// How many dead letters were collected.
+    collected: usize,
+}
+
+/// The id of the shard with this number. Sequence numbers begin with it, and in the text of a position they have no dot.
+fn shard_id(shard: u64) -> String {
+    format!("{shard}-")
+}
+
+impl Content {
+    pub(super) fn new(stream: usize, clock: &Clock, rng: &mut Rng) -> Self {
+        let shards = 1 + rng.below(2);
+        let kinesis = Arc::new(Kinesis::under(clock.clone(), &["1-", "2-"][..usize::try_from(shards).unwrap()]));
+        if rng.one_in(2) {
+            kinesis.name_children();
+        }
+        Self { kinesis, stream, open: (1..=shards).map(|shard| (shard, 0)).collect(), shards, collected: 0 }
+    }
+
+    pub(super) fn open_shards(&self) -> Vec<u64> {
+        self.open.keys().copied().collect()
+    }
+
+    /// Puts one record, which is an aggregated one if it has several user records. Returns these.
+    pub(super) fn put(&mut self, shard: u64, user_records: usize, rng: &mut Rng) -> Vec<RecordId> {
+        match user_records {
+            1 => self.kinesis.put_keys(&shard_id(shard), rng.pick::<&str>(&["a", "b", "c", "."])),
+            _ => self.kinesis.put_aggregate(&shard_id(shard), user_records),
+        }
+        let count = self.open.get_mut(&shard).unwrap();
+        let before = std::mem::replace(count, *count + user_records as u64);
+        (before..*count).map(|index| RecordId { stream: self.stream, shard, index }).collect()
+    }
+
+    /// Splits a shard, or merges two. Returns what it did.
+    pub(super) fn reshard(&mut self, rng: &mut Rng) -> String {
+        let mut open = self.open_shards();
+        let mut parents = vec![open.swap_remove(rng.index(open.len()))];
+        let mut children = vec![self.shards + 1];
+        if open.len() > 1 || open.len() == 1 && rng.one_in(2) {
+            parents.push(*rng.pick(&open));
+            self.kinesis.merge([&shard_id(parents[0]), &shard_id(parents[1])], &shard_id(children[0]));
+        } else {
+            children.push(self.shards + 2);
+            self.kinesis.split(&shard_id(parents[0]), [&shard_id(children[0]), &shard_id(children[1])]);
+        }
+        self.shards += children.len() as u64;
+        self.open.retain(|shard, _| !parents.contains(shard));
+        self.open.extend(children.iter().map(|child| (*child, 0)));
+        format!("shards {parents:?} of stream {} become {children:?}", self.stream)
+    }
+
+    /// The records of the dead letters that were written since the last call.
+    pub(super) fn collect_letters(&mut self) -> Vec<RecordId> {
+        let written = self.kinesis.written().split_off(self.collected);
+        self.collected += written.len();
+        let letters = written.into_iter().map(|written| DeadLetter::parse(&written.key, written.data).unwrap());
+        letters.map(|letter| RecordId::new(self.stream, &letter.record().extended_sequence_number())).collect()
+    }
+}

@@ -1,0 +1,199 @@
+//! The driver: it moves the clocks, and draws what happens.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use kinesis_stream_support::Rng;
+use tokio::time::sleep;
+
+use super::{
+    super::nemesis::{inject_faults, inject_outage, take_table_away},
+    node::Node,
+    plan::{Plan, Setting, Weather},
+    world::World,
+};
+use crate::{KinesisPosition, MemoryLeaseStore, simulation::model::harness::millis, util::mutex::lock};
+
+/// The most processes at a time.
+const MOST: usize = 3;
+
+/// The longest step of the outer clock, in milliseconds.
+const STEP: u64 = 300;
+
+/// By then, in milliseconds, the last call of a dead process has reached the lease table.
+const LONGEST_DELAY: u64 = 7_000;
+
+pub(super) struct Fleet {
+    pub(super) nodes: Vec<Node>,
+    /// The processes that close, or that dropped their pipeline and end at some time.
+    pub(super) leaving: Vec<(Node, Option<u64>)>,
+    pub(super) world: Arc<World>,
+    pub(super) rng: Rng,
+    leases: Arc<MemoryLeaseStore>,
+    started: usize,
+    /// When a process last ran.
+    last_alive: Option<u64>,
+}
+
+impl Fleet {
+    pub(super) fn begin(plan: Plan, mut rng: Rng) -> Self {
+        let (world, leases) = (World::new(plan, &mut rng), Arc::new(MemoryLeaseStore::new()));
+        let mut fleet =
+            Self { nodes: Vec::new(), leaving: Vec::new(), world, rng, leases, started: 0, last_alive: None };
+        fleet.put();
+        fleet.join();
+        fleet
+    }
+
+    pub(super) fn step(&mut self) {
+        let (weather, stream) = (self.world.plan.weather, self.rng.index(self.world.streams.len()));
+        match self.rng.below(28) {
+            0..10 => self.put(),
+            // The last records of a shard would stay in a chunk, while the children wait for them.
+            10..12 if !self.world.plan.needs_traffic() => {
+                let what = lock(&self.world.streams[stream]).reshard(&mut self.rng);
+                self.note(&what);
+            }
+            _ if weather == Weather::Calm || self.nodes.is_empty() => {}
+            12..15 => self.join(),
+            15 => {
+                let until = self.world.clock.millis() + self.rng.below(15_000);
+                self.note(&format!("the sink is down until {until} ms"));
+                self.world.down_until.store(until, Ordering::Relaxed);
+            }
+            16 if self.rng.one_in(2) => {
+                self.note("the lease table is away");
+                let links = self.nodes.iter().flat_map(|node| &node.program.links);
+                take_table_away(&mut self.rng, links.map(|link| &link.table.script));
+            }
+            _ => self.disturb(stream),
+        }
+        if self.nodes.is_empty() {
+            self.join();
+        }
+        let pause = if self.rng.one_in(2) { self.rng.below(400) } else { self.rng.below(5_000) };
+        self.pass(pause);
+    }
+
+    /// Does something to one process.
+    fn disturb(&mut self, stream: usize) {
+        let (n, now) = (self.rng.index(self.nodes.len()), self.world.clock.millis());
+        let program = Arc::clone(&self.nodes[n].program);
+        let (link, handles) = (&program.links[stream], program.handles().get(stream).cloned());
+        let what = match (self.rng.below(16), handles) {
+            (0..2, _) => {
+                self.nodes.remove(n);
+                "dies"
+            }
+            (2..4, _) => {
+                self.nodes[n].close();
+                self.leaving.push((self.nodes.remove(n), None));
+                "closes"
+            }
+            (4, _) => {
+                self.nodes[n].task.abort();
+                self.leaving.push((self.nodes.remove(n), Some(now + self.rng.below(3_000))));
+                "drops its pipeline"
+            }
+            (5..7, _) => {
+                self.nodes[n].host.stopped_until = now + self.rng.below(20_000);
+                "is stopped"
+            }
+            (7, _) => {
+                inject_outage(&mut self.rng, &link.service.script, &link.table.script);
+                "has an outage"
+            }
+            (8..11, Some(handles)) => {
+                let time = millis(self.rng.below(6_000));
+                drop(self.nodes[n].host.runtime.spawn(async move {
+                    handles.pauser.pause();
+                    sleep(time).await;
+                    handles.pauser.resume();
+                }));
+                "pauses"
+            }
+            (11..15, Some(handles)) if self.world.plan.weather == Weather::FaultsAndSeeks => {
+                self.world.oracle().seeks(stream);
+                let seek = async move { handles.seeker.seek(KinesisPosition::horizon()).await };
+                drop(self.nodes[n].host.runtime.spawn(seek));
+                "seeks back"
+            }
+            _ => {
+                inject_faults(&mut self.rng, &link.service.script, &link.table.script);
+                "has calls that fail"
+            }
+        };
+        self.note(&format!("{} {what}", program.owner));
+    }
+
+    /// Starts a process, if there is room. A bounded read speaks only for its own shards, so it runs alone.
+    pub(super) fn join(&mut self) {
+        let is_alone = self.last_alive.is_none_or(|at| self.world.clock.millis() > at + LONGEST_DELAY);
+        if self.nodes.len() < MOST && (is_alone || !self.world.plan.has(Setting::Bounded)) {
+            self.started += 1;
+            self.last_alive = Some(self.world.clock.millis());
+            self.note(&format!("i{} joins", self.started));
+            self.nodes.push(Node::start(&self.world, &self.leases, format!("i{}", self.started), &mut self.rng));
+        }
+    }
+
+    /// Puts a few records.
+    pub(super) fn put(&mut self) {
+        for _ in 0..=self.rng.below(12) {
+            let stream = self.rng.index(self.world.streams.len());
+            let shard = *self.rng.pick(&lock(&self.world.streams[stream]).open_shards());
+            self.put_one(stream, shard);
+        }
+    }
+
+    /// Puts a record into each open shard.
+    pub(super) fn trickle(&mut self) {
+        for stream in 0..self.world.streams.len() {
+            let open = lock(&self.world.streams[stream]).open_shards();
+            open.into_iter().for_each(|shard| self.put_one(stream, shard));
+        }
+    }
+
+    fn put_one(&mut self, stream: usize, shard: u64) {
+        let user_records = if self.world.plan.has(Setting::Aggregates) { 1 + self.rng.index(3) } else { 1 };
+        let records = lock(&self.world.streams[stream]).put(shard, user_records, &mut self.rng);
+        records.into_iter().for_each(|record| self.world.oracle().put(record));
+    }
+
+    /// Lets this many milliseconds pass. Fails at the first violation.
+    pub(super) fn pass(&mut self, time: u64) {
+        let clock = self.world.clock.clone();
+        let until = clock.millis() + time;
+        while clock.millis() < until {
+            let step = (1 + self.rng.below(STEP)).min(until - clock.millis());
+            clock.advance(step);
+            self.world.network.deliver();
+            let first = self.rng.index(self.nodes.len().max(1));
+            self.nodes.rotate_left(first);
+            for node in self.nodes.iter_mut().chain(self.leaving.iter_mut().map(|(node, _)| node)) {
+                node.host.step(step, clock.millis());
+                self.last_alive = Some(clock.millis());
+            }
+        }
+        let violation = self.world.oracle().violation();
+        assert!(violation.is_none(), "{}", violation.unwrap_or_default());
+        assert!(!self.nodes.iter().any(|node| node.task.is_finished()), "panic: a pipeline has panicked");
+        self.leaving.retain_mut(|(node, ends_at)| match ends_at {
+            Some(at) => until < *at,
+            None if node.task.is_finished() => {
+                node.host.runtime.block_on(&mut node.task).expect("panic: a pipeline has panicked while it closed");
+                false
+            }
+            None => true,
+        });
+    }
+
+    pub(super) fn note(&self, what: &str) {
+        self.world.oracle().note(what);
+    }
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        self.world.oracle().print_log();
+    }
+}

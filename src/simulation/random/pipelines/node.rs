@@ -1,0 +1,211 @@
+//! One simulated process. It runs the pipeline, and starts it again when it ends, as a supervisor would.
+
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering},
+};
+
+use futures::{StreamExt, future::join_all, stream::select_all};
+use kinesis_stream_support::Rng;
+use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
+
+use super::{
+    archive,
+    item::{Flow, STREAMS},
+    oracle::Place,
+    plain_sinks,
+    plan::{Setting, Sink},
+    position_sinks, source, steps,
+    world::World,
+};
+use crate::{
+    Closer, KinesisError, MemoryLeaseStore, Pauser, Seeker, StatsHandle, Subscription,
+    archive::Archive,
+    error::chain::Chain,
+    kinesis::Service,
+    lease::LeaseStore,
+    simulation::model::{harness::seconds, host::Host, network::NetworkedTable, scripted_service::ScriptedService},
+    state::context::{Identity, SubscriptionContext},
+    subscription::start::start,
+    util::mutex::lock,
+};
+
+/// How a process reaches one stream and its leases.
+pub(super) struct Link {
+    pub(super) service: Arc<ScriptedService>,
+    pub(super) table: Arc<NetworkedTable<MemoryLeaseStore>>,
+}
+
+/// The handles of one subscription.
+#[derive(Clone)]
+pub(super) struct Handles {
+    closer: Closer,
+    pub(super) stats: StatsHandle,
+    pub(super) seeker: Seeker,
+    pub(super) pauser: Pauser,
+}
+
+pub(super) struct Node {
+    pub(super) host: Host,
+    pub(super) program: Arc<Program>,
+    pub(super) task: JoinHandle<()>,
+}
+
+/// What a process runs. It has a link and, once it has subscribed, handles for each stream.
+pub(super) struct Program {
+    world: Arc<World>,
+    pub(super) owner: String,
+    pub(super) links: Vec<Link>,
+    handles: Mutex<Vec<Handles>>,
+    is_closing: AtomicBool,
+}
+
+impl Node {
+    /// Starts a process.
+    pub(super) fn start(world: &Arc<World>, leases: &Arc<MemoryLeaseStore>, owner: String, rng: &mut Rng) -> Self {
+        // The number of turns that the scheduler makes depends on the blocking thread, so no order may depend on it.
+        let mut builder = Builder::new_current_thread();
+        let host = Host::new(builder.max_blocking_threads(1).global_queue_interval(1), 950 + rng.below(101));
+        let entered = host.runtime.enter();
+        let lag = *rng.pick(&[1, 1, 20, 400]);
+        let links = world.streams.iter().map(|content| Link {
+            service: Arc::new(ScriptedService::new(&lock(content).kinesis)),
+            table: Arc::new(NetworkedTable::new(&world.network, leases, (seconds(10), lag), Rng(rng.below(u64::MAX)))),
+        });
+        let (world, links) = (Arc::clone(world), links.collect());
+        let program = Arc::new(Program { world, owner, links, handles: Mutex::default(), is_closing: false.into() });
+        drop(entered);
+        Self { task: host.runtime.spawn(Arc::clone(&program).supervise()), host, program }
+    }
+
+    /// Begins to close its subscriptions. Its task ends when the pipeline has.
+    pub(super) fn close(&self) {
+        self.program.is_closing.store(true, Ordering::Relaxed);
+        for Handles { closer, .. } in self.program.handles() {
+            drop(self.host.runtime.spawn(async move { closer.close().await }));
+        }
+    }
+
+    /// Ends its faults and pauses.
+    pub(super) fn heal(&mut self) {
+        self.host.heal();
+        for link in &self.program.links {
+            link.service.script.heal();
+            link.table.heal();
+        }
+        let _entered = self.host.runtime.enter();
+        self.program.handles().iter().for_each(|handles| handles.pauser.resume());
+    }
+}
+
+impl Program {
+    pub(super) fn handles(&self) -> Vec<Handles> {
+        lock(&self.handles).clone()
+    }
+
+    fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Relaxed)
+    }
+
+    async fn supervise(self: Arc<Self>) {
+        while !self.is_closing() {
+            self.run().await;
+            sleep(seconds(1)).await;
+        }
+    }
+
+    async fn subscribe(&self, index: usize, archive: Option<&Archive>) -> Subscription {
+        loop {
+            let (_, settings) = source::settings(&self.world, index, archive).checked().unwrap();
+            let identity =
+                Identity { consumer: "test".into(), stream: STREAMS[index].into(), owner: self.owner.as_str().into() };
+            let Link { service, table } = &self.links[index];
+            let (calls, store) = (Arc::clone(service) as Arc<dyn Service>, Arc::clone(table) as Arc<dyn LeaseStore>);
+            match start(SubscriptionContext::new(identity, settings, calls, store)).await {
+                Ok(subscription) => return subscription,
+                Err(error) => self.world.oracle().note(&format!("{} does not start: {error}", self.owner)),
+            }
+            sleep(seconds(1)).await;
+        }
+    }
+
+    /// Runs the pipeline to its end, and closes.
+    async fn run(&self) {
+        let world = &self.world;
+        let archive = matches!(world.plan.sink, Sink::Archive(_)).then(|| archive::open(world));
+        let (mut flows, mut handles) = (Vec::new(), Vec::new());
+        for index in 0..self.links.len() {
+            let subscription = self.subscribe(index, archive.as_ref()).await;
+            handles.push(Handles {
+                closer: subscription.closer(),
+                stats: subscription.stats_handle(),
+                seeker: subscription.seeker(),
+                pauser: subscription.pauser(),
+            });
+            flows.push(source::flow(world, index, subscription));
+        }
+        lock(&self.handles).clone_from(&handles);
+        if self.is_closing() {
+            drop(flows);
+        } else {
+            let source = if flows.len() == 1 { flows.remove(0) } else { select_all(flows).boxed() };
+            let flow = (0..world.plan.steps.len()).fold(source, |flow, at| steps::apply(world, flow, at));
+            let result = self.sink(flow, archive.as_ref()).await;
+            self.judge_end(&result);
+        }
+        let closes: Vec<_> = handles.iter().map(|handles| handles.closer.close()).collect();
+        for (index, report) in join_all(closes).await.iter().enumerate() {
+            world.oracle().note(&format!("{}: {report}", self.owner));
+            if report.is_complete() {
+                self.judge_complete("the report is complete", index, true);
+                lock(&world.complete).insert(index);
+            }
+        }
+        lock(&self.handles).clear();
+    }
+
+    async fn sink(&self, flow: Flow, archive: Option<&Archive>) -> Result<(), KinesisError> {
+        let world = &self.world;
+        match world.plan.sink {
+            Sink::Acks(n) => plain_sinks::acks(world, flow, n).await,
+            Sink::Commits(batching) => plain_sinks::commits(world, flow, batching).await,
+            Sink::Process { batching, in_order } => plain_sinks::process(world, flow, batching, in_order).await,
+            Sink::Sets { by_watermark } => {
+                let stats: Vec<_> = self.handles().into_iter().map(|handles| handles.stats).collect();
+                plain_sinks::sets(world, flow, &stats, by_watermark).await
+            }
+            Sink::NamedFolds(folding) => plain_sinks::named_folds(world, flow, folding).await,
+            Sink::InOrder(recipe, batching) => position_sinks::in_order(world, flow, recipe, batching).await,
+            Sink::ByShard => position_sinks::by_shard(world, flow).await,
+            Sink::Folds(folding) => position_sinks::write_folds(world, flow, folding).await,
+            Sink::Archive(folding) => archive::write(archive.unwrap(), flow, folding).await,
+        }
+    }
+
+    /// Judges how the sink has ended. The errors of the source were judged there.
+    fn judge_end(&self, result: &Result<(), KinesisError>) {
+        let plan = &self.world.plan;
+        let is_backfill = plan.has(Setting::Bounded) && matches!(plan.sink, Sink::Archive(_));
+        match result {
+            Err(error @ KinesisError::Invalid { .. }) if !is_backfill => {
+                self.world.oracle().violate(format!("error: {}", Chain(error)));
+            }
+            Err(error) => self.world.oracle().note(&format!("{} ends: {error}", self.owner)),
+            Ok(()) if self.is_closing() => {}
+            Ok(()) if is_backfill => self.judge_complete("the write is `Ok`", 0, false),
+            Ok(()) if plan.has(Setting::Bounded) => {}
+            Ok(()) => self.world.oracle().violate(format!("error: the pipeline of {} ends by itself", self.owner)),
+        }
+    }
+
+    /// Checks a claim that a bounded read of this stream has left nothing for the sink, or also for the second sinks.
+    fn judge_complete(&self, claim: &str, stream: usize, with_tees: bool) {
+        let mut missing = self.world.missing(u64::MAX);
+        missing.retain(|(item, place)| item.record.stream == stream && (with_tees || *place == Place::Sink));
+        if let Some(first) = missing.first() {
+            self.world
+                .oracle()
+                .violate(format!("incomplete: {claim} without {} items, first {first:?}", missing.len()));
+        }
+    }
+}

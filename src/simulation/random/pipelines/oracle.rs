@@ -1,0 +1,126 @@
+//! Judges what the sinks hold against what was put.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+use super::{
+    item::{Item, RecordId},
+    plan::{Plan, Step},
+};
+use crate::{TooOld, simulation::model::clock::Clock};
+
+/// The `max_age` of a run that has one, in milliseconds.
+pub(super) const MAX_AGE: u64 = 20_000;
+
+/// Where an item belongs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Place {
+    Sink,
+    /// The second sink of the step with this index.
+    Tee(usize),
+}
+
+pub(super) struct Oracle {
+    plan: Plan,
+    clock: Clock,
+    /// What has yet to arrive, each with the time at which its record was put.
+    owed: BTreeMap<(Item, Place), u64>,
+    rows: BTreeSet<Item>,
+    /// The last row of each shard.
+    last: BTreeMap<(usize, u64), Item>,
+    /// The streams that a seek may have moved back.
+    sought: BTreeSet<usize>,
+    violation: Option<String>,
+    log: Vec<String>,
+}
+
+impl Oracle {
+    pub(super) fn new(plan: Plan, clock: Clock) -> Self {
+        let (owed, rows, last, sought) = Default::default();
+        Self { plan, clock, owed, rows, last, sought, violation: None, log: Vec::new() }
+    }
+
+    /// Notes a record, and what the steps will make of it.
+    pub(super) fn put(&mut self, record: RecordId) {
+        let (mut items, now) = (vec![Item::whole(record)], self.clock.millis());
+        for (at, step) in self.plan.steps.iter().enumerate() {
+            match *step {
+                Step::Split(most) => items = items.into_iter().flat_map(|item| item.parts(at, most)).collect(),
+                Step::Filter => items.retain(|item| item.is_kept(at)),
+                Step::Tee(_) | Step::TeeToSet(_) => {
+                    self.owed.extend(items.iter().map(|item| ((*item, Place::Tee(at)), now)));
+                }
+                _ => {}
+            }
+        }
+        self.owed.extend(items.into_iter().map(|item| ((item, Place::Sink), now)));
+    }
+
+    /// Notes rows that take effect.
+    pub(super) fn written(&mut self, place: Place, items: &[Item]) {
+        self.note(&format!("{place:?} stores {items:?}"));
+        for item in items {
+            self.owed.remove(&(*item, place));
+            if place != Place::Sink || self.sought.contains(&item.record.stream) {
+                continue;
+            }
+            if !self.rows.insert(*item) && self.plan.is_exactly_once() {
+                self.violate(format!("repeated: {item:?} is in the sink twice"));
+            }
+            let last = self.last.insert((item.record.stream, item.record.shard), *item);
+            if let Some(last) = last.filter(|last| last > item && self.plan.is_ordered()) {
+                self.violate(format!("disorder: {item:?} is written after {last:?}"));
+            }
+        }
+    }
+
+    /// Notes a dead letter, or an error that carries its record.
+    pub(super) fn given_up(&mut self, record: RecordId) {
+        self.note(&format!("{record:?} is given up"));
+        self.owed.retain(|(item, _), _| item.record != record);
+    }
+
+    pub(super) fn seeks(&mut self, stream: usize) {
+        self.sought.insert(stream);
+    }
+
+    /// What has yet to arrive of the records that were put before this time. A record that is skipped for its age
+    /// leaves no trace, so any record of that age may be one.
+    pub(super) fn missing(&self, before: u64) -> Vec<(Item, Place)> {
+        let skips = self.plan.source.too_old == Some(TooOld::Skip);
+        let is_owed = |put: u64| put < before && !(skips && put + MAX_AGE <= self.clock.millis());
+        self.owed.iter().filter(|(_, put)| is_owed(**put)).map(|(owed, _)| *owed).collect()
+    }
+
+    /// Keeps the first violation.
+    pub(super) fn violate(&mut self, what: String) {
+        self.note(&what);
+        self.violation.get_or_insert(what);
+    }
+
+    pub(super) fn violation(&self) -> Option<String> {
+        self.violation.clone()
+    }
+
+    pub(super) fn note(&mut self, what: &str) {
+        self.log.push(format!("{:>7} {what}", self.clock.millis()));
+    }
+
+    /// A hash of all that has happened.
+    pub(super) fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        self.log.hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// Prints as many of the last entries as `KINESIS_STREAM_LOG` says.
+    pub(super) fn print_log(&self) {
+        let entries = env::var("KINESIS_STREAM_LOG").map_or(0, |entries| entries.parse().unwrap());
+        for entry in &self.log[self.log.len().saturating_sub(entries)..] {
+            println!("{entry}");
+        }
+    }
+}

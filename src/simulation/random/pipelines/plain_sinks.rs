@@ -1,0 +1,196 @@
+//! The sinks that store no position to resume from, and so tolerate repeats.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::SystemTime,
+};
+
+use futures::{FutureExt, TryStreamExt};
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    item::{Flow, Item, Payload, items},
+    oracle::Place,
+    plan::{Batching, Folding},
+    position_sinks::folds,
+    steps::{batches, weight},
+    world::{Failure, World},
+};
+use crate::{
+    AckSet, Batch, BatchFailures, Delivery, KinesisError, StatsHandle, commit_all,
+    simulation::model::harness::millis,
+    util::{clock::millis_of, mutex::lock},
+};
+
+/// The length of a window, in milliseconds.
+const WINDOW: i64 = 3_000;
+
+/// Checks the size and the weight of a batch. Only one item, or one record that has to stay whole, may exceed them.
+pub(super) fn check_batch(world: &World, batch: &Batch<Payload>, limits: Batching) {
+    let items = items(batch);
+    let weight: usize = items.iter().copied().map(weight).sum();
+    let exceeds = items.len() > limits.size || limits.max_weight.is_some_and(|limit| weight > limit);
+    let is_alone = items.len() == 1 || world.plan.resumes() && items.iter().all(|item| item.record == items[0].record);
+    if items.is_empty() || exceeds && !is_alone {
+        world.oracle().violate(format!("bound: a batch holds {items:?}, which weigh {weight}"));
+    }
+}
+
+/// One of the ways in which a handler can say that its whole batch has failed.
+pub(super) fn answer(world: &World, failure: Failure) -> Result<BatchFailures, Failure> {
+    world.oracle().note(&format!("a batch fails: {failure}"));
+    if world.declares(failure) {
+        Ok(BatchFailures::unavailable(failure))
+    } else if world.below(2) == 0 {
+        Ok(BatchFailures::all(failure))
+    } else {
+        Err(failure)
+    }
+}
+
+pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(), KinesisError> {
+    let write = |delivery: Delivery<Payload>| {
+        async move {
+            match (world.insert(Place::Sink, items([&delivery])).await, world.below(8)) {
+                (Ok(()), 0) => drop(delivery.commit().await),
+                (Ok(()), 1) => delivery.into_parts().1.ack(),
+                (Ok(()), _) => delivery.ack(),
+                (Err(failure), _) if world.declares(failure) => delivery.unavailable(failure),
+                (Err(_), 0) => drop(delivery),
+                (Err(failure), _) => delivery.nack_because(failure),
+            }
+            Ok(())
+        }
+        .boxed()
+    };
+    flow.try_for_each_concurrent(n, write).await
+}
+
+pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) -> Result<(), KinesisError> {
+    let mut batches = batches(flow, batching);
+    while let Some(batch) = batches.try_next().await? {
+        check_batch(world, &batch, batching);
+        // The sink may take only the first rows.
+        let taken = if world.fails(6) { batch.len() / 2 } else { batch.len() };
+        match (world.insert(Place::Sink, items(batch.iter().take(taken))).await, world.below(6)) {
+            (Ok(()), 0) => drop(batch.commit_first(taken).await),
+            (Ok(()), 1) => drop(batch.commit_rejecting(|at, _| (at >= taken).then_some("refused")).await),
+            (Ok(()), 2) if taken == batch.len() => drop(commit_all(batch).await),
+            (Ok(()), 3) if taken == batch.len() => drop(batch.commit().await),
+            (Ok(()), 4) if taken == batch.len() => batch.ack(),
+            (Ok(()), _) => drop(batch.commit_except(|at, _| at >= taken).await),
+            (Err(failure), _) if world.declares(failure) => batch.unavailable(failure),
+            (Err(_), 0) => batch.nack_after(millis(700)),
+            (Err(_), 1) => batch.nack(),
+            (Err(failure), _) => batch.nack_because(failure),
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn process(
+    world: &Arc<World>,
+    flow: Flow,
+    batching: Batching,
+    in_order: bool,
+) -> Result<(), KinesisError> {
+    let done = Arc::new(Mutex::new(BTreeSet::new()));
+    let write = |batch: Arc<Batch<Payload>>| write_some(Arc::clone(world), batch, batching, Arc::clone(&done)).boxed();
+    let process = batches(flow, batching).process(3, write);
+    if in_order { process.in_order().await } else { process.await }
+}
+
+/// Writes a batch, except for single items that the sink refuses. `done` has the items that succeeded, by epoch.
+async fn write_some(
+    world: Arc<World>,
+    batch: Arc<Batch<Payload>>,
+    batching: Batching,
+    done: Arc<Mutex<BTreeSet<(u64, Item)>>>,
+) -> Result<BatchFailures, Failure> {
+    check_batch(&world, &batch, batching);
+    let (mut failures, mut taken) = (BatchFailures::none(), Vec::new());
+    for (at, delivery) in batch.iter().enumerate() {
+        if world.fails(100) {
+            failures.reject(at, Failure::Refused);
+        } else if world.fails(12) {
+            failures.retry(at, Failure::Refused);
+        } else {
+            taken.push((delivery.epoch(), delivery.payload().item));
+        }
+    }
+    if let Err(failure) = world.insert(Place::Sink, taken.iter().map(|(_, item)| *item).collect()).await {
+        return answer(&world, failure);
+    }
+    for (epoch, item) in taken {
+        if !lock(&done).insert((epoch, item)) && world.plan.only_the_sink_fails() && !world.has_had_an_outage() {
+            world.oracle().violate(format!("retried: {item:?} comes again, although only another part failed"));
+        }
+    }
+    Ok(failures)
+}
+
+/// Collects a set for each stream and window. `stats` has a handle for each stream.
+pub(super) async fn sets(
+    world: &Arc<World>,
+    mut flow: Flow,
+    stats: &[StatsHandle],
+    by_watermark: bool,
+) -> Result<(), KinesisError> {
+    let window = |time: SystemTime| millis_of(time) / WINDOW;
+    let mut windows = BTreeMap::<(usize, i64), (Vec<Item>, AckSet)>::new();
+    let mut has_ended = false;
+    while !has_ended {
+        let tick = Instant::now() + millis(1_000);
+        while !has_ended && let Ok(next) = timeout_at(tick, flow.try_next()).await {
+            let next = next?;
+            has_ended = next.is_none();
+            if let Some(delivery) = next {
+                let item = delivery.payload().item;
+                let (rows, acks) =
+                    windows.entry((item.record.stream, delivery.arrived_at().map_or(0, window))).or_default();
+                rows.push(item);
+                acks.insert(delivery);
+            }
+        }
+        let open: Vec<i64> = stats.iter().map(|stats| stats.snapshot().delivered_until.map_or(0, window)).collect();
+        let is_due = |(stream, at): &(usize, i64), (_, acks): &mut (Vec<Item>, AckSet)| {
+            has_ended || !by_watermark || *at < open[*stream] || acks.is_leaving()
+        };
+        let (mut rows, mut acks) = (Vec::new(), AckSet::new());
+        for (_, (more_rows, more_acks)) in windows.extract_if(.., is_due) {
+            rows.extend(more_rows);
+            acks.merge(more_acks);
+        }
+        if !acks.is_empty() {
+            settle(world, acks, world.insert(Place::Sink, rows).await).await;
+        }
+    }
+    Ok(())
+}
+
+/// Stores each fold as a file that is named after its position. A second file of that name would replace the first.
+pub(super) async fn named_folds(world: &Arc<World>, flow: Flow, folding: Folding) -> Result<(), KinesisError> {
+    let mut folds = folds(flow, folding);
+    while let Some(fold) = folds.try_next().await? {
+        let (stream, rows) = fold.value;
+        if !lock(&world.names).insert((stream, fold.position.to_string())) {
+            world.oracle().violate(format!("overwritten: two folds have the position {}", fold.position));
+        }
+        settle(world, fold.acks, world.insert(Place::Sink, rows).await).await;
+    }
+    Ok(())
+}
+
+/// Settles a set as its write went, in any of the ways.
+pub(super) async fn settle(world: &World, acks: AckSet, written: Result<(), Failure>) {
+    if let Err(failure) = written {
+        world.oracle().note(&format!("a set is given back: {failure}"));
+    }
+    match (written, world.below(4)) {
+        (Ok(()), 0) => drop(acks.commit().await),
+        (Ok(()), _) => acks.ack(),
+        (Err(_), 0) => drop(acks),
+        (Err(failure), _) => acks.nack_because(failure),
+    }
+}

@@ -1,0 +1,319 @@
+//! What a seed draws: the pipeline, its settings, and the kinds of faults. All processes of a run share it.
+
+use kinesis_stream_support::Rng;
+
+use super::item::MOST_STEPS;
+use crate::TooOld;
+
+#[derive(Clone, Debug)]
+pub(super) struct Plan {
+    pub(super) steps: Vec<Step>,
+    pub(super) sink: Sink,
+    pub(super) source: Source,
+    pub(super) weather: Weather,
+}
+
+/// A step between the source and the sink. Times are in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// `split_each`, into at most this many parts.
+    Split(u64),
+    Filter,
+    /// A lookup on `n` items at once, which now and then takes `slow`.
+    Unordered {
+        n: usize,
+        slow: u64,
+    },
+    Buffered {
+        n: usize,
+        slow: u64,
+    },
+    /// A lookup under `buffer_by` or its like, which fails now and then if it `fails`.
+    BufferBy {
+        queue: Queue,
+        n: usize,
+        fails: bool,
+    },
+    /// The `chunks` of `futures`, which waits until a chunk is full.
+    Chunks(usize),
+    ChunksTimeout(usize),
+    Batches(Batching),
+    Resequence,
+    /// Settles one item in so many like this.
+    Fail(Verdict, u64),
+    /// A second part goes to a second sink, which settles each one in a task, within this time.
+    Tee(u64),
+    /// The same, but the second sink collects an `AckSet` for this time.
+    TeeToSet(u64),
+    /// Another task polls the steps above, and sends over a channel of this size.
+    Channel(usize),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Queue {
+    Item,
+    Key,
+    Shard,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Nack,
+    NackAfter,
+    Unavailable,
+    Drop,
+    Reject,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Batching {
+    pub(super) size: usize,
+    pub(super) max_weight: Option<usize>,
+    pub(super) group_by: Option<GroupBy>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum GroupBy {
+    /// All parts of a record have one key.
+    Record,
+    Part,
+}
+
+/// When a fold closes: after this many items, or milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Folding {
+    pub(super) items: usize,
+    pub(super) wait: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sink {
+    /// Writes and settles each delivery, this many at once.
+    Acks(usize),
+    /// Writes each batch, and settles it in any of the ways.
+    Commits(Batching),
+    Process {
+        batching: Batching,
+        in_order: bool,
+    },
+    /// Collects an `AckSet` for each window of arrival times, which goes out by the watermark or by a timer.
+    Sets {
+        by_watermark: bool,
+    },
+    /// Stores each fold under its position.
+    NamedFolds(Folding),
+    /// `in_order` into the table.
+    InOrder(Recipe, Batching),
+    /// `buffer_by_shard` into the table.
+    ByShard,
+    /// `fold_by_shard` into the table.
+    Folds(Folding),
+    Archive(Folding),
+}
+
+/// What a transaction does with a batch that has no position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recipe {
+    /// Acknowledges it unwritten, as programs do that follow an earlier `docs/exactly-once.md`.
+    Old,
+    /// Writes its rows.
+    New,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Source {
+    pub(super) streams: usize,
+    pub(super) max_in_flight: usize,
+    pub(super) max_attempts: Option<u32>,
+    pub(super) letters: Letters,
+    pub(super) too_old: Option<TooOld>,
+    pub(super) options: Vec<Setting>,
+}
+
+/// Where records go that are given up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Letters {
+    Stream,
+    Function,
+    /// Into errors that a filter takes out.
+    FilteredErrors,
+    /// Into errors that reach the sink.
+    Errors,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Setting {
+    FanOut,
+    Bounded,
+    Aggregates,
+    PauseOnOutage,
+    AckOnDrop,
+}
+
+/// What happens besides the failures of single steps and writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Weather {
+    /// One process runs undisturbed, while shards split and merge.
+    Calm,
+    Faults,
+    FaultsAndSeeks,
+}
+
+impl Plan {
+    pub(super) fn draw(rng: &mut Rng) -> Self {
+        loop {
+            let source = Source::draw(rng);
+            let plan = Self {
+                steps: (0..rng.index(MOST_STEPS + 1)).map(|_| Step::draw(rng, source.max_in_flight)).collect(),
+                sink: Sink::draw(rng, source.max_in_flight),
+                source,
+                weather: *rng.pick(&[
+                    Weather::Calm,
+                    Weather::Faults,
+                    Weather::Faults,
+                    Weather::Faults,
+                    Weather::FaultsAndSeeks,
+                ]),
+            };
+            if plan.is_meant() {
+                return plan;
+            }
+        }
+    }
+
+    /// Whether the library promises anything for this pipeline.
+    fn is_meant(&self) -> bool {
+        let fits_sink = match self.sink {
+            Sink::Archive(_) => self.source.streams == 1,
+            Sink::ByShard => !self.any(|step| matches!(step, Step::Split(_) | Step::Tee(_) | Step::TeeToSet(_))),
+            Sink::InOrder(Recipe::Old, batching) => batching.group_by != Some(GroupBy::Part),
+            _ => true,
+        };
+        // A chunk that is not full hangs behind whatever stops the traffic until its items are settled.
+        let stops_traffic = self.source.max_in_flight < 40
+            || self.has(Setting::PauseOnOutage)
+            || self.sink == Sink::ByShard
+            || self.any(|step| matches!(step, Step::BufferBy { .. } | Step::Fail(Verdict::Unavailable, _)));
+        // A step that holds items drops them when the pipeline ends at an error.
+        let drops = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::ByShard)
+            || self.any(|step| match step {
+                Step::Fail(verdict, _) => verdict == Verdict::Drop,
+                _ => !matches!(step, Step::Split(_) | Step::Filter | Step::Resequence),
+            });
+        let parts: u64 = self.steps.iter().map(|step| if let Step::Split(most) = step { *most } else { 1 }).product();
+        fits_sink && parts <= 30 && !(self.needs_traffic() && stops_traffic || self.has(Setting::AckOnDrop) && drops)
+    }
+
+    pub(super) fn has(&self, setting: Setting) -> bool {
+        self.source.options.contains(&setting)
+    }
+
+    fn any(&self, is_so: impl Fn(Step) -> bool) -> bool {
+        self.steps.iter().copied().any(is_so)
+    }
+
+    /// Whether items move on only when later ones come.
+    pub(super) fn needs_traffic(&self) -> bool {
+        self.any(|step| matches!(step, Step::Chunks(_)))
+    }
+
+    /// Whether the sink says where a shard resumes.
+    pub(super) fn resumes(&self) -> bool {
+        matches!(self.sink, Sink::InOrder(..) | Sink::ByShard | Sink::Folds(_) | Sink::Archive(_))
+    }
+
+    /// Whether the sink gets each item once.
+    pub(super) fn is_exactly_once(&self) -> bool {
+        let has_several_keys = matches!(self.sink, Sink::InOrder(_, Batching { group_by: Some(GroupBy::Part), .. }))
+            && self.any(|step| matches!(step, Step::Split(_)));
+        self.resumes() && !has_several_keys
+    }
+
+    /// Whether the sink gets the items of a shard in their order.
+    pub(super) fn is_ordered(&self) -> bool {
+        self.is_exactly_once() && !matches!(self.sink, Sink::Folds(_))
+    }
+
+    /// Whether nothing but the sink gives an item back.
+    pub(super) fn only_the_sink_fails(&self) -> bool {
+        let fails = |step| {
+            matches!(step, Step::Fail(..) | Step::Tee(_) | Step::TeeToSet(_) | Step::BufferBy { fails: true, .. })
+        };
+        self.weather == Weather::Calm && !self.any(fails)
+    }
+}
+
+impl Source {
+    fn draw(rng: &mut Rng) -> Self {
+        let letters = *rng.pick(&[Letters::Stream, Letters::Function, Letters::FilteredErrors, Letters::Errors]);
+        let old =
+            if matches!(letters, Letters::Stream | Letters::Function) { TooOld::DeadLetter } else { TooOld::Skip };
+        let odds = [
+            (Setting::FanOut, 5),
+            (Setting::Bounded, 5),
+            (Setting::Aggregates, 4),
+            (Setting::PauseOnOutage, 5),
+            (Setting::AckOnDrop, 5),
+        ];
+        Self {
+            streams: 1 + usize::from(rng.one_in(5)),
+            max_in_flight: *rng.pick(&[4, 12, 40, 10_000]),
+            max_attempts: *rng.pick(&[None, None, None, None, Some(1), Some(3)]),
+            letters,
+            too_old: rng.one_in(10).then_some(old),
+            options: odds.into_iter().filter(|(_, odds)| rng.one_in(*odds)).map(|(setting, _)| setting).collect(),
+        }
+    }
+}
+
+impl Step {
+    fn draw(rng: &mut Rng, max_in_flight: usize) -> Self {
+        let (n, slow) = (*rng.pick(&[2, 8, 64]), *rng.pick(&[300, 1_500, 5_000]));
+        let verdicts = [Verdict::Nack, Verdict::NackAfter, Verdict::Unavailable, Verdict::Drop, Verdict::Reject];
+        match rng.below(22) {
+            0..5 => Self::Split(*rng.pick(&[2, 3, 9])),
+            5 => Self::Filter,
+            6..9 => Self::Unordered { n, slow },
+            9 => Self::Buffered { n, slow },
+            10 => {
+                Self::BufferBy { queue: *rng.pick(&[Queue::Item, Queue::Key, Queue::Shard]), n, fails: rng.one_in(2) }
+            }
+            11 => Self::Chunks(2 + rng.index(6)),
+            12 => Self::ChunksTimeout(n),
+            13 => Self::Batches(Batching::draw(rng, max_in_flight)),
+            14 => Self::Resequence,
+            15..19 => Self::Fail(*rng.pick(&verdicts), *rng.pick(&[6, 25])),
+            19 => Self::Tee(slow.min(4_000)),
+            20 => Self::TeeToSet(slow.min(4_000)),
+            _ => Self::Channel(n),
+        }
+    }
+}
+
+impl Batching {
+    fn draw(rng: &mut Rng, max_in_flight: usize) -> Self {
+        Self {
+            size: (max_in_flight / 2).min(*rng.pick(&[1, 3, 5, 20])),
+            max_weight: rng.one_in(4).then(|| 2 + rng.index(10)),
+            group_by: *rng.pick(&[None, None, None, Some(GroupBy::Record), Some(GroupBy::Part)]),
+        }
+    }
+}
+
+impl Sink {
+    fn draw(rng: &mut Rng, max_in_flight: usize) -> Self {
+        let batching = Batching::draw(rng, max_in_flight);
+        let folding = Folding { items: *rng.pick(&[1, 4, 15, 1_000]), wait: *rng.pick(&[300, 2_000, 8_000]) };
+        match rng.below(18) {
+            0 => Self::Acks(*rng.pick(&[1, 8])),
+            1 => Self::Commits(batching),
+            2..4 => Self::Process { batching, in_order: rng.one_in(3) },
+            4 => Self::Sets { by_watermark: !rng.one_in(3) },
+            5 => Self::NamedFolds(folding),
+            6..11 => Self::InOrder(*rng.pick(&[Recipe::Old, Recipe::New]), batching),
+            11..13 => Self::ByShard,
+            13..15 => Self::Folds(folding),
+            _ => Self::Archive(folding),
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The sinks that write rows and their position to the [table](super::table) in one transaction.
+
+use std::{convert::Infallible, sync::Arc};
+
+use futures::{FutureExt, StreamExt, TryStreamExt, stream::BoxStream};
+
+use super::{
+    item::{Flow, Item, Payload, items},
+    plain_sinks::{answer, check_batch, settle},
+    plan::{Batching, Folding, Recipe},
+    steps::batches,
+    table::write_upto,
+    world::{Failure, World},
+};
+use crate::{
+    Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError, simulation::model::harness::millis,
+};
+
+/// The stream of a fold, and its items.
+type Rows = (usize, Vec<Item>);
+
+pub(super) async fn in_order(
+    world: &Arc<World>,
+    flow: Flow,
+    recipe: Recipe,
+    batching: Batching,
+) -> Result<(), KinesisError> {
+    let write = |batch: Arc<Batch<Payload>>| {
+        async move {
+            check_batch(world, &batch, batching);
+            match write_batch(world, &batch, recipe).await {
+                Ok(()) => Ok(BatchFailures::none()),
+                Err(failure) => answer(world, failure),
+            }
+        }
+        .boxed()
+    };
+    batches(flow, batching).process(3, write).in_order().await
+}
+
+async fn write_batch(world: &Arc<World>, batch: &Batch<Payload>, recipe: Recipe) -> Result<(), Failure> {
+    let (first, to) = (&batch.deliveries()[0], batch.sink_positions().pop());
+    let (shard, epoch) = match (recipe, &to) {
+        (Recipe::Old, None) => {
+            world.oracle().note(&format!("{:?} have no position", items(batch)));
+            return Ok(());
+        }
+        (Recipe::Old, Some(to)) => (to.shard(), to.epoch()),
+        (Recipe::New, _) => (first.shard(), first.epoch()),
+    };
+    let transaction = world.table.begin((first.payload().item.record.stream, shard.clone()), epoch)?;
+    let rows = items(batch.not_in_sink(transaction.stored.as_ref()));
+    if rows.is_empty() {
+        return Ok(());
+    }
+    transaction.commit(world, rows, to).await
+}
+
+pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), KinesisError> {
+    let write = |delivery: Delivery<Payload>| {
+        async move {
+            let item = delivery.payload().item;
+            match write_upto(world, item.record.stream, vec![item], delivery.sink_position()).await {
+                Ok(()) => delivery.ack(),
+                Err(failure) if world.declares(failure) => delivery.unavailable(failure),
+                Err(failure) => delivery.nack_because(failure),
+            }
+            Ok(())
+        }
+        .boxed()
+    };
+    flow.buffer_by_shard(3, write).try_collect().await
+}
+
+pub(super) fn folds(flow: Flow, folding: Folding) -> BoxStream<'static, Result<Folded<Rows>, KinesisError>> {
+    let add = |(_, rows): &mut Rows, delivery: &Delivery<Payload>| {
+        rows.push(delivery.payload().item);
+        Ok::<_, Infallible>(1)
+    };
+    let folds = flow.fold_by_shard(|first| (first.payload().item.record.stream, Vec::new()), add);
+    folds.max_weight(folding.items).max_wait(millis(folding.wait)).boxed()
+}
+
+pub(super) async fn write_folds(world: &Arc<World>, flow: Flow, folding: Folding) -> Result<(), KinesisError> {
+    let mut folds = folds(flow, folding);
+    while let Some(Folded { value: (stream, rows), acks, position, .. }) = folds.try_next().await? {
+        if !acks.is_superseded() {
+            settle(world, acks, write_upto(world, stream, rows, position).await).await;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,181 @@
+//! The steps between the source and the sink.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    sync::Arc,
+};
+
+use futures::{
+    FutureExt, StreamExt, TryStreamExt,
+    channel::mpsc,
+    future::{BoxFuture, ready},
+    stream,
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    item::{Flow, Item, Payload, generation, items},
+    oracle::Place,
+    plan::{Batching, GroupBy, Queue, Step, Verdict},
+    world::World,
+};
+use crate::{
+    AckSet, Batches, ChunkStreamExt, Delivery, DeliveryStreamExt, KinesisError, simulation::model::harness::millis,
+};
+
+/// Puts the step with this index behind a flow.
+pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
+    let world = Arc::clone(world);
+    match world.plan.steps[at] {
+        Step::Split(most) => {
+            let split = move |whole: &Payload| {
+                let parts = whole.item.parts(at, most).map(|item| Payload { item, held: Arc::clone(&whole.held) });
+                Ok::<_, Infallible>(parts.collect::<Vec<_>>())
+            };
+            flow.split_each(split).boxed()
+        }
+        Step::Filter => flow.filter_acking(move |delivery| delivery.payload().item.is_kept(at)).boxed(),
+        Step::Unordered { n, slow } => {
+            flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffer_unordered(n).boxed()
+        }
+        Step::Buffered { n, slow } => {
+            flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffered(n).boxed()
+        }
+        Step::BufferBy { queue, n, fails } => buffer_by(world, flow, (queue, n), fails),
+        Step::Chunks(n) => flow.chunks(n).flat_map(stream::iter).boxed(),
+        Step::ChunksTimeout(n) => flow.chunks_timeout(n, millis(400)).flat_map(stream::iter).boxed(),
+        Step::Batches(batching) => {
+            batches(flow, batching).map_ok(|batch| stream::iter(batch).map(Ok::<_, KinesisError>)).try_flatten().boxed()
+        }
+        Step::Resequence => resequence(world, flow),
+        Step::Fail(verdict, odds) => {
+            flow.try_filter_map(move |delivery| ready(Ok(fail(&world, delivery, verdict, odds)))).boxed()
+        }
+        Step::Tee(within) => {
+            tee(flow, move |part| drop(tokio::spawn(write_part(Arc::clone(&world), at, within, part))))
+        }
+        Step::TeeToSet(period) => {
+            let (sender, parts) = mpsc::unbounded();
+            drop(tokio::spawn(write_sets(world, at, period, parts)));
+            tee(flow, move |part| sender.unbounded_send(part).unwrap())
+        }
+        Step::Channel(size) => {
+            let (sender, receiver) = mpsc::channel(size);
+            drop(tokio::spawn(flow.map(Ok).forward(sender)));
+            receiver.boxed()
+        }
+    }
+}
+
+/// The weight of an item in a batch.
+pub(super) fn weight(item: Item) -> usize {
+    1 + usize::try_from(item.hash(10, 3)).unwrap()
+}
+
+pub(super) fn batches(flow: Flow, batching: Batching) -> Batches<Flow, Payload, KinesisError> {
+    let mut batches = flow.batches(batching.size).unwrap();
+    if let Some(limit) = batching.max_weight {
+        batches = batches.max_weight(limit, |delivery| weight(delivery.payload().item));
+    }
+    match batching.group_by {
+        Some(GroupBy::Record) => {
+            batches.group_by(3, |delivery| Item::whole(delivery.payload().item.record).hash(11, 2))
+        }
+        Some(GroupBy::Part) => batches.group_by(3, |delivery| delivery.payload().item.hash(11, 4)),
+        None => batches,
+    }
+}
+
+fn delay<T: Send + 'static>(world: Arc<World>, slow: u64, value: T) -> BoxFuture<'static, T> {
+    async move {
+        world.dawdle(slow).await;
+        value
+    }
+    .boxed()
+}
+
+/// Passes a delivery on, or once in `odds` times settles it.
+fn fail(world: &World, delivery: Delivery<Payload>, verdict: Verdict, odds: u64) -> Option<Delivery<Payload>> {
+    if !world.fails(odds) {
+        return Some(delivery);
+    }
+    world.oracle().note(&format!("a step settles {:?}: {verdict:?}", delivery.payload().item));
+    match verdict {
+        Verdict::Nack => delivery.nack(),
+        Verdict::NackAfter => delivery.nack_after(millis(world.below(5_000))),
+        Verdict::Unavailable => delivery.unavailable("the lookup is down"),
+        Verdict::Drop => drop(delivery),
+        Verdict::Reject => delivery.reject("malformed"),
+    }
+    None
+}
+
+fn buffer_by(world: Arc<World>, flow: Flow, (queue, n): (Queue, usize), fails: bool) -> Flow {
+    let look_up = move |delivery: Delivery<Payload>| {
+        let world = Arc::clone(&world);
+        async move {
+            world.dawdle(1_000).await;
+            Ok::<_, KinesisError>(if fails { fail(&world, delivery, Verdict::Nack, 15) } else { Some(delivery) })
+        }
+        .boxed()
+    };
+    let results = match queue {
+        Queue::Item => flow.buffer_by(n, |delivery| delivery.payload().item.hash(12, 4), look_up),
+        Queue::Key => flow.buffer_by_key(n, look_up),
+        Queue::Shard => flow.buffer_by_shard(n, look_up),
+    };
+    results.try_filter_map(|passed| ready(Ok(passed))).boxed()
+}
+
+/// Resequences, and checks that the records of a generation first pass in the order of their shard.
+fn resequence(world: Arc<World>, flow: Flow) -> Flow {
+    let mut passed = BTreeMap::<_, BTreeSet<_>>::new();
+    let check = move |delivery: &Delivery<Payload>| {
+        let (record, passed) = (delivery.payload().item.record, passed.entry(generation(delivery)).or_default());
+        if passed.insert(record) && passed.last() != Some(&record) && delivery.lease().is_held() {
+            world.oracle().violate(format!("disorder: {record:?} passes `resequence` after {:?}", passed.last()));
+        }
+    };
+    // The library has no `resequence` yet.
+    drop(check);
+    flow
+}
+
+/// Makes two parts of each delivery, and hands the second one to `aside`.
+fn tee(flow: Flow, aside: impl Fn(Delivery<Payload>) + Send + 'static) -> Flow {
+    let split = move |delivery: Delivery<Payload>| {
+        let mut parts = delivery.split(|payload| [payload.clone(), payload]);
+        aside(parts.remove(1));
+        parts.remove(0)
+    };
+    flow.map_ok(split).boxed()
+}
+
+async fn write_part(world: Arc<World>, at: usize, within: u64, part: Delivery<Payload>) {
+    world.dawdle(within).await;
+    match world.insert(Place::Tee(at), items([&part])).await {
+        Ok(()) => part.ack(),
+        Err(failure) => {
+            world.oracle().note(&format!("the second sink gives {:?} back", part.payload().item));
+            part.nack_because(failure);
+        }
+    }
+}
+
+async fn write_sets(world: Arc<World>, at: usize, period: u64, mut parts: mpsc::UnboundedReceiver<Delivery<Payload>>) {
+    while let Some(first) = parts.next().await {
+        let (due, mut rows, mut acks) = (Instant::now() + millis(period), items([&first]), AckSet::from_iter([first]));
+        while let Ok(Some(part)) = timeout_at(due, parts.next()).await {
+            rows.push(part.payload().item);
+            acks.insert(part);
+        }
+        if world.fails(5) {
+            world.oracle().note(&format!("the second sink gives the set {rows:?} back"));
+            acks.nack();
+        } else {
+            world.oracle().written(Place::Tee(at), &rows);
+            acks.ack();
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! A sink with transactions, as in `docs/exactly-once.md`: for each shard an epoch and a position.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+use super::{
+    item::{Item, shards},
+    oracle::Place,
+    world::{Failure, World},
+};
+use crate::{
+    SinkClaim,
+    types::{id::ShardId, sink_position::SinkPosition},
+    util::mutex::lock,
+};
+
+/// A stream and one of its shards.
+type Key = (usize, ShardId);
+
+#[derive(Default)]
+pub(super) struct Table(Mutex<BTreeMap<Key, (u64, Option<SinkPosition>)>>);
+
+impl Table {
+    /// Stores the epoch, unless the row holds a higher one. Returns what the row then holds.
+    pub(super) fn claim(&self, key: Key, epoch: u64) -> SinkClaim {
+        let mut shards = lock(&self.0);
+        let (held, position) = shards.entry(key).or_default();
+        *held = epoch.max(*held);
+        SinkClaim::new(*held, position.clone())
+    }
+
+    /// Reads the row of a shard, which has to hold this epoch.
+    pub(super) fn begin(&self, key: Key, epoch: u64) -> Result<Transaction, Failure> {
+        let (_, stored) = lock(&self.0).get(&key).filter(|row| row.0 == epoch).ok_or(Failure::Overtaken)?.clone();
+        Ok(Transaction { key, epoch, stored })
+    }
+}
+
+/// A transaction, which takes effect only if its row is still as it was read.
+pub(super) struct Transaction {
+    key: Key,
+    epoch: u64,
+    pub(super) stored: Option<SinkPosition>,
+}
+
+impl Transaction {
+    /// Writes the rows, and moves the position if there is one.
+    pub(super) async fn commit(
+        self,
+        world: &Arc<World>,
+        rows: Vec<Item>,
+        to: Option<SinkPosition>,
+    ) -> Result<(), Failure> {
+        let Self { key, epoch, stored } = self;
+        let shards = shards(&rows);
+        let commit = move |world: &World| {
+            let mut shards = lock(&world.table.0);
+            let row = shards.get_mut(&key).filter(|row| row.0 == epoch && row.1 == stored).ok_or(Failure::Overtaken)?;
+            world.oracle().written(Place::Sink, &rows);
+            if let Some(to) = to {
+                world.oracle().note(&format!("the position is {to}"));
+                row.1 = Some(to);
+            }
+            Ok(())
+        };
+        world.call(shards, commit).await
+    }
+}
+
+/// Writes rows that lie before one position, unless the sink covers that.
+pub(super) async fn write_upto(
+    world: &Arc<World>,
+    stream: usize,
+    rows: Vec<Item>,
+    to: SinkPosition,
+) -> Result<(), Failure> {
+    let transaction = world.table.begin((stream, to.shard().clone()), to.epoch())?;
+    if transaction.stored.as_ref().is_some_and(|stored| stored.covers(&to)) {
+        return Ok(());
+    }
+    transaction.commit(world, rows, Some(to)).await
+}

@@ -1,0 +1,161 @@
+//! What the processes of a run share: the streams, the way to the sinks, chance, and the oracle.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use kinesis_stream_support::Rng;
+use tokio::{
+    sync::oneshot,
+    time::{sleep, timeout},
+};
+
+use super::{
+    archive::Bucket,
+    content::Content,
+    item::{Item, shards},
+    oracle::{Oracle, Place},
+    plan::{Plan, Setting, Weather},
+    table::Table,
+};
+use crate::{
+    simulation::model::{clock::Clock, harness::millis, network::Network},
+    util::mutex::lock,
+};
+
+/// Where a bounded read stops, in milliseconds of the outer clock.
+pub(super) const STOP: u64 = 20_000;
+
+/// Why a call on a sink fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("the sink is down")]
+    Down,
+    #[error("the sink refuses the write")]
+    Refused,
+    #[error("no response")]
+    NoResponse,
+    #[error("another transaction came first")]
+    Overtaken,
+}
+
+pub(super) struct World {
+    pub(super) plan: Plan,
+    pub(super) clock: Clock,
+    pub(super) network: Arc<Network>,
+    pub(super) streams: Vec<Mutex<Content>>,
+    pub(super) table: Table,
+    pub(super) bucket: Bucket,
+    /// The streams and positions of the folds that were stored under their names.
+    pub(super) names: Mutex<BTreeSet<(usize, String)>>,
+    /// The streams whose bounded read was reported as complete.
+    pub(super) complete: Mutex<BTreeSet<usize>>,
+    /// The sink is down until this time.
+    pub(super) down_until: AtomicU64,
+    /// The sink refuses the rows of the shards with these numbers, but answers their claims.
+    pub(super) full: Mutex<Vec<u64>>,
+    pub(super) faults_are_over: AtomicBool,
+    oracle: Mutex<Oracle>,
+    rng: Mutex<Rng>,
+}
+
+impl World {
+    pub(super) fn new(plan: Plan, rng: &mut Rng) -> Arc<Self> {
+        let clock = Clock::driven();
+        Arc::new(Self {
+            network: Arc::new(Network::new(clock.clone())),
+            streams: (0..plan.source.streams).map(|stream| Mutex::new(Content::new(stream, &clock, rng))).collect(),
+            table: Table::default(),
+            bucket: Bucket::default(),
+            names: Mutex::default(),
+            complete: Mutex::default(),
+            down_until: AtomicU64::new(0),
+            full: Mutex::default(),
+            faults_are_over: AtomicBool::new(false),
+            oracle: Mutex::new(Oracle::new(plan.clone(), clock.clone())),
+            rng: Mutex::new(Rng(rng.below(u64::MAX))),
+            plan,
+            clock,
+        })
+    }
+
+    pub(super) fn oracle(&self) -> MutexGuard<'_, Oracle> {
+        lock(&self.oracle)
+    }
+
+    pub(super) fn below(&self, end: u64) -> u64 {
+        lock(&self.rng).below(end)
+    }
+
+    /// True once in `times` calls, until the faults are over.
+    pub(super) fn fails(&self, times: u64) -> bool {
+        !self.faults_are_over.load(Ordering::Relaxed) && self.below(times) == 0
+    }
+
+    /// Takes a few milliseconds, and now and then `slow`.
+    pub(super) async fn dawdle(&self, slow: u64) {
+        sleep(millis(if self.fails(15) { slow } else { self.below(20) })).await;
+    }
+
+    /// What has yet to arrive of the records that were put before this time, and that are to be read.
+    pub(super) fn missing(&self, before: u64) -> Vec<(Item, Place)> {
+        for stream in &self.streams {
+            let letters = lock(stream).collect_letters();
+            letters.into_iter().for_each(|record| self.oracle().given_up(record));
+        }
+        self.oracle().missing(if self.plan.has(Setting::Bounded) { before.min(STOP) } else { before })
+    }
+
+    /// Whether the sink was ever down.
+    pub(super) fn has_had_an_outage(&self) -> bool {
+        self.down_until.load(Ordering::Relaxed) > 0
+    }
+
+    /// Fails if the sink is down, and now and then by chance.
+    fn admit(&self, shards: &[u64]) -> Result<(), Failure> {
+        let is_full = lock(&self.full).iter().any(|shard| shards.contains(shard));
+        if is_full || self.clock.millis() < self.down_until.load(Ordering::Relaxed) {
+            return Err(Failure::Down);
+        }
+        if self.fails(25) { Err(Failure::Refused) } else { Ok(()) }
+    }
+
+    /// A call on a sink, with rows of these shards. It may take effect without a response, also long after its caller
+    /// has given up or died.
+    pub(super) async fn call<T: Send + 'static>(
+        self: &Arc<Self>,
+        shards: Vec<u64>,
+        act: impl FnOnce(&Self) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        self.dawdle(500).await;
+        self.admit(&shards)?;
+        let is_rough = self.plan.weather != Weather::Calm;
+        let lag = if is_rough && self.fails(15) { self.below(15_000) } else { 0 };
+        let (world, (respond, response)) = (Arc::downgrade(self), oneshot::channel());
+        self.network.send(lag, move |_| drop(respond.send(act(&world.upgrade().unwrap()))));
+        let patience = millis(if self.below(2) == 0 { 2_000 } else { 20_000 });
+        match timeout(patience, response).await {
+            Ok(Ok(answer)) if !(is_rough && self.fails(20)) => answer,
+            _ => Err(Failure::NoResponse),
+        }
+    }
+
+    /// Writes to a sink that tolerates repeats.
+    pub(super) async fn insert(self: &Arc<Self>, place: Place, items: Vec<Item>) -> Result<(), Failure> {
+        let shards = shards(&items);
+        let insert = move |world: &Self| {
+            world.oracle().written(place, &items);
+            Ok(())
+        };
+        self.call(shards, insert).await
+    }
+
+    /// Whether a pipeline may answer a failure with `unavailable`. Its probes would not fill a chunk.
+    pub(super) fn declares(&self, failure: Failure) -> bool {
+        failure == Failure::Down && !self.plan.needs_traffic() && self.below(2) == 0
+    }
+}
