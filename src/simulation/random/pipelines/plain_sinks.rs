@@ -12,19 +12,22 @@ use tokio::time::{Instant, timeout_at};
 use super::{
     item::{Flow, Item, Payload, items},
     oracle::Place,
-    plan::{Batching, Folding},
+    plan::{Batching, Folding, Weather},
     position_sinks::folds,
     steps::{batches, weight},
     world::{Failure, World},
 };
 use crate::{
     AckSet, Batch, BatchFailures, Delivery, KinesisError, StatsHandle, commit_all,
-    simulation::model::harness::millis,
+    simulation::model::{harness::millis, kinesis::EPOCH},
     util::{clock::millis_of, mutex::lock},
 };
 
 /// The length of a window, in milliseconds.
 const WINDOW: i64 = 3_000;
+
+/// The items and the set of each stream and window.
+type Windows = BTreeMap<(usize, i64), (Vec<Item>, AckSet)>;
 
 /// Checks the size and the weight of a batch. Only one item, or one record that has to stay whole, may exceed them.
 pub(super) fn check_batch(world: &World, batch: &Batch<Payload>, limits: Batching) {
@@ -138,7 +141,7 @@ pub(super) async fn sets(
     by_watermark: bool,
 ) -> Result<(), KinesisError> {
     let window = |time: SystemTime| millis_of(time) / WINDOW;
-    let mut windows = BTreeMap::<(usize, i64), (Vec<Item>, AckSet)>::new();
+    let mut windows = Windows::new();
     let mut has_ended = false;
     while !has_ended {
         let tick = Instant::now() + millis(1_000);
@@ -153,20 +156,39 @@ pub(super) async fn sets(
                 acks.insert(delivery);
             }
         }
-        let open: Vec<i64> = stats.iter().map(|stats| stats.snapshot().delivered_until.map_or(0, window)).collect();
+        let watermarks: Vec<_> = stats.iter().map(|stats| stats.snapshot().acked_until).collect();
+        check_watermarks(world, &watermarks, &windows);
         let is_due = |(stream, at): &(usize, i64), (_, acks): &mut (Vec<Item>, AckSet)| {
-            has_ended || !by_watermark || *at < open[*stream] || acks.is_leaving()
+            has_ended || !by_watermark || *at < watermarks[*stream].map_or(0, window) || acks.is_leaving()
         };
         let (mut rows, mut acks) = (Vec::new(), AckSet::new());
         for (_, (more_rows, more_acks)) in windows.extract_if(.., is_due) {
             rows.extend(more_rows);
             acks.merge(more_acks);
         }
+        acks.remove_superseded();
         if !acks.is_empty() {
             settle(world, acks, world.insert(Place::Sink, rows).await).await;
         }
     }
     Ok(())
+}
+
+/// Checks that what arrived before the watermark of its stream is in the sink or in a window. A watermark speaks only
+/// for the shards of its process, so this takes a process that has them all.
+fn check_watermarks(world: &World, watermarks: &[Option<SystemTime>], windows: &Windows) {
+    for (stream, until) in watermarks.iter().enumerate() {
+        let Some(until) = until.filter(|_| world.plan.weather == Weather::Calm) else { continue };
+        let until = u64::try_from(millis_of(until) - EPOCH).unwrap_or_default();
+        let is_late = |(item, place): &(Item, Place)| {
+            item.record.stream == stream
+                && *place == Place::Sink
+                && !windows.values().any(|(rows, _)| rows.contains(item))
+        };
+        if let Some((item, _)) = world.missing(until).into_iter().find(is_late) {
+            world.oracle().violate(format!("watermark: it is at {until} ms without {item:?}"));
+        }
+    }
 }
 
 /// Stores each fold as a file that is named after its position. A second file of that name would replace the first.

@@ -137,9 +137,7 @@ fn resequence(world: Arc<World>, flow: Flow) -> Flow {
             world.oracle().violate(format!("disorder: {record:?} passes `resequence` after {:?}", passed.last()));
         }
     };
-    // The library has no `resequence` yet.
-    drop(check);
-    flow
+    flow.resequence().inspect_ok(check).boxed()
 }
 
 /// Makes two parts of each delivery, and hands the second one to `aside`.
