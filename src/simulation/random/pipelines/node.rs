@@ -14,7 +14,7 @@ use super::{
     item::{Flow, STREAMS},
     oracle::Place,
     plain_sinks,
-    plan::{Setting, Sink},
+    plan::{Setting, Sink, Weather},
     position_sinks, source, steps,
     world::World,
 };
@@ -63,9 +63,12 @@ pub(super) struct Program {
 impl Node {
     /// Starts a process.
     pub(super) fn start(world: &Arc<World>, leases: &Arc<MemoryLeaseStore>, owner: String, rng: &mut Rng) -> Self {
+        // Watermarks are judged in calm weather. They rest on the host's clock keeping pace with the service's.
+        let speed = 950 + rng.below(101);
+        let speed = if world.plan.weather == Weather::Calm { 1_000 } else { speed };
         // The number of turns that the scheduler makes depends on the blocking thread, so no order may depend on it.
         let mut builder = Builder::new_current_thread();
-        let host = Host::new(builder.max_blocking_threads(1).global_queue_interval(1), 950 + rng.below(101));
+        let host = Host::new(builder.max_blocking_threads(1).global_queue_interval(1), speed);
         let entered = host.runtime.enter();
         let lag = *rng.pick(&[1, 1, 20, 400]);
         let links = world.streams.iter().map(|content| Link {

@@ -56,7 +56,8 @@ pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(),
     let write = |delivery: Delivery<Payload>| {
         async move {
             match (world.insert(Place::Sink, items([&delivery])).await, world.below(8)) {
-                (Ok(()), 0) => drop(delivery.commit().await),
+                // The record is settled while its commit waits, so its payload must not count as held.
+                (Ok(()), 0) => drop(delivery.map(drop).commit().await),
                 (Ok(()), 1) => delivery.into_parts().1.ack(),
                 (Ok(()), _) => delivery.ack(),
                 (Err(failure), _) if world.declares(failure) => delivery.unavailable(failure),
