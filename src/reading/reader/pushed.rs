@@ -92,7 +92,8 @@ impl Reader {
     /// began (B8).
     fn note_heartbeat(&self, pushed: &Pushed, waited_since: Instant) {
         const LEAST_WAIT: Duration = Duration::from_millis(50);
-        let is_fresh = pushed.records.is_empty() && pushed.behind == 0 && waited_since.elapsed() >= LEAST_WAIT;
+        let is_idle = pushed.records.is_empty() && pushed.behind == 0 && pushed.continuation.is_some();
+        let is_fresh = is_idle && waited_since.elapsed() >= LEAST_WAIT;
         if let Some(time) = self.context.service_clock.at_least(waited_since).filter(|_| is_fresh) {
             self.shard.idle_at(self.opening.generation, time);
         }

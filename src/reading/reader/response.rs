@@ -116,7 +116,8 @@ impl Reader {
         if facts.behind != Some(Duration::ZERO) {
             return;
         }
-        if let Some(time) = facts.shows {
+        // After the end of a shard, the records of that time are in its children.
+        if let Some(time) = facts.shows.filter(|_| matches!(self.cursor, Cursor::At(_) | Cursor::Tip)) {
             self.shard.idle_at(self.opening.generation, time);
         }
         let told = self.told.filter(|_| facts.fill == Fill::Empty && !self.context.settings.sink_decides());

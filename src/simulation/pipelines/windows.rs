@@ -14,7 +14,8 @@ use super::steps::{Item, items, look_up};
 use crate::{
     AckSet, Delivery, DeliveryStreamExt, KinesisError, StatsHandle,
     simulation::{
-        model::harness::{Harness, horizon, millis, seconds},
+        model::harness::{Harness, horizon, millis, seconds, within},
+        shapes::modes,
         sinks::database::during,
     },
     util::mutex::lock,
@@ -123,4 +124,21 @@ async fn the_watermark_of_each_instance_returns_after_a_merge_whose_child_is_spl
     };
     let ages = during(join(one, two), script).await;
     assert!(ages.iter().all(|age| age.is_some_and(|age| age <= seconds(12))), "{ages:?}");
+}
+
+// B8, H1
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_shard_does_not_move_the_watermark_past_the_records_of_its_children() {
+    for stream in modes() {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.end_with_an_empty_page();
+        harness.kinesis.put("a", 1);
+        harness.kinesis.split("a", ["b", "c"]);
+        harness.kinesis.put("b", 1);
+        let arrived_at = now(&harness);
+        sleep(seconds(100)).await;
+        let mut subscription = harness.instance("me").subscribe(stream).await;
+        let _window = AckSet::from_iter(within(&mut subscription, seconds(10)).await);
+        assert_eq!(subscription.stats().acked_until, Some(arrived_at));
+    }
 }

@@ -44,6 +44,13 @@ pub(super) struct FailedSets {
     alone_since: Option<Instant>,
 }
 
+impl FailedSets {
+    /// Whether a lease is the next one, or begins with the same record. If not, another owner has made progress.
+    fn is_continued_by(&self, epoch: u64, from: Option<&SequenceNumber>) -> bool {
+        epoch <= self.last.epoch + 1 || from == self.last.from.as_ref()
+    }
+}
+
 impl SetRetries {
     /// Notes a failure. `commit` is when another shard last committed. Returns the streak if it is time to say that it
     /// lasts: the sink is not down, so waiting does not help (X2).
@@ -54,9 +61,7 @@ impl SetRetries {
         settings: &Settings,
         now: Instant,
     ) -> Option<&FailedSets> {
-        // Another owner may have made progress in between.
-        let before =
-            self.streak.take().filter(|before| set.epoch == before.last.epoch + 1 || set.from == before.last.from);
+        let before = self.streak.take().filter(|before| before.is_continued_by(set.epoch, set.from.as_ref()));
         let (since, retries, alone_since) =
             before.map_or((now, 0, None), |before| (before.since, before.failures, before.alone_since));
         let pause = doubled(settings.retries.first_pause, settings.retries.longest_pause, retries);
@@ -77,9 +82,11 @@ impl SetRetries {
         self.streak.as_mut()?.retry_at.take()
     }
 
-    /// The streak, if a retry has failed and no other owner has had the shard since. `epoch` is its last known one.
-    pub(super) fn repeated(&self, epoch: Option<u64>) -> Option<&FailedSets> {
-        self.streak.as_ref().filter(|streak| streak.failures > 1 && epoch <= Some(streak.last.epoch + 1))
+    /// The streak, if a retry has failed and nothing shows that another owner has made progress since. `now` is the
+    /// epoch and the oldest unsettled record, once the shard has delivered one.
+    pub(super) fn repeated(&self, now: Option<(u64, Option<&SequenceNumber>)>) -> Option<&FailedSets> {
+        let streak = self.streak.as_ref().filter(|streak| streak.failures > 1)?;
+        now.is_none_or(|(epoch, from)| streak.is_continued_by(epoch, from)).then_some(streak)
     }
 
     /// Notes a dead letter. It matters only if a set of the shard is open or has failed.
@@ -121,8 +128,10 @@ mod tests {
             let set = FailedSet { epoch, from: Some(from.into()), reason: Reason::GivenBack };
             assert_eq!(retries.failed(set, commit.map(at), &settings, at(second)).is_some(), lasts, "at {second}");
             assert_eq!([retries.take_retry_at(), retries.take_retry_at()], [Some(at(second + pause)), None]);
-            assert_eq!(retries.repeated(Some(epoch + 1)).is_some(), pause > 0, "at {second}");
-            assert!(retries.repeated(Some(epoch + 2)).is_none());
+            let (same, other) = (SequenceNumber::from(from), SequenceNumber::from("z"));
+            let is_shown = |now| retries.repeated(now).is_some();
+            let shown = [None, Some((epoch + 1, Some(&other))), Some((epoch + 2, Some(&same)))].map(is_shown);
+            assert_eq!((shown, is_shown(Some((epoch + 2, Some(&other))))), ([pause > 0; 3], false), "at {second}");
         }
     }
 }

@@ -105,7 +105,9 @@ impl Shard {
     pub(crate) fn failing_sets(&self) -> Option<SinkFailure> {
         self.write(|inner| {
             let is_ours = inner.term.is_some() || inner.elsewhere.is_none() && !inner.is_succeeded;
-            let streak = inner.set_retries.repeated(inner.term.as_ref().map(|term| term.held.epoch));
+            let term = inner.term.as_ref().filter(|_| inner.tracker.handed_out() > 0);
+            let oldest = inner.tracker.oldest().map(|(number, _)| number);
+            let streak = inner.set_retries.repeated(term.map(|term| (term.held.epoch, oldest)));
             streak.filter(|_| is_ours).map(|streak| SinkFailure {
                 reason: format!("shard {}: {}", self.id, streak.last.reason),
                 lasted: streak.since.elapsed(),
