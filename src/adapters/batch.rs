@@ -18,6 +18,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{Delivery, TryMapError, ack_all, commit_all, sink_positions},
     error::KinesisError,
+    state::stage::Stage,
     types::{commit::Commit, sink_position::SinkPosition},
 };
 
@@ -166,6 +167,10 @@ impl<T> Batch<T> {
     /// writes them: a transaction whose outcome you never learned may have taken effect, and this leaves its records
     /// out.
     ///
+    /// A handler of [`in_order`](crate::Process::in_order) that stores the position of a batch has to fail all of the
+    /// batch or none. If `stored` covers a record that it has failed alone, this returns the whole retry, and the
+    /// subscription ends with [`Invalid`](KinesisError::Invalid).
+    ///
     /// ```
     /// # use kinesis_stream::{Batch, SinkPosition};
     /// fn rows<'a>(batch: &'a Batch, stored: Option<&SinkPosition>) -> Vec<&'a [u8]> {
@@ -173,7 +178,27 @@ impl<T> Batch<T> {
     /// }
     /// ```
     pub fn not_in_sink<'a>(&'a self, stored: Option<&SinkPosition>) -> impl Iterator<Item = &'a Delivery<T>> {
+        let skips_failed = self.skips_failed(stored);
+        let stored = stored.filter(|_| !skips_failed);
         self.iter().filter(move |delivery| stored.is_none_or(|stored| !stored.covers(&delivery.own_position())))
+    }
+
+    /// Whether the sink has stored a position beyond a record that it did not write. That ends the subscription.
+    fn skips_failed(&self, stored: Option<&SinkPosition>) -> bool {
+        let Some(first) = self.deliveries.first().filter(|first| first.stage() == Stage::SINK) else { return false };
+        let shard = first.shard_state();
+        let is_skipped = shard.take_failed_in_sink(first.record_key().ticket)
+            && stored.is_some_and(|stored| stored.covers(&first.own_position()));
+        if is_skipped && shard.context.lifecycle.is_running() {
+            let problem = format!(
+                "the handler failed record {} of shard {}, but stored a position beyond it; fail the whole batch with \
+                 `BatchFailures::all`, or store the position of the last record before the failed one",
+                first.sequence_number(),
+                shard.id
+            );
+            shard.context.fail(KinesisError::invalid("sink", problem));
+        }
+        is_skipped
     }
 
     /// Maps every payload, as [`Delivery::map`] does.

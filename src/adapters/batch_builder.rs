@@ -127,7 +127,22 @@ impl<T> BatchBuilder<T> {
 
     /// Adds a record or a part. True if that closes a batch.
     #[inline]
-    pub(super) fn add(&mut self, mut delivery: Delivery<T>) -> bool {
+    pub(super) fn add(&mut self, delivery: Delivery<T>) -> bool {
+        // Most records follow one of their page, and nothing is measured.
+        if !self.calls_the_user()
+            && let Some(waiting) = self.waiting.get_mut(self.last).filter(|waiting| waiting.batch.len() + 1 < self.size)
+            && let (Some(last), Some(bytes)) = (waiting.batch.deliveries.last(), waiting.bytes.last_mut())
+            && !waiting.is_closed
+            && last.shares_generation(&delivery)
+        {
+            bytes.add(delivery.bytes());
+            waiting.batch.deliveries.push(delivery);
+            return false;
+        }
+        self.add_measured(delivery)
+    }
+
+    fn add_measured(&mut self, mut delivery: Delivery<T>) -> bool {
         let (key, weight) = self.measure(&delivery);
         if key.is_some() && delivery.stage() != Stage::SINK {
             delivery.regroup();
@@ -173,7 +188,6 @@ impl<T> BatchBuilder<T> {
     }
 
     /// Makes `last` the batch for this many deliveries, of which this is the first. True if that closes another one.
-    #[inline]
     fn make_place(&mut self, first: &Delivery<T>, key: Option<KeyHash>, len: usize, weight: usize) -> bool {
         let fits = |waiting: &WaitingBatch<T>| {
             waiting.key == key
@@ -214,7 +228,6 @@ impl<T> BatchBuilder<T> {
     }
 
     /// Adds weight to the batch that got the last record. True if it is full.
-    #[inline]
     fn weigh_in(&mut self, weight: usize) -> bool {
         let most = self.most_weight();
         let waiting = &mut self.waiting[self.last];

@@ -13,7 +13,7 @@ use super::{
     batch::Batch,
     batch_failures::{AfterCall, BatchFailures, RecordEnd, after_call},
     gap_watch::next_look,
-    sink_wait::{self, SetWait},
+    sink_wait::{self, StopWait},
 };
 use crate::{
     config::redelivery::Reason,
@@ -50,7 +50,7 @@ pub(super) struct BatchParts<T> {
     sink: Option<SinkId>,
     is_halved: bool,
     /// Since when the next part waits for records that are held elsewhere.
-    waits: Option<(Instant, SetWait)>,
+    waits: Option<(Instant, StopWait)>,
     _work: Option<PendingWork>,
 }
 
@@ -127,10 +127,10 @@ impl<T> BatchParts<T> {
         let waits = self.waits.take();
         let sink = self.sink.filter(|_| is_for_position(part))?;
         let (obstacle, now) = (awaited(&part.deliveries)?, Instant::now());
-        let (since, set_wait) = self.waits.insert(waits.unwrap_or((now, SetWait::default())));
+        let (since, stop) = self.waits.insert(waits.unwrap_or((now, StopWait::default())));
         let shard = part.deliveries.first()?.shard_state();
         sink_wait::note(shard, sink);
-        set_wait.look(shard, obstacle.pins > 0, now);
+        stop.look_before_call(shard, &obstacle, now);
         Some(next_look(*since, now))
     }
 
@@ -181,6 +181,9 @@ impl<T> BatchParts<T> {
                 if is_soon || blocks {
                     (self.called, self.answered) = (shared, Some((then, until)));
                     return Some(if is_soon { CLONE_INTERVAL } else { LATE_CLONE_INTERVAL });
+                }
+                if let Some(last) = shared.deliveries.last().filter(|_| is_for_position(&shared)) {
+                    last.shard_state().kept_by_sink(last.record_key().ticket);
                 }
                 return None;
             }
@@ -245,6 +248,9 @@ impl<T> BatchParts<T> {
         // After the failures, so that these do not count towards an outage.
         if let Some(part) = done.iter().find(|done| done.is_part() && (is_struggling || done.is_redelivery())) {
             part.shard_state().context.sink_succeeded();
+        }
+        if let Some(last) = failed.deliveries.last().filter(|_| !done.is_empty() && is_for_position(&failed)) {
+            last.shard_state().failed_in_sink(last.record_key().ticket);
         }
         ack_all(done);
         self.retry = (!failed.is_empty()).then_some((failed, Some(pause)));

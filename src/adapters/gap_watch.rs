@@ -5,6 +5,7 @@
 
 use tokio::time::{Duration, Instant};
 
+use super::sink_wait::StopWait;
 use crate::state::{
     context::SubscriptionContext,
     shard::Shard,
@@ -44,6 +45,7 @@ struct Wait {
     probe_at: Instant,
     size: usize,
     admitted: usize,
+    stop: StopWait,
 }
 
 impl GapWatch {
@@ -51,7 +53,15 @@ impl GapWatch {
     pub(super) fn look(&mut self, shard: &Shard, gap: &Obstacle, now: Instant) {
         self.0.take_if(|wait| wait.gap != gap.ticket);
         let probe_at = now + FIRST_PROBE;
-        let wait = self.0.get_or_insert(Wait { gap: gap.ticket, since: now, probe_at, size: 1, admitted: 0 });
+        let wait = self.0.get_or_insert(Wait {
+            gap: gap.ticket,
+            since: now,
+            probe_at,
+            size: 1,
+            admitted: 0,
+            stop: StopWait::default(),
+        });
+        wait.stop.look(shard, gap, now);
         if gap.is_returned {
             (wait.probe_at, wait.size) = (probe_at, 1);
         }

@@ -99,8 +99,8 @@ where
     /// # Errors
     ///
     /// The first error of the source. Before that, running calls finish and the batches that wait get their call, for
-    /// at most [`drain_timeout`](crate::KinesisStream::drain_timeout). So what precedes a poison record is written. No
-    /// retry is awaited, and records that are not settled by then are given back. Put
+    /// at most [`drain_timeout`](crate::KinesisStream::drain_timeout). So what has arrived before a poison record is
+    /// written. No retry is awaited, and records that are not settled by then are given back. Put
     /// [`tolerant`](crate::Subscription::tolerant) in front, or a filter that takes the errors out.
     ///
     /// # Cancel safety

@@ -5,11 +5,18 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     error::KinesisError,
-    state::{shard::Shard, stage::SinkId},
+    state::{
+        shard::Shard,
+        stage::SinkId,
+        tracker::{Obstacle, Ticket},
+    },
 };
 
 /// How long a set may keep a sink waiting while the shard delivers nothing more.
 const LONGEST_STOP: Duration = Duration::from_secs(10);
+
+/// What counts of the time between two looks. While nobody polls an adapter, the steps above it stand still too.
+const LONGEST_STEP: Duration = Duration::from_secs(1);
 
 /// Notes that a sink waits, and ends the subscription if another one waits for the same shard.
 pub(super) fn note(shard: &Shard, sink: SinkId) {
@@ -23,15 +30,39 @@ pub(super) fn note(shard: &Shard, sink: SinkId) {
     }
 }
 
-/// Since when a set has kept a sink waiting while its shard is stopped.
+/// How long a shard has delivered nothing more while an adapter waits for one of its records.
 #[derive(Debug, Default)]
-pub(super) struct SetWait(Option<Instant>);
+pub(super) struct StopWait(Option<Stop>);
 
-impl SetWait {
-    /// Ends the subscription if that has lasted: the set gets no more records until the sink has moved.
-    pub(super) fn look(&mut self, shard: &Shard, waits_for_set: bool, now: Instant) {
-        self.0 = (waits_for_set && shard.is_stopped()).then(|| self.0.unwrap_or(now));
-        if self.0.is_some_and(|since| now - since >= LONGEST_STOP) {
+#[derive(Debug)]
+struct Stop {
+    record: Ticket,
+    seen_at: Instant,
+    lasted: Duration,
+}
+
+impl StopWait {
+    /// Ends the subscription once that has outlasted the patience: the record may be waiting for a later one. An error
+    /// that left the stream open could get stuck in the same step.
+    pub(super) fn look(&mut self, shard: &Shard, obstacle: &Obstacle, now: Instant) {
+        if self.lasted(shard, obstacle, now) < shard.context.settings.patience.max(LONGEST_STOP) {
+            return;
+        }
+        let problem = format!(
+            "shard {} has delivered all it may, and record {} is neither settled nor at the sink; no step may keep it \
+             until later records are written. If the step is slow, raise `patience`; if it waits for more records, \
+             give it a timeout, or raise `max_in_flight` and `max_buffered_bytes`",
+            shard.id,
+            shard.number_of(obstacle.ticket).map(|number| number.to_string()).unwrap_or_default(),
+        );
+        fail(shard, problem);
+    }
+
+    /// The same for `in_order`. A set gets no more records until that has moved, so it is not awaited for as long.
+    pub(super) fn look_before_call(&mut self, shard: &Shard, obstacle: &Obstacle, now: Instant) {
+        if obstacle.pins == 0 {
+            self.look(shard, obstacle, now);
+        } else if self.lasted(shard, obstacle, now) >= LONGEST_STOP {
             let problem = format!(
                 "`in_order` cannot store a position of shard {} while an AckSet holds earlier records, and the shard \
                  has delivered all it may; settle the set sooner, or give it its own consumer",
@@ -39,6 +70,18 @@ impl SetWait {
             );
             fail(shard, problem);
         }
+    }
+
+    fn lasted(&mut self, shard: &Shard, obstacle: &Obstacle, now: Instant) -> Duration {
+        let is_paused = || shard.is_paused() || shard.context.sink.failure(false).is_some_and(|sink| sink.is_paused);
+        if obstacle.is_returned || !shard.is_stopped() || is_paused() {
+            self.0 = None;
+            return Duration::ZERO;
+        }
+        self.0.take_if(|stop| stop.record != obstacle.ticket);
+        let stop = self.0.get_or_insert(Stop { record: obstacle.ticket, seen_at: now, lasted: Duration::ZERO });
+        stop.lasted += LONGEST_STEP.min(now - std::mem::replace(&mut stop.seen_at, now));
+        stop.lasted
     }
 }
 

@@ -80,12 +80,13 @@ impl ShardReturnedBytes {
     }
 
     /// Whether the shard has to wait until fewer of its records wait.
+    #[inline]
     pub(crate) fn is_full(&self) -> bool {
         let own = self.0.bytes.load(SeqCst);
         own > 0 && {
             let all = &*self.0.all.0;
-            let (total, share) = (all.bytes.load(SeqCst), all.limit / cmp::max(1, all.shards.load(SeqCst)));
-            total >= all.limit && own >= share || self.is_overfull()
+            let share = || all.limit / cmp::max(1, all.shards.load(SeqCst));
+            all.bytes.load(SeqCst) >= all.limit && (own >= share() || self.is_overfull())
         }
     }
 
@@ -105,6 +106,7 @@ pub(crate) struct CountedBytes {
 
 impl CountedBytes {
     /// Counts one more record of the shard.
+    #[inline]
     pub(crate) fn add(&mut self, bytes: usize) {
         let bytes = bytes + OVERHEAD;
         let all = &*self.shard.0.all.0;

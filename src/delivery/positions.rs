@@ -26,6 +26,10 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
     deliveries.sort_by_key(|delivery| ticket(delivery));
     let last = *deliveries.last()?;
     let is_cut = deliveries.iter().any(|delivery| delivery.is_part() || delivery.is_regrouped());
+    if last.stage() == Stage::SINK && !is_cut {
+        // The batch has waited for all that is `awaited`.
+        return Some((last, Some(last.own_position())));
+    }
     let (held, shard) = (whole_records(&deliveries, |_| false), last.shard_state());
     // Whole records in their order may go in several batches, which the sink writes one after another. Those in earlier
     // batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
@@ -67,7 +71,12 @@ fn is_unchecked<T>(delivery: &Delivery<T>) -> bool {
 /// What has to be settled before a sink may store the position of a batch that has records of one generation in their
 /// order. The rest of a record that was cut by its keys comes in the next batches.
 pub(crate) fn awaited<T>(deliveries: &[Delivery<T>]) -> Option<Obstacle> {
-    let last = deliveries.last()?;
+    let (first, last) = deliveries.first().zip(deliveries.last())?;
+    if !deliveries.iter().any(Delivery::is_part)
+        && last.shard_state().is_front(ticket(first), ticket(last), deliveries.len())
+    {
+        return None;
+    }
     let held = whole_records(&Vec::from_iter(deliveries), Delivery::is_regrouped);
     let mut is_held = walk(&held);
     last.shard_state().reach(ticket(last).generation(), |obstacle| is_held(obstacle)).ok()?.obstacle_to(ticket(last))

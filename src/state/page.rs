@@ -135,6 +135,7 @@ impl Page {
 
     /// The position of the next entry. An aggregated record that is not split has the position of its last user record:
     /// a checkpoint after it covers all of them.
+    #[inline]
     pub(crate) fn peek(&self) -> Option<ExtendedSequenceNumber> {
         if let Some(open) = &self.open {
             return Some(open.position());

@@ -16,6 +16,7 @@ impl Stage {
     /// It has reached a sink that stores positions. No step follows that could give it back.
     pub(crate) const SINK: Self = Self(u8::MAX);
 
+    #[inline]
     pub(crate) fn next(self) -> Self {
         Self(self.0.saturating_add(1).min(u8::MAX - 1))
     }

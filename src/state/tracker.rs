@@ -329,12 +329,19 @@ impl Tracker {
         Reach { last: before.map(place), obstacle: None }
     }
 
-    /// Notes that an open record has reached a stage.
+    /// Notes that an open record has reached a stage. Returns whether all records before it have.
     #[inline]
-    pub(crate) fn set_stage(&mut self, ticket: Ticket, to: Stage) {
+    pub(crate) fn arrive(&mut self, ticket: Ticket, to: Stage) -> bool {
+        self.arrivals += 1;
         if let Some((stage, _)) = self.open_record(ticket) {
             *stage = to;
-            self.arrivals += 1;
+        }
+        match self.cursors.iter_mut().find(|(stage, _)| *stage == to) {
+            Some((_, cursor)) if *cursor == ticket.offset => {
+                *cursor += 1;
+                true
+            }
+            _ => self.gap(to).is_none_or(|gap| ticket < gap.ticket),
         }
     }
 
@@ -356,20 +363,24 @@ impl Tracker {
     }
 
     /// The first record that is open and has not reached this stage.
-    #[inline]
     pub(crate) fn gap(&mut self, of: Stage) -> Option<Obstacle> {
         let at = self.cursors.iter().position(|(stage, _)| *stage == of).unwrap_or_else(|| {
             self.cursors.push((of, 0));
             self.cursors.len() - 1
         });
-        let offset = self.cursors[at].1.max(self.entries.front()?.last);
-        let from = self.find(Ticket { generation: self.generation, offset })?;
+        let offset = self.cursors[at].1.max(self.entries.front().map_or(self.next, |front| front.last));
+        let from = self.find(Ticket { generation: self.generation, offset }).unwrap_or(self.entries.len());
         let gap = self
             .entries
             .range(from..)
             .find(|entry| matches!(entry.state, RecordState::Open { stage, .. } if stage < of));
         self.cursors[at].1 = gap.map_or(self.next, |gap| gap.last);
         gap.map(|gap| self.obstacle(gap))
+    }
+
+    /// Whether these are the first unsettled records, without another one between them, and no set holds one.
+    pub(crate) fn is_front(&self, first: Ticket, last: Ticket, records: usize) -> bool {
+        self.pins.is_empty() && self.find(first) == Some(0) && last.offset + 1 == first.offset + records as u64
     }
 
     pub(crate) fn arrivals(&self) -> u64 {
@@ -390,7 +401,11 @@ impl Tracker {
     /// The record for which the shard waits at a bound, and since when.
     pub(crate) fn stalled_by(&self) -> Option<(&SequenceNumber, Instant)> {
         let (gap, since) = self.stalled_by.filter(|(gap, _)| self.is_open(*gap))?;
-        Some((self.entries[self.find(gap)?].number.sequence_number(), since))
+        Some((self.number_of(gap)?, since))
+    }
+
+    pub(crate) fn number_of(&self, ticket: Ticket) -> Option<&SequenceNumber> {
+        Some(self.entries[self.find(ticket)?].number.sequence_number())
     }
 
     /// Notes that every record from before this time was read in this generation.
@@ -498,6 +513,7 @@ impl Tracker {
         true
     }
 
+    #[inline]
     fn open_record(&mut self, ticket: Ticket) -> Option<(&mut Stage, &mut Option<Stage>)> {
         let index = self.find(ticket)?;
         let RecordState::Open { stage, setback, .. } = &mut self.entries[index].state else { return None };
@@ -520,13 +536,22 @@ impl Tracker {
         }
     }
 
-    /// The index of the entry that covers this position. Until a range is merged, the index is plain arithmetic.
+    /// The index of the entry that covers this position. Unless ranges are merged on both sides, that is plain arithmetic.
+    #[inline]
     fn find(&self, ticket: Ticket) -> Option<usize> {
         let front = self.entries.front()?.last;
         if ticket.generation != self.generation || ticket.offset < front {
             return None;
         }
         let guess = usize::try_from(ticket.offset - front).ok()?;
+        if self.entries.get(guess).is_some_and(|entry| entry.last == ticket.offset) {
+            return Some(guess);
+        }
+        self.search(ticket)
+    }
+
+    fn search(&self, ticket: Ticket) -> Option<usize> {
+        let guess = self.entries.len().wrapping_sub(usize::try_from(self.next.checked_sub(ticket.offset)?).ok()?);
         if self.entries.get(guess).is_some_and(|entry| entry.last == ticket.offset) {
             return Some(guess);
         }
@@ -643,7 +668,7 @@ mod tests {
             match step {
                 's' => assert!(tracker.settle(tickets[record])),
                 'n' => tracker.set_back(tickets[record], Stage::DELIVERED, false),
-                _ => tracker.set_stage(tickets[record], if step == '1' { first } else { second }),
+                _ => _ = tracker.arrive(tickets[record], if step == '1' { first } else { second }),
             }
             let gaps = [first, second].map(|stage| tracker.gap(stage).map(|gap| gap.ticket.offset));
             assert_eq!(gaps, [of_first, of_second], "{row:?}");

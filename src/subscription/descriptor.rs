@@ -755,6 +755,10 @@ impl KinesisStream {
     /// table with another key, and a KMS key that cannot be used. After that the stream yields one
     /// [`KinesisError::Lasting`] per patience, which also a [tolerant](crate::Subscription::tolerant) pipeline gets.
     /// The library keeps trying. Two minutes are longer than a new permission or table takes to be seen everywhere.
+    ///
+    /// It also limits how long a [resequencer](crate::DeliveryStreamExt::resequence) waits for one record while the
+    /// shard is at a bound or at its end, though to no less than 10 s. Then the subscription ends with
+    /// [`KinesisError::Invalid`].
     pub fn patience(mut self, patience: Duration) -> Self {
         self.settings.patience = patience;
         self

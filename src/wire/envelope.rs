@@ -55,7 +55,7 @@ pub(crate) fn encode(headers: &[(String, Bytes)], payload: Bytes) -> Result<Byte
 /// without the magic costs one comparison.
 #[inline]
 pub(crate) fn decode(blob: Bytes) -> (Headers, Bytes) {
-    match parse(&blob) {
+    match blob.starts_with(MAGIC).then(|| parse(&blob)).flatten() {
         Some((headers, payload)) => (Headers::new(headers), payload),
         None => (Headers::default(), blob),
     }
@@ -83,7 +83,6 @@ impl Headers {
     }
 }
 
-#[inline]
 fn parse(blob: &Bytes) -> Option<(Vec<(String, Bytes)>, Bytes)> {
     if !blob.starts_with(MAGIC) {
         return None;

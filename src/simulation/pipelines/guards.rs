@@ -1,14 +1,16 @@
 //! Sinks whose positions cannot be exact lose nothing, or say so (Z4, A10).
 
-use std::future::ready;
+use std::{convert::Infallible, future::ready, sync::Arc};
 
 use futures::{StreamExt, TryStreamExt};
+use tokio::time::{sleep, timeout};
 
 use super::steps::{
-    EACH_ONCE, Item, Items, folds, index, into_table, items, look_up, nack_once, parts, split, tally, to_end, write,
+    EACH_ONCE, Item, Items, folds, in_chunks, index, into_table, items, look_up, nack_once, parts, split, tally,
+    to_end, write,
 };
 use crate::{
-    AckSet, Batch, DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
+    AckSet, Acker, Batch, DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
         positions::exactly_once::sink::Sink,
@@ -143,5 +145,87 @@ async fn keys_that_alternate_before_in_order_are_warned_of_once() {
         let batches = batches.group_by(2, move |item| index(item) / run % 2);
         to_end(batches.process(8, |batch| write(&sink, &batch)).in_order()).await.unwrap();
         assert_eq!(logs.with("their keys alternate").len(), warnings);
+    }
+}
+
+fn is_invalid(ended: &Result<(), KinesisError>, problem: &str) -> bool {
+    matches!(ended, Err(error @ KinesisError::Invalid { .. }) if error.to_string().contains(problem))
+}
+
+// A12
+#[tokio::test(start_paused = true)]
+async fn a_step_that_keeps_records_until_a_later_one_is_written_ends_the_subscription() {
+    for in_order in [false, true] {
+        let (harness, sink) = stream_of(1_000);
+        let subscription = harness.instance("me").subscribe(sink.resumes(horizon().max_in_flight(100))).await;
+        let merged = items(subscription)
+            .try_chunks(10)
+            .map_err(|error| error.1)
+            .map_ok(|mut chunk| chunk.pop().unwrap().map(|_| Vec::from_iter(chunk.into_iter().map(Acker::from))));
+        let process = merged.batches(5).unwrap().process(8, |_| ready(Ok::<_, Infallible>(())));
+        let ended = to_end(if in_order { process.in_order() } else { process }).await;
+        assert!(is_invalid(&ended, "neither settled nor at the sink"), "{ended:?}");
+        assert!((120..125).contains(&(harness.millis() / 1_000)), "{}", harness.millis());
+    }
+}
+
+// A12
+#[tokio::test(start_paused = true)]
+async fn a_chunk_that_the_bounds_cannot_fill_ends_the_subscription_and_loses_none() {
+    let (harness, sink) = stream_of(0);
+    (0..640).for_each(|_| harness.kinesis.put_bytes("a", 100_000));
+    let stream = horizon().max_buffered_bytes(1 << 20).retry_backoff(seconds(10)..=seconds(10));
+    let items = in_chunks(nack_once(backfill(&harness, &sink, stream.clone()).await, |item| index(item) == 10));
+    let ended = to_end(into_table(items, 50, &sink)).await;
+    assert!(is_invalid(&ended, "raise `max_in_flight` and `max_buffered_bytes`"), "{ended:?}");
+    to_end(into_table(backfill(&harness, &sink, stream).await, 50, &sink)).await.unwrap();
+    assert_eq!(tally(&sink.rows(), &range("a", 0..640)), EACH_ONCE);
+}
+
+// A12
+#[tokio::test(start_paused = true)]
+async fn time_in_which_nobody_polls_a_resequencer_spends_no_patience() {
+    let (harness, sink) = stream_of(300);
+    let items = backfill(&harness, &sink, horizon().max_in_flight(100)).await;
+    let mut items = look_up(items, 64, |item| seconds(if index(item) == 0 { 700 } else { 0 })).resequence();
+    assert!(timeout(seconds(60), items.next()).await.is_err());
+    sleep(seconds(600)).await;
+    assert_eq!(to_end(items.map_ok(Item::ack).try_collect::<Vec<()>>()).await.unwrap().len(), 300);
+}
+
+// Z4
+#[tokio::test(start_paused = true)]
+async fn a_handler_of_in_order_may_keep_a_batch_to_write_it_with_the_next() {
+    let ((harness, sink), mut kept) = (stream_of(500), Vec::new());
+    let batches = split(backfill(&harness, &sink, horizon().ack_on_drop()).await, 2).batches(100).unwrap();
+    let write_two = |batch: Arc<Batch<String>>| {
+        kept.push(batch);
+        if kept.len() == 2 {
+            kept.drain(..).for_each(|batch| assert_eq!(write(&sink, &batch).into_inner(), Ok(().into())));
+        }
+        ready(Ok::<_, Infallible>(()))
+    };
+    to_end(batches.process(8, write_two).in_order()).await.unwrap();
+    assert_eq!(tally(&sink.rows(), &parts(500, 2)), EACH_ONCE);
+}
+
+// Z4
+#[tokio::test(start_paused = true)]
+async fn a_record_that_fails_alone_is_not_skipped_for_the_position_of_its_batch() {
+    for stores_beyond in [true, false] {
+        let ((harness, sink), mut table) = (stream_of(50), Vec::new());
+        let batches = backfill(&harness, &sink, horizon()).await.batches(50).unwrap();
+        let write_most = |batch: Arc<Batch<String>>| {
+            let fails = |item: &Item| item.attempt() == 1 && (index(item) == 7 || !stores_beyond && index(item) > 7);
+            let stored = sink.claim(batch.deliveries()[0].shard(), 0).into_position();
+            for item in batch.not_in_sink(stored.as_ref()).filter(|item| !fails(item)) {
+                table.push(item.payload().clone());
+                sink.move_to(&item.sink_position());
+            }
+            ready(Ok::<_, Infallible>(Vec::from_iter((0..batch.len()).filter(|at| fails(&batch.deliveries()[*at])))))
+        };
+        let ended = to_end(batches.process(8, write_most).in_order()).await;
+        assert_eq!((is_invalid(&ended, "stored a position beyond it"), ended.is_ok()), (stores_beyond, !stores_beyond));
+        assert_eq!(tally(&table, &range("a", 0..50)), EACH_ONCE);
     }
 }

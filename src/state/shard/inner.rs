@@ -83,6 +83,10 @@ pub(super) struct ShardInner {
     /// The latest record whose position the user took outside of a resequencer: of a delivery, and of a batch.
     pub(super) last_position: Option<Ticket>,
     pub(super) last_exact_position: Option<Ticket>,
+    /// The last record of a batch that the handler of `in_order` has answered with success and has kept.
+    pub(super) kept_by_sink: Option<Ticket>,
+    /// The last record that this handler has failed while others of its batch succeeded.
+    pub(super) failed_in_sink: Option<Ticket>,
     /// It is read to its end, and a child is ready or done.
     pub(super) is_succeeded: bool,
     /// The children that the last page named.
@@ -137,6 +141,8 @@ impl Shard {
             waiting_sinks: [None; 2],
             last_position: None,
             last_exact_position: None,
+            kept_by_sink: None,
+            failed_in_sink: None,
             is_succeeded: false,
             children: Vec::new(),
             gave_up: false,

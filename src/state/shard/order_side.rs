@@ -10,11 +10,12 @@ use crate::{
         stage::{SinkId, Stage},
         tracker::{Obstacle, Place, Reach, Ticket},
     },
-    types::sink_position::SinkPosition,
+    types::{id::SequenceNumber, sink_position::SinkPosition},
 };
 
 impl ShardInner {
     /// Fails unless the records of this generation can still be settled.
+    #[inline]
     fn check(&mut self, generation: u64) -> Result<(), GenerationOver> {
         (self.current(generation).is_some() && self.rewound != Some(generation)).then_some(()).ok_or(GenerationOver)
     }
@@ -24,11 +25,8 @@ impl Shard {
     /// Notes that a whole record has reached a stage. Returns whether all records before it have.
     #[inline]
     pub(crate) fn arrive(&self, ticket: Ticket, stage: Stage) -> Result<bool, GenerationOver> {
-        let is_next = self.write(|inner| {
-            inner.check(ticket.generation())?;
-            inner.tracker.set_stage(ticket, stage);
-            Ok(inner.tracker.gap(stage).is_none_or(|gap| ticket < gap.ticket))
-        })?;
+        let is_next =
+            self.write(|inner| inner.check(ticket.generation()).map(|()| inner.tracker.arrive(ticket, stage)))?;
         self.context.record_arrived(stage);
         Ok(is_next)
     }
@@ -58,13 +56,43 @@ impl Shard {
         self.write(|inner| inner.check(generation).map(|()| inner.tracker.gap(stage)))
     }
 
-    /// See [`Tracker::reach`](crate::state::tracker::Tracker::reach).
+    /// See [`Tracker::reach`](crate::state::tracker::Tracker::reach). Records that the sink has kept always pass.
     pub(crate) fn reach(
         &self,
         generation: u64,
-        passes: impl FnMut(&Obstacle) -> bool,
+        mut passes: impl FnMut(&Obstacle) -> bool,
     ) -> Result<Reach, GenerationOver> {
-        self.write(|inner| inner.check(generation).map(|()| inner.tracker.reach(passes)))
+        self.write(|inner| {
+            inner.check(generation)?;
+            let is_kept = |obstacle: &Obstacle| {
+                Some(obstacle.ticket) <= inner.kept_by_sink && obstacle.stage == Some(Stage::SINK)
+            };
+            Ok(inner.tracker.reach(|obstacle| is_kept(obstacle) || passes(obstacle)))
+        })
+    }
+
+    /// Notes that the sink has answered with success for all up to this record, and settles it later.
+    pub(crate) fn kept_by_sink(&self, ticket: Ticket) {
+        self.write(|inner| inner.kept_by_sink = inner.kept_by_sink.max(Some(ticket)));
+    }
+
+    /// Notes that the sink has failed records up to this one, and has written others of their batch.
+    pub(crate) fn failed_in_sink(&self, ticket: Ticket) {
+        self.write(|inner| inner.failed_in_sink = Some(ticket));
+    }
+
+    /// Whether this is the retry of such a record. Only the first call says so.
+    pub(crate) fn take_failed_in_sink(&self, ticket: Ticket) -> bool {
+        self.write(|inner| inner.failed_in_sink.take().is_some_and(|last| ticket <= last))
+    }
+
+    pub(crate) fn number_of(&self, ticket: Ticket) -> Option<SequenceNumber> {
+        self.write(|inner| inner.tracker.number_of(ticket).cloned())
+    }
+
+    /// See [`Tracker::is_front`](crate::state::tracker::Tracker::is_front).
+    pub(crate) fn is_front(&self, first: Ticket, last: Ticket, records: usize) -> bool {
+        self.write(|inner| inner.tracker.is_front(first, last, records))
     }
 
     /// If a bound has stopped the shard, admits this many more records, and notes since when it waits for the gap.
