@@ -116,13 +116,9 @@ struct Filling<T, E> {
 }
 
 impl<T, E> Filling<T, E> {
-    /// Adds a record that has passed the resequencer. True if that closes a batch.
+    /// Looks at a record that has passed the resequencer, or at its first part.
     #[inline]
-    fn add(&mut self, record: Passed<T>) -> bool {
-        let first = match &record {
-            Passed::One(delivery) => delivery,
-            Passed::Parts(parts) => &parts[0],
-        };
+    fn check(&self, first: &Delivery<T>) {
         if self.context.is_none() {
             first.check_batch_size(self.builder.size);
         }
@@ -130,10 +126,6 @@ impl<T, E> Filling<T, E> {
         if first.stage() == Stage::SINK && first.repeats() {
             first.shard_state().context.warn_of_repeated_parts(first.shard());
             first.shard_state().rewind(first.record_key().ticket);
-        }
-        match record {
-            Passed::One(delivery) => self.builder.add(delivery),
-            Passed::Parts(parts) => self.builder.add_parts(parts),
         }
     }
 
@@ -304,7 +296,17 @@ where
             }
             match filling.resequencer.poll_record(this.source.as_mut(), cx) {
                 Poll::Ready(Some(Ok(record))) => {
-                    has_closed = filling.add(record) && filling.builder.has_closed(&is_free);
+                    let closes = match record {
+                        Passed::One(delivery) => {
+                            filling.check(&delivery);
+                            filling.builder.add(delivery)
+                        }
+                        Passed::Parts(parts) => {
+                            filling.check(&parts[0]);
+                            filling.builder.add_parts(parts)
+                        }
+                    };
+                    has_closed = closes && filling.builder.has_closed(&is_free);
                     filling.set_filling(!filling.builder.calls_the_user());
                 }
                 Poll::Ready(Some(Err(error))) => {

@@ -43,6 +43,11 @@ pub(super) enum Passed<T> {
 /// The serial number and the generation of a shard.
 type LaneKey = (usize, u64);
 
+fn lane_key<T>(delivery: &Delivery<T>) -> LaneKey {
+    let record = delivery.record_key();
+    (record.shard, record.ticket.generation())
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
     Open,
@@ -148,10 +153,13 @@ impl<T> Resequencer<T> {
             }
             if self.source == Source::Open {
                 match source.as_mut().poll_next(cx)? {
-                    Poll::Ready(Some(delivery)) => match self.offer(delivery) {
-                        Some(delivery) => return Poll::Ready(Some(Ok(Passed::One(delivery)))),
-                        None => continue,
-                    },
+                    Poll::Ready(Some(mut delivery)) => {
+                        let Some(arrival) = self.arrive(&mut delivery) else {
+                            return Poll::Ready(Some(Ok(Passed::One(delivery))));
+                        };
+                        self.hold(delivery, arrival);
+                        continue;
+                    }
                     Poll::Ready(None) => {
                         (self.source, self.look_at) = (Source::Ended(Instant::now()), None);
                         continue;
@@ -169,35 +177,40 @@ impl<T> Resequencer<T> {
     }
 
     /// Takes a delivery. Returns it if it passes at once.
+    pub(super) fn offer(&mut self, mut delivery: Delivery<T>) -> Option<Delivery<T>> {
+        let Some(arrival) = self.arrive(&mut delivery) else { return Some(delivery) };
+        self.hold(delivery, arrival);
+        None
+    }
+
+    /// Moves a delivery to this stage. None if it passes at once.
     #[inline]
-    pub(super) fn offer(&mut self, delivery: Delivery<T>) -> Option<Delivery<T>> {
+    fn arrive(&self, delivery: &mut Delivery<T>) -> Option<Arrival> {
         let is_ordered = match self.scope {
             Scope::Nothing => false,
             Scope::Resumed => matches!(delivery.shard_state().context.settings.position_sink, PositionSink::User),
             Scope::All => true,
         };
-        if is_ordered { self.order(delivery) } else { Some(delivery) }
+        if !is_ordered {
+            return None;
+        }
+        let arrival = delivery.arrive(if self.feeds_sink { Stage::SINK } else { delivery.stage().next() });
+        let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));
+        (arrival != Arrival::Next || has_lane()).then_some(arrival)
     }
 
-    fn order(&mut self, mut delivery: Delivery<T>) -> Option<Delivery<T>> {
-        let record = delivery.record_key();
-        let key = (record.shard, record.ticket.generation());
-        let arrival = delivery.arrive(if self.feeds_sink { Stage::SINK } else { delivery.stage().next() });
-        match arrival {
-            Arrival::Next if !self.lanes.contains_key(&key) => return Some(delivery),
-            Arrival::Void => {
-                self.lanes.entry(key).and_modify(|lane| lane.release(record.ticket));
-                delivery.put_back();
-            }
-            _ => {
-                self.lanes.entry(key).or_insert_with(|| Lane::new(delivery.shard_state())).hold(delivery);
-                self.held_at = None;
-            }
+    fn hold(&mut self, delivery: Delivery<T>, arrival: Arrival) {
+        let key = lane_key(&delivery);
+        if arrival == Arrival::Void {
+            self.lanes.entry(key).and_modify(|lane| lane.release(delivery.record_key().ticket));
+            delivery.put_back();
+        } else {
+            self.lanes.entry(key).or_insert_with(|| Lane::new(delivery.shard_state())).hold(delivery);
+            self.held_at = None;
         }
         if arrival != Arrival::Partial && self.lanes.contains_key(&key) {
             self.due.push(key);
         }
-        None
     }
 
     /// A held record that may pass now.

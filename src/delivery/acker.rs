@@ -123,18 +123,14 @@ impl Acker {
         let before = std::mem::replace(&mut self.delivered.stage, stage);
         let DeliveredRecord { shard, ticket, .. } = &*self.delivered;
         shard.context.has_stage(stage);
-        let Some(split) = self.split_record() else {
-            return match shard.arrive(*ticket, stage) {
-                Ok(true) => Arrival::Next,
-                Ok(false) => Arrival::Whole,
-                Err(_) => Arrival::Void,
-            };
-        };
-        let least = split.change(|stages| {
-            stages.remove(before);
-            stages.add(stage, 1);
-        });
-        least.map_or(Arrival::Void, |least| if least < stage { Arrival::Partial } else { Arrival::Whole })
+        if let Some(split) = self.split_record() {
+            return part_arrives(split, before, stage);
+        }
+        match shard.arrive(*ticket, stage) {
+            Ok(true) => Arrival::Next,
+            Ok(false) => Arrival::Whole,
+            Err(_) => Arrival::Void,
+        }
     }
 
     #[inline]
@@ -246,6 +242,7 @@ impl Acker {
         }
     }
 
+    #[inline]
     pub(super) fn settle(&mut self, is_written: bool) {
         match self.split_record() {
             Some(split) if is_written => split.written(),
@@ -324,6 +321,14 @@ impl Acker {
             settlement: self.delivered.settlement.take(),
         })
     }
+}
+
+fn part_arrives(split: &SplitRecord, from: Stage, to: Stage) -> Arrival {
+    let least = split.change(|stages| {
+        stages.remove(from);
+        stages.add(to, 1);
+    });
+    least.map_or(Arrival::Void, |least| if least < to { Arrival::Partial } else { Arrival::Whole })
 }
 
 impl Drop for Acker {

@@ -333,6 +333,18 @@ impl Tracker {
     #[inline]
     pub(crate) fn arrive(&mut self, ticket: Ticket, to: Stage) -> bool {
         self.arrivals += 1;
+        // Most records arrive in order, and before the next one is delivered.
+        if let (Some((of, cursor)), Some(TrackedRecord { last, state: RecordState::Open { stage, .. }, .. })) =
+            (self.cursors.first_mut(), self.entries.back_mut())
+            && (*of, *cursor, *last, self.generation) == (to, ticket.offset, ticket.offset, ticket.generation)
+        {
+            (*stage, *cursor) = (to, ticket.offset + 1);
+            return true;
+        }
+        self.arrive_late(ticket, to)
+    }
+
+    fn arrive_late(&mut self, ticket: Ticket, to: Stage) -> bool {
         if let Some((stage, _)) = self.open_record(ticket) {
             *stage = to;
         }
@@ -513,7 +525,6 @@ impl Tracker {
         true
     }
 
-    #[inline]
     fn open_record(&mut self, ticket: Ticket) -> Option<(&mut Stage, &mut Option<Stage>)> {
         let index = self.find(ticket)?;
         let RecordState::Open { stage, setback, .. } = &mut self.entries[index].state else { return None };

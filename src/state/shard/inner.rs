@@ -166,6 +166,7 @@ impl Shard {
         }
     }
 
+    #[inline]
     pub(super) fn write<T>(&self, step: impl FnOnce(&mut ShardInner) -> T) -> T {
         step(&mut lock(&self.inner))
     }
@@ -190,10 +191,14 @@ impl Shard {
     }
 
     /// Whether the consumer takes one more new record.
+    #[inline]
     pub(super) fn has_room(&self, tracker: &Tracker) -> bool {
-        let is_probing =
-            || tracker.is_probing(self.context.settings.max_in_flight) && !self.returned_bytes.is_overfull();
-        (self.takes_more(tracker) || is_probing()) && !self.is_paused()
+        (self.takes_more(tracker) || self.is_probing(tracker)) && !self.is_paused()
+    }
+
+    #[cold]
+    fn is_probing(&self, tracker: &Tracker) -> bool {
+        tracker.is_probing(self.context.settings.max_in_flight) && !self.returned_bytes.is_overfull()
     }
 
     /// Whether neither a bound nor an adapter holds its new records back.
