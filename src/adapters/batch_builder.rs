@@ -155,7 +155,7 @@ impl<T> BatchBuilder<T> {
     /// Adds the parts of a record. For a sink that stores positions, they stay together as far as their keys allow.
     pub(super) fn add_parts(&mut self, parts: Vec<Delivery<T>>) -> bool {
         if parts.first().is_none_or(|first| first.stage() != Stage::SINK) {
-            return parts.into_iter().fold(false, |closes, part| self.add(part) || closes);
+            return parts.into_iter().map(|part| self.add(part)).filter(|closes| *closes).count() > 0;
         }
         let mut groups = Vec::<(Option<KeyHash>, usize, Vec<_>)>::new();
         for part in parts {
@@ -172,7 +172,9 @@ impl<T> BatchBuilder<T> {
         for (key, weight, mut group) in groups {
             group.iter_mut().filter(|_| is_cut).for_each(Delivery::regroup);
             closes |= self.make_place(&group[0], key, group.len(), weight);
-            group.into_iter().for_each(|part| self.waiting[self.last].push(part));
+            for part in group {
+                self.waiting[self.last].push(part);
+            }
             closes |= self.weigh_in(weight);
         }
         closes

@@ -41,7 +41,9 @@ impl<T> PartRetries<T> {
         parts.deliveries.iter_mut().for_each(Delivery::step_back);
         let Some((first, others)) = parts.deliveries.split_first() else { return };
         let (mut bytes, work) = (first.shard_state().returned_bytes.count_bytes(first.bytes()), first.begin_work());
-        others.iter().for_each(|part| bytes.add(part.bytes()));
+        for part in others {
+            bytes.add(part.bytes());
+        }
         self.arrivals += 1;
         self.waiting.insert((Instant::now() + pause, self.arrivals), FailedParts { parts, _bytes: bytes, _work: work });
     }

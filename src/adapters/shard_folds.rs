@@ -190,7 +190,7 @@ impl<A> ShardFolds<A> {
         while let Some(fold) = self.sealed.front() {
             match self.judge(fold, ended, now) {
                 Verdict::Complete(end) => {
-                    closed.extend(self.sealed.pop_front().and_then(|fold| self.finish(fold, end)))
+                    closed.extend(self.sealed.pop_front().and_then(|fold| self.finish(fold, end)));
                 }
                 Verdict::Waits(obstacle) => {
                     self.wait(&obstacle, now);

@@ -300,6 +300,6 @@ impl<D: Into<Acker>> FromIterator<D> for AckSet {
 
 impl fmt::Debug for AckSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AckSet").field("len", &self.len()).field("shards", &self.ranges.len()).finish()
+        f.debug_struct("AckSet").field("len", &self.len()).field("shards", &self.ranges.len()).finish_non_exhaustive()
     }
 }

@@ -74,7 +74,9 @@ mod tests {
             (Stage::SINK, None, None),
         ] {
             stages.remove(from);
-            to.into_iter().for_each(|to| stages.add(to, 1));
+            for to in to {
+                stages.add(to, 1);
+            }
             assert_eq!(stages.least(), least, "{from:?} to {to:?}");
         }
     }

@@ -161,7 +161,7 @@ async fn a_step_that_keeps_records_until_a_later_one_is_written_ends_the_subscri
         let merged = items(subscription)
             .try_chunks(10)
             .map_err(|error| error.1)
-            .map_ok(|mut chunk| chunk.pop().unwrap().map(|_| Vec::from_iter(chunk.into_iter().map(Acker::from))));
+            .map_ok(|mut chunk| chunk.pop().unwrap().map(|_| chunk.into_iter().map(Acker::from).collect::<Vec<_>>()));
         let process = merged.batches(5).unwrap().process(8, |_| ready(Ok::<_, Infallible>(())));
         let ended = to_end(if in_order { process.in_order() } else { process }).await;
         assert!(is_invalid(&ended, "neither settled nor at the sink"), "{ended:?}");
@@ -222,7 +222,9 @@ async fn a_record_that_fails_alone_is_not_skipped_for_the_position_of_its_batch(
                 table.push(item.payload().clone());
                 sink.move_to(&item.sink_position());
             }
-            ready(Ok::<_, Infallible>(Vec::from_iter((0..batch.len()).filter(|at| fails(&batch.deliveries()[*at])))))
+            ready(Ok::<_, Infallible>(
+                (0..batch.len()).filter(|at| fails(&batch.deliveries()[*at])).collect::<Vec<_>>(),
+            ))
         };
         let ended = to_end(batches.process(8, write_most).in_order()).await;
         assert_eq!((is_invalid(&ended, "stored a position beyond it"), ended.is_ok()), (stores_beyond, !stores_beyond));

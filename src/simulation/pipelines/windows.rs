@@ -94,7 +94,7 @@ async fn a_window_waits_for_records_in_a_step_before_it() {
     let first = minute(now(&harness));
     let clicks = async {
         harness.kinesis.put("a", 25);
-        sleep(seconds(first * 60 + 59) - now(&harness).duration_since(UNIX_EPOCH).unwrap()).await;
+        sleep((UNIX_EPOCH + seconds(first * 60 + 59)).duration_since(now(&harness)).unwrap()).await;
         harness.kinesis.put("a", 25);
         sleep(seconds(60)).await;
     };

@@ -271,8 +271,8 @@ impl Shard {
         self.write(|inner| {
             let counts = match inner.state() {
                 ShardState::Elsewhere => false,
-                ShardState::Ended => inner.ended_here && !inner.is_succeeded,
-                ShardState::Released => !inner.is_succeeded,
+                ShardState::Ended => inner.ended_here && !inner.succession.is_succeeded,
+                ShardState::Released => !inner.succession.is_succeeded,
                 _ => true,
             };
             (counts, inner.tracker.acked_until())

@@ -78,6 +78,18 @@ pub(super) struct ShardInner {
     pub(super) set_retries: SetRetries,
     /// The last seek: the epoch and ordinal at which it opened the shard, and its place.
     pub(super) seek: Option<((u64, u64), Checkpoint)>,
+    pub(super) marks: SinkMarks,
+    pub(super) succession: Succession,
+    /// The last reader gave up, so the shard is taken again only after a listing.
+    pub(super) gave_up: bool,
+    /// The last record that a stored checkpoint of this subscription covers.
+    pub(super) last_covered: Option<ExtendedSequenceNumber>,
+    pub(super) counts: ShardCounts,
+}
+
+/// What sinks have done with the positions of a shard (Z4).
+#[derive(Debug, Default)]
+pub(super) struct SinkMarks {
     /// The last two sinks that waited with a position.
     pub(super) waiting_sinks: [Option<SinkId>; 2],
     /// The latest record whose position the user took outside of a resequencer: of a delivery, and of a batch.
@@ -87,15 +99,15 @@ pub(super) struct ShardInner {
     pub(super) kept_by_sink: Option<Ticket>,
     /// The last record that this handler has failed while others of its batch succeeded.
     pub(super) failed_in_sink: Option<Ticket>,
+}
+
+/// What follows a shard that has ended.
+#[derive(Debug, Default)]
+pub(super) struct Succession {
     /// It is read to its end, and a child is ready or done.
     pub(super) is_succeeded: bool,
     /// The children that the last page named.
     pub(super) children: Vec<ListedShard>,
-    /// The last reader gave up, so the shard is taken again only after a listing.
-    pub(super) gave_up: bool,
-    /// The last record that a stored checkpoint of this subscription covers.
-    pub(super) last_covered: Option<ExtendedSequenceNumber>,
-    pub(super) counts: ShardCounts,
 }
 
 /// What the service said last about the shard.
@@ -138,13 +150,8 @@ impl Shard {
             rewound: None,
             set_retries: SetRetries::default(),
             seek: None,
-            waiting_sinks: [None; 2],
-            last_position: None,
-            last_exact_position: None,
-            kept_by_sink: None,
-            failed_in_sink: None,
-            is_succeeded: false,
-            children: Vec::new(),
+            marks: SinkMarks::default(),
+            succession: Succession::default(),
             gave_up: false,
             last_covered: None,
             counts: ShardCounts::default(),

@@ -6,7 +6,10 @@ use tokio::time::Instant;
 
 use crate::{
     state::{
-        shard::inner::{GenerationOver, Shard, ShardInner},
+        shard::{
+            inner::{GenerationOver, Shard, ShardInner},
+            lease_term::LeaseTerm,
+        },
         stage::{SinkId, Stage},
         tracker::{Obstacle, Place, Reach, Ticket},
     },
@@ -65,7 +68,7 @@ impl Shard {
         self.write(|inner| {
             inner.check(generation)?;
             let is_kept = |obstacle: &Obstacle| {
-                Some(obstacle.ticket) <= inner.kept_by_sink && obstacle.stage == Some(Stage::SINK)
+                Some(obstacle.ticket) <= inner.marks.kept_by_sink && obstacle.stage == Some(Stage::SINK)
             };
             Ok(inner.tracker.reach(|obstacle| is_kept(obstacle) || passes(obstacle)))
         })
@@ -73,17 +76,17 @@ impl Shard {
 
     /// Notes that the sink has answered with success for all up to this record, and settles it later.
     pub(crate) fn kept_by_sink(&self, ticket: Ticket) {
-        self.write(|inner| inner.kept_by_sink = inner.kept_by_sink.max(Some(ticket)));
+        self.write(|inner| inner.marks.kept_by_sink = inner.marks.kept_by_sink.max(Some(ticket)));
     }
 
     /// Notes that the sink has failed records up to this one, and has written others of their batch.
     pub(crate) fn failed_in_sink(&self, ticket: Ticket) {
-        self.write(|inner| inner.failed_in_sink = Some(ticket));
+        self.write(|inner| inner.marks.failed_in_sink = Some(ticket));
     }
 
     /// Whether this is the retry of such a record. Only the first call says so.
     pub(crate) fn take_failed_in_sink(&self, ticket: Ticket) -> bool {
-        self.write(|inner| inner.failed_in_sink.take().is_some_and(|last| ticket <= last))
+        self.write(|inner| inner.marks.failed_in_sink.take().is_some_and(|last| ticket <= last))
     }
 
     pub(crate) fn number_of(&self, ticket: Ticket) -> Option<SequenceNumber> {
@@ -114,16 +117,16 @@ impl Shard {
     /// Whether no new record comes until one is settled: it is at a bound, or has delivered its last one.
     pub(crate) fn is_stopped(&self) -> bool {
         self.write(|inner| {
-            !self.is_within_bounds(&inner.tracker) || inner.term.as_ref().is_some_and(|term| term.is_all_handed_out())
+            !self.is_within_bounds(&inner.tracker) || inner.term.as_ref().is_some_and(LeaseTerm::is_all_handed_out)
         })
     }
 
     /// Notes that a sink waits with its position. True if another one does, too.
     pub(crate) fn sink_waits(&self, sink: SinkId) -> bool {
         self.write(|inner| {
-            let [before, last] = inner.waiting_sinks;
+            let [before, last] = inner.marks.waiting_sinks;
             if last != Some(sink) {
-                inner.waiting_sinks = [last, Some(sink)];
+                inner.marks.waiting_sinks = [last, Some(sink)];
             }
             last != Some(sink) && before == Some(sink)
         })
@@ -133,19 +136,19 @@ impl Shard {
     /// settled with its position.
     pub(crate) fn position_taken(&self, ticket: Ticket) -> bool {
         self.write(|inner| {
-            let later = inner.last_position.filter(|taken| taken.shares_generation(ticket) && ticket < *taken);
-            inner.last_position = inner.last_position.max(Some(ticket));
+            let later = inner.marks.last_position.filter(|taken| taken.shares_generation(ticket) && ticket < *taken);
+            inner.marks.last_position = inner.marks.last_position.max(Some(ticket));
             later.is_some_and(|later| inner.tracker.is_open(ticket) && !inner.tracker.is_open(later))
         })
     }
 
     /// The same for the last record of a batch before which nothing was missing.
     pub(crate) fn exact_position_taken(&self, ticket: Ticket) {
-        self.write(|inner| inner.last_exact_position = inner.last_exact_position.max(Some(ticket)));
+        self.write(|inner| inner.marks.last_exact_position = inner.marks.last_exact_position.max(Some(ticket)));
     }
 
     pub(crate) fn last_exact_position(&self) -> Option<Ticket> {
-        self.write(|inner| inner.last_exact_position)
+        self.write(|inner| inner.marks.last_exact_position)
     }
 
     /// The position of a record of this shard.

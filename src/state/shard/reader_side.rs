@@ -66,7 +66,7 @@ impl Shard {
         self.write_and_wake(|inner| {
             if let Some(term) = inner.current(generation) {
                 term.at_end();
-                inner.children = children;
+                inner.succession.children = children;
             }
         });
     }

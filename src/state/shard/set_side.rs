@@ -104,7 +104,7 @@ impl Shard {
     /// Set while its sets are given back again and again.
     pub(crate) fn failing_sets(&self) -> Option<SinkFailure> {
         self.write(|inner| {
-            let is_ours = inner.term.is_some() || inner.elsewhere.is_none() && !inner.is_succeeded;
+            let is_ours = inner.term.is_some() || inner.elsewhere.is_none() && !inner.succession.is_succeeded;
             let term = inner.term.as_ref().filter(|_| inner.tracker.handed_out() > 0);
             let oldest = inner.tracker.oldest().map(|(number, _)| number);
             let streak = inner.set_retries.repeated(term.map(|term| (term.held.epoch, oldest)));

@@ -90,9 +90,9 @@ impl Shard {
             let opening =
                 ShardOpening { generation: inner.tracker.begin(), epoch: term.held.epoch, stop: term.stop.clone() };
             let progress = term.progress();
-            (inner.aside, inner.full, inner.ended_here, inner.is_succeeded) = (None, None, false, false);
-            inner.waiting_sinks = [None; 2];
-            inner.children.clear();
+            (inner.aside, inner.full, inner.ended_here, inner.succession.is_succeeded) = (None, None, false, false);
+            inner.marks.waiting_sinks = [None; 2];
+            inner.succession.children.clear();
             if reads {
                 (inner.was_opened, inner.gave_up) = (true, false);
                 inner.counts.opened(now);
@@ -150,7 +150,7 @@ impl Shard {
 
     /// Notes whether it is read to its end and a child is ready or done.
     pub(crate) fn set_succeeded(&self, is_succeeded: bool) {
-        self.write(|inner| inner.is_succeeded = is_succeeded);
+        self.write(|inner| inner.succession.is_succeeded = is_succeeded);
     }
 
     /// Notified when the lease was renewed or is over.
@@ -166,14 +166,14 @@ impl Shard {
 
     /// Takes the children that the last page named, if this subscription has stored the end of the shard.
     pub(crate) fn take_children(&self) -> Vec<ListedShard> {
-        self.write(|inner| if inner.ended_here { mem::take(&mut inner.children) } else { Vec::new() })
+        self.write(|inner| if inner.ended_here { mem::take(&mut inner.succession.children) } else { Vec::new() })
     }
 
     /// Forgets everything: the stream was deleted and created again under the same name.
     pub(crate) fn reset(&self) {
         self.retire();
         self.write(|inner| {
-            (inner.was_opened, inner.last_covered, inner.children) = (false, None, Vec::new());
+            (inner.was_opened, inner.last_covered, inner.succession.children) = (false, None, Vec::new());
             (inner.ended_here, inner.gave_up, inner.service) = (false, false, ServiceStatus::default());
             (inner.seek, inner.set_retries) = (None, SetRetries::default());
         });

@@ -149,14 +149,18 @@ impl Fleet {
     pub(super) fn trickle(&mut self) {
         for stream in 0..self.world.streams.len() {
             let open = lock(&self.world.streams[stream]).open_shards();
-            open.into_iter().for_each(|shard| self.put_one(stream, shard));
+            for shard in open {
+                self.put_one(stream, shard);
+            }
         }
     }
 
     fn put_one(&mut self, stream: usize, shard: u64) {
         let user_records = if self.world.plan.has(Setting::Aggregates) { 1 + self.rng.index(3) } else { 1 };
         let records = lock(&self.world.streams[stream]).put(shard, user_records, &mut self.rng);
-        records.into_iter().for_each(|record| self.world.oracle().put(record));
+        for record in records {
+            self.world.oracle().put(record);
+        }
     }
 
     /// Lets this many milliseconds pass. Fails at the first violation.

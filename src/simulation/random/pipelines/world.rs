@@ -105,7 +105,9 @@ impl World {
     pub(super) fn missing(&self, before: u64) -> Vec<(Item, Place)> {
         for stream in &self.streams {
             let letters = lock(stream).collect_letters();
-            letters.into_iter().for_each(|record| self.oracle().given_up(record));
+            for record in letters {
+                self.oracle().given_up(record);
+            }
         }
         self.oracle().missing(if self.plan.has(Setting::Bounded) { before.min(STOP) } else { before })
     }
