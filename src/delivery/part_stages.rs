@@ -74,7 +74,7 @@ mod tests {
             (Stage::SINK, None, None),
         ] {
             stages.remove(from);
-            for to in to {
+            if let Some(to) = to {
                 stages.add(to, 1);
             }
             assert_eq!(stages.least(), least, "{from:?} to {to:?}");
