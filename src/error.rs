@@ -390,8 +390,8 @@ pub enum KinesisError {
 
     /// A failure that only a person can end has lasted for the [`patience`](crate::KinesisStream::patience) of the
     /// subscription: a missing permission, credentials that do not load, a missing lease table, dead-letter stream or
-    /// consumer of enhanced fan-out, a table with another key, a KMS key that cannot be used, or a shard whose sets fail
-    /// while others commit. The library keeps trying, and yields this error once per patience.
+    /// consumer of enhanced fan-out, a table with another key, a KMS key that cannot be used, or a shard whose sets
+    /// fail while others commit. The library keeps trying, and yields this error once per patience.
     /// [`SubscriptionStats::failing`](crate::SubscriptionStats::failing) shows the failure from its beginning.
     #[error("stream {stream}: a failure has lasted for {} s, and only a person can end it", lasted.as_secs())]
     #[non_exhaustive]

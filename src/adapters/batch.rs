@@ -144,11 +144,11 @@ impl<T> Batch<T> {
     /// [`process`](crate::Batches::process)) has one. See [`resume_from`](crate::KinesisStream::resume_from).
     ///
     /// A position never skips a record. Under `resume_from`, that of [`in_order`](crate::Process::in_order) is exact.
-    /// Elsewhere it stops before an unsettled record that was given back or is still in a step above. With [parts](Delivery::split) or
-    /// [keyed batches](crate::Batches::group_by), it stops before any that is neither settled nor whole in this batch.
-    /// So it may lie before rows of this batch, which a restart then repeats, or be missing. **Write the rows even
-    /// then.** If you acknowledge such a batch without having looked at its deliveries, they are given back and the
-    /// subscription ends with [`KinesisError::Invalid`].
+    /// Elsewhere it stops before an unsettled record that was given back or is still in a step above. With
+    /// [parts](Delivery::split) or [keyed batches](crate::Batches::group_by), it stops before any that is neither
+    /// settled nor whole in this batch. So it may lie before rows of this batch, which a restart then repeats, or be
+    /// missing. **Write the rows even then.** If you acknowledge such a batch without having looked at its deliveries,
+    /// they are given back and the subscription ends with [`KinesisError::Invalid`].
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let found = sink_positions(&self.deliveries).into_iter().filter_map(|(last, position)| {

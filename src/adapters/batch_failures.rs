@@ -110,7 +110,8 @@ impl BatchFailures {
     }
 }
 
-/// What follows from the answer to a batch of this many records (A8). `may_cut` says whether a half may begin at an index.
+/// What follows from the answer to a batch of this many records (A8). `may_cut` says whether a half may begin at an
+/// index.
 pub(super) fn after_call(
     len: usize,
     answer: Result<BatchFailures, impl Display>,

@@ -247,13 +247,14 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// A fold closes at [`max_weight`](FoldByShard::max_weight) (64 MiB), after [`max_wait`](FoldByShard::max_wait)
     /// (1 minute), and when its shard is handed over, ends or closes. Later records then begin the next fold, and
     /// earlier ones that are still under way join it. Without [`resume_from`](crate::KinesisStream::resume_from), it
-    /// stops waiting for them after a second without one. A fold whose lease was lost is discarded. Errors pass at once.
+    /// stops waiting for them after a second without one. A fold whose lease was lost is discarded. Errors pass at
+    /// once.
     ///
     /// Under `resume_from`, its position is exact: it is yielded once every record up to there is in a fold or settled,
     /// also in other sets and as a dead letter.
     ///
-    /// `add` gets the deliveries as they come. Put [`resequence`](Self::resequence) in front if it needs their order, or
-    /// if a step gives [parts](Delivery::split) back. Otherwise the other parts of such a record are folded twice.
+    /// `add` gets the deliveries as they come. Put [`resequence`](Self::resequence) in front if it needs their order,
+    /// or if a step gives [parts](Delivery::split) back. Otherwise the other parts of such a record are folded twice.
     /// Under `resume_from` the library prevents that: it discards the fold and reads the shard again, and if that
     /// repeats, it makes a fold of each record and warns.
     ///

@@ -336,7 +336,8 @@ where
         failed_at + context.map_or(Duration::ZERO, |context| context.settings.drain_timeout)
     }
 
-    /// Waits until a rest or a pause is over, until it is time to look for shards that are leaving, or until `deadline`.
+    /// Waits until a rest or a pause is over, until it is time to look for shards that are leaving, or until
+    /// `deadline`.
     fn poll_timer(
         &mut self,
         cx: &mut Context<'_>,

@@ -37,8 +37,8 @@ pub struct Folded<A> {
     /// The duty to settle them.
     pub acks: AckSet,
     /// The shard, the epoch and the last record. No other fold of the lease has it, so it can name a file. With
-    /// [`resume_from`](crate::KinesisStream::resume_from), store it with the value. Write the folds of a shard in order,
-    /// and none that [is superseded](AckSet::is_superseded).
+    /// [`resume_from`](crate::KinesisStream::resume_from), store it with the value. Write the folds of a shard in
+    /// order, and none that [is superseded](AckSet::is_superseded).
     pub position: SinkPosition,
 }
 

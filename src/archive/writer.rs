@@ -90,8 +90,8 @@ impl Archive {
     /// # Errors
     ///
     /// - The first error of `items`, after the open files are committed.
-    /// - [`KinesisError::Invalid`] if an item's subscription was not made with [`resume`](Self::resume), or if the items
-    ///   come from two streams. Give each stream its own archive.
+    /// - [`KinesisError::Invalid`] if an item's subscription was not made with [`resume`](Self::resume), or if the
+    ///   items come from two streams. Give each stream its own archive.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     ///
     /// # Cancel safety

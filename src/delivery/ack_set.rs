@@ -180,8 +180,8 @@ impl AckSet {
         self.ranges.values().any(|range| !range.shard.counts(range.last.0))
     }
 
-    /// Removes the deliveries of the shards for which it [is superseded](Self::is_superseded). They are delivered again,
-    /// here or elsewhere, so a window that kept them would count them twice.
+    /// Removes the deliveries of the shards for which it [is superseded](Self::is_superseded). They are delivered
+    /// again, here or elsewhere, so a window that kept them would count them twice.
     ///
     /// ```
     /// fn count(window: &mut kinesis_stream::AckSet) -> usize {

@@ -33,7 +33,7 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
     let (held, shard) = (whole_records(&deliveries, |_| false), last.shard_state());
     // Whole records in their order may go in several batches, which the sink writes one after another. Those in earlier
     // batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
-    let given = is_unchecked(last).then(|| shard.last_exact_position());
+    let given = last.is_unchecked().then(|| shard.last_exact_position());
     let is_ahead = |obstacle: &Obstacle| {
         let has_passed = |stage| given.map_or(stage >= last.stage(), |given| Some(obstacle.ticket) <= given);
         !is_cut && !obstacle.is_set_back && obstacle.stage.is_none_or(has_passed)
@@ -52,20 +52,6 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
     let place = |place| shard.position(last.epoch(), place);
     let position = if is_exact && !may_be_overtaken { Some(last.own_position()) } else { reach.last.map(place) };
     Some((last, position))
-}
-
-/// The position of one delivery. It has no other to fall back on, so a wrong one can only be reported.
-pub(super) fn position_of<T>(delivery: &Delivery<T>) -> SinkPosition {
-    let shard = delivery.shard_state();
-    if is_unchecked(delivery) && shard.position_taken(ticket(delivery)) {
-        shard.context.warn_of_late_record(&shard.id);
-    }
-    delivery.own_position()
-}
-
-/// Whether the user stores its position, although it has passed no resequencer.
-fn is_unchecked<T>(delivery: &Delivery<T>) -> bool {
-    delivery.stage() == Stage::DELIVERED && delivery.shard_state().context.settings.position_sink == PositionSink::User
 }
 
 /// What has to be settled before a sink may store the position of a batch that has records of one generation in their

@@ -11,13 +11,15 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::{
-    config::redelivery::{Reason, RedeliveryDecision, Wish},
+    config::{
+        position_sink::PositionSink,
+        redelivery::{Reason, RedeliveryDecision, Wish},
+    },
     dead_letters::dead_letter::DeadLetter,
     delivery::{
         acker::{Acker, Arrival, RecordHolder},
         lease_handle::LeaseToken,
         part_stages::Rank,
-        positions::position_of,
         split_record::SplitRecord,
     },
     error::KinesisError,
@@ -212,7 +214,17 @@ impl<T> Delivery<T> {
     /// [`resequence`](crate::DeliveryStreamExt::resequence). Elsewhere, an error in the log says once if a record comes
     /// too late.
     pub fn sink_position(&self) -> SinkPosition {
-        position_of(self)
+        // It has no other position to fall back on, so a wrong one can only be reported.
+        let shard = self.shard_state();
+        if self.is_unchecked() && shard.position_taken(self.record_key().ticket) {
+            shard.context.warn_of_late_record(&shard.id);
+        }
+        self.own_position()
+    }
+
+    /// Whether the user stores its position, although it has passed no resequencer.
+    pub(super) fn is_unchecked(&self) -> bool {
+        self.stage() == Stage::DELIVERED && self.shard_state().context.settings.position_sink == PositionSink::User
     }
 
     /// The same, only to compare it.
@@ -431,7 +443,8 @@ impl<T> Delivery<T> {
     /// The record is settled once all parts are. If any was rejected, the record is; otherwise, if any was given back,
     /// the record is. **A redelivery repeats the whole record,** so also the parts that succeeded, unless a
     /// [resequencer](crate::DeliveryStreamExt::resequence) has held them back. [`process`](crate::Batches::process)
-    /// retries a part alone. A record without parts is [skipped](Self::skip). `commit` on a part returns [`Commit::Deferred`] while others are open or have failed.
+    /// retries a part alone. A record without parts is [skipped](Self::skip). `commit` on a part returns
+    /// [`Commit::Deferred`] while others are open or have failed.
     ///
     /// ```
     /// # use kinesis_stream::Delivery;

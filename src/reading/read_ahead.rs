@@ -28,8 +28,9 @@ use crate::{
 /// It is `Sync`, so that futures that borrow a subscription can move to other threads.
 pub(crate) type Pages = Pin<Box<dyn Stream<Item = (Arc<Shard>, Page)> + Send + Sync>>;
 
-/// Starts reading at once, or after the backoff of a set that failed (A10), and yields each page when the shard has room
-/// for its records. All reads run on the runtime that calls this: the stream may be polled on one that ends earlier.
+/// Starts reading at once, or after the backoff of a set that failed (A10), and yields each page when the shard has
+/// room for its records. All reads run on the runtime that calls this: the stream may be polled on one that ends
+/// earlier.
 pub(crate) fn pages(reader: Reader) -> Pages {
     let retry_at = reader.shard().take_retry_at().filter(|at| Instant::now() < *at);
     Box::pin(unfold(ReadAhead::start(reader, retry_at, Handle::current()), step))

@@ -4,8 +4,8 @@
 //! that failed in an earlier streak, and fails again, is probably poison: it does not count towards an outage. So a run
 //! of poison records opens the breaker once, and then spends its attempts.
 //!
-//! **A record that gets past the step that failed is a success of that step.** A fold acknowledges once a minute, so its
-//! arrivals have to end the streak of a lookup above it. Only an acknowledgement ends one of the sink itself.
+//! **A record that gets past the step that failed is a success of that step.** A fold acknowledges once a minute, so
+//! its arrivals have to end the streak of a lookup above it. Only an acknowledgement ends one of the sink itself.
 //!
 //! **Probes follow the clock, not their verdicts.** A probe may never get one: it can wait behind its key, or in a
 //! chunk that fills by count. So probes grow until a verdict arrives.

@@ -547,7 +547,8 @@ impl Tracker {
         }
     }
 
-    /// The index of the entry that covers this position. Unless ranges are merged on both sides, that is plain arithmetic.
+    /// The index of the entry that covers this position. Unless ranges are merged on both sides, that is plain
+    /// arithmetic.
     #[inline]
     fn find(&self, ticket: Ticket) -> Option<usize> {
         let front = self.entries.front()?.last;

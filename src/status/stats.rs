@@ -63,7 +63,8 @@ pub struct SubscriptionStats {
     /// in an [`AckSet`](crate::AckSet), whatever steps lie in between. None when `delivered_until` is.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
     pub acked_until: Option<SystemTime>,
-    /// Set while your sink is unavailable, while every record fails, or while the sets of a shard keep being given back.
+    /// Set while your sink is unavailable, while every record fails, or while the sets of a shard keep being given
+    /// back.
     pub sink_failure: Option<SinkFailure>,
     /// How many errors of each class there were, also those that [`tolerant`](crate::Subscription::tolerant) hides and
     /// those that nobody has taken from the stream. Watch [`loss`](ErrorCounts::loss).

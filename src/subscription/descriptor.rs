@@ -175,12 +175,13 @@ impl KinesisStream {
     /// - **The lease store** still decides which instance reads a shard, and which shards are finished. Use one that
     ///   lasts.
     /// - **The position stands for all records before it.** So [`batches`](crate::DeliveryStreamExt::batches) and
-    ///   [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard) [resequence](crate::DeliveryStreamExt::resequence)
-    ///   their input. Any steps may stand before [`in_order`](crate::Process::in_order) and
-    ///   [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard), whose positions are exact. Put `resequence()` before
-    ///   a sink that takes positions in another way, and write the records of a shard one after another.
-    /// - **Records that the handler rejects** are passed by the position of their batch. If none may be lost, write them
-    ///   to the sink, too.
+    ///   [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard)
+    ///   [resequence](crate::DeliveryStreamExt::resequence) their input. Any steps may stand before
+    ///   [`in_order`](crate::Process::in_order) and [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard), whose
+    ///   positions are exact. Put `resequence()` before a sink that takes positions in another way, and write the
+    ///   records of a shard one after another.
+    /// - **Records that the handler rejects** are passed by the position of their batch. If none may be lost, write
+    ///   them to the sink, too.
     /// - **A [seek](crate::Seeker) moves reading,** and not the position in the sink, until the next transaction.
     ///
     /// `claim` may be called again with the same epoch, and its future may be dropped. If it fails, or does not answer

@@ -20,7 +20,8 @@ pub(super) struct Content {
     collected: usize,
 }
 
-/// The id of the shard with this number. Sequence numbers begin with it, and in the text of a position they have no dot.
+/// The id of the shard with this number. Sequence numbers begin with it, and in the text of a position they have no
+/// dot.
 fn shard_id(shard: u64) -> String {
     format!("{shard}-")
 }

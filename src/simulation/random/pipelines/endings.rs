@@ -70,7 +70,8 @@ impl Fleet {
         }
     }
 
-    /// Makes the sink refuse the rows of one shard, or of all, for a minute. Beyond its limits, health is never ok (L8).
+    /// Makes the sink refuse the rows of one shard, or of all, for a minute. Beyond its limits, health is never ok
+    /// (L8).
     fn stall(&mut self) {
         let mut shards: Vec<_> = self.world.streams.iter().flat_map(|content| lock(content).open_shards()).collect();
         if self.rng.one_in(2) {
