@@ -3,7 +3,7 @@
 use std::{convert::Infallible, future::ready, sync::Mutex};
 
 use bytes::Bytes;
-use futures::{StreamExt, future::join};
+use futures::{FutureExt, StreamExt, future::join};
 use kinesis_stream_support::Rng;
 use tokio::time::{sleep, timeout};
 
@@ -30,6 +30,22 @@ async fn process_repeats_only_the_parts_that_failed() {
     });
     let has_ended = matches!(timeout(seconds(120), process).await, Ok(Ok(())));
     assert_eq!((has_ended, tally(&rows, &parts(4, 500))), (true, EACH_ONCE));
+}
+
+// A9, B1
+#[tokio::test(start_paused = true)]
+async fn a_part_that_waits_for_its_retry_is_given_back_at_a_close_whatever_a_drop_means() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 4);
+    let stream = horizon().ack_on_drop().retry_backoff(seconds(60)..=seconds(60));
+    let subscription = harness.instance("me").subscribe(stream).await;
+    let closer = subscription.closer();
+    let process = split(items(subscription), 3).batches(500).unwrap().process(8, |batch| {
+        ready(Ok::<_, Infallible>(Vec::from_iter(batch.payloads().position(|part| part == "a2/1"))))
+    });
+    let (ended, report) = join(to_end(process), sleep(seconds(5)).then(|()| closer.close())).await;
+    ended.unwrap();
+    assert_eq!((report.given_back.len(), harness.checkpoint("a").await.as_str()), (1, "after a1"));
 }
 
 /// What happened while uploads failed. Times are seconds since the start.

@@ -115,9 +115,11 @@ async fn write_some(
     check_batch(&world, &batch, batching);
     let (mut failures, mut taken) = (BatchFailures::none(), Vec::new());
     for (at, delivery) in batch.iter().enumerate() {
+        // Most parts that were refused are refused again, so that they still wait when their shard leaves.
+        let is_stubborn = delivery.is_part() && delivery.attempt() > 1 && world.below(8) > 0;
         if world.fails(100) {
             failures.reject(at, Failure::Refused);
-        } else if world.fails(12) {
+        } else if world.fails(if is_stubborn { 1 } else { 12 }) {
             failures.retry(at, Failure::Refused);
         } else {
             taken.push((delivery.epoch(), delivery.payload().item));
