@@ -57,7 +57,7 @@ fn failure(seed: u64) -> Option<String> {
 // A5, A7 to A11, B1 to B8, Z1 to Z4
 #[test]
 fn any_pipeline_keeps_the_guarantees() {
-    let failures: Vec<String> = seeds(SEEDS, 200).filter_map(failure).collect();
+    let failures: Vec<String> = seeds(SEEDS, 400).filter_map(failure).collect();
     assert!(failures.is_empty(), "{} seeds of {SEEDS} fail:\n{}", failures.len(), failures.join("\n"));
 }
 
