@@ -231,6 +231,11 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// When a shard leaves, what is whole and in order still passes, and the rest is given back without spending an
     /// attempt. Superseded deliveries do not pass.
     ///
+    /// # Errors
+    ///
+    /// The subscription ends with [`Invalid`](crate::KinesisError::Invalid) if one record that is not given back keeps
+    /// its shard at a bound, or at its end, for [`patience`](crate::KinesisStream::patience).
+    ///
     /// # Cancel safety
     ///
     /// `next` is cancel safe. Dropping the stream gives back what it holds.

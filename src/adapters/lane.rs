@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// See the module. No handler has seen these records, so dropping it gives them back.
-pub(super) struct Lane<T> {
+pub(super) struct HeldRecords<T> {
     pub(super) shard: Arc<Shard>,
     held: BTreeMap<Ticket, HeldRecord<T>>,
     /// [`Shard::failed_parts`] at the last look.
@@ -34,7 +34,7 @@ impl<T> Drop for HeldRecord<T> {
     }
 }
 
-impl<T> Lane<T> {
+impl<T> HeldRecords<T> {
     pub(super) fn new(shard: &Arc<Shard>) -> Self {
         Self { shard: Arc::clone(shard), held: BTreeMap::new(), failed_parts: 0, watch: GapWatch::default() }
     }

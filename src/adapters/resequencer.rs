@@ -1,8 +1,9 @@
 //! Puts deliveries back into the order of their shards, in whole records (A12).
 //!
 //! It stamps each arrival with a [`Stage`], and the shard's tracker says which record is the first that has not reached
-//! that stage. Records before this *gap* pass, and a [`Lane`] holds the others. A record that is settled elsewhere, or
-//! given back below, moves the gap without telling anybody. So while it holds records, it also looks on a timer.
+//! that stage. Records before this *gap* pass, and the others wait in their shard's lane, a [`HeldRecords`]. A record
+//! that is settled elsewhere, or given back below, moves the gap without telling anybody. So while it holds records, it
+//! also looks on a timer.
 
 use std::{
     collections::BTreeMap,
@@ -15,12 +16,12 @@ use tokio::time::Instant;
 
 use super::{
     gap_watch::{next_look, wait_at_the_end},
-    lane::Lane,
+    lane::HeldRecords,
     split::WaitingParts,
 };
 use crate::{
     config::position_sink::PositionSink,
-    delivery::{Arrival, Delivery},
+    delivery::{Delivery, StageArrival},
     state::stage::Stage,
     util::timer::Timer,
 };
@@ -65,7 +66,7 @@ pub(super) struct Resequencer<T> {
     /// The rest of the record that is being yielded.
     parts: WaitingParts<T>,
     /// None of them is empty.
-    lanes: BTreeMap<LaneKey, Lane<T>>,
+    lanes: BTreeMap<LaneKey, HeldRecords<T>>,
     /// The lanes whose first record may be able to pass.
     due: Vec<LaneKey>,
     source: Source,
@@ -92,7 +93,7 @@ impl<T> Resequencer<T> {
 
     /// How many deliveries it holds.
     pub(super) fn len(&self) -> usize {
-        self.parts.len() + self.lanes.values().map(Lane::len).sum::<usize>()
+        self.parts.len() + self.lanes.values().map(HeldRecords::len).sum::<usize>()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -185,7 +186,7 @@ impl<T> Resequencer<T> {
 
     /// Moves a delivery to this stage. None if it passes at once.
     #[inline]
-    fn arrive(&self, delivery: &mut Delivery<T>) -> Option<Arrival> {
+    fn arrive(&self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
         let is_ordered = match self.scope {
             Scope::Nothing => false,
             Scope::Resumed => matches!(delivery.shard_state().context.settings.position_sink, PositionSink::User),
@@ -196,19 +197,19 @@ impl<T> Resequencer<T> {
         }
         let arrival = delivery.arrive(if self.feeds_sink { Stage::SINK } else { delivery.stage().next() });
         let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));
-        (arrival != Arrival::Next || has_lane()).then_some(arrival)
+        (arrival != StageArrival::Next || has_lane()).then_some(arrival)
     }
 
-    fn hold(&mut self, delivery: Delivery<T>, arrival: Arrival) {
+    fn hold(&mut self, delivery: Delivery<T>, arrival: StageArrival) {
         let key = lane_key(&delivery);
-        if arrival == Arrival::Void {
+        if arrival == StageArrival::Void {
             self.lanes.entry(key).and_modify(|lane| lane.release(delivery.record_key().ticket));
             delivery.put_back();
         } else {
-            self.lanes.entry(key).or_insert_with(|| Lane::new(delivery.shard_state())).hold(delivery);
+            self.lanes.entry(key).or_insert_with(|| HeldRecords::new(delivery.shard_state())).hold(delivery);
             self.held_at = None;
         }
-        if arrival != Arrival::Partial && self.lanes.contains_key(&key) {
+        if arrival != StageArrival::Partial && self.lanes.contains_key(&key) {
             self.due.push(key);
         }
     }
@@ -224,8 +225,8 @@ impl<T> Resequencer<T> {
             self.look(now);
         }
         while let Some(key) = self.due.last().copied() {
-            let parts = self.lanes.get_mut(&key).and_then(Lane::pass);
-            if self.lanes.get(&key).is_some_and(Lane::is_empty) {
+            let parts = self.lanes.get_mut(&key).and_then(HeldRecords::pass);
+            if self.lanes.get(&key).is_some_and(HeldRecords::is_empty) {
                 self.lanes.remove(&key);
             }
             if parts.is_none() || !self.lanes.contains_key(&key) {

@@ -78,7 +78,7 @@ struct Fold<A> {
 }
 
 /// What becomes of the first sealed fold.
-enum Verdict {
+enum FoldReadiness {
     /// With the end of the settled records behind it, if the sink stores its position.
     Complete(Option<Place>),
     Waits(Obstacle),
@@ -189,14 +189,14 @@ impl<A> ShardFolds<A> {
         let now = Instant::now();
         while let Some(fold) = self.sealed.front() {
             match self.judge(fold, ended, now) {
-                Verdict::Complete(end) => {
+                FoldReadiness::Complete(end) => {
                     closed.extend(self.sealed.pop_front().and_then(|fold| self.finish(fold, end)));
                 }
-                Verdict::Waits(obstacle) => {
+                FoldReadiness::Waits(obstacle) => {
                     self.wait(&obstacle, now);
                     break;
                 }
-                Verdict::Void => {
+                FoldReadiness::Void => {
                     self.shard.rewind(self.first);
                     (self.sealed, self.open) = (VecDeque::new(), None);
                 }
@@ -207,20 +207,22 @@ impl<A> ShardFolds<A> {
             is_crowded.then(|| self.backpressure.take().unwrap_or_else(|| Backpressure::on(&self.shard)));
     }
 
-    fn judge(&self, fold: &Fold<A>, ended: Option<Instant>, now: Instant) -> Verdict {
+    fn judge(&self, fold: &Fold<A>, ended: Option<Instant>, now: Instant) -> FoldReadiness {
         let passes = |obstacle: &Obstacle| match self.sink {
             Some(sink) => obstacle.stage.is_none() && obstacle.sink == Some(sink) && obstacle.ticket <= fold.last,
             None => obstacle.stage.is_none() || obstacle.is_returned,
         };
-        let Ok(reach) = self.shard.reach(fold.last.generation(), passes) else { return Verdict::Void };
-        let Some(obstacle) = reach.obstacle_to(fold.last) else { return Verdict::Complete(self.sink.and(reach.last)) };
+        let Ok(reach) = self.shard.reach(fold.last.generation(), passes) else { return FoldReadiness::Void };
+        let Some(obstacle) = reach.obstacle_to(fold.last) else {
+            return FoldReadiness::Complete(self.sink.and(reach.last));
+        };
         if self.sink.is_none() {
             let has_waited = ended.is_some() || now - fold.since >= STRAGGLERS;
-            return if has_waited { Verdict::Complete(None) } else { Verdict::Waits(obstacle) };
+            return if has_waited { FoldReadiness::Complete(None) } else { FoldReadiness::Waits(obstacle) };
         }
         let is_lost = obstacle.is_returned && !self.shard.redelivers(obstacle.ticket);
         let is_late = ended.is_some_and(|since| now - since >= wait_at_the_end(&self.shard.context));
-        if is_lost || is_late { Verdict::Void } else { Verdict::Waits(obstacle) }
+        if is_lost || is_late { FoldReadiness::Void } else { FoldReadiness::Waits(obstacle) }
     }
 
     fn wait(&mut self, obstacle: &Obstacle, now: Instant) {

@@ -15,7 +15,7 @@ use crate::{
 /// How long a set may keep a sink waiting while the shard delivers nothing more.
 const LONGEST_STOP: Duration = Duration::from_secs(10);
 
-/// What counts of the time between two looks. While nobody polls an adapter, the steps above it stand still too.
+/// What counts of the time between two looks. While nobody polls an adapter, the steps above it stall too.
 const LONGEST_STEP: Duration = Duration::from_secs(1);
 
 /// Notes that a sink waits, and ends the subscription if another one waits for the same shard.

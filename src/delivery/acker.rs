@@ -7,7 +7,7 @@ use crate::{
         redelivery::{Reason, RedeliveryDecision, Wish},
         settings::OnDrop,
     },
-    delivery::{lease_handle::LeaseToken, part_stages::Rank, part_verdicts::FailedPart, split_record::SplitRecord},
+    delivery::{lease_handle::LeaseToken, part_stages::PartRank, part_verdicts::FailedPart, split_record::SplitRecord},
     error::KinesisError,
     state::{
         breaker::{FailedAttempt, StreakId},
@@ -52,7 +52,7 @@ pub(super) struct DeliveredRecord {
 /// Where a delivery finds its record.
 pub(super) enum RecordHolder {
     Whole(Kept),
-    Part(Arc<SplitRecord>, Rank),
+    Part(Arc<SplitRecord>, PartRank),
 }
 
 impl Deref for RecordHolder {
@@ -69,7 +69,7 @@ impl Deref for RecordHolder {
 
 /// What a resequencer learns of a delivery that reaches it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Arrival {
+pub(crate) enum StageArrival {
     /// It is a whole record, and nothing is missing before it.
     Next,
     /// Its record is whole, and may have to wait for earlier ones.
@@ -113,13 +113,13 @@ impl Acker {
         }
     }
 
-    pub(super) fn rank(&self) -> Rank {
-        if let RecordHolder::Part(_, rank) = self.delivered.record { rank } else { Rank::WHOLE }
+    pub(super) fn rank(&self) -> PartRank {
+        if let RecordHolder::Part(_, rank) = self.delivered.record { rank } else { PartRank::WHOLE }
     }
 
     /// Moves it to another stage (A12).
     #[inline]
-    pub(super) fn arrive(&mut self, stage: Stage) -> Arrival {
+    pub(super) fn arrive(&mut self, stage: Stage) -> StageArrival {
         let before = std::mem::replace(&mut self.delivered.stage, stage);
         let DeliveredRecord { shard, ticket, .. } = &*self.delivered;
         shard.context.has_stage(stage);
@@ -127,9 +127,9 @@ impl Acker {
             return part_arrives(split, before, stage);
         }
         match shard.arrive(*ticket, stage) {
-            Ok(true) => Arrival::Next,
-            Ok(false) => Arrival::Whole,
-            Err(_) => Arrival::Void,
+            Ok(true) => StageArrival::Next,
+            Ok(false) => StageArrival::Whole,
+            Err(_) => StageArrival::Void,
         }
     }
 
@@ -323,12 +323,12 @@ impl Acker {
     }
 }
 
-fn part_arrives(split: &SplitRecord, from: Stage, to: Stage) -> Arrival {
+fn part_arrives(split: &SplitRecord, from: Stage, to: Stage) -> StageArrival {
     let least = split.change(|stages| {
         stages.remove(from);
         stages.add(to, 1);
     });
-    least.map_or(Arrival::Void, |least| if least < to { Arrival::Partial } else { Arrival::Whole })
+    least.map_or(StageArrival::Void, |least| if least < to { StageArrival::Partial } else { StageArrival::Whole })
 }
 
 impl Drop for Acker {

@@ -42,12 +42,12 @@ impl PartStages {
 
 /// The place of a part in its record: a range, which its own parts divide. So nested splits keep their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Rank {
+pub(crate) struct PartRank {
     first: u64,
     width: u64,
 }
 
-impl Rank {
+impl PartRank {
     pub(super) const WHOLE: Self = Self { first: 0, width: u64::MAX };
 
     pub(super) fn divide(self, parts: usize) -> impl Iterator<Item = Self> {
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn nested_parts_keep_the_order_of_their_splits() {
         let ranks: Vec<_> =
-            Rank::WHOLE.divide(3).zip([1_000, 0, 7]).flat_map(|(rank, parts)| rank.divide(parts)).collect();
+            PartRank::WHOLE.divide(3).zip([1_000, 0, 7]).flat_map(|(rank, parts)| rank.divide(parts)).collect();
         assert!(ranks.len() == 1_007 && ranks.is_sorted_by(|one, next| one < next));
     }
 }

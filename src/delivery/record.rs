@@ -17,9 +17,9 @@ use crate::{
     },
     dead_letters::dead_letter::DeadLetter,
     delivery::{
-        acker::{Acker, Arrival, RecordHolder},
+        acker::{Acker, RecordHolder, StageArrival},
         lease_handle::LeaseToken,
-        part_stages::Rank,
+        part_stages::PartRank,
         split_record::SplitRecord,
     },
     error::KinesisError,
@@ -556,7 +556,7 @@ impl<T> Delivery<T> {
     }
 
     /// Orders the parts of a record.
-    pub(crate) fn rank(&self) -> Rank {
+    pub(crate) fn rank(&self) -> PartRank {
         self.acker.rank()
     }
 
@@ -566,7 +566,7 @@ impl<T> Delivery<T> {
 
     /// Notes that it has reached a resequencer.
     #[inline]
-    pub(crate) fn arrive(&mut self, stage: Stage) -> Arrival {
+    pub(crate) fn arrive(&mut self, stage: Stage) -> StageArrival {
         self.acker.arrive(stage)
     }
 
