@@ -21,8 +21,7 @@
 //! - [`sender`]: the task that makes the calls. `completion` tells the caller, the acker or the sink.
 //! - `meter`: the metrics, with the feature `metrics`. `warning`: what a sink logs once.
 //!
-//! `broker` and `prelude` use this folder. It uses `delivery` (ackers), `connection`, `kinesis`, and
-//! the paged listing of `coordination`.
+//! `broker` and `prelude` use this folder. It uses `delivery` (ackers), `connection` and `kinesis`.
 
 pub(crate) mod accumulator;
 mod admission;

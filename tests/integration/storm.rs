@@ -2,7 +2,7 @@
 //! hundred calls fail, some calls lose their answers or are late, iterators live for one second, and the consumer
 //! crashes and restarts. The seed makes all decisions, the machine decides the timing.
 //!
-//! `KINESIS_STREAM_STORMS=7` runs one seed, `KINESIS_STREAM_STORMS=0..100` a range.
+//! `KINESIS_STREAM_SEEDS=7` runs one seed, `KINESIS_STREAM_SEEDS=0..100` a range.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,9 +26,6 @@ use tokio::{
 
 /// How long settling the rest may take once the faults are over.
 const PATIENCE: Duration = Duration::from_mins(1);
-
-/// The environment variable with the seeds to run.
-const SEEDS: &str = "KINESIS_STREAM_STORMS";
 
 const STREAM: &str = "stream";
 const KEYS: usize = 8;
@@ -398,7 +395,7 @@ async fn settle_all(seed: u64, kinesis: &Emulator, checker: &Shared, rows: &Memo
             .collect();
         {
             let checker = checker.lock().unwrap();
-            assert_eq!(checker.violations, Vec::<String>::new(), "replay with KINESIS_STREAM_STORMS={seed}");
+            assert_eq!(checker.violations, Vec::<String>::new(), "replay with KINESIS_STREAM_SEEDS={seed}");
             if checker.is_done() && unended.is_empty() {
                 assert_eq!(checker.seen, checker.put);
                 return;
@@ -417,7 +414,7 @@ async fn settle_all(seed: u64, kinesis: &Emulator, checker: &Shared, rows: &Memo
 // A1, A7, H1 to H4, R8 to R10, R13
 #[tokio::test]
 async fn under_random_faults_no_record_is_lost_only_uncovered_records_repeat_and_every_order_holds() {
-    let (mut seeds, mut running) = (seeds(SEEDS, 3), JoinSet::new());
+    let (mut seeds, mut running) = (seeds(3), JoinSet::new());
     loop {
         while running.len() < 3
             && let Some(seed) = seeds.next()

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    PATIENCE, SEEDS,
+    PATIENCE,
     history::{Entry, History, Recorder},
     postgres::Watched,
     row::{Place, Row},
@@ -210,7 +210,7 @@ impl Drop for Fleet {
         self.pulse.abort();
         self.workers.clear();
         // Keep the files of a seed that was set explicitly.
-        if thread::panicking() || env::var_os(SEEDS).is_some() {
+        if thread::panicking() || env::var_os("KINESIS_STREAM_SEEDS").is_some() {
             drop(fs::write(self.folder.join("history"), self.recorder.history().to_string()));
             eprintln!("the history and the logs of the workers are in {}", self.folder.display());
         } else {

@@ -2,7 +2,7 @@
 //! kills, stops, closes and starts them at random. It records all output of the workers and all writes to the table in
 //! one history, and `checker` checks the invariants on it.
 //!
-//! `KINESIS_STREAM_FLEET=7` runs one seed, `KINESIS_STREAM_FLEET=0..30` a range. With `--nocapture` it prints how long
+//! `KINESIS_STREAM_SEEDS=7` runs one seed, `KINESIS_STREAM_SEEDS=0..30` a range. With `--nocapture` it prints how long
 //! takeovers took, and how many records were redelivered. The seed decides the actions, the machine decides the timing.
 
 #![cfg(unix)]
@@ -36,9 +36,6 @@ mod worker;
 /// The timeout of every wait.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The environment variable with the seeds to run.
-const SEEDS: &str = "KINESIS_STREAM_FLEET";
-
 // A1, A3, E2 to E5
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fleet_with_random_kills_settles_every_record_in_order_and_no_worker_writes_under_a_lost_lease() {
@@ -47,7 +44,7 @@ async fn a_fleet_with_random_kills_settles_every_record_in_order_and_no_worker_w
 
 /// Plays the seeds of the environment, or else the first one.
 async fn play_seeds(kind: Kind) {
-    let (mut seeds, mut running, mut report) = (seeds(SEEDS, 1), JoinSet::new(), Report::default());
+    let (mut seeds, mut running, mut report) = (seeds(1), JoinSet::new(), Report::default());
     loop {
         while running.len() < 2
             && let Some(seed) = seeds.next()

@@ -15,7 +15,6 @@ use tokio::{
 use kinesis_stream_support::{ReplayHint, Rng};
 
 use crate::{
-    SEEDS,
     checker::{Verdict, check},
     fleet::{Fleet, Kind, RENEW, TTL},
     source::Source,
@@ -63,7 +62,7 @@ struct Storm {
 
 /// Runs a seed to its end.
 pub(crate) async fn play(kind: Kind, seed: u64) -> Outcome {
-    let _names = ReplayHint(SEEDS, seed);
+    let _names = ReplayHint(seed);
     let mut fleet = Fleet::of(kind, &format!("seed-{seed}"), SHARDS).await;
     let mut rng = Rng(seed);
     // The hot key of a mixed fleet is worked on one record at a time.

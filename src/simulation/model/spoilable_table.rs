@@ -106,6 +106,10 @@ impl<S: LeaseStore> LeaseStore for SpoilableTable<S> {
         self.write(&held.key, self.rows.renew_with(held, renewal))
     }
 
+    fn keeps_weights(&self) -> bool {
+        self.rows.keeps_weights()
+    }
+
     fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
         self.write(&held.key, self.rows.checkpoint(held, checkpoint))
     }

@@ -4,7 +4,7 @@
 //! lease table is away for everybody, or one instance cannot reach Kinesis, and the stream may be read once more. A
 //! seed replays exactly.
 //!
-//! `KINESIS_STREAM_FLEETS=7` plays one seed, `KINESIS_STREAM_FLEETS=0..10000` a range. `KINESIS_STREAM_LOG=100`
+//! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..10000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run.
 //!
 //! A driver moves the outer clock in short steps and lets each process run for about as long, in a changing order. A
@@ -52,7 +52,6 @@ const SHARDS: [&str; 3] = ["a.", "b.", "c."];
 const KEYS: usize = 12;
 const STEPS: usize = 60;
 const MOST: usize = 8;
-const SEEDS: &str = "KINESIS_STREAM_FLEETS";
 
 /// The longest step of the outer clock while faults happen, in milliseconds.
 const STEP: u64 = 60;
@@ -286,7 +285,7 @@ impl fmt::Debug for Outcome {
 }
 
 fn play(seed: u64) -> Outcome {
-    let _names = ReplayHint(SEEDS, seed);
+    let _names = ReplayHint(seed);
     let mut fleet = Fleet::begin(seed);
     for _ in 0..STEPS {
         fleet.step();
@@ -321,8 +320,9 @@ fn deciles(mut times: Vec<u64>) -> Vec<u64> {
 #[test]
 fn a_fleet_loses_no_record_repeats_only_uncovered_ones_shares_evenly_and_keeps_order() {
     let (mut total, mut recovery) = (Counts::default(), [const { Vec::new() }; 3]);
-    for seed in seeds(SEEDS, 25) {
+    for seed in seeds(25) {
         let outcome = play(seed);
+        println!("seed {seed}: fingerprint {:x}", outcome.fingerprint);
         assert!(outcome.counts.deliveries > 0);
         total = total + outcome.counts;
         recovery.iter_mut().zip(outcome.recovery).for_each(|(all, time)| all.push(time));

@@ -2,7 +2,7 @@
 //! while calls fail, instances die, and the stream splits, merges and is recreated. The [`MoveOracle`] checks the
 //! invariants. A seed replays exactly.
 //!
-//! `KINESIS_STREAM_MOVES=7` plays one seed, `KINESIS_STREAM_MOVES=0..10000` a range.
+//! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..10000` a range.
 
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -38,7 +38,6 @@ mod oracle;
 
 const SHARDS: [&str; 2] = ["a.", "b."];
 const STEPS: usize = 60;
-const SEEDS: &str = "KINESIS_STREAM_MOVES";
 
 /// What an instance and its tasks share.
 #[derive(Clone)]
@@ -325,7 +324,7 @@ fn tail(oracle: &MoveOracle) -> String {
 
 /// Returns the log, and how many records moves made owed again during the faults.
 fn play(seed: u64) -> (Vec<String>, usize) {
-    let _names = ReplayHint(SEEDS, seed);
+    let _names = ReplayHint(seed);
     Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
         let mut fleet = Fleet::begin(seed).await;
         for _ in 0..STEPS {
@@ -340,7 +339,7 @@ fn play(seed: u64) -> (Vec<String>, usize) {
 // A6, H1, H7, R5, R6, R14, Z3
 #[test]
 fn a_moved_fleet_delivers_what_its_rows_owe_parents_first() {
-    let replays: Vec<usize> = seeds(SEEDS, 25).map(|seed| play(seed).1).collect();
+    let replays: Vec<usize> = seeds(25).map(|seed| play(seed).1).collect();
     println!("{} seeds: moves made {} records owed again", replays.len(), replays.iter().sum::<usize>());
 }
 

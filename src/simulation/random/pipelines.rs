@@ -7,7 +7,7 @@
 //! 3. `is_complete()` and an `Ok` of a bounded write imply the first rule.
 //! 4. What the pipeline holds stays within the documented bounds.
 //!
-//! `KINESIS_STREAM_PIPELINES=7` plays one seed, `KINESIS_STREAM_PIPELINES=0..2000` a range. `KINESIS_STREAM_LOG=100`
+//! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..2000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run. A seed replays exactly.
 
 use std::panic::catch_unwind;
@@ -31,12 +31,11 @@ mod steps;
 mod table;
 mod world;
 
-const SEEDS: &str = "KINESIS_STREAM_PIPELINES";
 const STEPS: usize = 24;
 
 /// Plays a seed. Returns the fingerprint of its log.
 fn play(seed: u64) -> u64 {
-    let _names = ReplayHint(SEEDS, seed);
+    let _names = ReplayHint(seed);
     let mut rng = Rng(seed);
     let mut fleet = Fleet::begin(Plan::draw(&mut rng), rng);
     for _ in 0..STEPS {
@@ -48,7 +47,7 @@ fn play(seed: u64) -> u64 {
 
 /// What is wrong with the run of a seed, in one line.
 fn failure(seed: u64) -> Option<String> {
-    let panic = catch_unwind(|| play(seed)).err()?;
+    let panic = catch_unwind(|| println!("seed {seed}: fingerprint {:x}", play(seed))).err()?;
     let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
     let violation = text.and_then(|text| text.lines().next()).unwrap_or("a panic");
     Some(format!("seed {seed}: {violation} | {:?}", Plan::draw(&mut Rng(seed))))
@@ -57,14 +56,14 @@ fn failure(seed: u64) -> Option<String> {
 // A5, A7 to A11, B1 to B8, Z1 to Z4
 #[test]
 fn any_pipeline_keeps_the_guarantees() {
-    let failures: Vec<String> = seeds(SEEDS, 400).filter_map(failure).collect();
-    assert!(failures.is_empty(), "{} seeds of {SEEDS} fail:\n{}", failures.len(), failures.join("\n"));
+    let failures: Vec<String> = seeds(400).filter_map(failure).collect();
+    assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
 }
 
 // A failed seed can be replayed.
 #[test]
 fn the_same_seed_replays_the_same_pipeline() {
-    for seed in seeds(SEEDS, 20) {
+    for seed in seeds(20) {
         let outcome = || catch_unwind(|| play(seed)).map_err(|panic| panic.downcast_ref::<String>().cloned());
         assert_eq!(outcome(), outcome(), "seed {seed}");
     }

@@ -45,8 +45,6 @@ const SHARDS: [&str; 3] = ["a.", "b.", "c."];
 const KEYS: usize = 12;
 const STEPS: usize = 80;
 
-const SEEDS: &str = "KINESIS_STREAM_SEEDS";
-
 /// Without faults, nothing makes no progress for longer than this: a lease expires, a reader that gave up drains and is
 /// replaced, and a record with many attempts is redelivered once more.
 const STUCK_AFTER: Duration = Duration::from_mins(2);
@@ -251,7 +249,7 @@ async fn run(seed: u64, reads: Reads) -> Outcome {
 
 /// Plays a seed in a separate runtime.
 fn play(seed: u64, reads: Reads) -> Outcome {
-    let _names = ReplayHint(SEEDS, seed);
+    let _names = ReplayHint(seed);
     let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(run(seed, reads))
 }
@@ -270,7 +268,7 @@ fn a_storm_with_enhanced_fan_out_loses_no_record_repeats_only_uncovered_ones_and
 
 fn play_all(reads: Reads) {
     let (mut total, mut longest, mut played) = (Counts::default(), Duration::ZERO, 0);
-    for seed in seeds(SEEDS, 25) {
+    for seed in seeds(25) {
         let outcome = play(seed, reads);
         assert!(outcome.counts.deliveries > 0);
         total = total + outcome.counts;

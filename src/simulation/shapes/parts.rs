@@ -188,9 +188,8 @@ async fn in_order_retries_the_failed_part_alone() {
 // A9, A7
 #[tokio::test(start_paused = true)]
 async fn parts_with_keys_of_their_own_keep_their_order_through_random_failures() {
-    const SEEDS: &str = "KINESIS_STREAM_PARTS";
-    for seed in seeds(SEEDS, 100) {
-        let (_names, harness, rng) = (ReplayHint(SEEDS, seed), Harness::new(&["a", "b"]), Mutex::new(Rng(seed)));
+    for seed in seeds(100) {
+        let (_names, harness, rng) = (ReplayHint(seed), Harness::new(&["a", "b"]), Mutex::new(Rng(seed)));
         let draw = |end| lock(&rng).index(end);
         // A part is its key and its place in the shard.
         let mut expected = BTreeMap::<_, Vec<u8>>::new();

@@ -13,8 +13,6 @@ use crate::{
     simulation::model::harness::{Harness, horizon, millis, seconds},
 };
 
-const SEEDS: &str = "KINESIS_STREAM_OUTAGES";
-
 /// Room for about a hundred records that wait.
 const BOUND: usize = 70_000;
 
@@ -115,8 +113,8 @@ async fn play(mut rng: Rng) {
 // B1 to B5
 #[test]
 fn an_unreliable_sink_gets_every_good_record_in_bounded_time_and_memory() {
-    for seed in seeds(SEEDS, 25) {
-        let _names = ReplayHint(SEEDS, seed);
+    for seed in seeds(25) {
+        let _names = ReplayHint(seed);
         Builder::new_current_thread().enable_all().start_paused(true).build().unwrap().block_on(play(Rng(seed)));
     }
 }

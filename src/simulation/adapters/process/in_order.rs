@@ -205,7 +205,10 @@ async fn closing_while_the_lease_is_in_doubt_gives_a_failed_record_back() {
         sleep(seconds(20)).await;
         closer.close().await
     };
-    futures::join!(work.in_order(), close).0.unwrap();
+    let (worked, report) = futures::join!(work.in_order(), close);
+    worked.unwrap();
+    let nacked: Vec<_> = report.given_back.iter().map(|shard| (shard.oldest.as_str(), shard.deliveries)).collect();
+    assert_eq!((nacked, report.open), (vec![("a0", 1)], Vec::new()));
 }
 
 // A8

@@ -89,6 +89,12 @@ async fn play(works: [Vec<Work>; 2], n: usize, size: usize, in_order: bool) {
     assert_eq!(stats.snapshot().shards.iter().map(|shard| shard.acked).sum::<u64>(), done.len() as u64);
 }
 
+// A8
+#[tokio::test(start_paused = true)]
+async fn shards_without_records_keep_their_first_checkpoint() {
+    play([Vec::new(), Vec::new()], 1, 1, false).await;
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     // A8, A7, S1

@@ -16,8 +16,6 @@ use crate::{
     subscription::{Subscription, descriptor::KinesisStream},
 };
 
-const SEEDS: &str = "KINESIS_STREAM_STREAMS";
-
 /// An instance that reads these streams. The model has the same shards under every name.
 async fn reading(
     harness: &Harness,
@@ -146,8 +144,8 @@ async fn play(rng: &mut Rng) {
 // E7
 #[test]
 fn instances_with_any_streams_come_to_rest_with_even_shares() {
-    for seed in seeds(SEEDS, 15) {
-        let _names = ReplayHint(SEEDS, seed);
+    for seed in seeds(15) {
+        let _names = ReplayHint(seed);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.unwrap().block_on(play(&mut Rng(seed)));
     }

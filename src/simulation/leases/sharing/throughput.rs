@@ -28,7 +28,6 @@ use crate::{
     util::mutex::lock,
 };
 
-const SEEDS: &str = "KINESIS_STREAM_SKEWS";
 const SHARDS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
 
 /// The stream and the name of each record that was acknowledged, and by whom.
@@ -341,8 +340,8 @@ async fn play(rng: &mut Rng) {
 // E7, E8, E9
 #[test]
 fn a_skewed_fleet_loses_nothing_and_comes_to_rest_with_fair_loads() {
-    for seed in seeds(SEEDS, 4) {
-        let _names = ReplayHint(SEEDS, seed);
+    for seed in seeds(4) {
+        let _names = ReplayHint(seed);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.unwrap().block_on(play(&mut Rng(seed)));
     }

@@ -1,7 +1,7 @@
 //! Instances write to one sink while they are killed, lose their leases and are joined by others, while the stream
 //! splits and merges, and while transactions take effect late. Every record must be in the sink once.
 //!
-//! `KINESIS_STREAM_SINK_SEEDS=7` plays one seed, `KINESIS_STREAM_SINK_SEEDS=0..10000` a range.
+//! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..10000` a range.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,8 +24,6 @@ use crate::{
         script::{Fault, Rule},
     },
 };
-
-const SEEDS: &str = "KINESIS_STREAM_SINK_SEEDS";
 
 const STEPS: usize = 60;
 
@@ -210,8 +208,8 @@ fn play(seed: u64, flaw: Option<LeftOut>) -> Option<String> {
 // Z1, Z2
 #[test]
 fn every_record_takes_effect_once() {
-    for seed in seeds(SEEDS, 10) {
-        let _names = ReplayHint(SEEDS, seed);
+    for seed in seeds(10) {
+        let _names = ReplayHint(seed);
         assert_eq!(play(seed, None), None);
     }
 }

@@ -327,6 +327,12 @@ impl LeaseStore for ObservedTable {
         })
     }
 
+    fn withdraw_ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
+        self.show(self.0.withdraw_ask(key, seen), |oracle, ()| {
+            oracle.rows.get_mut(key.shard.as_str()).unwrap().wanted_by = None;
+        })
+    }
+
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
         self.0.delete(key, seen)
     }
