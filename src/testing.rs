@@ -42,7 +42,7 @@ pub use self::{
 pub use crate::state::verdicts::Verdict;
 use crate::{Batch, Bytes};
 
-mod hand_out;
+mod deliveries;
 mod item;
 mod kinesis;
 mod record;
@@ -87,7 +87,7 @@ pub fn delivery(payload: impl Into<Bytes>) -> TestRecord {
 ///
 /// Outside of a tokio runtime, or if two records of one shard have the same sequence number.
 pub fn batch<R: Into<TestRecord>>(records: impl IntoIterator<Item = R>) -> (Batch, Verdicts) {
-    let (deliveries, verdicts) = hand_out::hand_out(records.into_iter().map(Into::into).collect());
+    let (deliveries, verdicts) = deliveries::deliver_all(records.into_iter().map(Into::into).collect());
     (deliveries.into_iter().collect(), verdicts)
 }
 

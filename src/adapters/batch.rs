@@ -18,7 +18,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{Delivery, TryMapError, ack_all, commit_all, sink_positions},
     error::KinesisError,
-    state::stage::Stage,
+    state::{shard::Assignment, stage::Stage},
     types::{commit::Commit, sink_position::SinkPosition},
 };
 
@@ -88,6 +88,11 @@ impl<T> Batch<T> {
         Self { deliveries, lacks_position: false.into(), was_read: false.into() }
     }
 
+    /// For a batch of one generation of one shard. An empty one counts as revoked.
+    pub(super) fn assignment(&self) -> Assignment {
+        self.deliveries.first().map_or(Assignment::Revoked, Delivery::assignment)
+    }
+
     /// Checks a batch that is about to be acknowledged (Z4). If the user found no position and never looked at the
     /// records, they cannot be in the sink. Then they are given back, and the subscription ends.
     pub(super) fn checked(self) -> Result<Self, KinesisError> {
@@ -154,7 +159,7 @@ impl<T> Batch<T> {
         let found = sink_positions(&self.deliveries).into_iter().filter_map(|(last, position)| {
             if position.is_none()
                 && last.shard_state().context.settings.position_sink == PositionSink::User
-                && last.counts()
+                && last.assignment() != Assignment::Revoked
             {
                 self.lacks_position.store(true, Relaxed);
             }

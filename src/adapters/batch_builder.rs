@@ -22,7 +22,11 @@ use super::{
 use crate::{
     budget::CountedBytes,
     delivery::Delivery,
-    state::{pending_work::PendingWork, shard::Backpressure, stage::Stage},
+    state::{
+        pending_work::PendingWork,
+        shard::{Assignment, Backpressure},
+        stage::Stage,
+    },
     util::flush::FlushRequests,
 };
 
@@ -88,7 +92,7 @@ impl<T> WaitingBatch<T> {
         let mut shards = self.batch.deliveries.chunk_by(Delivery::shares_shard);
         self.bytes.iter().any(CountedBytes::is_full)
             || self.work.as_ref().is_some_and(PendingWork::delays_the_end)
-            || max_wait > LONG_WAIT && shards.any(|run| run.first().is_some_and(Delivery::is_awaited))
+            || max_wait > LONG_WAIT && shards.any(|run| run[0].assignment() != Assignment::Active)
     }
 }
 

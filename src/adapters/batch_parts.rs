@@ -21,6 +21,7 @@ use crate::{
     state::{
         pending_work::PendingWork,
         settlement::RecordKey,
+        shard::Assignment,
         stage::{SinkId, Stage},
     },
 };
@@ -90,8 +91,8 @@ impl<T> BatchParts<T> {
             return NextStep::Pause(LEASE_INTERVAL);
         }
         let part = match self.retry.take() {
-            Some((failed, _)) if !Self::all_count(&failed) => failed,
-            Some((failed, _)) if !keeps(&failed) => return self.give_up(failed),
+            Some((failed, _)) if failed.assignment() == Assignment::Revoked => failed,
+            Some((failed, _)) if !failed.assignment().redelivers() => return self.give_up(failed),
             Some((failed, Some(pause))) => {
                 self.retry = Some((failed, None));
                 return NextStep::Pause(pause);
@@ -109,7 +110,7 @@ impl<T> BatchParts<T> {
                 None => return NextStep::Done,
             },
         };
-        if part.deliveries.first().is_none_or(Delivery::is_recalled) {
+        if !part.assignment().starts_work() {
             put_back(part);
             self.rest.drain(..).for_each(put_back);
             return NextStep::Done;
@@ -144,14 +145,14 @@ impl<T> BatchParts<T> {
     pub(super) fn is_recalled(&self) -> bool {
         match (&self.answered, &self.retry) {
             (Some(_), _) => false,
-            (None, Some((failed, _))) => !keeps(failed),
-            (None, None) => self.next_record().is_some_and(Delivery::is_recalled),
+            (None, Some((failed, _))) => !failed.assignment().redelivers(),
+            (None, None) => self.next_record().is_some_and(|next| !next.assignment().starts_work()),
         }
     }
 
     /// Whether its next call searches for a poison record, although the sink may be down.
     pub(super) fn is_searching(&self) -> bool {
-        let is_unknown = |first: &Delivery<T>| !first.is_suspect() && !first.is_recalled();
+        let is_unknown = |first: &Delivery<T>| !first.is_suspect() && first.assignment().starts_work();
         self.is_halved && self.retry.is_none() && self.next_record().is_some_and(is_unknown)
     }
 
@@ -177,7 +178,7 @@ impl<T> BatchParts<T> {
             Ok(part) => part,
             Err(shared) => {
                 let is_soon = Instant::now() < until;
-                let blocks = self.sink.is_some() && then.has_failed() && Self::all_count(&shared);
+                let blocks = self.sink.is_some() && then.has_failed() && shared.assignment() != Assignment::Revoked;
                 if is_soon || blocks {
                     (self.called, self.answered) = (shared, Some((then, until)));
                     return Some(if is_soon { CLONE_INTERVAL } else { LATE_CLONE_INTERVAL });
@@ -207,17 +208,18 @@ impl<T> BatchParts<T> {
         let next = match &self.retry {
             Some((_, Some(_))) => None,
             // What this instance will not try again is given up at once.
-            Some((failed, None)) => Some(failed).filter(|failed| keeps(failed)),
+            Some((failed, None)) => Some(failed).filter(|failed| failed.assignment().redelivers()),
             None => self.rest.last(),
         };
-        next.and_then(|part| part.deliveries.first()).is_some_and(|first| first.must_wait() && !first.is_recalled())
+        next.and_then(|part| part.deliveries.first())
+            .is_some_and(|first| first.is_suspended() && first.assignment().starts_work())
     }
 
     /// Settles a part. There is an end for each record.
     fn settle(&mut self, part: Batch<T>, ends: Vec<RecordEnd>) {
         // This instance may no longer redeliver, so the next holder of the shard does. A record that failed is given
         // back with everything behind it, even if it was rejected or has no attempt left.
-        let (in_order, keeps) = (self.sink.is_some(), keeps(&part));
+        let (in_order, keeps) = (self.sink.is_some(), part.assignment().redelivers());
         let is_leaving = in_order && !keeps;
         let Ok(part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
         // A record counts for the breaker once it is whole, which takes one of many parts several attempts.
@@ -263,11 +265,6 @@ impl<T> BatchParts<T> {
         self.rest.drain(..).for_each(put_back);
         first.map_or(NextStep::Done, NextStep::Blocked)
     }
-
-    /// Whether settling the records of a part has an effect. They are all of one generation.
-    fn all_count(part: &Batch<T>) -> bool {
-        part.deliveries.first().is_some_and(Delivery::counts)
-    }
 }
 
 impl<T> Drop for BatchParts<T> {
@@ -290,11 +287,6 @@ impl<T> Drop for BatchParts<T> {
 /// Gives back a batch that no handler received, whatever dropping it would mean.
 pub(super) fn put_back<T>(batch: Batch<T>) {
     batch.into_iter().for_each(Delivery::put_back);
-}
-
-/// Whether this instance may redeliver the records of a part.
-pub(super) fn keeps<T>(part: &Batch<T>) -> bool {
-    part.deliveries.first().is_some_and(Delivery::may_be_redelivered)
 }
 
 /// Whether the sink stores the position of this part.

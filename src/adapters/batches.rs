@@ -265,7 +265,7 @@ impl<S, T, E> Batches<S, T, E> {
     /// Gives back the batches of shards that are leaving.
     pub(super) fn give_back_recalled(self: Pin<&mut Self>) {
         let filling = self.project().filling;
-        filling.builder.give_back(Delivery::is_recalled);
+        filling.builder.give_back(|first| !first.assignment().starts_work());
         filling.resequencer.give_back_recalled();
     }
 

@@ -207,7 +207,7 @@ where
                 Queued::Placeholder(settlement) => self.finish(&settlement),
                 // It comes again, here or at the next holder of its shard, and blocks its queue until then.
                 Queued::Delivery { delivery, is_orphan: false, .. }
-                    if delivery.must_wait() || !self.frontiers.begins(&delivery) =>
+                    if delivery.is_suspended() || !self.frontiers.begins(&delivery) =>
                 {
                     self.put_back(queue, delivery);
                 }
@@ -218,7 +218,8 @@ where
 
     fn put_back(&mut self, queue: u64, mut delivery: Delivery<T>) {
         let settlement = delivery.settlement(&self.watch, queue);
-        let is_first_failure = delivery.is_part() && !delivery.has_failed_sibling() && delivery.may_be_redelivered();
+        let is_first_failure =
+            delivery.is_part() && !delivery.has_failed_sibling() && delivery.assignment().redelivers();
         delivery.put_back();
         self.finish(&settlement);
         if is_first_failure {

@@ -18,7 +18,10 @@ use super::shard_folds::{FoldLimits, Folded, ShardFolds};
 use crate::{
     config::position_sink::PositionSink,
     delivery::Delivery,
-    state::stage::{SinkId, Stage},
+    state::{
+        shard::Assignment,
+        stage::{SinkId, Stage},
+    },
     util::{flush::FlushRequests, timer::Timer},
 };
 
@@ -101,12 +104,17 @@ impl<A> Folds<A> {
         self.shards.retain(|(shard, _), folds| {
             folds.is_careful &= self.repeats.contains_key(shard);
             let is_flushed = flush.is_some_and(|flush| flush.includes(&folds.shard.context.gauges.flush_request));
-            let is_due = |since| is_flushed || self.ended.is_some() || now - since >= max_wait || folds.is_leaving();
+            let is_due = |since| {
+                is_flushed
+                    || self.ended.is_some()
+                    || now - since >= max_wait
+                    || folds.assignment() != Assignment::Active
+            };
             if folds.open_since().is_some_and(is_due) {
                 folds.seal();
             }
             folds.close(&mut self.closed, &self.limits, self.ended);
-            !folds.is_superseded()
+            folds.assignment() != Assignment::Revoked
         });
         let deadlines = self.shards.values().filter_map(|folds| folds.open_since()?.checked_add(max_wait));
         self.look_at = (self.len() > 0).then(|| deadlines.fold(now + LOOK_INTERVAL, Instant::min));

@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 
 use tokio::time::Instant;
 
-use crate::{delivery::Delivery, state::settlement::RecordKey};
+use crate::{
+    delivery::Delivery,
+    state::{settlement::RecordKey, shard::Assignment},
+};
 
 /// How far work has begun in each shard, by serial number.
 #[derive(Debug, Default)]
@@ -27,9 +30,12 @@ impl Frontiers {
         let is_begun = self.0.get(&record.shard).is_some_and(|frontier| frontier.last_begun == record);
         let frontier = self.0.entry(record.shard).or_insert(Frontier { last_begun: record, fills_until: None });
         let is_gap = is_begun || record.precedes(&frontier.last_begun);
-        if delivery.is_recalled() {
+        let assignment = delivery.assignment();
+        if !assignment.starts_work() {
             let (now, drain) = (Instant::now(), delivery.shard_state().context.settings.drain_timeout);
-            return is_gap && delivery.counts() && now < *frontier.fills_until.get_or_insert(now + drain / 2);
+            return is_gap
+                && assignment == Assignment::Draining
+                && now < *frontier.fills_until.get_or_insert(now + drain / 2);
         }
         if !is_gap {
             *frontier = Frontier { last_begun: record, fills_until: None };

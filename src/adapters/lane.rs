@@ -49,7 +49,7 @@ impl<T> HeldRecords<T> {
 
     /// Whether the next holder of the shard is to have its records (B1).
     pub(super) fn is_recalled(&self) -> bool {
-        self.held.values().next().is_none_or(|record| record.parts[0].is_recalled())
+        self.held.values().next().is_none_or(|record| !record.parts[0].assignment().starts_work())
     }
 
     pub(super) fn hold(&mut self, delivery: Delivery<T>) {
@@ -94,7 +94,7 @@ impl<T> HeldRecords<T> {
         }
         let Some((ticket, first)) = self.held.first_key_value() else { return };
         match self.shard.gap(ticket.generation(), first.stage) {
-            Ok(Some(gap)) if gap.is_returned && !self.shard.redelivers(gap.ticket) => {
+            Ok(Some(gap)) if gap.is_returned && !self.shard.assignment(gap.ticket.generation()).redelivers() => {
                 drop(self.held.split_off(&gap.ticket));
             }
             Ok(Some(gap)) if gap.ticket <= *ticket => self.watch.look(&self.shard, &gap, now),

@@ -7,7 +7,7 @@ use tokio::time::{Duration, Instant};
 
 use super::{
     batch::Batch,
-    batch_parts::{keeps, put_back, tried_again},
+    batch_parts::{put_back, tried_again},
 };
 use crate::{budget::CountedBytes, delivery::Delivery, state::pending_work::PendingWork};
 
@@ -57,7 +57,7 @@ impl<T> PartRetries<T> {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now) {
             // It keeps a bounded read open until the parts are in a batch.
             let mut failed = first.remove();
-            if keeps(&failed.parts) {
+            if failed.parts.assignment().redelivers() {
                 tried_again(std::mem::take(&mut failed.parts), true).into_iter().for_each(&mut retry);
             }
         }
@@ -65,7 +65,7 @@ impl<T> PartRetries<T> {
 
     /// Gives back the parts of shards that are leaving.
     pub(super) fn give_back_recalled(&mut self) {
-        self.waiting.retain(|_, failed| keeps(&failed.parts));
+        self.waiting.retain(|_, failed| failed.parts.assignment().redelivers());
     }
 
     pub(super) fn clear(&mut self) {

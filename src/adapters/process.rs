@@ -277,7 +277,9 @@ where
     fn start(&mut self, batch: Batch<T>) {
         let Some(first) = batch.deliveries.first() else { return };
         let key = first.record_key();
-        if first.is_recalled() || self.blocked.get(&key.shard).is_some_and(|failed| failed.shares_generation(&key)) {
+        if !first.assignment().starts_work()
+            || self.blocked.get(&key.shard).is_some_and(|failed| failed.shares_generation(&key))
+        {
             return put_back(batch);
         }
         first.count_batch();

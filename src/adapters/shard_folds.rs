@@ -18,7 +18,7 @@ use super::{
 use crate::{
     delivery::{AckSet, Delivery},
     state::{
-        shard::{Backpressure, Shard},
+        shard::{Assignment, Backpressure, Shard},
         stage::{SinkId, Stage},
         tracker::{Obstacle, Place, Ticket},
     },
@@ -118,13 +118,8 @@ impl<A> ShardFolds<A> {
         self.open.as_ref().map(|fold| fold.since)
     }
 
-    /// Whether no new record follows, or nothing counts any more.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.shard.awaits(self.first)
-    }
-
-    pub(super) fn is_superseded(&self) -> bool {
-        !self.shard.counts(self.first)
+    pub(super) fn assignment(&self) -> Assignment {
+        self.shard.assignment(self.first.generation())
     }
 
     /// Adds a delivery to its fold. Returns whether that is a sealed one, or has just begun.
@@ -220,7 +215,7 @@ impl<A> ShardFolds<A> {
             let has_waited = ended.is_some() || now - fold.since >= STRAGGLERS;
             return if has_waited { FoldReadiness::Complete(None) } else { FoldReadiness::Waits(obstacle) };
         }
-        let is_lost = obstacle.is_returned && !self.shard.redelivers(obstacle.ticket);
+        let is_lost = obstacle.is_returned && !self.assignment().redelivers();
         let is_late = ended.is_some_and(|since| now - since >= wait_at_the_end(&self.shard.context));
         if is_lost || is_late { FoldReadiness::Void } else { FoldReadiness::Waits(obstacle) }
     }

@@ -18,7 +18,7 @@ use crate::{
     state::{
         context::{EndsTheSubscription, SubscriptionContext},
         events::{Redelivery, Returned},
-        shard::{HandOut, ReturnOutcome, Shard, Shards},
+        shard::{Permit, Recipient, ReturnOutcome, Shard, Shards},
     },
     util::timer::sleep_until_some,
 };
@@ -77,14 +77,14 @@ impl DeadLetterWriter {
         while self.writes.len() < self.circuit.allowed(now) {
             let Some(spent) = self.context.dead_letter_queue.take() else { break };
             let shard = self.shards.get(&spent.shard);
-            match shard.map(|shard| (shard.take_up_letter(spent.ticket, now), shard)) {
-                Some((HandOut::Out(..), shard)) if shard.has_letter(&spent.record.extended_sequence_number()) => {
+            match shard.map(|shard| (shard.dequeue(spent.ticket, Recipient::DeadLetterWriter, now), shard)) {
+                Some((Permit::Granted(..), shard)) if shard.has_letter(&spent.record.extended_sequence_number()) => {
                     shard.settle_spent(spent.ticket, spent.settlement);
                     self.context.dead_letter_done();
                 }
-                Some((HandOut::Out(..), shard)) => self.write(shard, spent, now),
-                Some((HandOut::NotNow, _)) => in_doubt.push(spent),
-                Some((HandOut::Stale, _)) | None => self.context.dead_letter_done(),
+                Some((Permit::Granted(..), shard)) => self.write(shard, spent, now),
+                Some((Permit::NotNow, _)) => in_doubt.push(spent),
+                Some((Permit::Stale, _)) | None => self.context.dead_letter_done(),
             }
         }
         let doubt = (!in_doubt.is_empty()).then(|| now + DOUBT_PAUSE);

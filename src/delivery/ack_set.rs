@@ -8,7 +8,7 @@ use crate::{
     error::{KinesisError, work::Cure},
     state::{
         breaker::FailedAttempt,
-        shard::Shard,
+        shard::{Assignment, Shard},
         stage::{SinkId, Stage},
         tracker::{Obstacle, Pin, Place, Ticket},
     },
@@ -61,6 +61,10 @@ struct ShardRange {
 impl ShardRange {
     fn lease(&self) -> LeaseToken {
         LeaseToken::new(Arc::clone(&self.shard), self.epoch, self.last.0)
+    }
+
+    fn is_revoked(&self) -> bool {
+        self.shard.assignment(self.last.0.generation()) == Assignment::Revoked
     }
 
     fn merge(&mut self, mut other: Self) {
@@ -177,7 +181,7 @@ impl AckSet {
     /// Whether one of its shards was lost, moved by a seek, or is being read again because a set was given back.
     #[must_use]
     pub fn is_superseded(&self) -> bool {
-        self.ranges.values().any(|range| !range.shard.counts(range.last.0))
+        self.ranges.values().any(ShardRange::is_revoked)
     }
 
     /// Removes the deliveries of the shards for which it [is superseded](Self::is_superseded). They are delivered
@@ -190,7 +194,7 @@ impl AckSet {
     /// }
     /// ```
     pub fn remove_superseded(&mut self) {
-        for (_, range) in self.ranges.extract_if(.., |_, range| !range.shard.counts(range.last.0)) {
+        for (_, range) in self.ranges.extract_if(.., |_, range| range.is_revoked()) {
             range.give_back(&Reason::Dropped);
         }
     }

@@ -13,7 +13,7 @@ use crate::{
         breaker::{FailedAttempt, StreakId},
         events::Returned,
         settlement::Settlement,
-        shard::{ReturnOutcome, Shard},
+        shard::{Assignment, ReturnOutcome, Shard},
         stage::Stage,
         tracker::Ticket,
     },
@@ -285,7 +285,7 @@ impl Acker {
             first_failure
         };
         let is_deferred = matches!(wish, Wish::RetryAfter(_)) && !context.settings.pause_on_outage;
-        if wish == Wish::Reject || is_deferred || !shard.counts(*ticket) {
+        if wish == Wish::Reject || is_deferred || shard.assignment(ticket.generation()) == Assignment::Revoked {
             return wish;
         }
         let is_last = !matches!(retries.next(wish, *attempts), RedeliveryDecision::Redeliver(_));
@@ -306,7 +306,11 @@ impl Acker {
         let DeliveredRecord { shard, ticket, attempts, record, settlement, stage, .. } = &mut *self.delivered;
         if let RecordHolder::Part(split, _) = record {
             let next = split.failed(*stage, FailedPart { attempts: *attempts, wish, reason }, settlement.take());
-            return if shard.redelivers(*ticket) { ReturnOutcome::Queued(next) } else { ReturnOutcome::Stale };
+            return if shard.assignment(ticket.generation()).redelivers() {
+                ReturnOutcome::Queued(next)
+            } else {
+                ReturnOutcome::Stale
+            };
         }
         let record = record.detached();
         self.delivered.shard.give_back(Returned {

@@ -8,7 +8,10 @@ use tokio::{
 };
 
 use crate::{
-    state::{shard::Shard, tracker::Ticket},
+    state::{
+        shard::{Assignment, Shard},
+        tracker::Ticket,
+    },
     types::id::ShardId,
 };
 
@@ -92,7 +95,7 @@ impl LeaseToken {
     /// Whether it is time to flush: see [`leaving`](Self::leaving).
     #[must_use]
     pub fn is_leaving(&self) -> bool {
-        self.shard.awaits(self.ticket)
+        self.shard.assignment(self.ticket.generation()) != Assignment::Active
     }
 
     /// Waits until it is time to flush and settle what you hold of this shard, because no new record follows: it is

@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -28,7 +28,7 @@ use crate::{
         events::Returned,
         pending_work::PendingWork,
         settlement::{OutcomeWatch, RecordKey, Settlement, TrackedOutcome},
-        shard::Shard,
+        shard::{Assignment, Shard},
         stage::Stage,
         traces,
         tracker::Ticket,
@@ -509,22 +509,14 @@ impl<T> Delivery<T> {
         self.acker.put_back();
     }
 
-    /// Whether settling the record still has an effect: the generation in which it was delivered is the current one.
-    pub(crate) fn counts(&self) -> bool {
-        self.acker.delivered.shard.counts(self.acker.delivered.ticket)
+    /// Whether its shard is still this instance's.
+    pub(crate) fn assignment(&self) -> Assignment {
+        self.acker.delivered.shard.assignment(self.acker.delivered.ticket.generation())
     }
 
-    /// Whether no work on the record may begin now: its shard is paused, or the lease was not renewed in time, so that
-    /// another instance may have the record.
-    pub(crate) fn must_wait(&self) -> bool {
-        self.counts() && (self.shard_state().is_paused() || !self.lease().is_held())
-    }
-
-    /// Whether the next holder of the shard is to have the record, unless work on it has begun (B1). At the end of a
-    /// bounded read there is no next holder.
-    pub(crate) fn is_recalled(&self) -> bool {
-        let is_last_work = || self.shard_state().context.gauges.reached_stop.load(Ordering::Acquire) && self.counts();
-        !self.may_be_redelivered() && !is_last_work()
+    /// See [`Shard::is_suspended`].
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.acker.delivered.shard.is_suspended(self.acker.delivered.ticket.generation())
     }
 
     /// Whether the record is probably poison.
@@ -595,11 +587,6 @@ impl<T> Delivery<T> {
         self.acker.delivered.is_regrouped = true;
     }
 
-    /// Whether a hand-over, or the end of the shard, waits for this record to be settled.
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.acker.delivered.shard.awaits(self.acker.delivered.ticket)
-    }
-
     /// Notes a failed attempt. With `stays`, returns the delivery and the pause before its next attempt, if it has one.
     /// Otherwise gives it back.
     pub(crate) fn fail(mut self, reason: Reason, is_outage: bool, stays: bool) -> Option<(Self, Duration)> {
@@ -617,11 +604,6 @@ impl<T> Delivery<T> {
     pub(crate) fn has_to_write(&self, is_rejected: bool) -> bool {
         let wish = if is_rejected { Wish::Reject } else { Wish::Retry };
         self.acker.delivered.shard.has_to_write(wish, self.acker.delivered.attempts)
-    }
-
-    /// Whether this instance would redeliver the record if it was given back now.
-    pub(crate) fn may_be_redelivered(&self) -> bool {
-        self.acker.delivered.shard.redelivers(self.acker.delivered.ticket)
     }
 
     /// Whether the record is too old for another attempt.

@@ -215,13 +215,13 @@ impl Events {
     }
 
     /// Whether anything changed since the last call.
-    pub(crate) fn has_news(&self) -> bool {
+    pub(crate) fn take_news(&self) -> bool {
         self.news.load(Ordering::Relaxed) && self.news.swap(false, Ordering::Acquire)
     }
 
-    /// Whether nothing changed since the last call of [`has_news`](Self::has_news).
-    pub(crate) fn is_empty_handed(&self) -> bool {
-        !self.news.load(Ordering::Acquire)
+    /// Whether anything changed since the last call of [`take_news`](Self::take_news).
+    pub(crate) fn has_news(&self) -> bool {
+        self.news.load(Ordering::Acquire)
     }
 
     /// Sets the waker for the next change.
@@ -272,8 +272,8 @@ mod tests {
         events.error(Some("a".into()), error("first"));
         events.error(Some("b".into()), error("other shard"));
         events.error(Some("a".into()), error("second"));
-        assert!(events.has_news());
-        assert!(!events.has_news());
+        assert!(events.take_news());
+        assert!(!events.take_news());
         let mut whats = Vec::new();
         while let Some(Event::Error(KinesisError::Invalid { what, .. })) = events.take(Instant::now(), true) {
             whats.push(what);

@@ -31,7 +31,7 @@ fn next_event(events: &Events) -> Event {
     let mut is_to_take = true;
     block_on(poll_fn(move |cx| {
         loop {
-            is_to_take |= events.has_news();
+            is_to_take |= events.take_news();
             if is_to_take {
                 match events.take(Instant::now(), true) {
                     Some(event) => return Poll::Ready(event),
@@ -39,7 +39,7 @@ fn next_event(events: &Events) -> Event {
                 }
             }
             events.register(cx.waker());
-            if events.is_empty_handed() {
+            if !events.has_news() {
                 return Poll::Pending;
             }
         }

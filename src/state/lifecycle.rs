@@ -1,6 +1,12 @@
 //! The lifecycle of a subscription: running, closing, over.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
 use tokio::time::Instant;
 
@@ -19,24 +25,29 @@ pub(crate) enum LifecycleStage {
 
 /// See the module. It only moves forward.
 #[derive(Clone, Debug)]
-pub(crate) struct Lifecycle(Watched<LifecycleStage>);
+pub(crate) struct Lifecycle {
+    stage: Watched<LifecycleStage>,
+    /// Spares each record the lock. It changes only under the lock.
+    is_running: Arc<AtomicBool>,
+}
 
 impl Lifecycle {
     pub(crate) fn new() -> Self {
-        Self(Watched::new(LifecycleStage::Running))
+        Self { stage: Watched::new(LifecycleStage::Running), is_running: Arc::new(true.into()) }
     }
 
+    #[inline]
     pub(crate) fn is_running(&self) -> bool {
-        self.0.read(|stage| matches!(stage, LifecycleStage::Running))
+        self.is_running.load(SeqCst)
     }
 
     pub(crate) fn is_over(&self) -> bool {
-        self.0.read(|stage| matches!(stage, LifecycleStage::Over(_)))
+        self.stage.read(|stage| matches!(stage, LifecycleStage::Over(_)))
     }
 
     /// The stage, for statistics.
     pub(crate) fn state(&self) -> SubscriptionState {
-        self.0.read(|stage| match stage {
+        self.stage.read(|stage| match stage {
             LifecycleStage::Running => SubscriptionState::Running,
             LifecycleStage::Closing { .. } => SubscriptionState::Closing,
             LifecycleStage::Over(_) => SubscriptionState::Ended,
@@ -45,7 +56,7 @@ impl Lifecycle {
 
     /// Whether deliveries can still be settled.
     pub(crate) fn can_settle(&self) -> bool {
-        self.0.read(|stage| match stage {
+        self.stage.read(|stage| match stage {
             LifecycleStage::Running => true,
             LifecycleStage::Closing { until, .. } => Instant::now() < *until,
             LifecycleStage::Over(_) => false,
@@ -54,13 +65,13 @@ impl Lifecycle {
 
     /// Whether it closes without a drain: it was dropped, or has failed.
     pub(crate) fn was_cut_short(&self) -> bool {
-        self.0.read(|stage| matches!(stage, LifecycleStage::Closing { drains: false, .. }))
+        self.stage.read(|stage| matches!(stage, LifecycleStage::Closing { drains: false, .. }))
     }
 
     /// Begins closing, unless that has begun.
     pub(crate) fn close(&self, drain: Duration) {
-        self.0.change(|stage| {
-            if let LifecycleStage::Running = stage {
+        self.stage.change(|stage| {
+            if self.is_running.swap(false, SeqCst) {
                 *stage = LifecycleStage::Closing { until: Instant::now() + drain, drains: !drain.is_zero() };
             }
         });
@@ -68,7 +79,10 @@ impl Lifecycle {
 
     /// Ends the lifecycle with this report.
     pub(crate) fn finish(&self, report: CloseReport) {
-        self.0.change(|stage| *stage = LifecycleStage::Over(Arc::new(report)));
+        self.stage.change(|stage| {
+            self.is_running.store(false, SeqCst);
+            *stage = LifecycleStage::Over(Arc::new(report));
+        });
     }
 
     /// Waits until closing begins. Returns the time until which deliveries may be settled.
@@ -77,7 +91,7 @@ impl Lifecycle {
     ///
     /// Cancel safe: it changes nothing.
     pub(crate) async fn closing(&self) -> Instant {
-        let closing = self.0.wait_for(|stage| match stage {
+        let closing = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Running => None,
             LifecycleStage::Closing { until, .. } => Some(*until),
             LifecycleStage::Over(_) => Some(Instant::now()),
@@ -91,7 +105,7 @@ impl Lifecycle {
     ///
     /// Cancel safe: it changes nothing.
     pub(crate) async fn over(&self) -> Arc<CloseReport> {
-        let over = self.0.wait_for(|stage| match stage {
+        let over = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Over(report) => Some(Arc::clone(report)),
             _ => None,
         });

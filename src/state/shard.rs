@@ -4,6 +4,7 @@
 //! Read in this order:
 //!
 //! - `inner`: the state and its lock,
+//! - `assignment`: whether the shard is still this instance's,
 //! - `lease_term`: one holding of the lease. It decides the next store call: store a checkpoint, renew, or release,
 //! - `checkpointer`: which checkpoint the row is owed,
 //! - `reading_state`: how far reading is; `store_op`: the store calls,
@@ -26,6 +27,7 @@
 //! **A ticket is a record's position within a generation,** which is one opening of the shard. A call that arrives with
 //! a ticket of an earlier generation is stale and changes nothing.
 
+mod assignment;
 mod backpressure;
 mod checkpointer;
 mod consumer_side;
@@ -47,8 +49,9 @@ mod view;
 mod write_rate;
 
 pub(crate) use crate::state::shard::{
+    assignment::Assignment,
     backpressure::Backpressure,
-    consumer_side::{ClockReading, HandOut, PendingCommit, ReturnOutcome, Unsettled},
+    consumer_side::{ClockReading, PendingCommit, Permit, Recipient, ReturnOutcome, Unsettled},
     counts::ShardCounts,
     inner::{GenerationOver, Shard, ShardOpening},
     lease_term::GRAIN,

@@ -113,7 +113,7 @@ pub(crate) struct Obstacle {
     /// None if it is settled, and only a pin holds it.
     pub(crate) stage: Option<Stage>,
     pub(crate) is_returned: bool,
-    /// It was given back at some time, so later records may have passed it.
+    /// It was nacked at some time, so later records may have passed it.
     pub(crate) is_set_back: bool,
     pub(crate) pins: usize,
     /// Whose set it begins, if all its pins are of one sink.
@@ -237,7 +237,7 @@ impl Tracker {
 
     /// Numbers the next record.
     #[inline]
-    pub(crate) fn hand_out(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) -> Ticket {
+    pub(crate) fn deliver(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) -> Ticket {
         let offset = self.next;
         self.next += 1;
         if let Some(page) = self.pages.front_mut().filter(|page| page.left > 1) {
@@ -453,14 +453,14 @@ impl Tracker {
         }
     }
 
-    /// Notes that the user gave the record back: it stays open, but the user no longer holds it. False if the ticket is
+    /// Notes that the record is nacked: it stays open, but the user no longer holds it. False if the ticket is
     /// stale or settled.
-    pub(crate) fn give_back(&mut self, ticket: Ticket) -> bool {
+    pub(crate) fn nack(&mut self, ticket: Ticket) -> bool {
         self.set_returned(ticket, true)
     }
 
     /// Notes that the record is redelivered. False if the ticket is stale or settled.
-    pub(crate) fn hand_out_again(&mut self, ticket: Ticket) -> bool {
+    pub(crate) fn redeliver(&mut self, ticket: Ticket) -> bool {
         self.set_returned(ticket, false)
     }
 
@@ -470,7 +470,7 @@ impl Tracker {
     }
 
     /// How many records were delivered in this generation.
-    pub(crate) fn handed_out(&self) -> u64 {
+    pub(crate) fn delivered(&self) -> u64 {
         self.next
     }
 
@@ -505,7 +505,7 @@ impl Tracker {
         Some((self.entries.front()?.number.sequence_number(), self.front_times()?.0))
     }
 
-    /// The oldest unsettled record among those that were given back, or among those that were not.
+    /// The oldest unsettled record among those that were nacked, or among those that were not.
     pub(crate) fn oldest_returned(&self, is_returned: bool) -> Option<&SequenceNumber> {
         self.entries.iter().find_map(|entry| match entry.state {
             RecordState::Open { returned, .. } if returned == is_returned => Some(entry.number.sequence_number()),
@@ -606,8 +606,8 @@ mod tests {
         ExtendedSequenceNumber::new(n.to_string(), 0)
     }
 
-    fn handed_out(tracker: &mut Tracker, count: u64) -> Vec<Ticket> {
-        (0..count).map(|n| tracker.hand_out(number(n), None, Instant::now())).collect()
+    fn delivered(tracker: &mut Tracker, count: u64) -> Vec<Ticket> {
+        (0..count).map(|n| tracker.deliver(number(n), None, Instant::now())).collect()
     }
 
     fn mark(tracker: &Tracker) -> Option<String> {
@@ -618,7 +618,7 @@ mod tests {
     #[test]
     fn the_watermark_covers_the_longest_settled_run_from_the_front() {
         let mut tracker = Tracker::new();
-        let tickets = handed_out(&mut tracker, 5);
+        let tickets = delivered(&mut tracker, 5);
         assert!(tracker.settle(tickets[1]));
         assert!(tracker.settle(tickets[3]));
         assert_eq!(mark(&tracker), None);
@@ -634,11 +634,11 @@ mod tests {
     #[test]
     fn a_ticket_of_an_earlier_generation_changes_nothing() {
         let mut tracker = Tracker::new();
-        let old = handed_out(&mut tracker, 3);
+        let old = delivered(&mut tracker, 3);
         tracker.begin();
-        let new = handed_out(&mut tracker, 1);
+        let new = delivered(&mut tracker, 1);
         assert!(!tracker.settle(old[0]));
-        assert!(!tracker.give_back(old[1]));
+        assert!(!tracker.nack(old[1]));
         assert_eq!(mark(&tracker), None);
         assert!(tracker.settle(new[0]));
         assert!(!tracker.settle(new[0]));
@@ -648,11 +648,11 @@ mod tests {
     #[test]
     fn a_returned_record_stays_open_but_is_not_held() {
         let mut tracker = Tracker::new();
-        let tickets = handed_out(&mut tracker, 2);
-        assert!(tracker.give_back(tickets[0]));
+        let tickets = delivered(&mut tracker, 2);
+        assert!(tracker.nack(tickets[0]));
         assert_eq!((tracker.open(), tracker.held()), (2, 1));
         assert!(tracker.settle(tickets[1]));
-        assert!(tracker.hand_out_again(tickets[0]));
+        assert!(tracker.redeliver(tickets[0]));
         assert_eq!((tracker.open(), tracker.held()), (1, 1));
         assert!(tracker.settle(tickets[0]));
         assert_eq!(mark(&tracker).as_deref(), Some("1"));
@@ -675,7 +675,7 @@ mod tests {
             ('2', 3, None, None),
         ];
         let mut tracker = Tracker::new();
-        let tickets = handed_out(&mut tracker, 4);
+        let tickets = delivered(&mut tracker, 4);
         for row @ (step, record, of_first, of_second) in table {
             match step {
                 's' => assert!(tracker.settle(tickets[record])),
@@ -691,10 +691,10 @@ mod tests {
     #[test]
     fn one_stuck_record_bounds_the_span_and_costs_a_few_entries() {
         let mut tracker = Tracker::new();
-        let stuck = tracker.hand_out(number(0), None, Instant::now());
+        let stuck = tracker.deliver(number(0), None, Instant::now());
         for n in 1..MAX_SPAN {
             assert!(tracker.has_room(10));
-            let ticket = tracker.hand_out(number(n), None, Instant::now());
+            let ticket = tracker.deliver(number(n), None, Instant::now());
             tracker.settle(ticket);
         }
         assert!(!tracker.has_room(10));
@@ -749,7 +749,7 @@ mod tests {
             match step {
                 Step::HandOut => {
                     let offset = u64::try_from(self.tickets.len()).unwrap();
-                    self.tickets.push(tracker.hand_out(number(offset), None, Instant::now()));
+                    self.tickets.push(tracker.deliver(number(offset), None, Instant::now()));
                 }
                 Step::Settle(index) => {
                     let Some(index) = pick(index) else { return };
@@ -762,14 +762,14 @@ mod tests {
                 }
                 Step::GiveBack(index) => {
                     let Some(index) = pick(index) else { return };
-                    assert_eq!(tracker.give_back(self.tickets[index]), self.counts(index));
+                    assert_eq!(tracker.nack(self.tickets[index]), self.counts(index));
                     if self.counts(index) {
                         self.returned.insert(index);
                     }
                 }
                 Step::Again(index) => {
                     let Some(index) = pick(index) else { return };
-                    assert_eq!(tracker.hand_out_again(self.tickets[index]), self.counts(index));
+                    assert_eq!(tracker.redeliver(self.tickets[index]), self.counts(index));
                     self.returned.remove(&index);
                 }
                 Step::Begin => {

@@ -30,7 +30,7 @@ use crate::{
         events::{Event, Redelivery, Returned},
         page::Page,
         page_entry::PageEntry,
-        shard::{ClockReading, HandOut, Shard, Shards, Unsettled},
+        shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
     },
     status::stats::SubscriptionStats,
     subscription::{
@@ -93,7 +93,7 @@ pub struct Subscription {
     /// The class of the last item if that was an error. Then the stream is pending once, so that a combinator that
     /// looks ahead, such as `buffer_unordered`, returns this error before it takes the next one. That one may carry a
     /// settled record, which a pipeline that ends at the first error would lose.
-    told: Option<ErrorClass>,
+    last_error: Option<ErrorClass>,
     /// [`LONGEST_BUSY`] after the first poll since the stream was last pending.
     busy_until: Option<Instant>,
     /// When the last item was delivered, if that was a record of the current page.
@@ -123,7 +123,7 @@ impl Subscription {
             check_events_at: None,
             timer: Timer::default(),
             has_redelivered: false,
-            told: None,
+            last_error: None,
             busy_until: None,
             delivered_at: None,
             last_verdicts: LastVerdicts::default(),
@@ -186,7 +186,7 @@ impl Subscription {
         if self.ended {
             return Poll::Ready(None);
         }
-        if self.told.take_if(|class| *class != ErrorClass::Fatal).is_some() {
+        if self.last_error.take_if(|class| *class != ErrorClass::Fatal).is_some() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -222,7 +222,7 @@ impl Subscription {
                 if let record @ Poll::Ready(_) = self.poll_record(reading) {
                     self.has_redelivered = false;
                     self.note(&record, admitted);
-                    self.delivered_at = Some(now).filter(|_| self.current.is_some() && self.told.is_none());
+                    self.delivered_at = Some(now).filter(|_| self.current.is_some() && self.last_error.is_none());
                     return record;
                 }
                 continue;
@@ -265,7 +265,7 @@ impl Subscription {
         };
         self.context.events.register(cx.waker());
         // An outage that ended just now has woken nobody.
-        if !self.context.events.is_empty_handed() || admitted != self.context.sink.admitted(now) {
+        if self.context.events.has_news() || admitted != self.context.sink.admitted(now) {
             return Poll::Ready(());
         }
         self.busy_until = None;
@@ -289,7 +289,7 @@ impl Subscription {
     fn note(&mut self, item: &Poll<Option<Item>>, admitted: Admitted) {
         self.last_verdicts = LastVerdicts::default();
         match item {
-            Poll::Ready(Some(Err(error))) => self.told = Some(error.class()),
+            Poll::Ready(Some(Err(error))) => self.last_error = Some(error.class()),
             Poll::Ready(Some(Ok(_))) if admitted.next_probe.is_some() => {
                 self.context.sink.probed();
                 // The shards take turns in a probe.
@@ -308,7 +308,7 @@ impl Subscription {
         admitted: Admitted,
         hides: &mut impl FnMut(&KinesisError) -> bool,
     ) -> Poll<Option<Item>> {
-        if self.context.events.has_news() {
+        if self.context.events.take_news() {
             self.check_events_at = Some(now);
         }
         if self.check_events_at.is_none_or(|at| now < at) {
@@ -346,21 +346,23 @@ impl Subscription {
             Redelivery::Spent(..) => None,
         };
         let out = match &redelivery {
-            Redelivery::Again(returned) if old.is_none() => shard.hand_out_again(returned.ticket, now),
-            Redelivery::Again(taken) | Redelivery::Spent(taken, _) => shard.take_up(taken.ticket, now),
+            Redelivery::Again(returned) if old.is_none() => shard.dequeue(returned.ticket, Recipient::User, now),
+            Redelivery::Again(taken) | Redelivery::Spent(taken, _) => {
+                shard.dequeue(taken.ticket, Recipient::Stream, now)
+            }
         };
         match (out, redelivery) {
-            (HandOut::Out(_, epoch), Redelivery::Again(returned)) => {
+            (Permit::Granted(_, epoch), Redelivery::Again(returned)) => {
                 let Some(becomes) = old else { return Some(Ok(Delivery::again(shard, epoch, returned))) };
                 self.pass_over_returned(&shard, returned, becomes);
                 None
             }
-            (HandOut::Out(..), Redelivery::Spent(spent, source)) => Some(Err(self.give_up(&shard, spent, source))),
-            (HandOut::NotNow, redelivery) => {
+            (Permit::Granted(..), Redelivery::Spent(spent, source)) => Some(Err(self.give_up(&shard, spent, source))),
+            (Permit::NotNow, redelivery) => {
                 shard.keep_for_later(redelivery, now);
                 None
             }
-            (HandOut::Stale, _) => None,
+            (Permit::Stale, _) => None,
         }
     }
 
@@ -380,12 +382,12 @@ impl Subscription {
     fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
         let Some((shard, page)) = &mut self.current else { return Poll::Pending };
         let position = page.peek();
-        let out = position.as_ref().map_or(HandOut::Stale, |position| {
-            shard.hand_out_at(page.generation(), position, page.arrived_at(), reading)
-        });
-        let HandOut::Out(ticket, epoch) = out else {
+        let out = position
+            .as_ref()
+            .map_or(Permit::Stale, |position| shard.deliver(page.generation(), position, page.arrived_at(), reading));
+        let Permit::Granted(ticket, epoch) = out else {
             if let Some((shard, page)) = self.current.take()
-                && out == HandOut::NotNow
+                && out == Permit::NotNow
             {
                 shard.set_aside(page);
             }
@@ -452,7 +454,7 @@ impl Stream for Subscription {
 
     /// Nothing more once the stream has yielded the error that ends it.
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (0, (self.ended || self.told == Some(ErrorClass::Fatal)).then_some(0))
+        (0, (self.ended || self.last_error == Some(ErrorClass::Fatal)).then_some(0))
     }
 }
 

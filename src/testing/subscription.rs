@@ -5,7 +5,7 @@ use std::{fmt, future::IntoFuture, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 
-use super::{hand_out::identity, item::TestItem, kinesis::ScriptedKinesis, verdicts::Verdicts};
+use super::{deliveries::identity, item::TestItem, kinesis::ScriptedKinesis, verdicts::Verdicts};
 use crate::{
     error::{
         ErrorClass, KinesisError,

@@ -14,7 +14,7 @@ use crate::{
     },
     state::{
         events::{Redelivery, Returned},
-        shard::{HandOut, ReturnOutcome, Shard},
+        shard::{ClockReading, Permit, ReturnOutcome, Shard},
     },
     types::{
         commit::Commit,
@@ -129,7 +129,8 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
         let now = Instant::now();
         shard.begin(&row, now);
         let generation = shard.open_at(Checkpoint::Since(0), true).unwrap().reading.unwrap().generation;
-        let HandOut::Out(ticket, _) = shard.hand_out(generation, &ExtendedSequenceNumber::new("a0", 0), None, now)
+        let Permit::Granted(ticket, _) =
+            shard.deliver(generation, &ExtendedSequenceNumber::new("a0", 0), None, ClockReading::New(now))
         else {
             panic!("there is room")
         };

@@ -40,13 +40,24 @@ const FAILURES_BEFORE_ERROR: u32 = 5;
 
 /// Whether a record may be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HandOut {
+pub(crate) enum Permit {
     /// Yes, with this ticket and the epoch of the lease.
-    Out(Ticket, u64),
+    Granted(Ticket, u64),
     /// Not now: the shard is paused or at its bound, or its lease is in doubt.
     NotNow,
     /// Never: its generation is over.
     Stale,
+}
+
+/// Who takes a nacked record out of its queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    /// It is redelivered, unless its shard is paused.
+    User,
+    /// The stream gives it up.
+    Stream,
+    /// With `resume_from`, it also writes while the shard drains.
+    DeadLetterWriter,
 }
 
 /// The time at which a record is delivered.
@@ -129,84 +140,53 @@ impl Shard {
     }
 
     /// Delivers the next record of a page.
-    #[cfg(any(test, feature = "testing"))]
-    pub(crate) fn hand_out(
-        &self,
-        generation: u64,
-        number: &ExtendedSequenceNumber,
-        arrived_at: Option<i64>,
-        now: Instant,
-    ) -> HandOut {
-        self.hand_out_at(generation, number, arrived_at, ClockReading::New(now))
-    }
-
-    /// The same, perhaps without a look at the clocks.
     #[inline]
-    pub(crate) fn hand_out_at(
+    pub(crate) fn deliver(
         &self,
         generation: u64,
         number: &ExtendedSequenceNumber,
         arrived_at: Option<i64>,
         reading: ClockReading,
-    ) -> HandOut {
+    ) -> Permit {
         let now = reading.time();
-        let out = self.write(|inner| {
+        let permit = self.write(|inner| {
             if let ClockReading::New(now) = reading {
                 self.notice_suspension(inner, now);
             }
-            let ShardInner { term: Some(term), tracker, full, .. } = inner else { return HandOut::Stale };
-            if tracker.generation() != generation || term.is_leaving() {
-                return HandOut::Stale;
+            let delivers = inner.assignment(generation).redelivers();
+            let ShardInner { term: Some(term), tracker, full, .. } = inner else { return Permit::Stale };
+            if !delivers {
+                return Permit::Stale;
             }
-            if !self.has_room(tracker) || !term.is_valid(now) {
-                return HandOut::NotNow;
+            if !self.has_room(tracker) || !term.is_in_time(now) {
+                return Permit::NotNow;
             }
             *full = None;
-            term.handed_out();
-            HandOut::Out(tracker.hand_out(number.clone(), arrived_at, now), term.held.epoch)
+            term.delivered();
+            Permit::Granted(tracker.deliver(number.clone(), arrived_at, now), term.held.epoch)
         });
-        if let HandOut::Out(..) = out {
+        if let Permit::Granted(..) = permit {
             self.context.verdicts.handed_out(&self.id, number.sequence_number());
         }
-        out
+        permit
     }
 
-    /// Redelivers a record.
-    pub(crate) fn hand_out_again(&self, ticket: Ticket, now: Instant) -> HandOut {
-        let out = if self.is_paused() && self.redelivers(ticket) { HandOut::NotNow } else { self.take_up(ticket, now) };
-        if let HandOut::Out(..) = out {
-            self.count(|counts| counts.redeliveries += 1);
-        }
-        out
-    }
-
-    /// Notes that the user or the dead-letter writer holds a returned record again. The bounds do not hold it back: it
-    /// counts as an open record already.
-    pub(crate) fn take_up(&self, ticket: Ticket, now: Instant) -> HandOut {
-        self.take_up_if(ticket, now, |term| !term.is_leaving())
-    }
-
-    /// Like [`take_up`](Self::take_up), for the dead-letter writer. With `resume_from` it also writes while the shard
-    /// is about to move.
-    pub(crate) fn take_up_letter(&self, ticket: Ticket, now: Instant) -> HandOut {
-        self.take_up_if(ticket, now, |term| !term.is_leaving() || self.context.settings.sink_decides())
-    }
-
-    fn take_up_if(&self, ticket: Ticket, now: Instant, may_be: impl FnOnce(&LeaseTerm) -> bool) -> HandOut {
+    /// Takes a nacked record out of its queue. The bounds do not hold it back: it counts as an open record already.
+    pub(crate) fn dequeue(&self, ticket: Ticket, by: Recipient, now: Instant) -> Permit {
+        let is_paused = by == Recipient::User && self.is_paused() && self.context.lifecycle.is_running();
+        let outlasts_delivery = by == Recipient::DeadLetterWriter && self.context.settings.sink_decides();
         self.write(|inner| {
             self.notice_suspension(inner, now);
-            let Some(term) = &inner.term else { return HandOut::Stale };
-            let epoch = term.held.epoch;
-            if !may_be(term) {
-                return HandOut::Stale;
+            let may_have_it = outlasts_delivery || inner.assignment(ticket.generation()).redelivers();
+            let Some(term) = inner.term.as_ref().filter(|_| may_have_it) else { return Permit::Stale };
+            if is_paused || !term.is_in_time(now) {
+                return Permit::NotNow;
             }
-            if !term.is_in_time(now) {
-                return HandOut::NotNow;
+            if !inner.tracker.redeliver(ticket) {
+                return Permit::Stale;
             }
-            if !inner.tracker.hand_out_again(ticket) {
-                return HandOut::Stale;
-            }
-            HandOut::Out(ticket, epoch)
+            inner.counts.redeliveries += u64::from(by == Recipient::User);
+            Permit::Granted(ticket, term.held.epoch)
         })
     }
 
@@ -257,7 +237,7 @@ impl Shard {
         self.write(|inner| {
             inner.tracker.read_until(generation, time.saturating_sub(MARGIN_MILLIS));
             // The sink has taken a set whose answer was lost, or its records are left out now.
-            if inner.delivers(generation) && inner.tracker.is_drained() {
+            if inner.assignment(generation).redelivers() && inner.tracker.is_drained() {
                 inner.set_retries = SetRetries::default();
             }
         });
@@ -284,7 +264,7 @@ impl Shard {
         let (wish, attempts) = (returned.wish, returned.attempts);
         // Who drops a delivery while the shard leaves has not decided about it: the next holder may have it again.
         let has_to_write = self.has_to_write(wish, attempts)
-            && (returned.reason != Reason::Dropped || self.redelivers(returned.ticket));
+            && (returned.reason != Reason::Dropped || self.assignment(returned.ticket.generation()).redelivers());
         let is_given_up =
             !matches!(self.context.settings.retries.next(wish, attempts), RedeliveryDecision::Redeliver(_));
         if !is_given_up {
@@ -320,8 +300,7 @@ impl Shard {
     ) -> ReturnOutcome {
         let ticket = returned.ticket;
         let (counts, leaves) = self.write_and_wake(|inner| {
-            let is_open =
-                if has_to_write { inner.tracker.hand_out_again(ticket) } else { inner.tracker.give_back(ticket) };
+            let is_open = if has_to_write { inner.tracker.redeliver(ticket) } else { inner.tracker.nack(ticket) };
             (is_open && inner.term.is_some(), inner.term.as_ref().is_some_and(LeaseTerm::is_leaving))
         });
         if !counts {
@@ -332,31 +311,10 @@ impl Shard {
         }
         let next = queue(returned);
         // The generation may have ended, and its queued records been dropped, just before.
-        if self.write(|inner| !inner.delivers(ticket.generation())) {
+        if self.write(|inner| !inner.assignment(ticket.generation()).redelivers()) {
             self.drop_waiting();
         }
         ReturnOutcome::Queued(next)
-    }
-
-    /// Whether settling this record, or giving it back, still has an effect.
-    pub(crate) fn counts(&self, ticket: Ticket) -> bool {
-        self.write(|inner| inner.current(ticket.generation()).is_some() && inner.rewound != Some(ticket.generation()))
-    }
-
-    /// Whether no new record follows this one under its lease: the shard is handed over, ends or starts over.
-    pub(crate) fn awaits(&self, ticket: Ticket) -> bool {
-        self.write(|inner| {
-            inner.current(ticket.generation()).is_none_or(|term| term.is_leaving() || term.is_all_handed_out())
-        })
-    }
-
-    /// Whether this instance would redeliver this record if it was given back now.
-    pub(crate) fn redelivers(&self, ticket: Ticket) -> bool {
-        let is_held = |inner: &mut ShardInner| {
-            let stays = inner.term.as_ref().is_some_and(|term| !term.is_leaving());
-            stays && ticket.generation() == inner.tracker.generation()
-        };
-        self.context.lifecycle.is_running() && self.write(is_held)
     }
 
     /// Drops the queued records of generations that are over: they will be neither redelivered nor dead letters. If the
@@ -365,7 +323,7 @@ impl Shard {
         let (over, over_for_letters, is_over) = self.write(|inner| {
             let generation = inner.tracker.generation();
             let before = generation.saturating_sub(1);
-            let over = if inner.delivers(generation) { before } else { generation };
+            let over = if inner.assignment(generation).redelivers() { before } else { generation };
             let keeps_letters = self.context.settings.sink_decides() && inner.term.is_some();
             (over, if keeps_letters { before } else { over }, inner.term.is_none())
         });

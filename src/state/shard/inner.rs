@@ -237,8 +237,8 @@ impl ShardInner {
         if generation == self.tracker.generation() { self.term.as_mut() } else { None }
     }
 
-    /// Whether records of this generation may still be delivered, now or later.
-    pub(super) fn delivers(&self, generation: u64) -> bool {
-        generation == self.tracker.generation() && self.term.as_ref().is_some_and(|term| !term.is_leaving())
+    /// The same, if records of this generation may still be delivered, now or later.
+    pub(super) fn delivering(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
+        if self.assignment(generation).redelivers() { self.term.as_mut() } else { None }
     }
 }

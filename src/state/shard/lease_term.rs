@@ -1,4 +1,4 @@
-//! One holding of a lease, from the take to its end: pure, with the time passed in.
+//! One holding of a lease, from the take to its end. It makes no calls.
 //!
 //! **What the store is owed next is a pure decision on this state;** the renewer carries it out.
 //!
@@ -18,6 +18,7 @@ use crate::{
     position::Checkpoint,
     state::{
         shard::{
+            assignment::Assignment,
             checkpointer::Checkpointer,
             reading_state::{Reading, TermView},
             store_op::{StoreOp, StoredProgress},
@@ -123,11 +124,6 @@ impl LeaseTerm {
         Some(self.renew_at + settings.renew_interval / 2).filter(|until| now < *until)
     }
 
-    /// Whether records may be delivered now.
-    pub(crate) fn is_valid(&self, now: Instant) -> bool {
-        now < self.deadline && self.leave_at.is_none()
-    }
-
     /// Whether the lease has not expired, also if the shard is about to leave.
     pub(crate) fn is_in_time(&self, now: Instant) -> bool {
         now < self.deadline
@@ -142,7 +138,7 @@ impl LeaseTerm {
         self.checkpointer.set_quiet(None);
     }
 
-    pub(crate) fn handed_out(&mut self) {
+    pub(crate) fn delivered(&mut self) {
         self.unread = self.unread.saturating_sub(1);
     }
 
@@ -227,7 +223,7 @@ impl LeaseTerm {
             return Some(StoreOp::Release);
         }
         if self.is_drained(tracker) {
-            return Some(StoreOp::Save(Checkpoint::ShardEnd, tracker.handed_out()));
+            return Some(StoreOp::Save(Checkpoint::ShardEnd, tracker.delivered()));
         }
         let (soon, mark) = (now + GRAIN, tracker.watermark());
         if (leaves || !self.checkpointer.has_begun() || self.save_at(mark, settings, GRAIN).is_some_and(|at| now >= at))
@@ -317,11 +313,23 @@ impl LeaseTerm {
     }
 
     /// Whether nothing more is read, and the stream has delivered all that was.
-    pub(crate) fn is_all_handed_out(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.reading != Reading::Running && self.unread == 0
     }
 
-    pub(crate) fn is_leaving(&self) -> bool {
+    /// The assignment of its current generation.
+    #[inline]
+    pub(super) fn assignment(&self) -> Assignment {
+        if self.is_leaving() {
+            Assignment::Draining
+        } else if self.is_exhausted() {
+            Assignment::Exhausted
+        } else {
+            Assignment::Active
+        }
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
         self.leave_at.is_some()
     }
 
@@ -349,7 +357,7 @@ impl LeaseTerm {
 
     /// How many records were read in this generation.
     fn read(&self, tracker: &Tracker) -> u64 {
-        tracker.handed_out() + u64::try_from(self.unread).unwrap_or(u64::MAX)
+        tracker.delivered() + u64::try_from(self.unread).unwrap_or(u64::MAX)
     }
 
     fn is_drained(&self, tracker: &Tracker) -> bool {

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use crate::{
     state::{
         shard::{
+            assignment::Assignment,
             inner::{GenerationOver, Shard, ShardInner},
             lease_term::LeaseTerm,
         },
@@ -16,12 +17,10 @@ use crate::{
     types::{id::SequenceNumber, sink_position::SinkPosition},
 };
 
-impl ShardInner {
-    /// Fails unless the records of this generation can still be settled.
-    #[inline]
-    fn check(&mut self, generation: u64) -> Result<(), GenerationOver> {
-        (self.current(generation).is_some() && self.rewound != Some(generation)).then_some(()).ok_or(GenerationOver)
-    }
+/// Fails unless the records of this generation can still be settled.
+#[inline]
+fn check(inner: &ShardInner, generation: u64) -> Result<(), GenerationOver> {
+    if inner.assignment(generation) == Assignment::Revoked { Err(GenerationOver) } else { Ok(()) }
 }
 
 impl Shard {
@@ -29,7 +28,7 @@ impl Shard {
     #[inline]
     pub(crate) fn arrive(&self, ticket: Ticket, stage: Stage) -> Result<bool, GenerationOver> {
         let is_next =
-            self.write(|inner| inner.check(ticket.generation()).map(|()| inner.tracker.arrive(ticket, stage)))?;
+            self.write(|inner| check(inner, ticket.generation()).map(|()| inner.tracker.arrive(ticket, stage)))?;
         self.context.record_arrived(stage);
         Ok(is_next)
     }
@@ -56,7 +55,7 @@ impl Shard {
 
     /// The first record of this generation that is neither settled nor at this stage.
     pub(crate) fn gap(&self, generation: u64, stage: Stage) -> Result<Option<Obstacle>, GenerationOver> {
-        self.write(|inner| inner.check(generation).map(|()| inner.tracker.gap(stage)))
+        self.write(|inner| check(inner, generation).map(|()| inner.tracker.gap(stage)))
     }
 
     /// See [`Tracker::reach`](crate::state::tracker::Tracker::reach). Records that the sink has kept always pass.
@@ -66,7 +65,7 @@ impl Shard {
         mut passes: impl FnMut(&Obstacle) -> bool,
     ) -> Result<Reach, GenerationOver> {
         self.write(|inner| {
-            inner.check(generation)?;
+            check(inner, generation)?;
             let is_kept = |obstacle: &Obstacle| {
                 Some(obstacle.ticket) <= inner.marks.kept_by_sink && obstacle.stage == Some(Stage::SINK)
             };
@@ -102,7 +101,7 @@ impl Shard {
     /// False if it has room anyway.
     pub(crate) fn probe(&self, gap: Ticket, records: usize, since: Instant) -> bool {
         let is_stopped = self.write(|inner| {
-            let is_stopped = inner.check(gap.generation()).is_ok() && !self.takes_more(&inner.tracker);
+            let is_stopped = check(inner, gap.generation()).is_ok() && !self.takes_more(&inner.tracker);
             if is_stopped {
                 inner.tracker.probe(gap, records, since);
             }
@@ -117,7 +116,7 @@ impl Shard {
     /// Whether no new record comes until one is settled: it is at a bound, or has delivered its last one.
     pub(crate) fn is_stopped(&self) -> bool {
         self.write(|inner| {
-            !self.is_within_bounds(&inner.tracker) || inner.term.as_ref().is_some_and(LeaseTerm::is_all_handed_out)
+            !self.is_within_bounds(&inner.tracker) || inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted)
         })
     }
 

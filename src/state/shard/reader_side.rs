@@ -43,12 +43,8 @@ impl Shard {
     pub(crate) fn try_room(&self, generation: u64, now: Instant) -> Result<bool, GenerationOver> {
         self.write(|inner| {
             self.notice_suspension(inner, now);
-            let term = inner.current(generation).ok_or(GenerationOver)?;
-            if term.is_leaving() {
-                return Err(GenerationOver);
-            }
-            let is_valid = term.is_valid(now);
-            Ok(is_valid && self.has_room(&inner.tracker))
+            let is_in_time = inner.delivering(generation).ok_or(GenerationOver)?.is_in_time(now);
+            Ok(is_in_time && self.has_room(&inner.tracker))
         })
     }
 
@@ -138,7 +134,7 @@ impl Shard {
     /// Notes until when no record follows those that were read (R14).
     pub(crate) fn quiet_until(&self, generation: u64, until: i64) {
         self.write(|inner| {
-            if let Some(term) = inner.current(generation).filter(|term| !term.is_leaving()) {
+            if let Some(term) = inner.delivering(generation) {
                 term.quiet_until(until);
             }
         });
@@ -151,7 +147,7 @@ impl Shard {
     /// Cancel safe: the renewer stores the checkpoint even if this future is dropped.
     pub(crate) async fn store_first(&self, generation: u64, first: Checkpoint) -> Result<(), GenerationOver> {
         let progress = self.write_and_wake(|inner| {
-            let term = inner.current(generation).filter(|term| !term.is_leaving()).ok_or(GenerationOver)?;
+            let term = inner.delivering(generation).ok_or(GenerationOver)?;
             term.found_first(first);
             Ok(term.progress())
         })?;
@@ -162,7 +158,7 @@ impl Shard {
     pub(crate) fn set_aside(&self, mut page: Page) {
         page.park();
         self.write(|inner| {
-            if inner.current(page.generation()).is_some_and(|term| !term.is_leaving()) {
+            if inner.assignment(page.generation()).redelivers() {
                 inner.aside = Some(page);
             }
         });

@@ -105,7 +105,7 @@ impl Shard {
     pub(crate) fn failing_sets(&self) -> Option<SinkFailure> {
         self.write(|inner| {
             let is_ours = inner.term.is_some() || inner.elsewhere.is_none() && !inner.succession.is_succeeded;
-            let term = inner.term.as_ref().filter(|_| inner.tracker.handed_out() > 0);
+            let term = inner.term.as_ref().filter(|_| inner.tracker.delivered() > 0);
             let oldest = inner.tracker.oldest().map(|(number, _)| number);
             let streak = inner.set_retries.repeated(term.map(|term| (term.held.epoch, oldest)));
             streak.filter(|_| is_ours).map(|streak| SinkFailure {

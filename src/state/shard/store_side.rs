@@ -270,7 +270,7 @@ impl Shard {
             };
             report.open.extend(unsettled(false, tracker.held()));
             report.given_back.extend(unsettled(true, tracker.open() - tracker.held()));
-            let is_done = tracker.is_drained() && inner.term.as_ref().is_none_or(LeaseTerm::is_all_handed_out);
+            let is_done = tracker.is_drained() && inner.term.as_ref().is_none_or(LeaseTerm::is_exhausted);
             if self.context.settings.must_reach_stop && !is_done {
                 report.unfinished.push(self.id.clone());
             }
@@ -371,7 +371,7 @@ impl Shard {
 impl ShardInner {
     /// How far reading is behind the tip. A shard of which nothing more is read does not fall behind.
     fn behind(&self, now: Instant, slack: Duration) -> Option<Duration> {
-        let is_read = !self.term.as_ref()?.is_all_handed_out();
+        let is_read = !self.term.as_ref()?.is_exhausted();
         if is_read { self.counts.behind(now, slack) } else { Some(Duration::ZERO) }
     }
 

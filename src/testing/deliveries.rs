@@ -18,7 +18,7 @@ use crate::{
     position::Checkpoint,
     state::{
         context::{Identity, SubscriptionContext},
-        shard::{HandOut, Shard, Shards},
+        shard::{ClockReading, Permit, Shard, Shards},
     },
 };
 
@@ -35,7 +35,7 @@ impl TestRecord {
     ///
     /// Outside of a tokio runtime.
     pub fn build(self) -> (Delivery, VerdictHandle) {
-        let (mut deliveries, verdicts) = hand_out(vec![self]);
+        let (mut deliveries, verdicts) = deliver_all(vec![self]);
         (deliveries.remove(0), verdicts.into_handle(0))
     }
 }
@@ -45,7 +45,7 @@ impl TestRecord {
 /// # Panics
 ///
 /// Outside of a tokio runtime, or if two records have the same place.
-pub(super) fn hand_out(records: Vec<TestRecord>) -> (Vec<Delivery>, Verdicts) {
+pub(super) fn deliver_all(records: Vec<TestRecord>) -> (Vec<Delivery>, Verdicts) {
     let places = places(&records);
     let settings = Settings { max_in_flight: records.len().max(1), ..Settings::default() };
     let (kinesis, store) = (Arc::new(ScriptedKinesis::new(Vec::new()).0), MemoryLeaseStore::new());
@@ -77,8 +77,9 @@ fn take_lease(shard: &Shard, store: &MemoryLeaseStore) -> u64 {
 
 fn deliver(shard: Arc<Shard>, generation: u64, record: TestRecord, index: usize) -> Delivery {
     let (attempt, record) = (record.attempt, record.into_kept(index));
-    match shard.hand_out(generation, &record.sequence_number.clone().into(), record.arrived_at, Instant::now()) {
-        HandOut::Out(ticket, epoch) => Delivery::new(shard, ticket, epoch, record, attempt),
+    let now = ClockReading::New(Instant::now());
+    match shard.deliver(generation, &record.sequence_number.clone().into(), record.arrived_at, now) {
+        Permit::Granted(ticket, epoch) => Delivery::new(shard, ticket, epoch, record, attempt),
         refused => unreachable!("the lease was just taken, and the shard has room: {refused:?}"),
     }
 }
