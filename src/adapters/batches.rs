@@ -125,7 +125,7 @@ impl<T, E> Filling<T, E> {
         // A handler has kept it and given it back. Later batches wait for it, so it can have no place before them.
         if first.stage() == Stage::SINK && first.repeats() {
             first.shard_state().context.warn_of_repeated_parts(first.shard());
-            first.shard_state().rewind(first.record_key().ticket);
+            first.shard_state().rewind(first.record_key().ticket.generation(), None);
         }
     }
 

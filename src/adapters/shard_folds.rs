@@ -168,7 +168,7 @@ impl<A> ShardFolds<A> {
         let own = |fold: &Fold<A>| (fold.first, fold.last) == (ticket, ticket);
         let sealed = self.sealed.iter().position(own).and_then(|at| self.sealed.remove(at));
         let Some(fold) = sealed.or_else(|| self.open.take_if(|fold| own(fold))) else {
-            self.shard.rewind(ticket);
+            self.shard.rewind(ticket.generation(), None);
             return false;
         };
         fold.acks.forget();
@@ -192,7 +192,7 @@ impl<A> ShardFolds<A> {
                     break;
                 }
                 FoldReadiness::Void => {
-                    self.shard.rewind(self.first);
+                    self.shard.rewind(self.first.generation(), None);
                     (self.sealed, self.open) = (VecDeque::new(), None);
                 }
             }

@@ -37,7 +37,7 @@ use crate::{
     reading::read_ahead::Pages,
     state::{
         context::{EndsTheSubscription, Identity, SubscriptionContext},
-        shard::{Shard, Shards},
+        shard::{Exit, Shard, Shards},
         siblings::Shares,
     },
     types::id::ShardId,
@@ -211,7 +211,9 @@ impl Coordinator {
             Action::Succeeded(parents) => {
                 self.shards.all().iter().for_each(|shard| shard.set_succeeded(parents.contains(&shard.id)));
             }
-            Action::Leave(shard) => self.with(&shard, |shard| shard.leave(self.drained_at())),
+            Action::Leave(shard) => {
+                self.with(&shard, |shard| _ = shard.leave(Exit::Drain { until: self.drained_at() }))
+            }
             Action::HandOver(row, requester) => self.hand_over(&row, &requester),
             Action::Forget(shard) => self.shards.forget(&shard),
             Action::Report(shard, error) => match shard.as_ref().and_then(|shard| self.shards.get(shard)) {
@@ -246,7 +248,7 @@ impl Coordinator {
 
     fn hand_over(&self, row: &Lease, requester: &str) {
         let (shard, epoch) = (&row.key.shard, row.epoch);
-        if self.shards.get(shard).is_some_and(|shard| shard.hand_over(epoch, self.drained_at())) {
+        if self.shards.get(shard).is_some_and(|shard| shard.leave(Exit::HandOver { epoch, until: self.drained_at() })) {
             // The rest of its page is no longer here, so the stream may have more to read.
             self.context.events.finish(false);
             self.context.gauges.handed_over.fetch_add(1, Ordering::Relaxed);

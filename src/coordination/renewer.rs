@@ -41,7 +41,7 @@ use crate::{
     lease::{Lease, Renewal, Write},
     state::{
         context::SubscriptionContext,
-        shard::{GRAIN, InFlightOp, NextOp, Shard, Shards, StoreOp},
+        shard::{Exit, GRAIN, InFlightOp, NextOp, Shard, Shards, StoreOp},
         traces,
     },
     types::{close_report::CloseReport, id::ShardId},
@@ -124,7 +124,7 @@ impl LeaseRenewer {
     /// Stops reading every shard. Open deliveries may be settled until then.
     fn leave(&self, until: Instant) {
         for shard in self.shards.all() {
-            shard.leave(until);
+            shard.leave(Exit::Drain { until });
         }
     }
 

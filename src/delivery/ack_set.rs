@@ -100,7 +100,7 @@ impl ShardRange {
             context.verdicts.set_settled(&shard.id, number, Some((Wish::Retry, reason)));
         }
         let is_failure = context.lifecycle.is_running();
-        if shard.rewind_after(last.0, Some(reason).filter(|_| is_failure)) && is_failure {
+        if shard.rewind(last.0.generation(), Some(reason).filter(|_| is_failure)) && is_failure {
             shard.count(|counts| counts.given_back += records as u64);
             let (records, pause) = (records as u64, Duration::ZERO);
             let attempt = FailedAttempt { records, is_declared: false, is_last: false, pause, stage: Stage::SINK };

@@ -4,7 +4,7 @@
 //! Read in this order:
 //!
 //! - `inner`: the state and its lock,
-//! - `assignment`: whether the shard is still this instance's,
+//! - `assignment`: whether the shard is still this instance's; `exit`: how it is left,
 //! - `lease_term`: one holding of the lease. It decides the next store call: store a checkpoint, renew, or release,
 //! - `checkpointer`: which checkpoint the row is owed,
 //! - `reading_state`: how far reading is; `store_op`: the store calls,
@@ -32,6 +32,7 @@ mod backpressure;
 mod checkpointer;
 mod consumer_side;
 mod counts;
+mod exit;
 mod inner;
 mod lease_term;
 mod old_records;
@@ -53,6 +54,7 @@ pub(crate) use crate::state::shard::{
     backpressure::Backpressure,
     consumer_side::{ClockReading, PendingCommit, Permit, Recipient, ReturnOutcome, Unsettled},
     counts::ShardCounts,
+    exit::Exit,
     inner::{GenerationOver, Shard, ShardOpening},
     lease_term::GRAIN,
     shards::Shards,

@@ -39,7 +39,7 @@ use crate::{
     },
     state::{
         context::SubscriptionContext,
-        shard::{OpenedGeneration, Shard, ShardOpening, Shards},
+        shard::{Exit, OpenedGeneration, Shard, ShardOpening, Shards},
     },
     util::clock::BothClocks,
 };
@@ -114,7 +114,7 @@ impl Opener {
         shard.begin(&lease, sent.with_suspension());
         // Somebody changed the checkpoint and not the counter. The next pass plans with the new one.
         if step.purpose == Purpose::Resume && lease.checkpoint.as_ref() != Some(&step.place.checkpoint) {
-            shard.leave(Instant::now());
+            shard.leave(Exit::Drain { until: Instant::now() });
             return Err(StepOutcome::Interrupted);
         }
         Ok(())
@@ -243,7 +243,7 @@ impl Opener {
         };
         let shard = self.shards.get_or_open(&self.context, &take.key.shard);
         shard.begin(&lease, sent.with_suspension());
-        shard.leave(Instant::now());
+        shard.leave(Exit::Drain { until: Instant::now() });
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{
         pacing::ReadOutcome,
         quiet::QuietStretch,
     },
-    state::retention::Unavailable,
+    state::{retention::Unavailable, shard::Exit},
     status::warnings::{Cause, log_failure},
     types::id::SequenceNumber,
     util::backoff::doubled,
@@ -130,7 +130,10 @@ impl Reader {
                 ReadStep::Again
             }
             AfterFailure::GiveUp => {
-                self.shard.gave_up(self.opening.generation);
+                let (generation, until) = (self.opening.generation, now + self.context.settings.drain_timeout);
+                self.shard.leave(Exit::ReaderGaveUp { generation, until });
+                self.context.gauges.given_up.fetch_add(1, Ordering::Relaxed);
+                self.context.read_health.gave_up(now);
                 ReadStep::Stopped
             }
         }

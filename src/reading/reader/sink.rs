@@ -11,7 +11,12 @@ use std::sync::Arc;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::Reader;
-use crate::{budget::Forecast, error::KinesisError, state::shard::ShardCounts, util::backoff::doubled};
+use crate::{
+    budget::Forecast,
+    error::KinesisError,
+    state::shard::{Exit, ShardCounts},
+    util::backoff::doubled,
+};
 
 /// How long one answer may take. The question is then repeated.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
@@ -92,7 +97,8 @@ impl Reader {
         };
         if let Some(held) = claim.overtakes(epoch) {
             tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
-            self.shard.overtaken_in_sink(self.opening.generation, held);
+            self.shard.claimed_in_sink(held);
+            self.shard.leave(Exit::Revoke { generation: self.opening.generation });
             return Asked::Overtaken;
         }
         self.shard.claimed_in_sink(epoch);

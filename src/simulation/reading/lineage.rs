@@ -11,7 +11,7 @@ use crate::{
         scripted_service::ServiceOp,
         scripted_table::TableOp,
     },
-    state::shard::{NextOp, Shards, StoreOp},
+    state::shard::{Exit, NextOp, Shards, StoreOp},
 };
 
 /// When a shard was first read.
@@ -289,7 +289,7 @@ async fn a_late_shard_end_does_not_pass_undelivered_records() {
     shard.begin(&lease.with_checkpoint(Some(Checkpoint::Since(0))), now);
     let opening = shard.open_at(Checkpoint::Since(0), true).unwrap().reading.unwrap();
     shard.fetched(opening.generation, 3).unwrap();
-    shard.leave(now);
+    shard.leave(Exit::Drain { until: now });
     shard.at_end(opening.generation, Vec::new());
     let NextOp::Send(op) = shard.next_op(now, false) else { panic!("nothing to send") };
     assert_eq!(op.store_op, StoreOp::Release);

@@ -1,6 +1,6 @@
 //! The steps of the reader and its pages.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use tokio::{pin, select, time::Instant};
 
@@ -87,38 +87,9 @@ impl Shard {
         self.write(|inner| inner.service.is_not_found = is_not_found);
     }
 
-    /// Notes that the reader gave up: deliveries in flight may be settled during the drain time, then the lease is
-    /// released.
-    pub(crate) fn gave_up(&self, generation: u64) {
-        let until = Instant::now() + self.context.settings.drain_timeout;
-        self.write_and_wake(|inner| {
-            if let Some(term) = inner.current(generation) {
-                term.leave(until);
-                inner.gave_up = true;
-                inner.aside = None;
-                inner.counts.gave_up(Instant::now());
-            }
-        });
-        self.context.gauges.given_up.fetch_add(1, Ordering::Relaxed);
-        self.drop_waiting();
-        self.context.read_health.gave_up(Instant::now());
-        self.room.notify_waiters();
-    }
-
-    /// Notes that the sink has accepted the epoch of this lease.
+    /// Notes an epoch that the sink holds. The next take of the shard raises the epoch above it.
     pub(crate) fn claimed_in_sink(&self, epoch: u64) {
         self.write(|inner| inner.sink_epoch = inner.sink_epoch.max(epoch));
-    }
-
-    /// Notes that the sink holds a higher epoch than this lease. The lease is released. The next take of the shard
-    /// raises the epoch above that of the sink.
-    pub(crate) fn overtaken_in_sink(&self, generation: u64, held: u64) {
-        self.write_and_wake(|inner| {
-            inner.sink_epoch = inner.sink_epoch.max(held);
-            if let Some(term) = inner.current(generation) {
-                term.leave(Instant::now());
-            }
-        });
     }
 
     /// Notes that the position of the reader is lost, and that it continues at the oldest record. The row is to hold

@@ -10,6 +10,7 @@ use crate::{
     position::Checkpoint,
     state::{
         shard::{
+            exit::Exit,
             inner::Shard,
             set_retries::{FailedSet, SetRetries},
         },
@@ -46,25 +47,18 @@ impl Shard {
         }
     }
 
-    /// Gives the lease up, so that the shard is read again from its checkpoint. False if the ticket is stale.
-    pub(crate) fn rewind(&self, ticket: Ticket) -> bool {
-        self.rewind_after(ticket, None)
-    }
-
-    /// The same after a failure, if there is one. Failures in a row delay the next reader.
-    pub(crate) fn rewind_after(&self, ticket: Ticket, failure: Option<&Reason>) -> bool {
+    /// Gives the lease up, so that the shard is read again from its checkpoint. Failures in a row delay the next
+    /// reader. False if the generation is revoked already.
+    pub(crate) fn rewind(&self, generation: u64, failure: Option<&Reason>) -> bool {
         let (context, now, mut lasting) = (&self.context, Instant::now(), None);
         let commit = failure.and_then(|_| {
             let mut commit = lock(&context.gauges.last_commit);
             commit.take_if(|(shard, _)| *shard == self.serial);
             commit.map(|(_, at)| at)
         });
-        let rewinds = self.write_and_wake(|inner| {
-            let term = inner.current(ticket.generation())?;
-            term.leave(now);
-            let epoch = term.held.epoch;
-            inner.aside = None;
-            let is_first = inner.rewound.replace(ticket.generation()) != inner.rewound;
+        let is_first = self.write(|inner| {
+            let epoch = inner.current(generation)?.held.epoch;
+            let is_first = inner.rewound.replace(generation) != inner.rewound;
             if let Some(reason) = failure.filter(|_| is_first) {
                 let from = inner.tracker.oldest().map(|(number, _)| number.clone());
                 let set = FailedSet { epoch, from, reason: reason.clone() };
@@ -73,13 +67,11 @@ impl Shard {
             }
             Some(is_first)
         });
-        if rewinds != Some(true) {
+        if is_first != Some(true) {
             return false;
         }
+        self.leave(Exit::Revoke { generation });
         context.events.finish(false);
-        context.wakeups.wake_renewer(&self.id);
-        self.drop_waiting();
-        self.wake();
         if let Some((failures, lasted, reason)) = lasting {
             let (stream, shard) = (Arc::clone(&context.stream), self.id.clone());
             let source = Arc::new(KinesisError::Sink { stream: Arc::clone(&stream), shard, failures, reason });

@@ -115,29 +115,6 @@ impl Shard {
         self.room.notify_waiters();
     }
 
-    /// Stops reading. Unsettled deliveries may be settled until then.
-    pub(crate) fn leave(&self, until: Instant) {
-        self.write_and_wake(|inner| {
-            if let Some(term) = &mut inner.term {
-                term.leave(until);
-                inner.aside = None;
-            }
-        });
-        self.drop_waiting();
-        self.room.notify_waiters();
-    }
-
-    /// Begins to hand the shard over to the instance that asked for it, if the lease still has the epoch that it saw.
-    /// Unsettled deliveries may be settled until then. False if the epoch differs or the shard is leaving already.
-    pub(crate) fn hand_over(&self, epoch: u64, until: Instant) -> bool {
-        let is_asked = |term: &LeaseTerm| term.held.epoch == epoch && !term.is_leaving();
-        let begins = self.write(|inner| inner.term.as_ref().is_some_and(is_asked));
-        if begins {
-            self.leave(until);
-        }
-        begins
-    }
-
     /// Notes what the listing says about the shard, and which instance holds it, according to its row.
     pub(crate) fn seen(&self, listed: &ListedShard, row: Option<&Lease>) {
         let holder = row.and_then(|row| Some((row.owner.clone()?, row.epoch)));

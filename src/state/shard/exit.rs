@@ -1,0 +1,57 @@
+//! The one way in which this instance leaves a shard: stop reading, discard what was not delivered, keep open deliveries
+//! valid until a deadline, and release. The renewer stores the last checkpoint and releases the lease.
+
+use tokio::time::Instant;
+
+use crate::state::shard::inner::{Shard, ShardInner};
+
+/// Why a shard is left, and how long its open deliveries stay valid.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Exit {
+    /// The subscription closes, or the coordinator gives the lease up.
+    Drain { until: Instant },
+    /// Another instance asked for the lease of this epoch.
+    HandOver { epoch: u64, until: Instant },
+    /// The reader of this generation gave up. The shard is taken again only after a listing.
+    ReaderGaveUp { generation: u64, until: Instant },
+    /// This generation cannot go on under its lease: a set was nacked, or the sink holds a higher epoch.
+    Revoke { generation: u64 },
+}
+
+impl Exit {
+    /// When the lease is released at the latest. None if the exit concerns another lease or generation.
+    fn deadline(self, inner: &ShardInner, now: Instant) -> Option<Instant> {
+        let term = inner.term.as_ref()?;
+        let is_current = |generation| generation == inner.tracker.generation();
+        match self {
+            Self::Drain { until } => Some(until),
+            Self::HandOver { epoch, until } => (epoch == term.held.epoch && !term.is_leaving()).then_some(until),
+            Self::ReaderGaveUp { generation, until } => is_current(generation).then_some(until),
+            Self::Revoke { generation } => is_current(generation).then_some(now),
+        }
+    }
+}
+
+impl Shard {
+    /// Leaves the shard. False if that has no effect: the lease or the generation is over, or a hand-over finds the
+    /// shard draining already.
+    pub(crate) fn leave(&self, exit: Exit) -> bool {
+        let now = Instant::now();
+        let left = self.write_and_wake(|inner| {
+            let until = exit.deadline(inner, now)?;
+            inner.term.as_mut()?.leave(until);
+            inner.aside = None;
+            if let Exit::ReaderGaveUp { .. } = exit {
+                inner.gave_up = true;
+                inner.counts.gave_up(now);
+            }
+            Some(())
+        });
+        self.drop_waiting();
+        if let Exit::Revoke { .. } = exit {
+            self.context.wakeups.wake_renewer(&self.id);
+        }
+        self.wake();
+        left.is_some()
+    }
+}
