@@ -37,7 +37,7 @@ pub use crate::delivery::{
     record::{Delivery, TryMapError},
 };
 pub(crate) use crate::delivery::{
-    acker::StageArrival,
+    acker::{RetryPlace, StageArrival},
     commit_all::ack_all,
     positions::{awaited, sink_positions},
 };

@@ -5,6 +5,7 @@
 //!
 //! - [`context`]: the state that all tasks of one subscription share, with [`lifecycle`] and [`wakeups`],
 //! - [`shard`]: the state of one shard, behind one lock,
+//! - [`assignment`]: whether a shard is still this instance's; [`nack`]: what becomes of a record that is nacked,
 //! - [`tracker`]: which deliveries of a shard are settled, and how far its checkpoint may move (the watermark),
 //! - [`stage`]: how far a delivery has come in its pipeline,
 //! - [`page`]: the records of one read, with `open_aggregate`, the user records of an aggregated one,
@@ -21,6 +22,7 @@
 //! - [`traces`]: spans for tracing systems,
 //! - [`snapshot`]: the statistics, taken from all of these.
 
+pub(crate) mod assignment;
 pub(crate) mod breaker;
 pub(crate) mod context;
 pub(crate) mod dead_letter_queue;
@@ -30,6 +32,7 @@ pub(crate) mod events;
 mod interleavings;
 pub(crate) mod lease_reads;
 pub(crate) mod lifecycle;
+pub(crate) mod nack;
 mod open_aggregate;
 pub(crate) mod page;
 pub(crate) mod page_entry;

@@ -3,8 +3,8 @@
 //! Read in this order:
 //!
 //! 1. [`descriptor`]: `KinesisStream`, which stream to read and how; [`start`] turns it into a running subscription.
-//! 2. [`stream`]: [`Subscription`], the merge of all shards and the hand-out of their records. [`tolerant`] hides the
-//!    errors that the library handles, [`old_records`] passes records over, and [`last_verdicts`] ends a bounded read.
+//! 2. [`stream`]: [`Subscription`], the merge of all shards and the delivery of their records. [`tolerant`] hides the
+//!    errors that the library handles, and [`last_verdicts`] ends a bounded read.
 //! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes on a signal.
 //!
 //! Nothing here runs while the user does not poll: the tasks of a subscription live in `coordination`, `reading` and
@@ -14,7 +14,6 @@ pub(crate) mod close;
 mod close_on;
 pub(crate) mod descriptor;
 mod last_verdicts;
-mod old_records;
 pub(crate) mod pause;
 pub(crate) mod seek;
 pub(crate) mod start;

@@ -18,7 +18,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{Delivery, TryMapError, ack_all, commit_all, sink_positions},
     error::KinesisError,
-    state::{shard::Assignment, stage::Stage},
+    state::{assignment::Assignment, stage::Stage},
     types::{commit::Commit, sink_position::SinkPosition},
 };
 
@@ -112,7 +112,7 @@ impl<T> Batch<T> {
         if context.lifecycle.is_running() {
             context.fail(error.clone());
         }
-        self.into_iter().for_each(Delivery::put_back);
+        self.into_iter().for_each(Delivery::nack_unseen);
         Err(error)
     }
 

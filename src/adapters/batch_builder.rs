@@ -22,11 +22,7 @@ use super::{
 use crate::{
     budget::CountedBytes,
     delivery::Delivery,
-    state::{
-        pending_work::PendingWork,
-        shard::{Assignment, Backpressure},
-        stage::Stage,
-    },
+    state::{assignment::Assignment, pending_work::PendingWork, shard::Backpressure, stage::Stage},
     util::flush::FlushRequests,
 };
 
@@ -298,7 +294,7 @@ impl<T> BatchBuilder<T> {
     pub(super) fn give_back(&mut self, which: impl Fn(&Delivery<T>) -> bool) {
         self.waiting.retain_mut(|waiting| {
             if which(waiting.first()) {
-                waiting.batch.deliveries.drain(..).for_each(Delivery::put_back);
+                waiting.batch.deliveries.drain(..).for_each(Delivery::nack_unseen);
             }
             !waiting.batch.is_empty()
         });

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
+use crate::{config::redelivery::Reason, state::nack::Nack};
+
 /// The records of a batch that a handler could not process: the answer of the handler of
 /// [`Batches::process`](crate::Batches::process). It names records by their index in the batch; all others are done.
 ///
@@ -33,13 +35,20 @@ pub struct BatchFailures {
     by_index: BTreeMap<usize, RecordEnd>,
 }
 
+/// A failure for which the handler gave no reason.
+const NACKED: RecordEnd = RecordEnd::Failed(Nack::Retry(None), Reason::Nacked);
+
 /// What becomes of one record of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RecordEnd {
     Done,
-    Retry(Option<String>),
-    Unavailable(String),
-    Reject(String),
+    Failed(Nack, Reason),
+}
+
+impl RecordEnd {
+    fn because(nack: Nack, reason: impl Display) -> Self {
+        Self::Failed(nack, Reason::because(reason))
+    }
 }
 
 /// What follows from the answer of a handler.
@@ -72,24 +81,24 @@ impl BatchFailures {
     /// No record is done, and no smaller batch would help. All are given back for this reason and spend an attempt, as
     /// with [`Batch::nack_because`](crate::Batch::nack_because). For an outage, see [`unavailable`](Self::unavailable).
     pub fn all(reason: impl Display) -> Self {
-        Self { all: Some(RecordEnd::Retry(Some(reason.to_string()))), by_index: BTreeMap::new() }
+        Self { all: Some(RecordEnd::because(Nack::Retry(None), reason)), by_index: BTreeMap::new() }
     }
 
     /// No record is done, because the sink is unavailable. All are given back without spending an attempt, and delivery
     /// pauses, as [`Delivery::unavailable`](crate::Delivery::unavailable) says.
     pub fn unavailable(reason: impl Display) -> Self {
-        Self { all: Some(RecordEnd::Unavailable(reason.to_string())), by_index: BTreeMap::new() }
+        Self { all: Some(RecordEnd::because(Nack::Unavailable, reason)), by_index: BTreeMap::new() }
     }
 
     /// The record at this index failed and is given back, as [`Delivery::nack_because`](crate::Delivery::nack_because)
     /// does.
     pub fn retry(&mut self, index: usize, reason: impl Display) {
-        self.by_index.insert(index, RecordEnd::Retry(Some(reason.to_string())));
+        self.by_index.insert(index, RecordEnd::because(Nack::Retry(None), reason));
     }
 
     /// The record at this index is rejected, as [`Delivery::reject`](crate::Delivery::reject) does.
     pub fn reject(&mut self, index: usize, reason: impl Display) {
-        self.by_index.insert(index, RecordEnd::Reject(reason.to_string()));
+        self.by_index.insert(index, RecordEnd::because(Nack::Reject, reason));
     }
 
     /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then
@@ -102,7 +111,7 @@ impl BatchFailures {
         for (index, end) in self.by_index {
             let Some(place) = ends.get_mut(index) else {
                 let reason = format!("the handler named record {index} in a batch of {len}");
-                return vec![RecordEnd::Retry(Some(reason)); len];
+                return vec![RecordEnd::because(Nack::Retry(None), reason); len];
             };
             *place = end;
         }
@@ -122,7 +131,7 @@ pub(super) fn after_call(
         Err(error) => error,
     };
     let cut = (1..len).filter(|at| may_cut(*at)).min_by_key(|at| at.abs_diff(len.div_ceil(2)));
-    cut.map_or_else(|| AfterCall::Settle(vec![RecordEnd::Retry(Some(error.to_string())); len]), AfterCall::Halve)
+    cut.map_or_else(|| AfterCall::Settle(vec![RecordEnd::because(Nack::Retry(None), error); len]), AfterCall::Halve)
 }
 
 impl From<()> for BatchFailures {
@@ -140,7 +149,7 @@ impl From<Vec<usize>> for BatchFailures {
 impl FromIterator<usize> for BatchFailures {
     /// The records at these indices are given back without a reason.
     fn from_iter<I: IntoIterator<Item = usize>>(failed: I) -> Self {
-        let by_index = failed.into_iter().map(|index| (index, RecordEnd::Retry(None))).collect();
+        let by_index = failed.into_iter().map(|index| (index, NACKED)).collect();
         Self { all: None, by_index }
     }
 }
@@ -156,7 +165,7 @@ mod tests {
     type Answer = Result<BatchFailures, &'static str>;
 
     fn retry(reason: &str) -> RecordEnd {
-        RecordEnd::Retry(Some(reason.to_owned()))
+        RecordEnd::because(Nack::Retry(None), reason)
     }
 
     // A8
@@ -173,13 +182,9 @@ mod tests {
         let settled = AfterCall::Settle;
         let table: Vec<(usize, Answer, AfterCall)> = vec![
             (3, Ok(().into()), settled(vec![done.clone(); 3])),
-            (3, Ok(vec![1].into()), settled(vec![done.clone(), RecordEnd::Retry(None), done.clone()])),
-            (
-                4,
-                Ok(mixed),
-                settled(vec![RecordEnd::Retry(None), retry("busy"), RecordEnd::Reject("no digit".into()), done]),
-            ),
-            (1, Ok(twice), settled(vec![RecordEnd::Reject("no digit".into())])),
+            (3, Ok(vec![1].into()), settled(vec![done.clone(), NACKED, done.clone()])),
+            (4, Ok(mixed), settled(vec![NACKED, retry("busy"), RecordEnd::because(Nack::Reject, "no digit"), done])),
+            (1, Ok(twice), settled(vec![RecordEnd::because(Nack::Reject, "no digit")])),
             (2, Ok(BatchFailures::all("away")), settled(vec![retry("away"); 2])),
             (2, Ok(vec![0, 2].into()), settled(vec![retry(outside); 2])),
             (1, Err("poison"), settled(vec![retry("poison")])),

@@ -16,12 +16,11 @@ use super::{
     sink_wait::{self, StopWait},
 };
 use crate::{
-    config::redelivery::Reason,
-    delivery::{Delivery, ack_all, awaited},
+    delivery::{Delivery, RetryPlace, ack_all, awaited},
     state::{
+        assignment::Assignment,
         pending_work::PendingWork,
         settlement::RecordKey,
-        shard::Assignment,
         stage::{SinkId, Stage},
     },
 };
@@ -217,32 +216,21 @@ impl<T> BatchParts<T> {
 
     /// Settles a part. There is an end for each record.
     fn settle(&mut self, part: Batch<T>, ends: Vec<RecordEnd>) {
-        // This instance may no longer redeliver, so the next holder of the shard does. A record that failed is given
-        // back with everything behind it, even if it was rejected or has no attempt left.
-        let (in_order, keeps) = (self.sink.is_some(), part.assignment().redelivers());
-        let is_leaving = in_order && !keeps;
         let Ok(part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
         // A record counts for the breaker once it is whole, which takes one of many parts several attempts.
         let is_struggling = self.is_halved || ends.iter().any(|end| *end != RecordEnd::Done);
         let (mut done, mut failed, mut pause) = (Vec::with_capacity(part.len()), Batch::default(), Duration::ZERO);
         for (delivery, end) in part.into_iter().zip(ends) {
-            let stays = in_order || keeps && delivery.is_part();
-            let stays = match end {
-                RecordEnd::Done => {
-                    done.push(delivery);
-                    None
-                }
-                end if is_leaving && !delivery.has_to_write(matches!(end, RecordEnd::Reject(_))) => {
-                    Some((delivery, Duration::ZERO))
-                }
-                RecordEnd::Retry(why) => delivery.fail(why.map_or(Reason::GivenBack, Reason::because), false, stays),
-                RecordEnd::Unavailable(why) => delivery.fail(Reason::because(why), true, stays),
-                RecordEnd::Reject(why) => {
-                    delivery.reject(why);
-                    None
-                }
+            let RecordEnd::Failed(nack, reason) = end else {
+                done.push(delivery);
+                continue;
             };
-            if let Some((delivery, own)) = stays {
+            let place = match self.sink {
+                Some(_) => RetryPlace::HolderInOrder,
+                None if delivery.is_part() => RetryPlace::Holder,
+                None => RetryPlace::Stream,
+            };
+            if let Some((delivery, own)) = delivery.nack_in_place(nack, reason, place) {
                 pause = pause.max(own);
                 failed.deliveries.push(delivery);
             }
@@ -286,7 +274,7 @@ impl<T> Drop for BatchParts<T> {
 
 /// Gives back a batch that no handler received, whatever dropping it would mean.
 pub(super) fn put_back<T>(batch: Batch<T>) {
-    batch.into_iter().for_each(Delivery::put_back);
+    batch.into_iter().for_each(Delivery::nack_unseen);
 }
 
 /// Whether the sink stores the position of this part.
@@ -301,8 +289,5 @@ pub(super) fn tried_again<T>(failed: Batch<T>, drops_failed: bool) -> Batch<T> {
     let (void, failed): (Batch<T>, Batch<T>) =
         failed.into_iter().partition(|part| drops_failed && part.has_failed_sibling());
     put_back(void);
-    let (old, mut again): (Batch<T>, Batch<T>) = failed.into_iter().partition(|delivery| delivery.is_too_old(now));
-    old.nack_after(Duration::ZERO);
-    again.deliveries.iter_mut().for_each(Delivery::try_again);
-    again
+    failed.into_iter().filter_map(|delivery| delivery.redeliver_in_place(now)).collect()
 }

@@ -220,7 +220,7 @@ where
         let settlement = delivery.settlement(&self.watch, queue);
         let is_first_failure =
             delivery.is_part() && !delivery.has_failed_sibling() && delivery.assignment().redelivers();
-        delivery.put_back();
+        delivery.nack_unseen();
         self.finish(&settlement);
         if is_first_failure {
             self.release_failed_parts();
@@ -266,8 +266,8 @@ where
         let end = match settlement.outcome() {
             Outcome::Delivered | Outcome::Settled => WorkEnd::Free,
             Outcome::Redelivered if self.ended => WorkEnd::Free,
-            Outcome::Returned | Outcome::Redelivered if !self.ended => WorkEnd::Back(record),
-            Outcome::Returned | Outcome::Redelivered | Outcome::Lost => WorkEnd::Lost(record),
+            Outcome::Nacked | Outcome::Redelivered if !self.ended => WorkEnd::Back(record),
+            Outcome::Nacked | Outcome::Redelivered | Outcome::Lost => WorkEnd::Lost(record),
         };
         match end {
             _ if self.amid_redelivery.is_none() => {}
@@ -289,7 +289,7 @@ where
 fn give_back<T>(deliveries: impl IntoIterator<Item = Queued<T>>) {
     for queued in deliveries {
         if let Queued::Delivery { delivery, .. } = queued {
-            delivery.put_back();
+            delivery.nack_unseen();
         }
     }
 }
@@ -333,7 +333,7 @@ where
             Poll::Ready(Some((result, settlement))) => {
                 if let Some(settlement) = settlement {
                     work.finish(&settlement);
-                    if settlement.outcome() == Outcome::Returned {
+                    if settlement.outcome() == Outcome::Nacked {
                         work.release_failed_parts();
                     }
                 }

@@ -19,7 +19,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::Delivery,
     state::{
-        shard::Assignment,
+        assignment::Assignment,
         stage::{SinkId, Stage},
     },
     util::{flush::FlushRequests, timer::Timer},
@@ -80,10 +80,10 @@ impl<A> Folds<A> {
             let is_frequent = self.repeats.contains_key(&record.shard);
             self.repeats.insert(record.shard, (Instant::now(), is_frequent));
             if !folds.discard(record.ticket) {
-                return delivery.put_back();
+                return delivery.nack_unseen();
             }
         }
-        let Some(is_whole) = delivery.enter_fold(folds.stores_positions()) else { return delivery.put_back() };
+        let Some(is_whole) = delivery.enter_fold(folds.stores_positions()) else { return delivery.nack_unseen() };
         if is_whole {
             context.record_arrived(Stage::SINK);
         }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::{
     delivery::Delivery,
-    state::{settlement::RecordKey, shard::Assignment},
+    state::{assignment::Assignment, settlement::RecordKey},
 };
 
 /// How far work has begun in each shard, by serial number.

@@ -62,7 +62,7 @@ impl GapWatch {
             stop: StopWait::default(),
         });
         wait.stop.look(shard, gap, now);
-        if gap.is_returned {
+        if gap.is_nacked {
             (wait.probe_at, wait.size) = (probe_at, 1);
         }
         let left = shard.context.settings.max_in_flight - wait.admitted;

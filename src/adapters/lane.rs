@@ -30,7 +30,7 @@ struct HeldRecord<T> {
 
 impl<T> Drop for HeldRecord<T> {
     fn drop(&mut self) {
-        self.parts.drain(..).for_each(Delivery::put_back);
+        self.parts.drain(..).for_each(Delivery::nack_unseen);
     }
 }
 
@@ -94,7 +94,7 @@ impl<T> HeldRecords<T> {
         }
         let Some((ticket, first)) = self.held.first_key_value() else { return };
         match self.shard.gap(ticket.generation(), first.stage) {
-            Ok(Some(gap)) if gap.is_returned && !self.shard.assignment(gap.ticket.generation()).redelivers() => {
+            Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment(gap.ticket.generation()).redelivers() => {
                 drop(self.held.split_off(&gap.ticket));
             }
             Ok(Some(gap)) if gap.ticket <= *ticket => self.watch.look(&self.shard, &gap, now),

@@ -204,7 +204,7 @@ impl<T> Resequencer<T> {
         let key = lane_key(&delivery);
         if arrival == StageArrival::Void {
             self.lanes.entry(key).and_modify(|lane| lane.release(delivery.record_key().ticket));
-            delivery.put_back();
+            delivery.nack_unseen();
         } else {
             self.lanes.entry(key).or_insert_with(|| HeldRecords::new(delivery.shard_state())).hold(delivery);
             self.held_at = None;

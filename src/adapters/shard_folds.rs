@@ -18,7 +18,8 @@ use super::{
 use crate::{
     delivery::{AckSet, Delivery},
     state::{
-        shard::{Assignment, Backpressure, Shard},
+        assignment::Assignment,
+        shard::{Backpressure, Shard},
         stage::{SinkId, Stage},
         tracker::{Obstacle, Place, Ticket},
     },
@@ -205,7 +206,7 @@ impl<A> ShardFolds<A> {
     fn judge(&self, fold: &Fold<A>, ended: Option<Instant>, now: Instant) -> FoldReadiness {
         let passes = |obstacle: &Obstacle| match self.sink {
             Some(sink) => obstacle.stage.is_none() && obstacle.sink == Some(sink) && obstacle.ticket <= fold.last,
-            None => obstacle.stage.is_none() || obstacle.is_returned,
+            None => obstacle.stage.is_none() || obstacle.is_nacked,
         };
         let Ok(reach) = self.shard.reach(fold.last.generation(), passes) else { return FoldReadiness::Void };
         let Some(obstacle) = reach.obstacle_to(fold.last) else {
@@ -215,7 +216,7 @@ impl<A> ShardFolds<A> {
             let has_waited = ended.is_some() || now - fold.since >= STRAGGLERS;
             return if has_waited { FoldReadiness::Complete(None) } else { FoldReadiness::Waits(obstacle) };
         }
-        let is_lost = obstacle.is_returned && !self.assignment().redelivers();
+        let is_lost = obstacle.is_nacked && !self.assignment().redelivers();
         let is_late = ended.is_some_and(|since| now - since >= wait_at_the_end(&self.shard.context));
         if is_lost || is_late { FoldReadiness::Void } else { FoldReadiness::Waits(obstacle) }
     }

@@ -74,7 +74,7 @@ impl StopWait {
 
     fn lasted(&mut self, shard: &Shard, obstacle: &Obstacle, now: Instant) -> Duration {
         let is_paused = || shard.is_paused() || shard.context.sink.failure(false).is_some_and(|sink| sink.is_paused);
-        if obstacle.is_returned || !shard.is_stopped() || is_paused() {
+        if obstacle.is_nacked || !shard.is_stopped() || is_paused() {
             self.0 = None;
             return Duration::ZERO;
         }

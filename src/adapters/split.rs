@@ -47,7 +47,7 @@ impl<U> Default for WaitingParts<U> {
 
 impl<U> Drop for WaitingParts<U> {
     fn drop(&mut self) {
-        self.0.by_ref().for_each(Delivery::put_back);
+        self.0.by_ref().for_each(Delivery::nack_unseen);
     }
 }
 

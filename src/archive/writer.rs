@@ -151,13 +151,13 @@ impl Archive {
         let problem =
             if source.as_ref().is_some_and(|other| other.lifecycle.is_running() && context.lifecycle.is_running()) {
                 "they come from two subscriptions; give each its own archive and prefix"
-            } else if is_resumed || context.verdicts.is_enabled() && self.stream.get().is_some() {
+            } else if is_resumed || context.service.is_ephemeral() && self.stream.get().is_some() {
                 *source = Some(Arc::clone(context));
                 return Ok(item);
             } else {
                 NOT_CLAIMED
             };
-        item.put_back();
+        item.nack_unseen();
         Err(KinesisError::invalid("items", problem))
     }
 
@@ -203,8 +203,8 @@ impl Archive {
         }
         let shard = position.shard().clone();
         let head = || lock(&self.heads).get(&shard).cloned();
-        // A test subscription does not call `resume_from`.
-        if let Some(stream) = self.stream.get().filter(|_| acks.context().is_some_and(|of| of.verdicts.is_enabled()))
+        // Records that do not outlive their subscription have nothing to resume from, so nobody has made the claim.
+        if let Some(stream) = self.stream.get().filter(|_| acks.context().is_some_and(|of| !of.settings.sink_decides()))
             && head().is_none_or(|head| head.entry.epoch != position.epoch())
         {
             let claim = self.clone().claim(Arc::clone(stream), shard.clone(), position.epoch()).await;

@@ -1,11 +1,4 @@
-//! Decides what happens to a record that was given back: redeliver it, write it as a dead letter, or yield an error.
-//! Pure values.
-//!
-//! **A record counts as attempted only once the handler has received it.** A record that stood in a key queue or in an
-//! unfinished batch when that was dropped keeps the attempts it had before, so it never becomes a dead letter that no
-//! handler saw. The same holds for records given back after the subscription began to close.
-//!
-//! **A rejected record has one rule with a record whose attempts are spent,** also if its attempts have no limit.
+//! The settings of redelivery and dead letters, and the reason of a nack. `state/shard/nack.rs` decides with them.
 
 use std::{
     fmt::{self, Write},
@@ -53,45 +46,15 @@ pub enum DeadLetterFormat {
     Envelope,
 }
 
-/// What the user wants for a record that is given back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wish {
-    /// Another attempt, if one is left, after the usual pause.
-    Retry,
-    /// Another attempt, if one is left, after this pause.
-    RetryAfter(Duration),
-    /// No other attempt.
-    Reject,
-}
-
-/// What happens to a record that was given back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RedeliveryDecision {
-    /// Redeliver it after this pause.
-    Redeliver(Duration),
-    /// Its attempts are spent: write it as a dead letter.
-    DeadLetter,
-    /// Its attempts are spent: the stream yields an error that carries it.
-    Error,
-}
-
 impl Retries {
     /// Whether dead letters have a destination: a stream or a function.
     pub(crate) fn has_dead_letters(&self) -> bool {
         self.dead_letter.is_some() || self.dead_letter_with.is_some()
     }
 
-    /// What happens to a record after this number of attempts.
-    pub(crate) fn next(&self, wish: Wish, attempts: u32) -> RedeliveryDecision {
-        let spent = self.max_attempts.is_some_and(|most| attempts >= most);
-        match wish {
-            Wish::Retry if !spent => {
-                RedeliveryDecision::Redeliver(doubled(self.first_pause, self.longest_pause, attempts))
-            }
-            Wish::RetryAfter(pause) if !spent => RedeliveryDecision::Redeliver(pause.min(LONGEST_PAUSE)),
-            _ if self.has_dead_letters() => RedeliveryDecision::DeadLetter,
-            _ => RedeliveryDecision::Error,
-        }
+    /// The usual pause after this many attempts.
+    pub(crate) fn backoff(&self, attempts: u32) -> Duration {
+        doubled(self.first_pause, self.longest_pause, attempts)
     }
 }
 
@@ -109,11 +72,11 @@ impl Default for Retries {
     }
 }
 
-/// Why a record was given back.
+/// Why a record was nacked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
     /// By a nack without a reason.
-    GivenBack,
+    Nacked,
     /// Its delivery was dropped.
     Dropped,
     /// Its delivery was dropped by a thread that was panicking.
@@ -135,7 +98,7 @@ impl Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::GivenBack => "given back",
+            Self::Nacked => "given back",
             Self::Dropped => "dropped",
             Self::Panicked => "dropped by a panic",
             Self::Because(words) => words,
@@ -160,64 +123,11 @@ mod tests {
 
     use super::*;
 
-    fn retries(max_attempts: Option<u32>, dead_letter: Option<&str>) -> Retries {
-        Retries { max_attempts, dead_letter: dead_letter.map(Arc::from), ..Retries::default() }
-    }
-
     // A7
     #[test]
     fn the_pause_doubles_from_one_second_to_a_minute() {
-        let pause = |attempts| match Retries::default().next(Wish::Retry, attempts) {
-            RedeliveryDecision::Redeliver(pause) => pause.as_secs(),
-            outcome => panic!("{outcome:?}"),
-        };
+        let pause = |attempts| Retries::default().backoff(attempts).as_secs();
         assert_eq!([1, 2, 3, 6, 7, 8, 40, u32::MAX].map(pause), [1, 2, 4, 32, 60, 60, 60, 60]);
-    }
-
-    // A7
-    #[test]
-    fn a_record_is_redelivered_until_its_attempts_are_spent_and_then_becomes_a_dead_letter_or_an_error() {
-        let again = |millis| RedeliveryDecision::Redeliver(Duration::from_millis(millis));
-        let table = [
-            (None, None, [again(1_000), again(2_000), again(4_000)]),
-            (Some(1), None, [RedeliveryDecision::Error; 3]),
-            (Some(3), None, [again(1_000), again(2_000), RedeliveryDecision::Error]),
-            (Some(2), Some("dead"), [again(1_000), RedeliveryDecision::DeadLetter, RedeliveryDecision::DeadLetter]),
-            (Some(u32::MAX), Some("dead"), [again(1_000), again(2_000), again(4_000)]),
-        ];
-        for (most, to, decisions) in table {
-            assert_eq!(
-                [1, 2, 3].map(|attempts| retries(most, to).next(Wish::Retry, attempts)),
-                decisions,
-                "{most:?}, {to:?}"
-            );
-        }
-    }
-
-    // A7
-    #[test]
-    fn a_rejected_record_has_no_other_attempt_whatever_the_limit() {
-        for most in [None, Some(1), Some(3)] {
-            let decision = |to| retries(most, to).next(Wish::Reject, 1);
-            assert_eq!(
-                [decision(None), decision(Some("dead"))],
-                [RedeliveryDecision::Error, RedeliveryDecision::DeadLetter]
-            );
-        }
-    }
-
-    // A7
-    #[test]
-    fn a_pause_of_the_user_replaces_the_usual_one_up_to_a_day_and_gives_no_attempt_beyond_the_limit() {
-        let after = |secs| Wish::RetryAfter(Duration::from_secs(secs));
-        let pause = |secs| RedeliveryDecision::Redeliver(Duration::from_secs(secs));
-        let table = [(0, 0), (90, 90), (86_400, 86_400), (86_401, 86_400), (u64::MAX, 86_400)];
-        for (asked, given) in table {
-            assert_eq!(retries(None, None).next(after(asked), 7), pause(given), "{asked} s");
-        }
-        assert_eq!(retries(Some(2), None).next(after(90), 1), pause(90));
-        assert_eq!(retries(Some(2), None).next(after(90), 2), RedeliveryDecision::Error);
-        assert_eq!(retries(Some(2), Some("dead")).next(after(90), 2), RedeliveryDecision::DeadLetter);
     }
 
     // A7

@@ -4,18 +4,17 @@ use std::sync::Arc;
 
 pub use crate::types::dead_letter::DeadLetter;
 use crate::{
-    config::redelivery::Wish,
     error::KinesisError,
-    state::{context::SubscriptionContext, events::Returned},
+    state::{context::SubscriptionContext, events::Nacked},
 };
 
 /// The dead letter of a record whose attempts are spent.
-pub(super) fn letter_of(context: &SubscriptionContext, spent: &Returned) -> DeadLetter {
+pub(super) fn letter_of(context: &SubscriptionContext, spent: &Nacked) -> DeadLetter {
     DeadLetter {
         record: spent.record.clone().into_record(Arc::clone(&context.stream), spent.shard.clone()),
         consumer: Arc::clone(&context.consumer),
         attempts: spent.attempts,
-        rejected: spent.wish == Wish::Reject,
+        rejected: spent.is_rejected,
         reason: spent.reason.to_string().into(),
     }
 }

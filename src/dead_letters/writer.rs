@@ -8,7 +8,6 @@ use tokio::{select, time::Instant};
 use tracing::Instrument;
 
 use crate::{
-    config::redelivery::{RedeliveryDecision, Wish},
     dead_letters::{
         circuit::WriteCircuit,
         dead_letter::letter_of,
@@ -17,8 +16,9 @@ use crate::{
     error::{KinesisError, service::ServiceFailure, work::Work},
     state::{
         context::{EndsTheSubscription, SubscriptionContext},
-        events::{Redelivery, Returned},
-        shard::{Permit, Recipient, ReturnOutcome, Shard, Shards},
+        events::Nacked,
+        nack::{Disposition, Nack},
+        shard::{Permit, Recipient, Shard, Shards},
     },
     util::timer::sleep_until_some,
 };
@@ -27,7 +27,7 @@ use crate::{
 const DOUBT_PAUSE: Duration = Duration::from_secs(1);
 
 /// A finished write: the shard, the record, when it was sent, and its result.
-type WriteResult = (Arc<Shard>, Returned, Instant, Result<(), WriteFailure>);
+type WriteResult = (Arc<Shard>, Nacked, Instant, Result<(), WriteFailure>);
 
 /// See the module.
 struct DeadLetterWriter {
@@ -100,7 +100,7 @@ impl DeadLetterWriter {
         circuit.or(doubt)
     }
 
-    fn write(&self, shard: Arc<Shard>, spent: Returned, now: Instant) {
+    fn write(&self, shard: Arc<Shard>, spent: Nacked, now: Instant) {
         let (context, to) = (Arc::clone(&self.context), self.to.clone());
         self.writes.push(
             async move {
@@ -119,7 +119,7 @@ impl DeadLetterWriter {
                 self.context.succeeded(Work::WriteDeadLetters);
                 Self::written(&shard, spent);
             }
-            Err(WriteFailure::Rejected(failure)) => self.rejected(&shard, spent, failure),
+            Err(WriteFailure::Rejected(failure)) => Self::refused(&shard, spent, failure),
             Err(WriteFailure::Transient(kind, error)) => {
                 self.circuit.failed(kind, sent_at, Instant::now());
                 self.unwritten(&shard, spent, error);
@@ -128,10 +128,10 @@ impl DeadLetterWriter {
         self.context.dead_letter_done();
     }
 
-    fn written(shard: &Shard, spent: Returned) {
+    fn written(shard: &Shard, spent: Nacked) {
         tracing::info!(
             shard = %spent.shard, sequence_number = %spent.record.sequence_number, attempts = spent.attempts,
-            rejected = spent.wish == Wish::Reject, reason = %spent.reason,
+            rejected = spent.is_rejected, reason = %spent.reason,
             "a record was given up and written as a dead letter"
         );
         shard.letter_written(spent.record.extended_sequence_number());
@@ -139,23 +139,15 @@ impl DeadLetterWriter {
     }
 
     /// The service will never accept this record, so the subscription's stream yields it as an error.
-    fn rejected(&self, shard: &Shard, spent: Returned, failure: ServiceFailure) {
-        let outcome = shard.put_down(spent, false, |spent| {
-            self.context.events.due(Redelivery::Spent(spent, Some(failure)), Instant::now());
-            RedeliveryDecision::Error
-        });
-        if !matches!(outcome, ReturnOutcome::Queued(_)) {
+    fn refused(shard: &Shard, spent: Nacked, failure: ServiceFailure) {
+        if shard.nack(Nacked { refusal: Some(Box::new(failure)), ..spent }, Nack::LetterRefused) == Disposition::Stale {
             shard.log_lost(1);
         }
     }
 
     /// The record goes to the end of the queue, to be retried.
-    fn unwritten(&self, shard: &Shard, spent: Returned, error: KinesisError) {
-        let outcome = shard.put_down(spent, self.context.settings.sink_decides(), |spent| {
-            self.context.dead_letter_queue.requeue(spent);
-            RedeliveryDecision::DeadLetter
-        });
-        if outcome == ReturnOutcome::Stale {
+    fn unwritten(&self, shard: &Shard, spent: Nacked, error: KinesisError) {
+        if shard.nack(spent, Nack::LetterFailed) == Disposition::Stale {
             shard.log_lost(1);
         } else {
             self.context.log_error("a dead letter was not written", &error);

@@ -3,17 +3,20 @@
 use std::{collections::BTreeMap, fmt, mem, sync::Arc, time::Duration};
 
 use crate::{
-    config::redelivery::{Reason, Wish},
+    config::redelivery::Reason,
     delivery::{acker::Acker, commit_all::stored, lease_handle::LeaseToken},
     error::{KinesisError, work::Cure},
     state::{
+        assignment::Assignment,
         breaker::FailedAttempt,
-        shard::{Assignment, Shard},
+        nack::Nack,
+        shard::Shard,
         stage::{SinkId, Stage},
         tracker::{Obstacle, Pin, Place, Ticket},
+        verdicts::OpenVerdict,
     },
     status::warnings::{Cause, log_failure},
-    types::{commit::Commit, id::SequenceNumber, sink_position::SinkPosition},
+    types::{commit::Commit, sink_position::SinkPosition},
 };
 
 /// The duty to settle any number of deliveries, for work that stays open for minutes: a file, a window. It holds no
@@ -54,8 +57,7 @@ struct ShardRange {
     last: Place,
     records: usize,
     deliveries: usize,
-    /// All of them, only in a test that looks at verdicts.
-    logged: Vec<SequenceNumber>,
+    verdicts: Vec<OpenVerdict>,
 }
 
 impl ShardRange {
@@ -78,14 +80,12 @@ impl ShardRange {
         }
         self.records += other.records;
         self.deliveries += other.deliveries;
-        self.logged.append(&mut other.logged);
+        self.verdicts.append(&mut other.verdicts);
     }
 
     fn ack(self) -> (Arc<Shard>, Vec<Ticket>) {
-        let Self { shard, pin, last, records, logged, .. } = self;
-        for number in &logged {
-            shard.context.verdicts.set_settled(&shard.id, number, None);
-        }
+        let Self { shard, pin, last, records, verdicts, .. } = self;
+        drop(verdicts);
         shard.context.sink_succeeded();
         if let Some(pin) = pin {
             shard.settle_set(pin, records);
@@ -93,11 +93,11 @@ impl ShardRange {
         (shard, vec![last.0])
     }
 
-    fn give_back(self, reason: &Reason) {
-        let Self { shard, last, records, logged, .. } = self;
+    fn nack(self, reason: &Reason) {
+        let Self { shard, last, records, verdicts, .. } = self;
         let context = &shard.context;
-        for number in &logged {
-            context.verdicts.set_settled(&shard.id, number, Some((Wish::Retry, reason)));
+        for verdict in verdicts {
+            OpenVerdict::nacked(&mut Some(verdict), Nack::Retry(None), reason, false);
         }
         let is_failure = context.lifecycle.is_running();
         if shard.rewind(last.0.generation(), Some(reason).filter(|_| is_failure)) && is_failure {
@@ -129,13 +129,13 @@ impl AckSet {
         let place = || (ticket, delivered.record.extended_sequence_number());
         let range = self.ranges.entry((delivered.shard.serial, ticket.generation())).or_insert_with(|| {
             let (shard, epoch) = (Arc::clone(&delivered.shard), delivered.epoch);
-            ShardRange { shard, epoch, pin: None, last: place(), records: 0, deliveries: 0, logged: Vec::new() }
+            ShardRange { shard, epoch, pin: None, last: place(), records: 0, deliveries: 0, verdicts: Vec::new() }
         });
         // The parts of a record mostly follow each other, and count once then.
         if (range.records == 0 || ticket != range.last.0) && range.shard.join_set(ticket, self.sink, &mut range.pin) {
             range.records += 1;
-            if range.shard.context.verdicts.joined_set(&range.shard.id, &delivered.record.sequence_number) {
-                range.logged.push(delivered.record.sequence_number.clone());
+            if let Some(verdict) = &delivered.verdict {
+                range.verdicts.push(verdict.clone());
             }
         }
         if ticket > range.last.0 {
@@ -195,7 +195,7 @@ impl AckSet {
     /// ```
     pub fn remove_superseded(&mut self) {
         for (_, range) in self.ranges.extract_if(.., |_, range| range.is_revoked()) {
-            range.give_back(&Reason::Dropped);
+            range.nack(&Reason::Dropped);
         }
     }
 
@@ -229,9 +229,6 @@ impl AckSet {
     /// Discards a set whose records are still open, because they come again.
     pub(crate) fn forget(mut self) {
         for range in mem::take(&mut self.ranges).into_values() {
-            for number in &range.logged {
-                range.shard.context.verdicts.set_settled(&range.shard.id, number, None);
-            }
             range.pin.into_iter().for_each(|pin| range.shard.unpin(pin, range.records));
         }
     }
@@ -263,28 +260,28 @@ impl AckSet {
     /// Gives all back: their shards are read again within [`renew_interval`](crate::KinesisStream::renew_interval),
     /// or after a backoff if they have failed before.
     pub fn nack(mut self) {
-        self.give_back(&Reason::GivenBack);
+        self.nack_all(&Reason::Nacked);
     }
 
     /// Like [`nack`](Self::nack), with a reason for the log and the health.
     pub fn nack_because(mut self, reason: impl fmt::Display) {
-        self.give_back(&Reason::because(reason));
+        self.nack_all(&Reason::because(reason));
     }
 
     fn settle(&mut self) -> Vec<(Arc<Shard>, Vec<Ticket>)> {
         mem::take(&mut self.ranges).into_values().map(ShardRange::ack).collect()
     }
 
-    fn give_back(&mut self, reason: &Reason) {
+    fn nack_all(&mut self, reason: &Reason) {
         for range in mem::take(&mut self.ranges).into_values() {
-            range.give_back(reason);
+            range.nack(reason);
         }
     }
 }
 
 impl Drop for AckSet {
     fn drop(&mut self) {
-        self.give_back(&Reason::Dropped);
+        self.nack_all(&Reason::Dropped);
     }
 }
 

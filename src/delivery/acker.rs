@@ -3,22 +3,22 @@
 use std::{fmt, ops::Deref, sync::Arc, thread, time::Duration};
 
 use crate::{
-    config::{
-        redelivery::{Reason, RedeliveryDecision, Wish},
-        settings::OnDrop,
-    },
+    config::{max_age::TooOld, redelivery::Reason, settings::OnDrop},
     delivery::{lease_handle::LeaseToken, part_stages::PartRank, part_verdicts::FailedPart, split_record::SplitRecord},
     error::KinesisError,
     state::{
+        assignment::Assignment,
         breaker::{FailedAttempt, StreakId},
-        events::Returned,
+        events::Nacked,
+        nack::{Disposition, Nack, decide},
         settlement::Settlement,
-        shard::{Assignment, ReturnOutcome, Shard},
+        shard::Shard,
         stage::Stage,
         tracker::Ticket,
+        verdicts::OpenVerdict,
     },
     types::{commit::Commit, record::Kept},
-    util::{backoff::doubled, mutex::lock},
+    util::mutex::lock,
 };
 
 /// The duty to settle one delivery, without its payload. [`Delivery::into_parts`](crate::Delivery::into_parts) returns
@@ -47,6 +47,19 @@ pub(super) struct DeliveredRecord {
     settled: bool,
     /// Tells `buffer_by_key` the outcome of the record.
     pub(super) settlement: Option<Settlement>,
+    /// Tells a test of the handler.
+    pub(super) verdict: Option<OpenVerdict>,
+}
+
+/// Where a record waits for its next attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetryPlace {
+    /// In the subscription, which redelivers it.
+    Stream,
+    /// With its holder, if this instance gives it another attempt.
+    Holder,
+    /// The same, and also if it is left to the next owner: the holder then nacks it with all that is behind it.
+    HolderInOrder,
 }
 
 /// Where a delivery finds its record.
@@ -100,6 +113,7 @@ impl Acker {
             let mut part = Self::new(shard, ticket, epoch, record, attempts);
             let delivered = &mut *part.delivered;
             (delivered.is_redelivery, delivered.first_failure, delivered.stage) = (is_redelivery, first_failure, stage);
+            delivered.verdict.clone_from(&split.whole.delivered.verdict);
             part
         };
         rank.divide(parts).map(part).collect()
@@ -147,8 +161,18 @@ impl Acker {
             first_failure: None,
             settled: false,
             settlement: None,
+            verdict: None,
         };
         Self { delivered: Box::new(delivered) }
+    }
+
+    /// Notes that an attempt of a whole record begins.
+    #[inline]
+    pub(super) fn open_verdict(&mut self) {
+        let DeliveredRecord { shard, record, verdict, .. } = &mut *self.delivered;
+        if let RecordHolder::Whole(record) = record {
+            *verdict = shard.context.verdicts.delivered(&shard.id, &record.sequence_number);
+        }
     }
 
     /// See [`Delivery::lease`](crate::Delivery::lease).
@@ -167,14 +191,17 @@ impl Acker {
     ///
     /// The same as [`Delivery::commit`](crate::Delivery::commit).
     pub async fn commit(mut self) -> Result<Commit, KinesisError> {
-        if self.split_record().is_some() {
-            let (shard, ticket) = (Arc::clone(&self.delivered.shard), self.delivered.ticket);
+        let (shard, ticket) = (Arc::clone(&self.delivered.shard), self.delivered.ticket);
+        let pending = if self.split_record().is_some() {
             self.ack();
-            return shard.commit_settled(&[ticket]).outcome(&shard).await;
-        }
-        let pending = self.delivered.shard.commit(&[self.delivered.ticket]);
-        self.note_settled();
-        pending.outcome(&self.delivered.shard).await
+            shard.commit_settled(&[ticket])
+        } else {
+            let pending = shard.commit(&[ticket]);
+            self.note_settled();
+            drop(self);
+            pending
+        };
+        pending.outcome(&shard).await
     }
 
     /// See [`Delivery::ack`](crate::Delivery::ack).
@@ -189,41 +216,27 @@ impl Acker {
 
     /// See [`Delivery::nack`](crate::Delivery::nack).
     pub fn nack(mut self) {
-        self.give_back(Wish::Retry, Reason::GivenBack);
+        self.nack_as(Nack::Retry(None), Reason::Nacked, RetryPlace::Stream);
     }
 
     /// See [`Delivery::nack_after`](crate::Delivery::nack_after).
     pub fn nack_after(mut self, pause: Duration) {
-        self.give_back(Wish::RetryAfter(pause), Reason::GivenBack);
+        self.nack_as(Nack::Retry(Some(pause)), Reason::Nacked, RetryPlace::Stream);
     }
 
     /// See [`Delivery::nack_because`](crate::Delivery::nack_because).
     pub fn nack_because(mut self, reason: impl fmt::Display) {
-        self.give_back(Wish::Retry, Reason::because(reason));
+        self.nack_as(Nack::Retry(None), Reason::because(reason), RetryPlace::Stream);
     }
 
     /// See [`Delivery::unavailable`](crate::Delivery::unavailable).
     pub fn unavailable(mut self, reason: impl fmt::Display) {
-        let reason = Reason::because(reason);
-        let wish = self.note_failure(Wish::Retry, &reason, true);
-        self.return_as(wish, reason);
+        self.nack_as(Nack::Unavailable, Reason::because(reason), RetryPlace::Stream);
     }
 
     /// See [`Delivery::reject`](crate::Delivery::reject).
     pub fn reject(mut self, reason: impl fmt::Display) {
-        // The key of the record goes on at once, and does not wait for the dead letter.
-        let settlement = self.delivered.settlement.take();
-        if let ReturnOutcome::Queued(_) = self.give_back(Wish::Reject, Reason::because(reason))
-            && let Some(settlement) = settlement
-        {
-            settlement.settled();
-        }
-    }
-
-    /// Gives back a record that no handler received, so that this delivery does not count as an attempt.
-    pub(super) fn put_back(&mut self) {
-        self.delivered.attempts = self.delivered.attempts.saturating_sub(1);
-        self.return_as(Wish::Retry, Reason::GivenBack);
+        self.nack_as(Nack::Reject, Reason::because(reason), RetryPlace::Stream);
     }
 
     /// Notes that the shard has settled the record.
@@ -231,10 +244,7 @@ impl Acker {
         self.delivered.settled = true;
         let DeliveredRecord { shard, record, first_failure, stage, .. } = &*self.delivered;
         match record {
-            RecordHolder::Whole(record) => {
-                shard.context.verdicts.acked(&shard.id, &record.sequence_number);
-                first_failure.inspect(|first| shard.context.sink.recovered(*first));
-            }
+            RecordHolder::Whole(_) => _ = first_failure.inspect(|first| shard.context.sink.recovered(*first)),
             RecordHolder::Part(split, _) => _ = split.change(|stages| stages.remove(*stage)),
         }
         if let Some(settlement) = self.delivered.settlement.take() {
@@ -265,65 +275,98 @@ impl Acker {
         }
     }
 
-    fn give_back(&mut self, wish: Wish, reason: Reason) -> ReturnOutcome {
-        let wish = self.note_failure(wish, &reason, false);
-        self.return_as(wish, reason)
+    /// Whether it still has the duty to settle.
+    pub(super) fn is_open(&self) -> bool {
+        !self.delivered.settled
     }
 
-    /// Notes the verdict on a failed attempt, and takes the attempt back if the sink may be to blame (B2, B3). Returns
-    /// what is to become of the record.
-    pub(super) fn note_failure(&mut self, wish: Wish, reason: &Reason, is_declared: bool) -> Wish {
+    /// Every nack of a delivery. The acker [stays open](Self::is_open) if the record waits with its holder.
+    pub(super) fn nack_as(&mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Disposition {
+        if let Some(blocked) = self.kept(nack, place).filter(|kept| !kept.is_local()) {
+            return blocked;
+        }
+        let charged = self.charge(nack, &reason);
+        let kept = self.kept(charged, place);
+        let is_retried_alone = kept.is_some() && self.split_record().is_some();
+        OpenVerdict::nacked(&mut self.delivered.verdict, nack, &reason, is_retried_alone);
+        if let Some(kept) = kept {
+            return kept;
+        }
+        // The key of a rejected record goes on at once, and does not wait for the dead letter.
+        let settlement = self.delivered.settlement.take_if(|_| nack == Nack::Reject);
+        let disposition = self.release(charged, reason);
+        if let Some(settlement) = settlement.filter(|_| disposition.is_local()) {
+            settlement.settled();
+        }
+        disposition
+    }
+
+    /// What becomes of the record, if it waits with its holder.
+    fn kept(&self, nack: Nack, place: RetryPlace) -> Option<Disposition> {
+        let DeliveredRecord { shard, ticket, attempts, .. } = &*self.delivered;
+        let disposition = (place != RetryPlace::Stream).then(|| shard.disposition(*ticket, nack, *attempts))?;
+        let is_blocked = place == RetryPlace::HolderInOrder && !disposition.is_local();
+        (is_blocked || matches!(disposition, Disposition::Redeliver(_))).then_some(disposition)
+    }
+
+    /// Tells the breaker of a failure, and takes the attempt back if no handler had it, or if the sink may be to blame
+    /// (B2, B3). Returns the nack, with the pause of the breaker.
+    fn charge(&mut self, nack: Nack, reason: &Reason) -> Nack {
         let DeliveredRecord { shard, ticket, record, attempts, first_failure, stage, .. } = &mut *self.delivered;
-        let (context, retries) = (&shard.context, &shard.context.settings.retries);
-        let mut of_parts = if let RecordHolder::Part(split, _) = &*record { Some(lock(&split.verdicts)) } else { None };
-        // The parts of a record fail as one.
-        let first_failure = if let Some(verdicts) = &mut of_parts {
-            verdicts.log(wish, reason);
-            &mut verdicts.first_failure
-        } else {
-            context.verdicts.given_back(&shard.id, &record.sequence_number, wish, reason);
-            first_failure
-        };
-        let is_deferred = matches!(wish, Wish::RetryAfter(_)) && !context.settings.pause_on_outage;
-        if wish == Wish::Reject || is_deferred || shard.assignment(ticket.generation()) == Assignment::Revoked {
-            return wish;
+        let (context, settings) = (&shard.context, &shard.context.settings);
+        match nack {
+            Nack::Unseen | Nack::TooOld(_) => *attempts = attempts.saturating_sub(1),
+            Nack::Reject | Nack::LetterFailed | Nack::LetterRefused => {}
+            Nack::Retry(Some(_)) if !settings.pause_on_outage => {}
+            _ if shard.assignment(ticket.generation()) == Assignment::Revoked => {}
+            Nack::Retry(_) | Nack::Unavailable | Nack::Dropped => {
+                // The parts of a record fail as one.
+                let mut of_parts =
+                    if let RecordHolder::Part(split, _) = &*record { Some(lock(&split.verdicts)) } else { None };
+                let first_failure = of_parts.as_mut().map_or(first_failure, |parts| &mut parts.first_failure);
+                let attempt = FailedAttempt {
+                    records: 1,
+                    is_declared: nack == Nack::Unavailable,
+                    is_last: !decide(nack, *attempts, Assignment::Active, settings).is_retry(),
+                    pause: settings.retries.backoff(*attempts),
+                    stage: *stage,
+                };
+                let excused = context.sink.failed(attempt, first_failure, reason);
+                context.warn_if_sink_fails();
+                if excused.is_some() {
+                    *attempts = attempts.saturating_sub(1);
+                    return Nack::Retry(nack.pause().or(excused));
+                }
+            }
         }
-        let is_last = !matches!(retries.next(wish, *attempts), RedeliveryDecision::Redeliver(_));
-        let pause = doubled(retries.first_pause, retries.longest_pause, *attempts);
-        let attempt = FailedAttempt { records: 1, is_declared, is_last, pause, stage: *stage };
-        let excused = context.sink.failed(attempt, first_failure, reason);
-        context.warn_if_sink_fails();
-        let Some(pause) = excused else { return wish };
-        *attempts = attempts.saturating_sub(1);
-        if wish == Wish::Retry { Wish::RetryAfter(pause) } else { wish }
+        nack
     }
 
-    pub(super) fn return_as(&mut self, wish: Wish, reason: Reason) -> ReturnOutcome {
+    /// Passes the duty on: that of a part to its record, and that of a record to its shard.
+    pub(super) fn release(&mut self, nack: Nack, reason: Reason) -> Disposition {
         self.delivered.settled = true;
-        if let Some(settlement) = &self.delivered.settlement {
-            settlement.returned();
-        }
-        let DeliveredRecord { shard, ticket, attempts, record, settlement, stage, .. } = &mut *self.delivered;
+        let DeliveredRecord { shard, ticket, attempts, record, settlement, stage, first_failure, .. } =
+            &mut *self.delivered;
+        let settlement = settlement.take().inspect(Settlement::nacked);
         if let RecordHolder::Part(split, _) = record {
-            let next = split.failed(*stage, FailedPart { attempts: *attempts, wish, reason }, settlement.take());
-            return if shard.assignment(ticket.generation()).redelivers() {
-                ReturnOutcome::Queued(next)
-            } else {
-                ReturnOutcome::Stale
-            };
+            let next = split.failed(*stage, FailedPart { attempts: *attempts, nack, reason }, settlement);
+            return if shard.assignment(ticket.generation()).redelivers() { next } else { Disposition::Stale };
         }
-        let record = record.detached();
-        self.delivered.shard.give_back(Returned {
-            ticket: self.delivered.ticket,
-            shard: self.delivered.shard.id.clone(),
-            _counted: self.delivered.shard.returned_bytes.count(&record),
+        // A record that waits must not keep its whole page in memory.
+        let record = if nack == Nack::TooOld(TooOld::Skip) { Kept::clone(record) } else { record.detached() };
+        let nacked = Nacked {
+            ticket: *ticket,
+            shard: shard.id.clone(),
+            _counted: shard.returned_bytes.count(&record),
             record,
-            attempts: self.delivered.attempts,
-            first_failure: self.delivered.first_failure,
-            wish,
+            attempts: *attempts,
+            first_failure: *first_failure,
+            is_rejected: nack == Nack::Reject,
             reason,
-            settlement: self.delivered.settlement.take(),
-        })
+            refusal: None,
+            settlement,
+        };
+        shard.nack(nacked, nack)
     }
 }
 
@@ -342,20 +385,17 @@ impl Drop for Acker {
         }
         let context = Arc::clone(&self.delivered.shard.context);
         let is_panic = thread::panicking();
-        let reason = if is_panic { Reason::Panicked } else { Reason::Dropped };
-        if context.settings.on_drop == OnDrop::Ack && reason == Reason::Dropped && context.lifecycle.can_settle() {
+        if context.settings.on_drop == OnDrop::Ack && !is_panic && context.lifecycle.can_settle() {
             self.settle(true);
             return;
         }
-        let becomes = match self.give_back(Wish::Retry, reason) {
-            ReturnOutcome::Queued(RedeliveryDecision::Redeliver(_)) | ReturnOutcome::Elsewhere => "will be redelivered",
-            ReturnOutcome::Queued(RedeliveryDecision::DeadLetter) => {
-                "becomes a dead letter, since this was its last attempt"
-            }
-            ReturnOutcome::Queued(RedeliveryDecision::Error) => {
-                "is reported as an error, since this was its last attempt"
-            }
-            ReturnOutcome::Stale => return,
+        let (nack, reason) =
+            if is_panic { (Nack::Retry(None), Reason::Panicked) } else { (Nack::Dropped, Reason::Dropped) };
+        let becomes = match self.nack_as(nack, reason, RetryPlace::Stream) {
+            Disposition::Redeliver(_) | Disposition::NextOwner { .. } => "will be redelivered",
+            Disposition::DeadLetter => "becomes a dead letter, since this was its last attempt",
+            Disposition::Error => "is reported as an error, since this was its last attempt",
+            Disposition::Skip | Disposition::Stale => return,
         };
         if context.lifecycle.is_running() {
             context.warn_of_drop(&self.delivered.shard.id, is_panic, becomes);

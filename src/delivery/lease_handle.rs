@@ -8,10 +8,7 @@ use tokio::{
 };
 
 use crate::{
-    state::{
-        shard::{Assignment, Shard},
-        tracker::Ticket,
-    },
+    state::{assignment::Assignment, shard::Shard, tracker::Ticket},
     types::id::ShardId,
 };
 

@@ -11,13 +11,10 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::{
-    config::{
-        position_sink::PositionSink,
-        redelivery::{Reason, RedeliveryDecision, Wish},
-    },
+    config::{max_age::TooOld, position_sink::PositionSink, redelivery::Reason},
     dead_letters::dead_letter::DeadLetter,
     delivery::{
-        acker::{Acker, RecordHolder, StageArrival},
+        acker::{Acker, RecordHolder, RetryPlace, StageArrival},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         split_record::SplitRecord,
@@ -25,10 +22,12 @@ use crate::{
     error::KinesisError,
     position::KinesisPosition,
     state::{
-        events::Returned,
+        assignment::Assignment,
+        events::Nacked,
+        nack::{Disposition, Nack},
         pending_work::PendingWork,
         settlement::{OutcomeWatch, RecordKey, Settlement, TrackedOutcome},
-        shard::{Assignment, Shard},
+        shard::Shard,
         stage::Stage,
         traces,
         tracker::Ticket,
@@ -99,13 +98,14 @@ impl<T> Payload<T> {
 impl Delivery {
     #[inline]
     pub(crate) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: Kept, attempts: u32) -> Self {
-        Self { payload: Payload::KEPT, acker: Acker::new(shard, ticket, epoch, RecordHolder::Whole(record), attempts) }
+        let mut acker = Acker::new(shard, ticket, epoch, RecordHolder::Whole(record), attempts);
+        acker.open_verdict();
+        Self { payload: Payload::KEPT, acker }
     }
 
     /// A redelivery of this record.
-    pub(crate) fn again(shard: Arc<Shard>, epoch: u64, returned: Returned) -> Self {
-        let Returned { ticket, record, attempts, first_failure, settlement, .. } = returned;
-        shard.context.verdicts.handed_out(&shard.id, &record.sequence_number);
+    pub(crate) fn again(shard: Arc<Shard>, epoch: u64, nacked: Nacked) -> Self {
+        let Nacked { ticket, record, attempts, first_failure, settlement, .. } = nacked;
         if let Some(settlement) = &settlement {
             settlement.redelivered();
         }
@@ -113,6 +113,11 @@ impl Delivery {
         let delivered = &mut delivery.acker.delivered;
         (delivered.is_redelivery, delivered.first_failure, delivered.settlement) = (true, first_failure, settlement);
         delivery
+    }
+
+    /// Gives up a record that is too old for its first delivery (A8).
+    pub(crate) fn expire(mut self, becomes: TooOld, reason: Reason) {
+        self.acker.nack_as(Nack::TooOld(becomes), reason, RetryPlace::Stream);
     }
 }
 
@@ -504,9 +509,9 @@ impl<T> Delivery<T> {
         self.acker.delivered.is_redelivery
     }
 
-    /// Gives back a record that no handler received, so that this delivery does not count as an attempt.
-    pub(crate) fn put_back(mut self) {
-        self.acker.put_back();
+    /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
+    pub(crate) fn nack_unseen(mut self) {
+        self.acker.nack_as(Nack::Unseen, Reason::Nacked, RetryPlace::Stream);
     }
 
     /// Whether its shard is still this instance's.
@@ -587,43 +592,28 @@ impl<T> Delivery<T> {
         self.acker.delivered.is_regrouped = true;
     }
 
-    /// Notes a failed attempt. With `stays`, returns the delivery and the pause before its next attempt, if it has one.
-    /// Otherwise gives it back.
-    pub(crate) fn fail(mut self, reason: Reason, is_outage: bool, stays: bool) -> Option<(Self, Duration)> {
-        let wish = self.acker.note_failure(Wish::Retry, &reason, is_outage);
-        match self.shard_state().context.settings.retries.next(wish, self.attempt()) {
-            RedeliveryDecision::Redeliver(pause) if stays => Some((self, pause)),
-            _ => {
-                self.acker.return_as(wish, reason);
-                None
-            }
+    /// Nacks it. If the record waits with its holder, returns it, and the pause before its next attempt.
+    pub(crate) fn nack_in_place(mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Option<(Self, Duration)> {
+        let disposition = self.acker.nack_as(nack, reason, place);
+        let pause = if let Disposition::Redeliver(pause) = disposition { pause } else { Duration::ZERO };
+        self.acker.is_open().then_some((self, pause))
+    }
+
+    /// Begins the next attempt of a record that has waited with its holder. One that is too old by now goes to the
+    /// stream instead, which gives it up.
+    pub(crate) fn redeliver_in_place(mut self, now: Instant) -> Option<Self> {
+        let delivered = &mut *self.acker.delivered;
+        if delivered.shard.context.too_old(delivered.record.arrived_at, now).is_some() {
+            self.nack_after(Duration::ZERO);
+            return None;
         }
-    }
-
-    /// Whether this instance must write a dead letter for the record, even if its shard is about to move.
-    pub(crate) fn has_to_write(&self, is_rejected: bool) -> bool {
-        let wish = if is_rejected { Wish::Reject } else { Wish::Retry };
-        self.acker.delivered.shard.has_to_write(wish, self.acker.delivered.attempts)
-    }
-
-    /// Whether the record is too old for another attempt.
-    pub(crate) fn is_too_old(&self, now: Instant) -> bool {
-        let delivered = &self.acker.delivered;
-        delivered.shard.context.too_old(delivered.record.arrived_at, now).is_some()
-    }
-
-    /// Begins the next attempt of a record that its handler has not given back.
-    pub(crate) fn try_again(&mut self) {
-        let delivered = &mut self.acker.delivered;
-        delivered.attempts = delivered.attempts.saturating_add(1);
-        delivered.is_redelivery = true;
-        if let RecordHolder::Whole(record) = &delivered.record {
-            delivered.shard.context.verdicts.handed_out(&delivered.shard.id, &record.sequence_number);
-        }
+        (delivered.attempts, delivered.is_redelivery) = (delivered.attempts.saturating_add(1), true);
         delivered.shard.count(|counts| {
             counts.given_back += 1;
             counts.redeliveries += 1;
         });
+        self.acker.open_verdict();
+        Some(self)
     }
 
     /// Notes that a handler works on this record, or on a batch that begins with it.

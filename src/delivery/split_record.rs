@@ -9,13 +9,17 @@ use std::{
 };
 
 use crate::{
-    config::redelivery::RedeliveryDecision,
     delivery::{
         acker::Acker,
         part_stages::PartStages,
         part_verdicts::{FailedPart, PartVerdicts},
     },
-    state::{settlement::Settlement, stage::Stage},
+    state::{
+        assignment::Assignment,
+        nack::{Disposition, decide},
+        settlement::Settlement,
+        stage::Stage,
+    },
     types::record::Kept,
     util::mutex::lock,
 };
@@ -58,13 +62,13 @@ impl SplitRecord {
         Some(stage)
     }
 
-    /// Notes that a part at this stage was given back or rejected. Returns what it means for the record.
-    pub(super) fn failed(&self, stage: Stage, part: FailedPart, settlement: Option<Settlement>) -> RedeliveryDecision {
+    /// Notes that a part at this stage was nacked. Returns what that means for the record while its shard is active.
+    pub(super) fn failed(&self, stage: Stage, part: FailedPart, settlement: Option<Settlement>) -> Disposition {
         let (whole, mut verdicts) = (&*self.whole.delivered, lock(&self.verdicts));
-        let next = whole.shard.context.settings.retries.next(part.wish, part.attempts);
+        let next = decide(part.nack, part.attempts, Assignment::Active, &whole.shard.context.settings);
         verdicts.stages.remove(stage);
         verdicts.add(part, settlement);
-        if let RedeliveryDecision::Redeliver(_) = next {
+        if next.is_retry() {
             verdicts.is_retried = true;
             whole.shard.set_back(whole.ticket, Stage::DELIVERED, verdicts.is_folded);
         }
@@ -93,13 +97,10 @@ impl Drop for SplitRecord {
         let whole = &mut *self.whole.delivered;
         whole.first_failure = verdicts.first_failure;
         Settlement::adopt(&mut whole.settlement, verdicts.settlements);
-        let Some(FailedPart { attempts, wish, reason }) = verdicts.worst else {
+        let Some(FailedPart { attempts, nack, reason }) = verdicts.worst else {
             return self.whole.settle(*self.is_written.get_mut());
         };
         whole.attempts = attempts;
-        if let Some((wish, reason)) = verdicts.logged {
-            whole.shard.context.verdicts.given_back(&whole.shard.id, &self.record.sequence_number, wish, &reason);
-        }
-        self.whole.return_as(wish, reason);
+        self.whole.release(nack, reason);
     }
 }

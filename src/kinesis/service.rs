@@ -36,6 +36,12 @@ pub(crate) struct PutEntry {
 /// The calls. Each call ends within bounded time, because each attempt has a timeout. Dropping a future abandons its
 /// call. A stream is given by its name or by its ARN.
 pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
+    /// Whether its records exist only for one subscription, so that no later one can resume behind them.
+    #[cfg(feature = "object-store")]
+    fn is_ephemeral(&self) -> bool {
+        false
+    }
+
     /// The region of the service. None if it has none.
     fn region(&self) -> Option<&str> {
         None

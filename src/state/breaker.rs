@@ -134,7 +134,7 @@ impl Breaker {
             records: 0,
             grew_at: now,
             failed_at: now,
-            reason: Reason::GivenBack,
+            reason: Reason::Nacked,
             is_declared,
             stage,
             has_spared: false,
@@ -273,15 +273,15 @@ mod tests {
         ];
         for row @ (grace, others, succeeds, seconds, attempt, counts, is_open) in table {
             let (mut breaker, mut first, start) = (Breaker::new(grace, 1), None, Instant::now());
-            breaker.failed(NACK, &mut first, &Reason::GivenBack, start);
+            breaker.failed(NACK, &mut first, &Reason::Nacked, start);
             for _ in 0..others {
-                breaker.failed(NACK, &mut None, &Reason::GivenBack, start);
+                breaker.failed(NACK, &mut None, &Reason::Nacked, start);
             }
             if succeeds {
                 breaker.succeeded(start);
             }
             let now = start + Duration::from_secs(seconds);
-            let excused = breaker.failed(attempt, &mut first, &Reason::GivenBack, now);
+            let excused = breaker.failed(attempt, &mut first, &Reason::Nacked, now);
             assert_eq!((excused.is_none(), breaker.admitted(now) != Admitted::ALL), (counts, is_open), "{row:?}");
         }
     }
@@ -289,7 +289,7 @@ mod tests {
     /// The sizes of the first probes, if each gets this verdict, and the pauses before them.
     fn probes(seed: u64, verdict: Option<FailedAttempt>) -> (Vec<usize>, Vec<Duration>) {
         let (mut breaker, mut now) = (Breaker::new(Some(GRACE), seed), Instant::now());
-        breaker.failed(DECLARED, &mut None, &Reason::GivenBack, now);
+        breaker.failed(DECLARED, &mut None, &Reason::Nacked, now);
         let probe = |_| {
             let pause = breaker.admitted(now).next_probe.unwrap() - now;
             now += pause;
@@ -299,7 +299,7 @@ mod tests {
                 size += 1;
             }
             if let Some(verdict) = verdict {
-                breaker.failed(verdict, &mut None, &Reason::GivenBack, now);
+                breaker.failed(verdict, &mut None, &Reason::Nacked, now);
             }
             (size, pause)
         };

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     budget::{Budget, ReturnedBytes},
-    config::{max_age::TooOld, position_sink::PositionSink, settings::Settings},
+    config::{max_age::TooOld, position_sink::PositionSink, redelivery::Reason, settings::Settings},
     error::{
         ErrorClass, KinesisError,
         chain::Chain,
@@ -397,11 +397,22 @@ impl SubscriptionContext {
         self.leases_taken.load(Ordering::Relaxed).into()
     }
 
-    /// What becomes of a record that arrived at this time, if it is too old now (A8).
+    /// What becomes of a record that arrived at this time, if it is too old now (A8). That is decided at each delivery,
+    /// and not when the record is read: it may wait in its page, or for a redelivery, until it is too old.
     pub(crate) fn too_old(&self, arrived_at: Option<i64>, now: Instant) -> Option<TooOld> {
         self.settings.max_age.limit?;
         let has_dead_letter = self.settings.retries.has_dead_letters();
         self.settings.max_age.decide(arrived_at, self.service_clock.at_least(now), has_dead_letter)
+    }
+
+    /// Warns of a record that is too old, and returns why it is given up. `before` is the reason of its last attempt.
+    pub(crate) fn expires(&self, shard: &ShardId, becomes: TooOld, before: Option<&Reason>) -> Reason {
+        self.warn_of_old(shard, becomes);
+        let limit = self.settings.max_age.limit.unwrap_or_default();
+        match before {
+            None => Reason::because(format_args!("older than {limit:?}")),
+            Some(before) => Reason::because(format_args!("older than {limit:?}; the reason before: {before}")),
+        }
     }
 
     /// The most records that a read asks for.

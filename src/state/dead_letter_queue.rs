@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use tokio::sync::{Notify, futures::Notified};
 
 use crate::{
-    state::{events::Returned, shard_queue::ShardQueue},
+    state::{events::Nacked, shard_queue::ShardQueue},
     types::id::ShardId,
     util::mutex::lock,
 };
@@ -22,7 +22,7 @@ pub(crate) struct DeadLetterQueue {
 #[derive(Debug, Default)]
 struct DeadLetterQueueState {
     /// Ordered by arrival.
-    waiting: ShardQueue<u64, Returned>,
+    waiting: ShardQueue<u64, Nacked>,
     arrivals: u64,
     /// How many records were taken and are not [done](DeadLetterQueue::done).
     taken: usize,
@@ -30,13 +30,13 @@ struct DeadLetterQueueState {
 
 impl DeadLetterQueue {
     /// Queues a record and wakes the writer.
-    pub(crate) fn push(&self, spent: Returned) {
+    pub(crate) fn push(&self, spent: Nacked) {
         self.requeue(spent);
         self.notify.notify_one();
     }
 
     /// Queues a record at the end and wakes no one: the writer calls this, and it looks at the queue afterwards.
-    pub(crate) fn requeue(&self, spent: Returned) {
+    pub(crate) fn requeue(&self, spent: Nacked) {
         let mut contents = lock(&self.contents);
         contents.arrivals += 1;
         let arrival = contents.arrivals;
@@ -44,7 +44,7 @@ impl DeadLetterQueue {
     }
 
     /// Takes the first record. The caller has to call [`done`](Self::done) afterwards.
-    pub(crate) fn take(&self) -> Option<Returned> {
+    pub(crate) fn take(&self) -> Option<Nacked> {
         let mut contents = lock(&self.contents);
         let spent = contents.waiting.pop_first()?;
         contents.taken += 1;

@@ -7,7 +7,7 @@
 //! lasts, are never replaced: of each kind the first one stays. The first loss names the place from which records may
 //! be missing, and `stats()` counts them all.
 //!
-//! **Dropping returned records when a generation ends:** see `state/settlement.rs`.
+//! **Dropping nacked records when a generation ends:** see `state/settlement.rs`.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::{
     budget::CountedBytes,
-    config::redelivery::{Reason, Wish},
+    config::redelivery::Reason,
     error::{ErrorClass, KinesisError, service::ServiceFailure, work::Work},
     state::{
         breaker::StreakId,
@@ -33,9 +33,9 @@ use crate::{
     util::{atomics::AtomicBool, mutex::lock},
 };
 
-/// A record that the user gave back.
+/// A record that was nacked.
 #[derive(Debug)]
-pub(crate) struct Returned {
+pub(crate) struct Nacked {
     pub(crate) ticket: Ticket,
     pub(crate) shard: ShardId,
     pub(crate) record: Kept,
@@ -43,10 +43,11 @@ pub(crate) struct Returned {
     pub(crate) attempts: u32,
     /// The streak in which it first failed.
     pub(crate) first_failure: Option<StreakId>,
-    /// What the user wants for it.
-    pub(crate) wish: Wish,
-    /// Why it was given back the last time.
+    pub(crate) is_rejected: bool,
+    /// Why it was nacked the last time.
     pub(crate) reason: Reason,
+    /// Why its dead letter will never be written.
+    pub(crate) refusal: Option<Box<ServiceFailure>>,
     /// Tells `buffer_by_key` its outcome.
     pub(crate) settlement: Option<Settlement>,
     /// Counts it while it waits.
@@ -57,13 +58,12 @@ pub(crate) struct Returned {
 #[derive(Debug)]
 pub(crate) enum Redelivery {
     /// It is redelivered.
-    Again(Returned),
-    /// It has used up its attempts, so the stream yields it as an error, together with the failure that rejected its
-    /// dead letter.
-    Spent(Returned, Option<ServiceFailure>),
+    Again(Nacked),
+    /// It has used up its attempts, so the stream yields it as an error.
+    Spent(Nacked),
 }
 
-impl OfShard for Returned {
+impl OfShard for Nacked {
     fn shard(&self) -> &ShardId {
         &self.shard
     }
@@ -84,9 +84,9 @@ impl OfShard for Redelivery {
 }
 
 impl Redelivery {
-    pub(crate) fn record(&self) -> &Returned {
-        let (Self::Again(returned) | Self::Spent(returned, _)) = self;
-        returned
+    pub(crate) fn record(&self) -> &Nacked {
+        let (Self::Again(nacked) | Self::Spent(nacked)) = self;
+        nacked
     }
 }
 

@@ -69,14 +69,14 @@ fn every_error_wakes_the_subscription() {
 fn a_record_that_is_settled_elsewhere_wakes_its_watch() {
     check(|| {
         let watch = OutcomeWatch::default();
-        let returned = |offset| {
+        let nacked = |offset| {
             let mut settlement = None;
             Settlement::attach(&mut settlement, &watch, offset, RecordKey { shard: 1, ticket: Ticket::of(1, offset) });
             let settlement = settlement.unwrap();
-            settlement.returned();
+            settlement.nacked();
             settlement
         };
-        let workers = [returned(0), returned(1)].map(|settlement| thread::spawn(move || settlement.settled()));
+        let workers = [nacked(0), nacked(1)].map(|settlement| thread::spawn(move || settlement.settled()));
         let mut outcomes = Vec::new();
         while outcomes.len() < 2 {
             let ended = block_on(poll_fn(|cx| {

@@ -52,7 +52,7 @@ pub(crate) enum Outcome {
     /// Delivered, and not settled.
     Delivered,
     /// Given back, and waiting for a redelivery.
-    Returned,
+    Nacked,
     /// Redelivered, and not settled.
     Redelivered,
     Settled,
@@ -61,11 +61,11 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    const ALL: [Self; 5] = [Self::Delivered, Self::Returned, Self::Redelivered, Self::Settled, Self::Lost];
+    const ALL: [Self; 5] = [Self::Delivered, Self::Nacked, Self::Redelivered, Self::Settled, Self::Lost];
 
     /// Whether the record was given back earlier, so that a key queue may be waiting for it.
     fn is_awaited(self) -> bool {
-        matches!(self, Self::Returned | Self::Redelivered)
+        matches!(self, Self::Nacked | Self::Redelivered)
     }
 }
 
@@ -174,8 +174,8 @@ impl Settlement {
     }
 
     /// The record is given back.
-    pub(crate) fn returned(&self) {
-        self.set(Outcome::Returned);
+    pub(crate) fn nacked(&self) {
+        self.set(Outcome::Nacked);
     }
 
     /// The record is redelivered.
@@ -232,9 +232,9 @@ mod tests {
         assert_eq!(ended(&watch), []);
         for (queue, settles) in [(2, true), (3, false)] {
             let settlement = attached(queue);
-            settlement.returned();
+            settlement.nacked();
             settlement.redelivered();
-            settlement.returned();
+            settlement.nacked();
             settlement.redelivered();
             assert_eq!(ended(&watch), []);
             if settles {
@@ -245,7 +245,7 @@ mod tests {
             assert_eq!(ended(&watch), [(queue, if settles { Outcome::Settled } else { Outcome::Lost })]);
         }
         let lost = attached(4);
-        lost.returned();
+        lost.nacked();
         drop(lost);
         assert_eq!(ended(&watch), [(4, Outcome::Lost)]);
     }
@@ -261,8 +261,8 @@ mod tests {
             assert!(Arc::ptr_eq(entry, &Settlement::attach(&mut settlement, watch, entry.queue, record_key(0))));
         }
         let settlement = settlement.unwrap();
-        settlement.returned();
-        assert_eq!((first.outcome(), second.outcome()), (Outcome::Returned, Outcome::Returned));
+        settlement.nacked();
+        assert_eq!((first.outcome(), second.outcome()), (Outcome::Nacked, Outcome::Nacked));
         settlement.settled();
         assert_eq!((ended(&one), ended(&other)), (vec![(1, Outcome::Settled)], vec![(2, Outcome::Settled)]));
     }
@@ -272,7 +272,7 @@ mod tests {
         let (watch, mut settlement) = (OutcomeWatch::default(), None);
         let entry = Arc::downgrade(&Settlement::attach(&mut settlement, &watch, 1, record_key(0)));
         let settlement = settlement.unwrap();
-        settlement.returned();
+        settlement.nacked();
         settlement.settled();
         assert!(entry.upgrade().is_some());
         drop(watch);

@@ -4,17 +4,17 @@
 //! Read in this order:
 //!
 //! - `inner`: the state and its lock,
-//! - `assignment`: whether the shard is still this instance's; `exit`: how it is left,
 //! - `lease_term`: one holding of the lease. It decides the next store call: store a checkpoint, renew, or release,
 //! - `checkpointer`: which checkpoint the row is owed,
 //! - `reading_state`: how far reading is; `store_op`: the store calls,
 //! - `view`: a snapshot that answers questions,
 //! - `reader_side`: the steps of the reader and its pages,
 //! - `consumer_side`: the steps of the stream and its deliveries,
+//! - `nacked`: a record from its nack to its redelivery or its end,
+//! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
 //! - `set_side`: the steps of sets; `set_retries`: what is remembered of those that failed,
 //! - `backpressure`: how an adapter holds new records back,
-//! - `old_records`: what becomes of a record that is too old to be delivered,
 //! - `write_rate`: whether commits cost many writes,
 //! - `throughput`: the weight that renewals store,
 //! - `overdue`: a warning about a record that its consumer does not settle,
@@ -27,7 +27,6 @@
 //! **A ticket is a record's position within a generation,** which is one opening of the shard. A call that arrives with
 //! a ticket of an earlier generation is stale and changes nothing.
 
-mod assignment;
 mod backpressure;
 mod checkpointer;
 mod consumer_side;
@@ -35,7 +34,7 @@ mod counts;
 mod exit;
 mod inner;
 mod lease_term;
-mod old_records;
+mod nacked;
 mod order_side;
 mod overdue;
 mod reader_side;
@@ -50,13 +49,13 @@ mod view;
 mod write_rate;
 
 pub(crate) use crate::state::shard::{
-    assignment::Assignment,
     backpressure::Backpressure,
-    consumer_side::{ClockReading, PendingCommit, Permit, Recipient, ReturnOutcome, Unsettled},
+    consumer_side::{ClockReading, PendingCommit, Permit, Unsettled},
     counts::ShardCounts,
     exit::Exit,
     inner::{GenerationOver, Shard, ShardOpening},
     lease_term::GRAIN,
+    nacked::Recipient,
     shards::Shards,
     store_op::StoreOp,
     store_side::{InFlightOp, NextOp, OpenedGeneration},

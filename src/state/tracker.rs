@@ -77,7 +77,7 @@ enum RecordState {
     Open {
         since: Instant,
         arrived_at: Option<i64>,
-        returned: bool,
+        nacked: bool,
         stage: Stage,
         setback: Option<Stage>,
     },
@@ -112,7 +112,7 @@ pub(crate) struct Obstacle {
     pub(crate) ticket: Ticket,
     /// None if it is settled, and only a pin holds it.
     pub(crate) stage: Option<Stage>,
-    pub(crate) is_returned: bool,
+    pub(crate) is_nacked: bool,
     /// It was nacked at some time, so later records may have passed it.
     pub(crate) is_set_back: bool,
     pub(crate) pins: usize,
@@ -170,7 +170,7 @@ pub(crate) struct Tracker {
     read_until: Option<i64>,
     watermark: Option<Watermark>,
     open: usize,
-    returned: usize,
+    nacked: usize,
     settled_entries: usize,
     merge_at: usize,
     /// For each stage that was asked for: no gap lies before this position.
@@ -195,7 +195,7 @@ impl Tracker {
             read_until: None,
             watermark: None,
             open: 0,
-            returned: 0,
+            nacked: 0,
             settled_entries: 0,
             merge_at: LOOSE,
             cursors: Vec::new(),
@@ -251,13 +251,7 @@ impl Tracker {
             last: offset,
             is_pinned: false,
             number,
-            state: RecordState::Open {
-                since: now,
-                arrived_at,
-                returned: false,
-                stage: Stage::DELIVERED,
-                setback: None,
-            },
+            state: RecordState::Open { since: now, arrived_at, nacked: false, stage: Stage::DELIVERED, setback: None },
         });
         Ticket { generation: self.generation, offset }
     }
@@ -265,10 +259,10 @@ impl Tracker {
     /// Settles a record at any position, even one that waits for a redelivery. False if the ticket is stale or settled.
     pub(crate) fn settle(&mut self, ticket: Ticket) -> bool {
         let Some(index) = self.find(ticket) else { return false };
-        let RecordState::Open { returned, .. } = self.entries[index].state else { return false };
+        let RecordState::Open { nacked, .. } = self.entries[index].state else { return false };
         self.entries[index].state = RecordState::Settled;
         self.open -= 1;
-        self.returned -= usize::from(returned);
+        self.nacked -= usize::from(nacked);
         self.settled_entries += 1;
         if index == 0 {
             self.advance();
@@ -429,11 +423,11 @@ impl Tracker {
 
     /// The time before which every record was delivered, and none waits for a redelivery.
     pub(crate) fn delivered_until(&self) -> Option<i64> {
-        let returned = self.entries.iter().take_while(|_| self.returned > 0).find_map(|entry| match entry.state {
-            RecordState::Open { returned: true, arrived_at, .. } => Some(arrived_at),
+        let nacked = self.entries.iter().take_while(|_| self.nacked > 0).find_map(|entry| match entry.state {
+            RecordState::Open { nacked: true, arrived_at, .. } => Some(arrived_at),
             _ => None,
         });
-        returned.or(self.pages.front().map(|page| page.arrived_at)).unwrap_or(self.read_until)
+        nacked.or(self.pages.front().map(|page| page.arrived_at)).unwrap_or(self.read_until)
     }
 
     /// The time before which every record is settled or in a set.
@@ -456,12 +450,12 @@ impl Tracker {
     /// Notes that the record is nacked: it stays open, but the user no longer holds it. False if the ticket is
     /// stale or settled.
     pub(crate) fn nack(&mut self, ticket: Ticket) -> bool {
-        self.set_returned(ticket, true)
+        self.set_nacked(ticket, true)
     }
 
     /// Notes that the record is redelivered. False if the ticket is stale or settled.
     pub(crate) fn redeliver(&mut self, ticket: Ticket) -> bool {
-        self.set_returned(ticket, false)
+        self.set_nacked(ticket, false)
     }
 
     /// The end of the settled run. None until the first record of the generation is settled.
@@ -486,7 +480,7 @@ impl Tracker {
 
     /// The number of unsettled records that the user or the dead-letter writer holds.
     pub(crate) fn held(&self) -> usize {
-        self.open() - self.returned
+        self.open() - self.nacked
     }
 
     /// Whether one more record may be delivered under this bound of unsettled records.
@@ -506,22 +500,22 @@ impl Tracker {
     }
 
     /// The oldest unsettled record among those that were nacked, or among those that were not.
-    pub(crate) fn oldest_returned(&self, is_returned: bool) -> Option<&SequenceNumber> {
+    pub(crate) fn oldest_nacked(&self, is_nacked: bool) -> Option<&SequenceNumber> {
         self.entries.iter().find_map(|entry| match entry.state {
-            RecordState::Open { returned, .. } if returned == is_returned => Some(entry.number.sequence_number()),
-            _ => (entry.is_pinned && !is_returned).then(|| entry.number.sequence_number()),
+            RecordState::Open { nacked, .. } if nacked == is_nacked => Some(entry.number.sequence_number()),
+            _ => (entry.is_pinned && !is_nacked).then(|| entry.number.sequence_number()),
         })
     }
 
-    fn set_returned(&mut self, ticket: Ticket, value: bool) -> bool {
+    fn set_nacked(&mut self, ticket: Ticket, value: bool) -> bool {
         let Some(index) = self.find(ticket) else { return false };
-        let RecordState::Open { returned, .. } = &mut self.entries[index].state else { return false };
-        match (*returned, value) {
-            (false, true) => self.returned += 1,
-            (true, false) => self.returned -= 1,
+        let RecordState::Open { nacked, .. } = &mut self.entries[index].state else { return false };
+        match (*nacked, value) {
+            (false, true) => self.nacked += 1,
+            (true, false) => self.nacked -= 1,
             _ => {}
         }
-        *returned = value;
+        *nacked = value;
         true
     }
 
@@ -533,14 +527,14 @@ impl Tracker {
 
     fn obstacle(&self, entry: &TrackedRecord) -> Obstacle {
         let sinks = entry.is_pinned.then(|| self.pins.get(&entry.last)).flatten().map_or(&[][..], |pins| &pins.sinks);
-        let (stage, is_returned, is_set_back) = match entry.state {
-            RecordState::Open { stage, returned, setback, .. } => (Some(stage), returned, setback.is_some()),
+        let (stage, is_nacked, is_set_back) = match entry.state {
+            RecordState::Open { stage, nacked, setback, .. } => (Some(stage), nacked, setback.is_some()),
             RecordState::Settled => (None, false, false),
         };
         Obstacle {
             ticket: Ticket { generation: self.generation, offset: entry.last },
             stage,
-            is_returned,
+            is_nacked,
             is_set_back,
             pins: sinks.len(),
             sink: sinks.first().copied().filter(|first| sinks.iter().all(|sink| sink == first)),
@@ -731,7 +725,7 @@ mod tests {
         tickets: Vec<Ticket>,
         first: usize,
         settled: BTreeSet<usize>,
-        returned: BTreeSet<usize>,
+        nacked: BTreeSet<usize>,
     }
 
     impl Model {
@@ -757,20 +751,20 @@ mod tests {
                     assert_eq!(tracker.settle(self.tickets[index]), was_open);
                     if was_open {
                         self.settled.insert(index);
-                        self.returned.remove(&index);
+                        self.nacked.remove(&index);
                     }
                 }
                 Step::GiveBack(index) => {
                     let Some(index) = pick(index) else { return };
                     assert_eq!(tracker.nack(self.tickets[index]), self.counts(index));
                     if self.counts(index) {
-                        self.returned.insert(index);
+                        self.nacked.insert(index);
                     }
                 }
                 Step::Again(index) => {
                     let Some(index) = pick(index) else { return };
                     assert_eq!(tracker.redeliver(self.tickets[index]), self.counts(index));
-                    self.returned.remove(&index);
+                    self.nacked.remove(&index);
                 }
                 Step::Begin => {
                     tracker.begin();
@@ -804,9 +798,9 @@ mod tests {
                 before = now;
                 let open = model.tickets.len() - model.first - model.settled.len();
                 prop_assert_eq!(tracker.open(), open);
-                prop_assert_eq!(tracker.held(), open - model.returned.len());
-                prop_assert_eq!(tracker.oldest_returned(true).is_some(), !model.returned.is_empty());
-                prop_assert_eq!(tracker.oldest_returned(false).is_some(), tracker.held() > 0);
+                prop_assert_eq!(tracker.held(), open - model.nacked.len());
+                prop_assert_eq!(tracker.oldest_nacked(true).is_some(), !model.nacked.is_empty());
+                prop_assert_eq!(tracker.oldest_nacked(false).is_some(), tracker.held() > 0);
                 prop_assert!(tracker.entries.len() <= 3 * open + 2 * LOOSE + 2);
             }
         }

@@ -1,8 +1,13 @@
-//! What handlers decided about their deliveries, for the feature `testing`. Without the feature a [`VerdictLog`] keeps
-//! nothing, and with it only if a test [enables](VerdictLog::enable) it.
+//! What handlers decided about their deliveries, for the feature `testing`. Without the feature this is empty, and with
+//! it a [`VerdictLog`] keeps something only if a test enables it.
+//!
+//! It has two hooks. [`VerdictLog::delivered`] opens a verdict, which travels with the duty to settle: into the parts of
+//! the record, and into sets. [`OpenVerdict::nacked`] notes a failure. An acknowledgement needs no hook: a verdict that
+//! nobody holds any more, and of which no holder was nacked, is `Acked`.
 
 use crate::{
-    config::redelivery::{Reason, Wish},
+    config::redelivery::Reason,
+    state::nack::Nack,
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -10,11 +15,11 @@ use crate::{
 mod log {
     use std::{
         collections::HashMap,
-        sync::{Mutex, OnceLock},
+        sync::{Arc, Mutex, OnceLock},
         time::Duration,
     };
 
-    use super::{Reason, SequenceNumber, ShardId, Wish};
+    use super::{Nack, Reason, SequenceNumber, ShardId};
     use crate::util::{mutex::lock, watched::Watched};
 
     /// What became of a delivery: what the code under test decided.
@@ -43,78 +48,81 @@ mod log {
     }
 
     impl Verdict {
-        fn of(wish: Wish, reason: &Reason) -> Self {
-            match (wish, reason) {
-                (_, Reason::Dropped | Reason::Panicked) => Self::Dropped,
-                (Wish::Reject, reason) => Self::Rejected { reason: reason.to_string() },
-                (Wish::Retry | Wish::RetryAfter(_), reason) => Self::Nacked {
-                    reason: matches!(reason, Reason::Because(_)).then(|| reason.to_string()),
-                    after: if let Wish::RetryAfter(pause) = wish { Some(pause) } else { None },
-                },
+        /// None if no handler has decided anything.
+        fn of(nack: Nack, reason: &Reason) -> Option<Self> {
+            match (nack, reason) {
+                (Nack::Unseen | Nack::TooOld(_), _) => None,
+                (_, Reason::Dropped | Reason::Panicked) => Some(Self::Dropped),
+                (Nack::Reject, _) => Some(Self::Rejected { reason: reason.to_string() }),
+                _ => {
+                    let reason = matches!(reason, Reason::Because(_)).then(|| reason.to_string());
+                    Some(Self::Nacked { reason, after: nack.pause() })
+                }
             }
+        }
+    }
+
+    /// What the holders of one delivery have said.
+    #[derive(Debug, Default)]
+    struct Attempt {
+        /// The first reject, or else the first failure.
+        failure: Option<Verdict>,
+        is_nacked: bool,
+    }
+
+    /// A share in the verdict on one delivery, which is open for as long as anybody has one.
+    #[derive(Clone, Debug)]
+    pub(crate) struct OpenVerdict(Arc<Mutex<Attempt>>);
+
+    impl OpenVerdict {
+        /// Notes a failure, and gives the share up. A part that is retried alone keeps its share, since its record may
+        /// still succeed.
+        pub(crate) fn nacked(share: &mut Option<Self>, nack: Nack, reason: &Reason, is_retried_alone: bool) {
+            if let Some(Self(attempt)) = share {
+                let mut attempt = lock(attempt);
+                attempt.failure.take_if(|before| nack == Nack::Reject && !matches!(before, Verdict::Rejected { .. }));
+                attempt.failure = attempt.failure.take().or_else(|| Verdict::of(nack, reason));
+                attempt.is_nacked |= !is_retried_alone;
+            }
+            share.take_if(|_| !is_retried_alone);
+        }
+
+        /// For the share that the log itself keeps.
+        fn read(&self) -> Verdict {
+            if Arc::strong_count(&self.0) > 1 {
+                return Verdict::Open;
+            }
+            let attempt = lock(&self.0);
+            if attempt.is_nacked { attempt.failure.clone().unwrap_or(Verdict::Open) } else { Verdict::Acked }
         }
     }
 
     /// Where a record stands.
     pub(crate) type RecordPlace = (ShardId, SequenceNumber);
 
-    /// The verdicts on each delivered record, one for each delivery.
-    type Records = HashMap<RecordPlace, Vec<Verdict>>;
-
-    /// See the module. It also counts the unsettled sets that hold each record.
+    /// See the module. It has one verdict for each delivery of each record.
     #[derive(Debug, Default)]
-    pub(crate) struct VerdictLog(OnceLock<Watched<Records>>, Mutex<HashMap<RecordPlace, usize>>);
+    pub(crate) struct VerdictLog(OnceLock<Watched<HashMap<RecordPlace, Vec<OpenVerdict>>>>);
 
     impl VerdictLog {
         /// Keeps verdicts from now on.
         pub(crate) fn enable(&self) {
-            self.0.get_or_init(|| Watched::new(Records::new()));
+            self.0.get_or_init(|| Watched::new(HashMap::new()));
         }
 
-        #[cfg(feature = "object-store")]
-        pub(crate) fn is_enabled(&self) -> bool {
-            self.0.get().is_some()
-        }
-
-        /// The record is open for as long as it is in this set. False if nothing is kept.
-        pub(crate) fn joined_set(&self, shard: &ShardId, number: &SequenceNumber) -> bool {
-            self.0.get().inspect(|_| *lock(&self.1).entry((shard.clone(), number.clone())).or_default() += 1).is_some()
-        }
-
-        /// A set with the record was acknowledged, or given back like this.
-        pub(crate) fn set_settled(&self, shard: &ShardId, number: &SequenceNumber, failure: Option<(Wish, &Reason)>) {
-            lock(&self.1).entry((shard.clone(), number.clone())).and_modify(|sets| *sets -= 1);
-            if let Some((wish, reason)) = failure {
-                self.given_back(shard, number, wish, reason);
-            }
-        }
-
-        /// A delivery of this record begins.
-        pub(crate) fn handed_out(&self, shard: &ShardId, number: &SequenceNumber) {
-            self.change(shard, number, |verdicts| verdicts.push(Verdict::Open));
-        }
-
-        pub(crate) fn acked(&self, shard: &ShardId, number: &SequenceNumber) {
-            self.decided(shard, number, || Verdict::Acked);
-        }
-
-        pub(crate) fn given_back(&self, shard: &ShardId, number: &SequenceNumber, wish: Wish, reason: &Reason) {
-            self.decided(shard, number, || Verdict::of(wish, reason));
+        /// A delivery of this record begins. None if nothing is kept.
+        #[inline]
+        pub(crate) fn delivered(&self, shard: &ShardId, number: &SequenceNumber) -> Option<OpenVerdict> {
+            self.0.get().map(|log| open(log, (shard.clone(), number.clone())))
         }
 
         /// The verdicts on a record, one for each delivery.
         pub(crate) fn of(&self, place: &RecordPlace) -> Vec<Verdict> {
-            let mut verdicts =
-                self.0.get().and_then(|log| log.read(|records| records.get(place).cloned())).unwrap_or_default();
-            if let Some(last @ Verdict::Acked) = verdicts.last_mut()
-                && lock(&self.1).get(place) > Some(&0)
-            {
-                *last = Verdict::Open;
-            }
-            verdicts
+            let read = |attempts: &Vec<OpenVerdict>| attempts.iter().map(OpenVerdict::read).collect();
+            self.0.get().and_then(|log| log.read(|records| records.get(place).map(read))).unwrap_or_default()
         }
 
-        /// Waits until the record was handed out.
+        /// Waits until the record was delivered.
         ///
         /// # Cancel safety
         ///
@@ -124,49 +132,37 @@ mod log {
                 log.wait_for(|records| records.contains_key(place).then_some(())).await;
             }
         }
+    }
 
-        fn decided(&self, shard: &ShardId, number: &SequenceNumber, verdict: impl FnOnce() -> Verdict) {
-            self.change(shard, number, |verdicts| {
-                if let Some(last) = verdicts.last_mut() {
-                    *last = verdict();
-                }
-            });
-        }
-
-        fn change(&self, shard: &ShardId, number: &SequenceNumber, change: impl FnOnce(&mut Vec<Verdict>)) {
-            if let Some(log) = self.0.get() {
-                log.change(|records| change(records.entry((shard.clone(), number.clone())).or_default()));
-            }
-        }
+    #[cold]
+    fn open(log: &Watched<HashMap<RecordPlace, Vec<OpenVerdict>>>, place: RecordPlace) -> OpenVerdict {
+        let verdict = OpenVerdict(Arc::default());
+        log.change(|records| records.entry(place).or_default().push(verdict.clone()));
+        verdict
     }
 }
 
 #[cfg(not(feature = "testing"))]
 mod log {
-    use super::{Reason, SequenceNumber, ShardId, Wish};
+    use super::{Nack, Reason, SequenceNumber, ShardId};
 
     /// See the module.
     #[derive(Debug, Default)]
     pub(crate) struct VerdictLog {}
 
-    #[expect(clippy::unused_self, reason = "the same methods as with the feature")]
     impl VerdictLog {
-        #[cfg(feature = "object-store")]
-        pub(crate) fn is_enabled(&self) -> bool {
-            false
+        #[expect(clippy::unused_self, reason = "the same method as with the feature")]
+        pub(crate) fn delivered(&self, _: &ShardId, _: &SequenceNumber) -> Option<OpenVerdict> {
+            None
         }
+    }
 
-        pub(crate) fn joined_set(&self, _: &ShardId, _: &SequenceNumber) -> bool {
-            false
-        }
+    /// See the module.
+    #[derive(Clone, Debug)]
+    pub(crate) enum OpenVerdict {}
 
-        pub(crate) fn set_settled(&self, _: &ShardId, _: &SequenceNumber, _: Option<(Wish, &Reason)>) {}
-
-        pub(crate) fn handed_out(&self, _: &ShardId, _: &SequenceNumber) {}
-
-        pub(crate) fn acked(&self, _: &ShardId, _: &SequenceNumber) {}
-
-        pub(crate) fn given_back(&self, _: &ShardId, _: &SequenceNumber, _: Wish, _: &Reason) {}
+    impl OpenVerdict {
+        pub(crate) fn nacked(_: &mut Option<Self>, _: Nack, _: &Reason, _: bool) {}
     }
 }
 
@@ -174,4 +170,4 @@ mod log {
 pub(crate) use self::log::RecordPlace;
 #[cfg(feature = "testing")]
 pub use self::log::Verdict;
-pub(crate) use self::log::VerdictLog;
+pub(crate) use self::log::{OpenVerdict, VerdictLog};

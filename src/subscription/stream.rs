@@ -20,14 +20,14 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::{
-    config::redelivery::Wish,
     delivery::Delivery,
-    error::{ErrorClass, KinesisError, service::ServiceFailure},
+    error::{ErrorClass, KinesisError},
     reading::read_ahead::Pages,
     state::{
         breaker::Admitted,
         context::SubscriptionContext,
-        events::{Event, Redelivery, Returned},
+        events::{Event, Nacked, Redelivery},
+        nack::Nack,
         page::Page,
         page_entry::PageEntry,
         shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
@@ -338,26 +338,25 @@ impl Subscription {
         Poll::Pending
     }
 
-    /// Hands out a record that is due. None if its generation is over, if it has to wait longer, or if it is too old.
+    /// Delivers a record that is due. None if its generation is over, if it has to wait longer, or if it is too old.
     fn redeliver(&self, redelivery: Redelivery, now: Instant) -> Option<Item> {
-        let shard = self.shards.get(&redelivery.record().shard)?;
-        let old = match &redelivery {
-            Redelivery::Again(returned) => self.too_old(&returned.record, now),
-            Redelivery::Spent(..) => None,
+        let nacked = redelivery.record();
+        let shard = self.shards.get(&nacked.shard)?;
+        let (old, by) = match &redelivery {
+            Redelivery::Again(_) => match self.context.too_old(nacked.record.arrived_at, now) {
+                None => (None, Recipient::User),
+                old => (old, Recipient::Stream),
+            },
+            Redelivery::Spent(_) => (None, Recipient::Stream),
         };
-        let out = match &redelivery {
-            Redelivery::Again(returned) if old.is_none() => shard.dequeue(returned.ticket, Recipient::User, now),
-            Redelivery::Again(taken) | Redelivery::Spent(taken, _) => {
-                shard.dequeue(taken.ticket, Recipient::Stream, now)
-            }
-        };
-        match (out, redelivery) {
-            (Permit::Granted(_, epoch), Redelivery::Again(returned)) => {
-                let Some(becomes) = old else { return Some(Ok(Delivery::again(shard, epoch, returned))) };
-                self.pass_over_returned(&shard, returned, becomes);
+        match (shard.dequeue(nacked.ticket, by, now), redelivery) {
+            (Permit::Granted(_, epoch), Redelivery::Again(nacked)) => {
+                let Some(becomes) = old else { return Some(Ok(Delivery::again(shard, epoch, nacked))) };
+                let reason = self.context.expires(&shard.id, becomes, Some(&nacked.reason));
+                shard.nack(Nacked { reason, ..nacked }, Nack::TooOld(becomes));
                 None
             }
-            (Permit::Granted(..), Redelivery::Spent(spent, source)) => Some(Err(self.give_up(&shard, spent, source))),
+            (Permit::Granted(..), Redelivery::Spent(spent)) => Some(Err(self.give_up(&shard, spent))),
             (Permit::NotNow, redelivery) => {
                 shard.keep_for_later(redelivery, now);
                 None
@@ -367,11 +366,12 @@ impl Subscription {
     }
 
     /// Settles a record whose attempts are spent, and makes the error that carries it.
-    fn give_up(&self, shard: &Shard, spent: Returned, source: Option<ServiceFailure>) -> KinesisError {
-        let Returned { ticket, shard: shard_id, record, attempts, wish, reason, settlement, .. } = spent;
+    fn give_up(&self, shard: &Shard, spent: Nacked) -> KinesisError {
+        let Nacked { ticket, shard: id, record, attempts, is_rejected: rejected, reason, refusal, settlement, .. } =
+            spent;
         shard.settle_spent(ticket, settlement);
-        let record = Arc::new(record.into_record(Arc::clone(&self.context.stream), shard_id));
-        let (rejected, reason) = (wish == Wish::Reject, reason.to_string().into());
+        let record = Arc::new(record.into_record(Arc::clone(&self.context.stream), id));
+        let (reason, source) = (reason.to_string().into(), refusal.map(|failure| *failure));
         let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source };
         self.context.count_error(&error);
         error
@@ -399,10 +399,11 @@ impl Subscription {
             self.current = None;
         }
         match entry {
-            PageEntry::Plain(record) => match self.too_old(&record, reading.time()) {
+            PageEntry::Plain(record) => match self.context.too_old(record.arrived_at, reading.time()) {
                 None => Poll::Ready(Some(Ok(Delivery::new(shard, ticket, epoch, record, 1)))),
                 Some(becomes) => {
-                    self.pass_over_new(&shard, ticket, record, becomes);
+                    let reason = self.context.expires(&shard.id, becomes, None);
+                    Delivery::new(shard, ticket, epoch, record, 1).expire(becomes, reason);
                     Poll::Pending
                 }
             },

@@ -223,6 +223,11 @@ impl FanOutService for ScriptedKinesis {
 }
 
 impl Service for ScriptedKinesis {
+    #[cfg(feature = "object-store")]
+    fn is_ephemeral(&self) -> bool {
+        true
+    }
+
     fn describe<'a>(&'a self, _stream: &'a str) -> Call<'a, Described> {
         let (created, retention) = (Some(self.started_millis), None);
         let arn = "arn:aws:kinesis:us-east-1:000000000000:stream/test".into();

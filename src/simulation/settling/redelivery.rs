@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    config::redelivery::{Reason, RedeliveryDecision, Wish},
+    config::redelivery::Reason,
     delivery::Delivery,
     error::KinesisError,
     position::Checkpoint,
@@ -13,8 +13,9 @@ use crate::{
         Harness, horizon, item, latest, millis, name, names, next, range, seconds, take, within,
     },
     state::{
-        events::{Redelivery, Returned},
-        shard::{ClockReading, Permit, ReturnOutcome, Shard},
+        events::Nacked,
+        nack::{Disposition, Nack},
+        shard::{ClockReading, Permit, Shard},
     },
     types::{
         commit::Commit,
@@ -117,7 +118,7 @@ async fn a_lost_lease_drops_pending_redeliveries_unsettled() {
     assert!(within(&mut subscription, seconds(100)).await.is_empty());
 }
 
-// A7: another thread may end the generation between the two steps of a return.
+// A7: another thread may end the generation between the two steps of a nack.
 #[tokio::test(start_paused = true)]
 async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_back() {
     for ends in [false, true] {
@@ -142,28 +143,24 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
             arrived_at: None,
             aggregated: None,
         };
-        let (shard_id, reason) = ("a".into(), Reason::GivenBack);
-        let (wish, counted) = (Wish::Retry, shard.returned_bytes.count(&record));
-        let returned = Returned {
+        let nacked = Nacked {
             first_failure: None,
             ticket,
-            shard: shard_id,
+            shard: "a".into(),
+            _counted: shard.returned_bytes.count(&record),
             record,
             attempts: 1,
-            wish,
-            reason,
+            is_rejected: false,
+            reason: Reason::Nacked,
+            refusal: None,
             settlement: None,
-            _counted: counted,
         };
-        let again = RedeliveryDecision::Redeliver(seconds(1));
-        let outcome = shard.put_down(returned, false, |returned| {
-            if ends {
-                shard.retire();
-            }
-            context.events.due(Redelivery::Again(returned), now + seconds(1));
-            again
-        });
-        assert_eq!(outcome, ReturnOutcome::Queued(again));
+        let disposition = shard.disposition(ticket, Nack::Retry(None), 1);
+        assert_eq!(disposition, Disposition::Redeliver(seconds(1)));
+        if ends {
+            shard.retire();
+        }
+        shard.enqueue(nacked, disposition);
         assert_eq!(context.events.next_due(), (!ends).then_some(now + seconds(1)));
     }
 }

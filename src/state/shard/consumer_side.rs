@@ -1,28 +1,21 @@
-//! The steps of the stream and its deliveries: delivering, settling, giving back.
+//! The steps of the stream and its deliveries: delivering and settling.
 //!
 //! **Settling needs no task and no runtime.** It marks the state and wakes the renewer if a write is due at once. So
 //! renewal, checkpoints, the end of a shard and closing never depend on polling, and a commit that nobody polls blocks
 //! nothing.
-//!
-//! **A spent or rejected record without a dead-letter stream is reported like an aggregated one.** It counts as settled
-//! once the stream has yielded its error. Each spent record yields an error that carries it, and no newer error
-//! replaces it.
 
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::{
     budget::records_that_fit,
-    config::redelivery::{Reason, RedeliveryDecision, Wish},
     error::KinesisError,
     state::{
-        events::{Redelivery, Returned},
         page::Page,
         settlement::Settlement,
         shard::{
             inner::{Shard, ShardInner},
-            lease_term::LeaseTerm,
             set_retries::SetRetries,
             store_op::StoredProgress,
         },
@@ -47,17 +40,6 @@ pub(crate) enum Permit {
     NotNow,
     /// Never: its generation is over.
     Stale,
-}
-
-/// Who takes a nacked record out of its queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Recipient {
-    /// It is redelivered, unless its shard is paused.
-    User,
-    /// The stream gives it up.
-    Stream,
-    /// With `resume_from`, it also writes while the shard drains.
-    DeadLetterWriter,
 }
 
 /// The time at which a record is delivered.
@@ -93,17 +75,6 @@ pub(super) struct Settled {
     count: u64,
     /// Whether any ticket was stale, or settled before.
     any_stale: bool,
-}
-
-/// What happened to a record that was given back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReturnOutcome {
-    /// It is queued here for this.
-    Queued(RedeliveryDecision),
-    /// Its shard is being handed over or released, or the subscription closes: the next holder redelivers it.
-    Elsewhere,
-    /// Its ticket is stale.
-    Stale,
 }
 
 /// A commit whose records are settled, and which may have to wait for the store.
@@ -149,7 +120,7 @@ impl Shard {
         reading: ClockReading,
     ) -> Permit {
         let now = reading.time();
-        let permit = self.write(|inner| {
+        self.write(|inner| {
             if let ClockReading::New(now) = reading {
                 self.notice_suspension(inner, now);
             }
@@ -164,29 +135,6 @@ impl Shard {
             *full = None;
             term.delivered();
             Permit::Granted(tracker.deliver(number.clone(), arrived_at, now), term.held.epoch)
-        });
-        if let Permit::Granted(..) = permit {
-            self.context.verdicts.handed_out(&self.id, number.sequence_number());
-        }
-        permit
-    }
-
-    /// Takes a nacked record out of its queue. The bounds do not hold it back: it counts as an open record already.
-    pub(crate) fn dequeue(&self, ticket: Ticket, by: Recipient, now: Instant) -> Permit {
-        let is_paused = by == Recipient::User && self.is_paused() && self.context.lifecycle.is_running();
-        let outlasts_delivery = by == Recipient::DeadLetterWriter && self.context.settings.sink_decides();
-        self.write(|inner| {
-            self.notice_suspension(inner, now);
-            let may_have_it = outlasts_delivery || inner.assignment(ticket.generation()).redelivers();
-            let Some(term) = inner.term.as_ref().filter(|_| may_have_it) else { return Permit::Stale };
-            if is_paused || !term.is_in_time(now) {
-                return Permit::NotNow;
-            }
-            if !inner.tracker.redeliver(ticket) {
-                return Permit::Stale;
-            }
-            inner.counts.redeliveries += u64::from(by == Recipient::User);
-            Permit::Granted(ticket, term.held.epoch)
         })
     }
 
@@ -257,115 +205,6 @@ impl Shard {
             };
             (counts, inner.tracker.acked_until())
         })
-    }
-
-    /// Takes a record back from the user: it is redelivered after a pause, or disposed of if it used up its attempts.
-    pub(crate) fn give_back(&self, returned: Returned) -> ReturnOutcome {
-        let (wish, attempts) = (returned.wish, returned.attempts);
-        // Who drops a delivery while the shard leaves has not decided about it: the next holder may have it again.
-        let has_to_write = self.has_to_write(wish, attempts)
-            && (returned.reason != Reason::Dropped || self.assignment(returned.ticket.generation()).redelivers());
-        let is_given_up =
-            !matches!(self.context.settings.retries.next(wish, attempts), RedeliveryDecision::Redeliver(_));
-        if !is_given_up {
-            self.set_back(returned.ticket, Stage::DELIVERED, false);
-        }
-        let outcome = self.put_down(returned, has_to_write, |returned| self.dispose(returned));
-        if outcome == ReturnOutcome::Elsewhere && is_given_up {
-            self.log_lost(1);
-        }
-        if outcome != ReturnOutcome::Stale {
-            self.count(|counts| counts.given_back += 1);
-        }
-        outcome
-    }
-
-    /// Whether this instance has to write a record as a dead letter, even if its shard is about to leave. With
-    /// `resume_from`, the next holder begins behind the position of the sink, which may have passed the record.
-    pub(crate) fn has_to_write(&self, wish: Wish, attempts: u32) -> bool {
-        self.context.settings.sink_decides()
-            && self.context.settings.retries.next(wish, attempts) == RedeliveryDecision::DeadLetter
-    }
-
-    /// Takes back an unsettled record. `queue` queues it and says what for. If this generation will not redeliver the
-    /// record, it is dropped.
-    ///
-    /// A record that this instance [has to write](Self::has_to_write) stays held, so that the lease is kept for the
-    /// write until the drain time ends.
-    pub(crate) fn put_down(
-        &self,
-        returned: Returned,
-        has_to_write: bool,
-        queue: impl FnOnce(Returned) -> RedeliveryDecision,
-    ) -> ReturnOutcome {
-        let ticket = returned.ticket;
-        let (counts, leaves) = self.write_and_wake(|inner| {
-            let is_open = if has_to_write { inner.tracker.redeliver(ticket) } else { inner.tracker.nack(ticket) };
-            (is_open && inner.term.is_some(), inner.term.as_ref().is_some_and(LeaseTerm::is_leaving))
-        });
-        if !counts {
-            return ReturnOutcome::Stale;
-        }
-        if !has_to_write && (leaves || !self.context.lifecycle.is_running()) {
-            return ReturnOutcome::Elsewhere;
-        }
-        let next = queue(returned);
-        // The generation may have ended, and its queued records been dropped, just before.
-        if self.write(|inner| !inner.assignment(ticket.generation()).redelivers()) {
-            self.drop_waiting();
-        }
-        ReturnOutcome::Queued(next)
-    }
-
-    /// Drops the queued records of generations that are over: they will be neither redelivered nor dead letters. If the
-    /// sink decides where the next holder begins, dead letters are written for as long as the lease is held.
-    pub(super) fn drop_waiting(&self) {
-        let (over, over_for_letters, is_over) = self.write(|inner| {
-            let generation = inner.tracker.generation();
-            let before = generation.saturating_sub(1);
-            let over = if inner.assignment(generation).redelivers() { before } else { generation };
-            let keeps_letters = self.context.settings.sink_decides() && inner.term.is_some();
-            (over, if keeps_letters { before } else { over }, inner.term.is_none())
-        });
-        let unwritten = self.context.dead_letter_queue.forget(&self.id, over_for_letters);
-        if unwritten > 0 && is_over {
-            self.log_lost(unwritten);
-        }
-        self.context.events.forget(&self.id, over);
-    }
-
-    /// Says that records were given up, and that nobody has them: with `resume_from`, the next holder begins behind the
-    /// position of the sink.
-    pub(crate) fn log_lost(&self, records: usize) {
-        if self.context.settings.sink_decides() {
-            tracing::error!(
-                stream = %self.context.stream, shard = %self.id, records,
-                "records that were given up may be lost: the shard left before their dead letters were written, and the \
-                 sink may have passed them"
-            );
-        }
-    }
-
-    fn dispose(&self, returned: Returned) -> RedeliveryDecision {
-        let (context, now) = (&self.context, Instant::now());
-        let next = context.settings.retries.next(returned.wish, returned.attempts);
-        if let RedeliveryDecision::DeadLetter | RedeliveryDecision::Error = next {
-            self.count(|counts| {
-                counts.spent += 1;
-                counts.rejected += u64::from(returned.wish == Wish::Reject);
-            });
-        }
-        match next {
-            RedeliveryDecision::Redeliver(pause) => context.events.due(Redelivery::Again(returned), now + pause),
-            RedeliveryDecision::DeadLetter => context.dead_letter_queue.push(returned),
-            RedeliveryDecision::Error => context.events.due(Redelivery::Spent(returned, None), now),
-        }
-        next
-    }
-
-    /// Postpones a redelivery while the shard is paused or its lease is in doubt.
-    pub(crate) fn keep_for_later(&self, redelivery: Redelivery, now: Instant) {
-        self.context.events.due(redelivery, now + Duration::from_secs(1));
     }
 
     /// Settles records. `then` runs under the same lock and learns how many were settled.

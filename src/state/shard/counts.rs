@@ -3,7 +3,11 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::{error::KinesisError, position::Checkpoint};
+use crate::{
+    error::KinesisError,
+    position::Checkpoint,
+    state::nack::{Disposition, Nack},
+};
 
 /// How long reads may stay without an answer before a warning says so (R9).
 const UNANSWERED_WARNING: Duration = Duration::from_secs(30);
@@ -65,6 +69,19 @@ struct Silence {
 }
 
 impl ShardCounts {
+    /// Counts a record that was nacked. One whose dead letter is not written was counted when it was given up.
+    pub(super) fn nacked(&mut self, nack: Nack, disposition: Disposition) {
+        match nack {
+            Nack::LetterFailed | Nack::LetterRefused => return,
+            Nack::TooOld(_) => self.too_old += u64::from(disposition.is_local()),
+            _ => self.given_back += u64::from(disposition != Disposition::Stale),
+        }
+        if let Disposition::DeadLetter | Disposition::Error = disposition {
+            self.spent += 1;
+            self.rejected += u64::from(nack == Nack::Reject);
+        }
+    }
+
     /// Notes that a new reader begins: what the last one saw is no longer true. If it has just given up, the shard has
     /// no answer for as long as before.
     pub(super) fn opened(&mut self, now: Instant) {

@@ -13,6 +13,7 @@ use crate::{
     kinesis::ListedShard,
     position::Checkpoint,
     state::{
+        assignment::Assignment,
         context::SubscriptionContext,
         page::Page,
         shard::{counts::ShardCounts, lease_term::LeaseTerm, set_retries::SetRetries},
@@ -187,6 +188,28 @@ impl Shard {
         }
     }
 
+    /// The assignment of this generation. It takes one lock and reads no clock.
+    pub(crate) fn assignment(&self, generation: u64) -> Assignment {
+        self.with_lifecycle(self.write(|inner| inner.assignment(generation)))
+    }
+
+    /// Whether no work may start for now, although the generation is not revoked: the shard is paused (B4), or its
+    /// lease has expired, so that another instance may have the record (E3).
+    pub(crate) fn is_suspended(&self, generation: u64) -> bool {
+        let (now, is_paused) = (Instant::now(), self.is_paused());
+        self.write(|inner| {
+            self.notice_suspension(inner, now);
+            inner.assignment(generation) != Assignment::Revoked
+                && (is_paused || inner.term.as_ref().is_some_and(|term| !term.is_in_time(now)))
+        })
+    }
+
+    pub(super) fn with_lifecycle(&self, of_the_lease: Assignment) -> Assignment {
+        // In this order: the stop is noted before the subscription closes.
+        let is_running = self.context.lifecycle.is_running();
+        of_the_lease.within(is_running, self.context.gauges.reached_stop.load(Ordering::Acquire))
+    }
+
     /// Wakes all that wait for room.
     pub(crate) fn wake(&self) {
         self.room.notify_waiters();
@@ -232,6 +255,17 @@ impl Shard {
 }
 
 impl ShardInner {
+    /// The assignment as far as the lease decides it. A close shows here once the renewer has noticed it.
+    #[inline]
+    pub(super) fn assignment(&self, generation: u64) -> Assignment {
+        match &self.term {
+            Some(term) if generation == self.tracker.generation() && self.rewound != Some(generation) => {
+                term.assignment()
+            }
+            _ => Assignment::Revoked,
+        }
+    }
+
     /// The lease term, if this generation is the current one.
     pub(super) fn current(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
         if generation == self.tracker.generation() { self.term.as_mut() } else { None }

@@ -17,8 +17,8 @@ use crate::{
     lease::{Held, QuietMark},
     position::Checkpoint,
     state::{
+        assignment::Assignment,
         shard::{
-            assignment::Assignment,
             checkpointer::Checkpointer,
             reading_state::{Reading, TermView},
             store_op::{StoreOp, StoredProgress},

@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use crate::{
     state::{
+        assignment::Assignment,
         shard::{
-            assignment::Assignment,
             inner::{GenerationOver, Shard, ShardInner},
             lease_term::LeaseTerm,
         },

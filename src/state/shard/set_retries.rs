@@ -125,7 +125,7 @@ mod tests {
         let (mut retries, settings, start) = (SetRetries::default(), Settings::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         for (second, epoch, from, commit, pause, lasts) in table {
-            let set = FailedSet { epoch, from: Some(from.into()), reason: Reason::GivenBack };
+            let set = FailedSet { epoch, from: Some(from.into()), reason: Reason::Nacked };
             assert_eq!(retries.failed(set, commit.map(at), &settings, at(second)).is_some(), lasts, "at {second}");
             assert_eq!([retries.take_retry_at(), retries.take_retry_at()], [Some(at(second + pause)), None]);
             let (same, other) = (SequenceNumber::from(from), SequenceNumber::from("z"));

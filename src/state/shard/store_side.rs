@@ -241,8 +241,8 @@ impl Shard {
     pub(crate) fn report_unsettled(&self, report: &mut CloseReport) {
         self.write(|inner| {
             let tracker = &inner.tracker;
-            let unsettled = |is_returned, deliveries| {
-                let oldest = tracker.oldest_returned(is_returned)?.clone();
+            let unsettled = |is_nacked, deliveries| {
+                let oldest = tracker.oldest_nacked(is_nacked)?.clone();
                 Some(OpenShard { shard: self.id.clone(), deliveries, oldest })
             };
             report.open.extend(unsettled(false, tracker.held()));

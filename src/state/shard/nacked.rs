@@ -1,0 +1,135 @@
+//! A record from its nack to its redelivery or its end. [`decide`] says what becomes of it, and this carries that out.
+//!
+//! **A spent or rejected record without a dead-letter stream is reported like an aggregated one.** It counts as settled
+//! once the stream has yielded its error. Each spent record yields an error that carries it, and no newer error
+//! replaces it.
+
+use tokio::time::{Duration, Instant};
+
+use crate::state::{
+    assignment::Assignment,
+    events::{Nacked, Redelivery},
+    nack::{Disposition, Nack, decide},
+    shard::{
+        consumer_side::Permit,
+        inner::{Shard, ShardInner},
+    },
+    stage::Stage,
+    tracker::Ticket,
+};
+
+/// Who takes a nacked record out of its queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    /// It is redelivered, unless its shard is paused.
+    User,
+    /// The stream gives it up.
+    Stream,
+    /// With `resume_from`, it also writes while the shard drains.
+    DeadLetterWriter,
+}
+
+impl Shard {
+    /// Takes an unsettled record back, and queues it for what becomes of it.
+    pub(crate) fn nack(&self, record: Nacked, nack: Nack) -> Disposition {
+        let (ticket, is_resumed) = (record.ticket, self.context.settings.sink_decides());
+        let disposition = self.write_and_wake(|inner| {
+            let disposition = self.decide_with(inner, ticket, nack, record.attempts);
+            if disposition.is_retry() {
+                inner.tracker.set_back(ticket, Stage::DELIVERED, false);
+            }
+            // A held record keeps the lease until the drain time ends, so that its dead letter can be written.
+            if disposition != Disposition::DeadLetter || !is_resumed {
+                inner.tracker.nack(ticket);
+            }
+            inner.counts.nacked(nack, disposition);
+            disposition
+        });
+        self.enqueue(record, disposition);
+        disposition
+    }
+
+    /// What [`nack`](Self::nack) would do now.
+    pub(crate) fn disposition(&self, ticket: Ticket, nack: Nack, attempts: u32) -> Disposition {
+        self.write(|inner| self.decide_with(inner, ticket, nack, attempts))
+    }
+
+    fn decide_with(&self, inner: &ShardInner, ticket: Ticket, nack: Nack, attempts: u32) -> Disposition {
+        let assignment = match self.with_lifecycle(inner.assignment(ticket.generation())) {
+            _ if !inner.tracker.is_open(ticket) => Assignment::Revoked,
+            // A rewound shard keeps its lease for a moment, and its sink may have passed the record.
+            assignment => assignment.min(Assignment::Draining),
+        };
+        decide(nack, attempts, assignment, &self.context.settings)
+    }
+
+    /// The second step of a nack. It may wake tasks, so it runs outside of the lock.
+    pub(crate) fn enqueue(&self, record: Nacked, disposition: Disposition) {
+        let (context, generation) = (&self.context, record.ticket.generation());
+        match disposition {
+            Disposition::Redeliver(pause) => context.events.due(Redelivery::Again(record), Instant::now() + pause),
+            Disposition::DeadLetter => context.dead_letter_queue.push(record),
+            Disposition::Error => context.events.due(Redelivery::Spent(record), Instant::now()),
+            Disposition::Skip => return self.settle_spent(record.ticket, record.settlement),
+            Disposition::NextOwner { is_given_up: true } => return self.log_lost(1),
+            Disposition::NextOwner { is_given_up: false } | Disposition::Stale => return,
+        }
+        // The generation may have ended, and its queued records been dropped, just before.
+        if !self.write(|inner| inner.assignment(generation).redelivers()) {
+            self.drop_waiting();
+        }
+    }
+
+    /// Takes a nacked record out of its queue. The bounds do not hold it back: it counts as an open record already.
+    pub(crate) fn dequeue(&self, ticket: Ticket, by: Recipient, now: Instant) -> Permit {
+        let is_paused = by == Recipient::User && self.is_paused() && self.context.lifecycle.is_running();
+        let outlasts_delivery = by == Recipient::DeadLetterWriter && self.context.settings.sink_decides();
+        self.write(|inner| {
+            self.notice_suspension(inner, now);
+            let may_have_it = outlasts_delivery || inner.assignment(ticket.generation()).redelivers();
+            let Some(term) = inner.term.as_ref().filter(|_| may_have_it) else { return Permit::Stale };
+            if is_paused || !term.is_in_time(now) {
+                return Permit::NotNow;
+            }
+            if !inner.tracker.redeliver(ticket) {
+                return Permit::Stale;
+            }
+            inner.counts.redeliveries += u64::from(by == Recipient::User);
+            Permit::Granted(ticket, term.held.epoch)
+        })
+    }
+
+    /// Postpones a redelivery while the shard is paused or its lease is in doubt.
+    pub(crate) fn keep_for_later(&self, redelivery: Redelivery, now: Instant) {
+        self.context.events.due(redelivery, now + Duration::from_secs(1));
+    }
+
+    /// Drops the queued records of generations that are over: they will be neither redelivered nor dead letters. If the
+    /// sink decides where the next holder begins, dead letters are written for as long as the lease is held.
+    pub(super) fn drop_waiting(&self) {
+        let (over, over_for_letters, is_over) = self.write(|inner| {
+            let generation = inner.tracker.generation();
+            let before = generation.saturating_sub(1);
+            let over = if inner.assignment(generation).redelivers() { before } else { generation };
+            let keeps_letters = self.context.settings.sink_decides() && inner.term.is_some();
+            (over, if keeps_letters { before } else { over }, inner.term.is_none())
+        });
+        let unwritten = self.context.dead_letter_queue.forget(&self.id, over_for_letters);
+        if unwritten > 0 && is_over {
+            self.log_lost(unwritten);
+        }
+        self.context.events.forget(&self.id, over);
+    }
+
+    /// Says that records were given up, and that nobody has them: with `resume_from`, the next holder begins behind the
+    /// position of the sink.
+    pub(crate) fn log_lost(&self, records: usize) {
+        if self.context.settings.sink_decides() {
+            tracing::error!(
+                stream = %self.context.stream, shard = %self.id, records,
+                "records that were given up may be lost: the shard left before their dead letters were written, and the \
+                 sink may have passed them"
+            );
+        }
+    }
+}
