@@ -1,12 +1,13 @@
-//! Adapters between a stream of deliveries and the user's sink. They run only while they are polled.
+//! Adapters between a stream of deliveries and the user's sink. They run only while they are polled, and know the engine
+//! only through [`holder`](crate::delivery::holder), which has the rules for a new one.
 //!
 //! 1. [`batches`]: many records at a time, over [`batch_builder`] and [`batch`] (what the user gets).
 //! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`halving_pace`] and
 //!    [`part_retries`].
-//! 3. [`buffer_by`]: parallel work in the order of each key, over [`key_queues`] (pure) and [`frontiers`].
+//! 3. [`buffer_by`]: parallel work in the order of each key, over [`key_queues`] and [`frontiers`].
 //! 4. [`split`]: one delivery into many or none. [`fold`]: many into one value, over [`shard_folds`].
-//! 5. [`resequencer`]: whole records in the order of their shard, over [`lane`] and [`gap_watch`]. It is part of
-//!    `batches` and `buffer_by`, and a stream in [`resequence`]. [`sink_wait`]: what a position waits for besides.
+//! 5. [`resequencer`]: whole records in the order of their shard, over [`lane`]. It is part of `batches` and
+//!    `buffer_by`, and a stream in [`resequence`].
 //! 6. [`delivery_stream_ext`]: these adapters on every stream of deliveries.
 //! 7. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
 
@@ -20,7 +21,6 @@ pub(crate) mod chunks;
 pub(crate) mod delivery_stream_ext;
 pub(crate) mod fold;
 mod frontiers;
-mod gap_watch;
 mod halving_pace;
 mod key_queues;
 mod lane;
@@ -30,5 +30,4 @@ pub(crate) mod process;
 pub(crate) mod resequence;
 mod resequencer;
 pub(crate) mod shard_folds;
-mod sink_wait;
 pub(crate) mod split;

@@ -8,6 +8,7 @@
 //!
 //! - `record`: [`Delivery`], the record with its payload,
 //! - `acker`: [`Acker`], which settles one record, or one part of it,
+//! - [`holder`]: the interface for adapters, over `buffered`, `shard_handle`, `gap_watch` and `sink_wait`,
 //! - `split_record`: what the parts share: their verdicts (`part_verdicts`), and where they are (`part_stages`),
 //! - `ack_set`: [`AckSet`], many ackers without their records,
 //! - `positions`: what a sink may store with some deliveries,
@@ -20,7 +21,10 @@
 
 mod ack_set;
 mod acker;
+mod buffered;
 mod commit_all;
+mod gap_watch;
+pub(crate) mod holder;
 #[cfg(feature = "json")]
 mod json;
 pub(crate) mod lease_handle;
@@ -28,6 +32,8 @@ mod part_stages;
 mod part_verdicts;
 mod positions;
 mod record;
+mod shard_handle;
+mod sink_wait;
 mod split_record;
 
 pub use crate::delivery::{
@@ -35,9 +41,4 @@ pub use crate::delivery::{
     acker::Acker,
     commit_all::commit_all,
     record::{Delivery, TryMapError},
-};
-pub(crate) use crate::delivery::{
-    acker::{RetryPlace, StageArrival},
-    commit_all::ack_all,
-    positions::{awaited, sink_positions},
 };

@@ -15,7 +15,6 @@
 //! - [`siblings`]: what it shares with the other subscriptions of its consumer,
 //! - [`read_health`]: whether this instance can read,
 //! - [`settlement`]: how `buffer_by_key` learns the outcome of a record,
-//! - [`pending_work`]: whether handlers are at work, so that the stream does not end before they are done,
 //! - [`service_clock`]: what time the service shows,
 //! - [`retention`]: how long the stream keeps records,
 //! - [`verdicts`]: what handlers decided, for tests of consumers,
@@ -37,7 +36,6 @@ mod open_aggregate;
 pub(crate) mod page;
 pub(crate) mod page_entry;
 pub(crate) mod pauses;
-pub(crate) mod pending_work;
 pub(crate) mod push_consumer;
 pub(crate) mod read_health;
 pub(crate) mod retention;

@@ -5,7 +5,8 @@
 //! 1. [`descriptor`]: `KinesisStream`, which stream to read and how; [`start`] turns it into a running subscription.
 //! 2. [`stream`]: [`Subscription`], the merge of all shards and the delivery of their records. [`tolerant`] hides the
 //!    errors that the library handles, and [`last_verdicts`] ends a bounded read.
-//! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes on a signal.
+//! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes on a signal, and
+//!    [`read_control`] is the handle of `batches`.
 //!
 //! Nothing here runs while the user does not poll: the tasks of a subscription live in `coordination`, `reading` and
 //! `dead_letters`.
@@ -15,6 +16,7 @@ mod close_on;
 pub(crate) mod descriptor;
 mod last_verdicts;
 pub(crate) mod pause;
+pub(crate) mod read_control;
 pub(crate) mod seek;
 pub(crate) mod start;
 pub(crate) mod stats_handle;

@@ -16,9 +16,11 @@ use bytes::Bytes;
 
 use crate::{
     config::position_sink::PositionSink,
-    delivery::{Delivery, TryMapError, ack_all, commit_all, sink_positions},
+    delivery::{
+        Delivery, TryMapError, commit_all,
+        holder::{Assignment, Notice, Stage, ack_all, sink_positions},
+    },
     error::KinesisError,
-    state::{assignment::Assignment, stage::Stage},
     types::{commit::Commit, sink_position::SinkPosition},
 };
 
@@ -84,13 +86,13 @@ impl Batch {
 }
 
 impl<T> Batch<T> {
-    fn of(deliveries: Vec<Delivery<T>>) -> Self {
+    pub(super) fn of(deliveries: Vec<Delivery<T>>) -> Self {
         Self { deliveries, lacks_position: false.into(), was_read: false.into() }
     }
 
     /// For a batch of one generation of one shard. An empty one counts as revoked.
     pub(super) fn assignment(&self) -> Assignment {
-        self.deliveries.first().map_or(Assignment::Revoked, Delivery::assignment)
+        self.deliveries.first().map_or(Assignment::Revoked, |first| first.handle().assignment())
     }
 
     /// Checks a batch that is about to be acknowledged (Z4). If the user found no position and never looked at the
@@ -99,9 +101,9 @@ impl<T> Batch<T> {
         let Some(first) = self.deliveries.first().filter(|_| self.lacks_position.load(Relaxed)) else {
             return Ok(self);
         };
-        let (shard, context) = (first.shard(), &first.shard_state().context);
+        let (shard, handle) = (first.shard(), first.handle());
         if self.was_read.load(Relaxed) {
-            context.warn_of_no_position(shard);
+            handle.report(Notice::NoPosition);
             return Ok(self);
         }
         let problem = format!(
@@ -109,9 +111,7 @@ impl<T> Batch<T> {
              even then, or get exact positions from `process(..).in_order()` with one key for each record"
         );
         let error = KinesisError::invalid("sink", problem);
-        if context.lifecycle.is_running() {
-            context.fail(error.clone());
-        }
+        handle.fail(error.clone());
         self.into_iter().for_each(Delivery::nack_unseen);
         Err(error)
     }
@@ -158,8 +158,8 @@ impl<T> Batch<T> {
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let found = sink_positions(&self.deliveries).into_iter().filter_map(|(last, position)| {
             if position.is_none()
-                && last.shard_state().context.settings.position_sink == PositionSink::User
-                && last.assignment() != Assignment::Revoked
+                && last.handle().settings().position_sink == PositionSink::User
+                && last.handle().assignment() != Assignment::Revoked
             {
                 self.lacks_position.store(true, Relaxed);
             }
@@ -191,17 +191,17 @@ impl<T> Batch<T> {
     /// Whether the sink has stored a position beyond a record that it did not write. That ends the subscription.
     fn skips_failed(&self, stored: Option<&SinkPosition>) -> bool {
         let Some(first) = self.deliveries.first().filter(|first| first.stage() == Stage::SINK) else { return false };
-        let shard = first.shard_state();
-        let is_skipped = shard.take_failed_in_sink(first.record_key().ticket)
-            && stored.is_some_and(|stored| stored.covers(&first.own_position()));
-        if is_skipped && shard.context.lifecycle.is_running() {
+        let shard = first.handle();
+        let is_skipped =
+            shard.take_failed_in_sink() && stored.is_some_and(|stored| stored.covers(&first.own_position()));
+        if is_skipped {
             let problem = format!(
                 "the handler failed record {} of shard {}, but stored a position beyond it; fail the whole batch with \
                  `BatchFailures::all`, or store the position of the last record before the failed one",
                 first.sequence_number(),
-                shard.id
+                shard.id()
             );
-            shard.context.fail(KinesisError::invalid("sink", problem));
+            shard.fail(KinesisError::invalid("sink", problem));
         }
         is_skipped
     }

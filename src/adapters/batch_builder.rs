@@ -20,9 +20,10 @@ use super::{
     measure::{KeyHash, Measure},
 };
 use crate::{
-    budget::CountedBytes,
-    delivery::Delivery,
-    state::{assignment::Assignment, pending_work::PendingWork, shard::Backpressure, stage::Stage},
+    delivery::{
+        Delivery,
+        holder::{Assignment, Buffered, Notice, ShardHandle, Stage},
+    },
     util::flush::FlushRequests,
 };
 
@@ -45,33 +46,32 @@ pub(super) enum Grouping {
 #[derive(Debug)]
 struct WaitingBatch<T> {
     since: Instant,
-    batch: Batch<T>,
+    /// A bounded read stays open until its last records are in a batch that was yielded.
+    buffered: Buffered<Vec<Delivery<T>>>,
     key: Option<KeyHash>,
     weight: usize,
-    /// One for each run of records of a shard.
-    bytes: Vec<CountedBytes>,
     /// It takes no more records.
     is_closed: bool,
-    backpressure: Option<Backpressure>,
-    /// A stream that ends by itself waits until its last records are in a batch that was yielded.
-    work: Option<PendingWork>,
 }
 
 impl<T> WaitingBatch<T> {
     fn first(&self) -> &Delivery<T> {
-        &self.batch.deliveries[0]
+        &self.buffered.records[0]
     }
 
-    fn push(&mut self, delivery: Delivery<T>) {
-        match self.batch.deliveries.last().zip(self.bytes.last_mut()) {
-            Some((last, bytes)) if last.shares_shard(&delivery) => bytes.add(delivery.bytes()),
-            _ => self.bytes.push(delivery.shard_state().returned_bytes.count_bytes(delivery.bytes())),
-        }
-        self.batch.deliveries.push(delivery);
+    fn len(&self) -> usize {
+        self.buffered.records.len()
+    }
+
+    /// One for each run of records of a shard.
+    fn shards(&self) -> impl Iterator<Item = &ShardHandle> {
+        let runs = self.buffered.records.chunk_by(|one, next| one.handle().shares_shard(next.handle()));
+        runs.map(|run| run[0].handle())
     }
 
     fn close(&mut self) {
-        (self.is_closed, self.backpressure) = (true, Some(Backpressure::on(self.first().shard_state())));
+        self.is_closed = true;
+        self.buffered.hold.apply_backpressure(self.buffered.records[0].handle());
     }
 
     fn is_due(&self, max_wait: Duration, now: Instant) -> bool {
@@ -79,16 +79,13 @@ impl<T> WaitingBatch<T> {
     }
 
     fn is_flushed(&self, flush: FlushRequests) -> bool {
-        let mut shards = self.batch.deliveries.chunk_by(Delivery::shares_shard);
-        flush.any() && shards.any(|run| flush.includes(&run[0].shard_state().context.gauges.flush_request))
+        flush.any() && self.shards().any(|shard| shard.asks_to_flush(flush))
     }
 
     /// Whether a bound, a hand-over, the end of a shard or the end of the stream waits for its records.
     fn is_awaited(&self, max_wait: Duration) -> bool {
-        let mut shards = self.batch.deliveries.chunk_by(Delivery::shares_shard);
-        self.bytes.iter().any(CountedBytes::is_full)
-            || self.work.as_ref().is_some_and(PendingWork::delays_the_end)
-            || max_wait > LONG_WAIT && shards.any(|run| run[0].assignment() != Assignment::Active)
+        self.buffered.hold.is_awaited()
+            || max_wait > LONG_WAIT && self.shards().any(|shard| shard.assignment() != Assignment::Active)
     }
 }
 
@@ -130,13 +127,12 @@ impl<T> BatchBuilder<T> {
     pub(super) fn add(&mut self, delivery: Delivery<T>) -> bool {
         // Most records follow one of their page, and nothing is measured.
         if !self.calls_the_user()
-            && let Some(waiting) = self.waiting.get_mut(self.last).filter(|waiting| waiting.batch.len() + 1 < self.size)
-            && let (Some(last), Some(bytes)) = (waiting.batch.deliveries.last(), waiting.bytes.last_mut())
+            && let Some(waiting) = self.waiting.get_mut(self.last).filter(|waiting| waiting.len() + 1 < self.size)
+            && let Some(last) = waiting.buffered.records.last()
             && !waiting.is_closed
-            && last.shares_generation(&delivery)
+            && last.handle().shares_generation(delivery.handle())
         {
-            bytes.add(delivery.bytes());
-            waiting.batch.deliveries.push(delivery);
+            waiting.buffered.push(delivery);
             return false;
         }
         self.add_measured(delivery)
@@ -148,7 +144,7 @@ impl<T> BatchBuilder<T> {
             delivery.regroup();
         }
         let displaces = self.make_place(&delivery, key, 1, weight);
-        self.waiting[self.last].push(delivery);
+        self.waiting[self.last].buffered.push(delivery);
         self.weigh_in(weight) || displaces
     }
 
@@ -173,7 +169,7 @@ impl<T> BatchBuilder<T> {
             group.iter_mut().filter(|_| is_cut).for_each(Delivery::regroup);
             closes |= self.make_place(&group[0], key, group.len(), weight);
             for part in group {
-                self.waiting[self.last].push(part);
+                self.waiting[self.last].buffered.push(part);
             }
             closes |= self.weigh_in(weight);
         }
@@ -193,9 +189,9 @@ impl<T> BatchBuilder<T> {
     fn make_place(&mut self, first: &Delivery<T>, key: Option<KeyHash>, len: usize, weight: usize) -> bool {
         let fits = |waiting: &WaitingBatch<T>| {
             waiting.key == key
-                && waiting.batch.len() + len <= self.size
+                && waiting.len() + len <= self.size
                 && weight <= self.most_weight().saturating_sub(waiting.weight)
-                && (self.grouping == Grouping::Mixed || waiting.first().shares_generation(first))
+                && (self.grouping == Grouping::Mixed || waiting.first().handle().shares_generation(first.handle()))
         };
         match self.place(first, key) {
             Some(at) if fits(&self.waiting[at]) => {
@@ -208,24 +204,17 @@ impl<T> BatchBuilder<T> {
 
     /// Begins a batch, and closes the one that it displaces. True if there is one.
     fn begin(&mut self, first: &Delivery<T>, key: Option<KeyHash>, place: Option<usize>) -> bool {
-        if place.is_some_and(|at| self.waiting[at].key != key && self.waiting[at].batch.len() <= self.size / 10) {
+        if place.is_some_and(|at| self.waiting[at].key != key && self.waiting[at].len() <= self.size / 10) {
             self.small_groups += 1;
             if self.small_groups == SMALL_GROUPS {
-                first.shard_state().context.warn_of_small_groups();
+                first.handle().report(Notice::SmallGroups);
             }
         }
         let displaced = place.or_else(|| self.oldest_at_the_bound()).inspect(|at| self.waiting[*at].close());
         self.last = self.waiting.len();
-        self.waiting.push_back(WaitingBatch {
-            since: Instant::now(),
-            batch: Batch::default(),
-            key,
-            weight: 0,
-            bytes: Vec::new(),
-            is_closed: false,
-            backpressure: None,
-            work: first.begin_work(),
-        });
+        let mut buffered = Buffered::default();
+        buffered.hold.keep_read_open(first.handle());
+        self.waiting.push_back(WaitingBatch { since: Instant::now(), buffered, key, weight: 0, is_closed: false });
         displaced.is_some()
     }
 
@@ -234,7 +223,7 @@ impl<T> BatchBuilder<T> {
         let most = self.most_weight();
         let waiting = &mut self.waiting[self.last];
         waiting.weight = waiting.weight.saturating_add(weight);
-        if waiting.batch.len() >= self.size || waiting.weight >= most {
+        if waiting.len() >= self.size || waiting.weight >= most {
             waiting.close();
         }
         waiting.is_closed
@@ -242,8 +231,8 @@ impl<T> BatchBuilder<T> {
 
     /// Lets a shard deliver up to its bounds although it has full batches: the sink waits for something else (Z4).
     pub(super) fn lift_backpressure(&mut self, shard: usize) {
-        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.first().record_key().shard == shard) {
-            waiting.backpressure = None;
+        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.first().handle().key().shard == shard) {
+            waiting.buffered.hold.lift_backpressure();
         }
     }
 
@@ -257,7 +246,7 @@ impl<T> BatchBuilder<T> {
         let (most, _) = self.keys.as_ref()?;
         let mut open = self.waiting.iter().enumerate().filter(|(_, waiting)| !waiting.is_closed);
         let (at, oldest) = open.next().filter(|_| 1 + open.count() >= *most)?;
-        oldest.first().shard_state().context.warn_of_many_groups(*most);
+        oldest.first().handle().report(Notice::ManyGroups(*most));
         Some(at)
     }
 
@@ -277,7 +266,7 @@ impl<T> BatchBuilder<T> {
             Supply::Ended => true,
         };
         let at = self.waiting.iter().position(|waiting| is_free(waiting.first()) && goes(waiting))?;
-        self.waiting.remove(at).map(|waiting| waiting.batch)
+        self.waiting.remove(at).map(|mut waiting| Batch::of(waiting.buffered.take()))
     }
 
     /// When the first free batch is due. None if there is none, or if it waits without a limit.
@@ -290,14 +279,9 @@ impl<T> BatchBuilder<T> {
         self.waiting.len()
     }
 
-    /// Gives back the batches whose first record `which` chooses: no handler has seen them.
-    pub(super) fn give_back(&mut self, which: impl Fn(&Delivery<T>) -> bool) {
-        self.waiting.retain_mut(|waiting| {
-            if which(waiting.first()) {
-                waiting.batch.deliveries.drain(..).for_each(Delivery::nack_unseen);
-            }
-            !waiting.batch.is_empty()
-        });
+    /// Nacks the batches whose shard `which` chooses: no handler has seen them.
+    pub(super) fn nack(&mut self, which: impl Fn(&ShardHandle) -> bool) {
+        self.waiting.retain(|waiting| !which(waiting.first().handle()));
     }
 
     /// The index of the batch for this record. Records come in runs of one shard, so it tries the last one first.
@@ -305,7 +289,7 @@ impl<T> BatchBuilder<T> {
         let takes = |waiting: &WaitingBatch<T>| {
             !waiting.is_closed
                 && (waiting.key == key || delivery.stage() == Stage::SINK)
-                && (self.grouping == Grouping::Mixed || waiting.first().shares_shard(delivery))
+                && (self.grouping == Grouping::Mixed || waiting.first().handle().shares_shard(delivery.handle()))
         };
         let last = Some(self.last).filter(|last| self.waiting.get(*last).is_some_and(takes));
         last.or_else(|| self.waiting.iter().position(takes))

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
-use crate::{config::redelivery::Reason, state::nack::Nack};
+use crate::{config::redelivery::Reason, delivery::holder::Nack};
 
 /// The records of a batch that a handler could not process: the answer of the handler of
 /// [`Batches::process`](crate::Batches::process). It names records by their index in the batch; all others are done.

@@ -1,7 +1,7 @@
 //! A batch that is processed part by part, and the settling of each part.
 //!
-//! **In order, a record that failed stays here for its next attempt.** Giving it back would let later records pass it.
-//! It goes back only once this instance cannot redeliver it, and then blocks what is behind it.
+//! **In order, a record that failed stays here for its next attempt.** A nack would let later records pass it.
+//! It is nacked only once this instance cannot redeliver it, and then blocks what is behind it.
 //!
 //! **A sink that stores positions gets a part only once all before it is settled** (Z4), and a part has whole records.
 
@@ -12,16 +12,12 @@ use tokio::time::Instant;
 use super::{
     batch::Batch,
     batch_failures::{AfterCall, BatchFailures, RecordEnd, after_call},
-    gap_watch::next_look,
-    sink_wait::{self, StopWait},
 };
-use crate::{
-    delivery::{Delivery, RetryPlace, ack_all, awaited},
-    state::{
-        assignment::Assignment,
-        pending_work::PendingWork,
-        settlement::RecordKey,
-        stage::{SinkId, Stage},
+use crate::delivery::{
+    Delivery,
+    holder::{
+        Assignment, Buffered, Hold, Notice, RecordKey, RetryPlace, SinkId, Stage, StopWait, ack_all, awaited,
+        next_look, sink_waits,
     },
 };
 
@@ -36,7 +32,7 @@ const LATE_CLONE_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a part looks whether its lease is held again, or its shard resumed.
 const LEASE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The parts of a batch that are not settled yet. Dropping it gives them back.
+/// The parts of a batch that are not settled yet. Dropping it nacks them.
 pub(super) struct BatchParts<T> {
     /// The part that the handler has.
     called: Arc<Batch<T>>,
@@ -45,13 +41,13 @@ pub(super) struct BatchParts<T> {
     /// The records that failed, and the pause before their next attempt, until that was begun.
     retry: Option<(Batch<T>, Option<Duration>)>,
     /// The next one is the last.
-    rest: Vec<Batch<T>>,
+    rest: Vec<Buffered<Batch<T>>>,
     /// Set with `in_order`.
     sink: Option<SinkId>,
     is_halved: bool,
     /// Since when the next part waits for records that are held elsewhere.
     waits: Option<(Instant, StopWait)>,
-    _work: Option<PendingWork>,
+    _work: Option<Hold>,
 }
 
 /// What comes next for a batch.
@@ -64,19 +60,19 @@ pub(super) enum NextStep<T> {
     Await(Instant),
     /// All parts are settled, or settling them has no effect any more.
     Done,
-    /// This record was given back, and nothing behind it may start.
+    /// This record was nacked, and nothing behind it may start.
     Blocked(RecordKey),
 }
 
 impl<T> BatchParts<T> {
     /// The whole batch is one part.
     pub(super) fn new(batch: Batch<T>, sink: Option<SinkId>) -> Self {
-        let work = batch.deliveries.first().and_then(Delivery::begin_work);
+        let work = batch.deliveries.first().map(|first| Hold::of_work(first.handle()));
         Self {
             called: Arc::default(),
             answered: None,
             retry: None,
-            rest: vec![batch],
+            rest: vec![Buffered::new(batch)],
             sink,
             is_halved: false,
             waits: None,
@@ -84,7 +80,7 @@ impl<T> BatchParts<T> {
         }
     }
 
-    /// Call it once [`take_back`](Self::take_back) has the last part.
+    /// Call it once [`settle_call`](Self::settle_call) has the last part.
     pub(super) fn next(&mut self) -> NextStep<T> {
         if self.must_wait() {
             return NextStep::Pause(LEASE_INTERVAL);
@@ -105,17 +101,16 @@ impl<T> BatchParts<T> {
                 again
             }
             None => match self.rest.pop() {
-                Some(part) => part,
+                Some(mut part) => part.take(),
                 None => return NextStep::Done,
             },
         };
         if !part.assignment().starts_work() {
-            put_back(part);
-            self.rest.drain(..).for_each(put_back);
+            self.nack_rest(part);
             return NextStep::Done;
         }
         if let Some(until) = self.awaits(&part) {
-            self.rest.push(part);
+            self.rest.push(Buffered::new(part));
             return NextStep::Await(until);
         }
         self.called = Arc::new(part);
@@ -128,8 +123,8 @@ impl<T> BatchParts<T> {
         let sink = self.sink.filter(|_| is_for_position(part))?;
         let (obstacle, now) = (awaited(&part.deliveries)?, Instant::now());
         let (since, stop) = self.waits.insert(waits.unwrap_or((now, StopWait::default())));
-        let shard = part.deliveries.first()?.shard_state();
-        sink_wait::note(shard, sink);
+        let shard = part.deliveries.first()?.handle();
+        sink_waits(shard, sink);
         stop.look_before_call(shard, &obstacle, now);
         Some(next_look(*since, now))
     }
@@ -141,28 +136,28 @@ impl<T> BatchParts<T> {
     }
 
     /// Whether no other call follows, because its shard is leaving.
-    pub(super) fn is_recalled(&self) -> bool {
+    pub(super) fn is_leaving(&self) -> bool {
         match (&self.answered, &self.retry) {
             (Some(_), _) => false,
             (None, Some((failed, _))) => !failed.assignment().redelivers(),
-            (None, None) => self.next_record().is_some_and(|next| !next.assignment().starts_work()),
+            (None, None) => self.next_record().is_some_and(|next| !next.handle().assignment().starts_work()),
         }
     }
 
     /// Whether its next call searches for a poison record, although the sink may be down.
     pub(super) fn is_searching(&self) -> bool {
-        let is_unknown = |first: &Delivery<T>| !first.is_suspect() && first.assignment().starts_work();
+        let is_unknown = |first: &Delivery<T>| !first.is_suspect() && first.handle().assignment().starts_work();
         self.is_halved && self.retry.is_none() && self.next_record().is_some_and(is_unknown)
     }
 
     fn next_record(&self) -> Option<&Delivery<T>> {
-        self.rest.last()?.deliveries.first()
+        self.rest.last()?.records.deliveries.first()
     }
 
     /// The handler has finished with the part that it has. Returns whether a record is done.
     pub(super) fn called(&mut self, answer: Result<BatchFailures, impl Display>) -> bool {
         let (deliveries, is_whole) = (&self.called.deliveries, is_for_position(&self.called));
-        let may_cut = |at: usize| !is_whole || deliveries[at - 1].record_key() != deliveries[at].record_key();
+        let may_cut = |at: usize| !is_whole || deliveries[at - 1].handle().key() != deliveries[at].handle().key();
         let then = after_call(deliveries.len(), answer, may_cut);
         self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
     }
@@ -171,7 +166,7 @@ impl<T> BatchParts<T> {
     /// again. The records of a part that the handler keeps are settled by their drop.
     ///
     /// In order, a part that failed is awaited for as long as somebody has it: what is behind it may not start.
-    pub(super) fn take_back(&mut self) -> Option<Duration> {
+    pub(super) fn settle_call(&mut self) -> Option<Duration> {
         let (then, until) = self.answered.take()?;
         let mut part = match Arc::try_unwrap(mem::take(&mut self.called)) {
             Ok(part) => part,
@@ -183,7 +178,7 @@ impl<T> BatchParts<T> {
                     return Some(if is_soon { CLONE_INTERVAL } else { LATE_CLONE_INTERVAL });
                 }
                 if let Some(last) = shared.deliveries.last().filter(|_| is_for_position(&shared)) {
-                    last.shard_state().kept_by_sink(last.record_key().ticket);
+                    last.handle().report(Notice::KeptBySink);
                 }
                 return None;
             }
@@ -192,11 +187,11 @@ impl<T> BatchParts<T> {
             AfterCall::Settle(ends) => self.settle(part, ends),
             AfterCall::Halve(first) => {
                 if let Some(record) = part.deliveries.first() {
-                    record.count_halving();
+                    record.handle().report(Notice::BatchHalved);
                 }
                 let second = part.split_off(first);
                 self.is_halved = true;
-                self.rest.extend([second, part]);
+                self.rest.extend([second, part].map(Buffered::new));
             }
         }
         None
@@ -208,10 +203,10 @@ impl<T> BatchParts<T> {
             Some((_, Some(_))) => None,
             // What this instance will not try again is given up at once.
             Some((failed, None)) => Some(failed).filter(|failed| failed.assignment().redelivers()),
-            None => self.rest.last(),
+            None => self.rest.last().map(|part| &part.records),
         };
         next.and_then(|part| part.deliveries.first())
-            .is_some_and(|first| first.is_suspended() && first.assignment().starts_work())
+            .is_some_and(|first| first.handle().is_suspended() && first.handle().assignment().starts_work())
     }
 
     /// Settles a part. There is an end for each record.
@@ -237,21 +232,26 @@ impl<T> BatchParts<T> {
         }
         // After the failures, so that these do not count towards an outage.
         if let Some(part) = done.iter().find(|done| done.is_part() && (is_struggling || done.is_redelivery())) {
-            part.shard_state().context.sink_succeeded();
+            part.handle().report(Notice::PartWritten);
         }
         if let Some(last) = failed.deliveries.last().filter(|_| !done.is_empty() && is_for_position(&failed)) {
-            last.shard_state().failed_in_sink(last.record_key().ticket);
+            last.handle().report(Notice::FailedInSink);
         }
         ack_all(done);
         self.retry = (!failed.is_empty()).then_some((failed, Some(pause)));
     }
 
-    /// Gives back records that failed, and everything behind them.
+    /// Nacks records that failed, and everything behind them.
     fn give_up(&mut self, failed: Batch<T>) -> NextStep<T> {
-        let first = failed.deliveries.first().map(Delivery::record_key);
-        put_back(failed);
-        self.rest.drain(..).for_each(put_back);
+        let first = failed.deliveries.first().map(|first| first.handle().key());
+        self.nack_rest(failed);
         first.map_or(NextStep::Done, NextStep::Blocked)
+    }
+
+    /// Nacks a part that gets no other call, and everything behind it.
+    fn nack_rest(&mut self, part: Batch<T>) {
+        drop(Buffered::new(part));
+        self.rest.clear();
     }
 }
 
@@ -259,22 +259,17 @@ impl<T> Drop for BatchParts<T> {
     /// The handler may not have finished with the part that it has. A mere drop would acknowledge it under
     /// `ack_on_drop`.
     fn drop(&mut self) {
-        self.take_back();
+        self.settle_call();
         if let Some((failed, _)) = self.retry.take() {
             failed.nack();
         }
-        self.rest.drain(..).for_each(put_back);
+        self.rest.clear();
         if let Ok(part) = Arc::try_unwrap(mem::take(&mut self.called))
             && !thread::panicking()
         {
             part.nack();
         }
     }
-}
-
-/// Gives back a batch that no handler received, whatever dropping it would mean.
-pub(super) fn put_back<T>(batch: Batch<T>) {
-    batch.into_iter().for_each(Delivery::nack_unseen);
 }
 
 /// Whether the sink stores the position of this part.
@@ -288,6 +283,6 @@ pub(super) fn tried_again<T>(failed: Batch<T>, drops_failed: bool) -> Batch<T> {
     let now = Instant::now();
     let (void, failed): (Batch<T>, Batch<T>) =
         failed.into_iter().partition(|part| drops_failed && part.has_failed_sibling());
-    put_back(void);
+    drop(Buffered::new(void));
     failed.into_iter().filter_map(|delivery| delivery.redeliver_in_place(now)).collect()
 }

@@ -17,7 +17,6 @@ use std::{
     fmt,
     hash::Hash,
     pin::Pin,
-    sync::{Arc, atomic::Ordering},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -34,10 +33,12 @@ use super::{
 };
 use crate::{
     config::limits::{RECORDS_OF_A_READ, within},
-    delivery::Delivery,
+    delivery::{
+        Delivery,
+        holder::{Notice, Stage},
+    },
     error::KinesisError,
-    state::{context::SubscriptionContext, stage::Stage},
-    subscription::{Subscription, Tolerant},
+    subscription::{Subscription, Tolerant, read_control::ReadControl},
     util::{flush::FlushRequests, timer::Timer},
 };
 
@@ -98,7 +99,7 @@ impl<S, T, E> PinnedDrop for Batches<S, T, E> {
     // No handler saw the records of an unfinished batch, so even `ack_on_drop` does not acknowledge them.
     fn drop(self: Pin<&mut Self>) {
         let filling = self.project().filling;
-        filling.builder.give_back(|_| true);
+        filling.builder.nack(|_| true);
         filling.resequencer.clear();
     }
 }
@@ -111,28 +112,27 @@ struct Filling<T, E> {
     error: Option<E>,
     ended: bool,
     timer: Timer,
-    /// The subscription whose reads these batches set. None behind other combinators.
-    context: Option<Arc<SubscriptionContext>>,
+    /// None behind other combinators.
+    reads: Option<ReadControl>,
 }
 
 impl<T, E> Filling<T, E> {
     /// Looks at a record that has passed the resequencer, or at its first part.
     #[inline]
     fn check(&self, first: &Delivery<T>) {
-        if self.context.is_none() {
-            first.check_batch_size(self.builder.size);
+        if self.reads.is_none() && first.handle().settings().max_in_flight / 2 < self.builder.size {
+            first.handle().report(Notice::SmallBound(self.builder.size));
         }
-        // A handler has kept it and given it back. Later batches wait for it, so it can have no place before them.
+        // A handler has kept it and nacked it. Later batches wait for it, so it can have no place before them.
         if first.stage() == Stage::SINK && first.repeats() {
-            first.shard_state().context.warn_of_repeated_parts(first.shard());
-            first.shard_state().rewind(first.record_key().ticket.generation(), None);
+            first.handle().rewind();
         }
     }
 
     /// Tells the subscription whether the next poll follows the last one at once, so that it need not read the clock.
     fn set_filling(&self, is_filling: bool) {
-        if let Some(context) = &self.context {
-            context.gauges.is_filling_batch.store(is_filling, Ordering::Relaxed);
+        if let Some(reads) = &self.reads {
+            reads.set_filling(is_filling);
         }
     }
 }
@@ -145,24 +145,19 @@ impl<S, T, E> Batches<S, T, E> {
     }
 
     /// Batches of a subscription, which set its reads.
-    fn of_subscription(
-        source: S,
-        context: Arc<SubscriptionContext>,
-        size: usize,
-        grouping: Grouping,
-    ) -> Result<Self, KinesisError> {
+    fn of_subscription(source: S, reads: ReadControl, size: usize, grouping: Grouping) -> Result<Self, KinesisError> {
         check(size)?;
-        check_bound(size, context.settings.max_in_flight)?;
-        context.set_read_limit(u32::try_from(size).unwrap_or(RECORDS_OF_A_READ));
-        Ok(Self::new(source, size, grouping, Some(context)))
+        check_bound(size, reads.max_in_flight())?;
+        reads.set_limit(u32::try_from(size).unwrap_or(RECORDS_OF_A_READ));
+        Ok(Self::new(source, size, grouping, Some(reads)))
     }
 
-    fn new(source: S, size: usize, grouping: Grouping, context: Option<Arc<SubscriptionContext>>) -> Self {
+    fn new(source: S, size: usize, grouping: Grouping, reads: Option<ReadControl>) -> Self {
         let builder = BatchBuilder::new(size, MAX_WAIT, grouping);
         let resequencer = Resequencer::new(Scope::Resumed);
         Self {
             source,
-            filling: Filling { resequencer, builder, error: None, ended: false, timer: Timer::default(), context },
+            filling: Filling { resequencer, builder, error: None, ended: false, timer: Timer::default(), reads },
         }
     }
 
@@ -218,8 +213,8 @@ impl<S, T, E> Batches<S, T, E> {
     /// batch. Use this for small batches of a busy stream. Records that were read wait in their page, within
     /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes). Behind other combinators this changes nothing.
     pub fn keep_read_limit(self) -> Self {
-        if let Some(context) = &self.filling.context {
-            context.set_read_limit(context.settings.read_limit);
+        if let Some(reads) = &self.filling.reads {
+            reads.reset_limit();
         }
         self
     }
@@ -262,11 +257,11 @@ impl<S, T, E> Batches<S, T, E> {
         self.project().filling.builder.lift_backpressure(shard);
     }
 
-    /// Gives back the batches of shards that are leaving.
-    pub(super) fn give_back_recalled(self: Pin<&mut Self>) {
+    /// Nacks the batches of shards that are leaving.
+    pub(super) fn nack_leaving(self: Pin<&mut Self>) {
         let filling = self.project().filling;
-        filling.builder.give_back(|first| !first.assignment().starts_work());
-        filling.resequencer.give_back_recalled();
+        filling.builder.nack(|shard| !shard.assignment().starts_work());
+        filling.resequencer.nack_leaving();
     }
 
     /// The source, for its handles.
@@ -396,8 +391,8 @@ impl Subscription {
     }
 
     fn in_batches(self, size: usize, grouping: Grouping) -> Result<Batches, KinesisError> {
-        let context = Arc::clone(self.context());
-        Batches::of_subscription(self, context, size, grouping)
+        let reads = self.read_control();
+        Batches::of_subscription(self, reads, size, grouping)
     }
 }
 
@@ -421,8 +416,8 @@ impl<F> Tolerant<F> {
     }
 
     fn in_batches(self, size: usize, grouping: Grouping) -> Result<Batches<Self>, KinesisError> {
-        let context = Arc::clone(self.get_ref().context());
-        Batches::of_subscription(self, context, size, grouping)
+        let reads = self.get_ref().read_control();
+        Batches::of_subscription(self, reads, size, grouping)
     }
 }
 

@@ -5,13 +5,12 @@
 //! [`TrackedOutcome`]: see `state/settlement.rs`.
 //!
 //! **A split record is redelivered only once all its parts are settled.** So the waiting parts of a record that has
-//! failed are given back at once, and each leaves a placeholder that keeps the order of its key.
+//! failed are nacked at once, and each leaves a placeholder that keeps the order of its key.
 
 use std::{
     collections::{HashMap, VecDeque},
     fmt,
     hash::{BuildHasher, RandomState},
-    mem,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -29,13 +28,9 @@ use super::{
     measure::{KeyHash, Measure},
     resequencer::{Resequencer, Scope},
 };
-use crate::{
-    budget::CountedBytes,
-    delivery::Delivery,
-    state::{
-        pending_work::PendingWork,
-        settlement::{Outcome, OutcomeWatch, TrackedOutcome},
-    },
+use crate::delivery::{
+    Delivery,
+    holder::{Buffered, Hold, Outcome, OutcomeWatch, TrackedOutcome},
 };
 
 /// How many deliveries may wait behind others by default: a page of the default `read_limit`, so that the other keys of
@@ -69,27 +64,28 @@ pub struct BufferBy<S, T, F, Fut> {
 impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
     fn drop(self: Pin<&mut Self>) {
         let work = self.project().work;
-        give_back(work.admitted.drain(..).map(|(_, queued)| queued).chain(work.queues.clear()));
+        work.admitted.clear();
+        work.queues.clear().for_each(drop);
         work.resequencer.clear();
     }
 }
 
-/// What waits for its key.
+/// What waits for its key. Dropping it nacks its delivery.
 enum Queued<T> {
     /// It counts against `max_buffered_bytes` meanwhile. An orphan came after the end of its subscription, for example
     /// out of a `collect`: nobody recalls it, so its handler runs.
-    Delivery { delivery: Delivery<T>, is_orphan: bool, _bytes: CountedBytes },
-    /// The place of a part that was given back.
+    Delivery { buffered: Buffered<Option<Delivery<T>>>, is_orphan: bool },
+    /// The place of a part that was nacked.
     Placeholder(Arc<TrackedOutcome>),
 }
 
 impl<T> Queued<T> {
     fn release_if_failed(&mut self, watch: &OutcomeWatch, queue: u64) {
-        if let Self::Delivery { delivery, .. } = self
+        if let Self::Delivery { buffered, .. } = self
+            && let Some(delivery) = &mut buffered.records
             && delivery.has_failed_sibling()
         {
-            let placeholder = Self::Placeholder(delivery.settlement(watch, queue));
-            give_back([mem::replace(self, placeholder)]);
+            *self = Self::Placeholder(delivery.settlement(watch, queue));
         }
     }
 }
@@ -121,8 +117,8 @@ struct TrackedWork<Fut> {
     #[pin]
     future: Fut,
     settlement: Option<Arc<TrackedOutcome>>,
-    // The last field: the future may give the record back when it is dropped.
-    _work: Option<PendingWork>,
+    // The last field: the future may nack the record when it is dropped.
+    _work: Hold,
 }
 
 impl<Fut: Future> Future for TrackedWork<Fut> {
@@ -193,7 +189,7 @@ where
             if settlement.outcome() == Outcome::Settled {
                 self.queues.settled(settlement.queue, settlement.record_key);
             } else {
-                give_back(self.queues.lost(settlement.queue, settlement.record_key));
+                drop(self.queues.lost(settlement.queue, settlement.record_key));
             }
         }
         !ended.is_empty()
@@ -205,21 +201,24 @@ where
         {
             match queued {
                 Queued::Placeholder(settlement) => self.finish(&settlement),
-                // It comes again, here or at the next holder of its shard, and blocks its queue until then.
-                Queued::Delivery { delivery, is_orphan: false, .. }
-                    if delivery.is_suspended() || !self.frontiers.begins(&delivery) =>
-                {
-                    self.put_back(queue, delivery);
-                }
-                Queued::Delivery { delivery, .. } => self.start(Some(queue), delivery),
+                Queued::Delivery { mut buffered, is_orphan } => match buffered.take() {
+                    // It comes again, here or at the next owner of its shard, and blocks its queue until then.
+                    Some(delivery)
+                        if !is_orphan && (delivery.handle().is_suspended() || !self.frontiers.begins(&delivery)) =>
+                    {
+                        self.nack_unseen(queue, delivery);
+                    }
+                    Some(delivery) => self.start(Some(queue), delivery),
+                    None => {}
+                },
             }
         }
     }
 
-    fn put_back(&mut self, queue: u64, mut delivery: Delivery<T>) {
+    fn nack_unseen(&mut self, queue: u64, mut delivery: Delivery<T>) {
         let settlement = delivery.settlement(&self.watch, queue);
         let is_first_failure =
-            delivery.is_part() && !delivery.has_failed_sibling() && delivery.assignment().redelivers();
+            delivery.is_part() && !delivery.has_failed_sibling() && delivery.handle().assignment().redelivers();
         delivery.nack_unseen();
         self.finish(&settlement);
         if is_first_failure {
@@ -229,7 +228,7 @@ where
 
     fn start(&mut self, queue: Option<u64>, mut delivery: Delivery<T>) {
         let settlement = queue.map(|queue| delivery.settlement(&self.watch, queue));
-        let work = delivery.begin_work();
+        let work = Hold::of_work(delivery.handle());
         self.running.push(TrackedWork { future: (self.f)(delivery), settlement, _work: work });
     }
 
@@ -250,12 +249,10 @@ where
             self.amid_redelivery = self.amid_redelivery.and(Some(false));
             return self.start(None, delivery);
         };
-        let (record, again) = (delivery.record_key(), delivery.is_redelivery());
+        let (record, again) = (delivery.handle().key(), delivery.is_redelivery());
         self.amid_redelivery = if delivery.is_part() { Some(again) } else { self.amid_redelivery.and(Some(false)) };
-        let shard = delivery.shard_state();
-        let (is_orphan, bytes) =
-            (!shard.context.lifecycle.can_settle(), shard.returned_bytes.count_bytes(delivery.bytes()));
-        let mut queued = Queued::Delivery { delivery, is_orphan, _bytes: bytes };
+        let is_orphan = !delivery.handle().can_settle();
+        let mut queued = Queued::Delivery { buffered: Buffered::one(delivery), is_orphan };
         queued.release_if_failed(&self.watch, queue);
         self.admitted.extend(self.queues.arrive(queue, record, again, queued).map(|queued| (queue, queued)));
     }
@@ -274,22 +271,13 @@ where
             WorkEnd::Back(_) => _ = self.awaited.insert(settlement.queue, Arc::clone(settlement)),
             WorkEnd::Free | WorkEnd::Lost(_) => _ = self.awaited.remove(&settlement.queue),
         }
-        give_back(self.queues.done(settlement.queue, end));
+        drop(self.queues.done(settlement.queue, end));
     }
 
-    /// Gives back the waiting parts of records that have failed.
+    /// Nacks the waiting parts of records that have failed.
     fn release_failed_parts(&mut self) {
         if self.amid_redelivery.is_some() {
             self.queues.items_mut().for_each(|(queue, queued)| queued.release_if_failed(&self.watch, queue));
-        }
-    }
-}
-
-/// Gives back deliveries for which `f` will not be called, whatever dropping them would mean.
-fn give_back<T>(deliveries: impl IntoIterator<Item = Queued<T>>) {
-    for queued in deliveries {
-        if let Queued::Delivery { delivery, .. } = queued {
-            delivery.nack_unseen();
         }
     }
 }
@@ -318,7 +306,7 @@ where
                     work.ended = true;
                     // The source may just have settled a record that others wait behind.
                     work.apply_settlements(cx);
-                    give_back(work.queues.end());
+                    drop(work.queues.end());
                 }
                 Poll::Pending => {
                     // A queue may have begun to wait since the last look.

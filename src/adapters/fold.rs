@@ -17,10 +17,9 @@ use tokio::time::{Duration, Instant};
 use super::shard_folds::{FoldLimits, Folded, ShardFolds};
 use crate::{
     config::position_sink::PositionSink,
-    delivery::Delivery,
-    state::{
-        assignment::Assignment,
-        stage::{SinkId, Stage},
+    delivery::{
+        Delivery,
+        holder::{Assignment, SinkId},
     },
     util::{flush::FlushRequests, timer::Timer},
 };
@@ -68,15 +67,13 @@ impl<A> Folds<A> {
         init: impl FnOnce(&Delivery<T>) -> A,
         add: impl FnOnce(&mut A, &Delivery<T>) -> Result<usize, X>,
     ) {
-        let (record, context) = (delivery.record_key(), &delivery.shard_state().context);
+        let record = delivery.handle().key();
         let folds = self.shards.entry((record.shard, record.ticket.generation())).or_insert_with(|| {
-            context.has_stage(Stage::SINK);
-            let stores_positions = self.is_own_sink || context.settings.position_sink == PositionSink::User;
+            let stores_positions = self.is_own_sink || delivery.handle().settings().position_sink == PositionSink::User;
             let is_careful = self.repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
             ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_careful)
         });
         if folds.stores_positions() && delivery.repeats() {
-            context.warn_of_repeated_parts(delivery.shard());
             let is_frequent = self.repeats.contains_key(&record.shard);
             self.repeats.insert(record.shard, (Instant::now(), is_frequent));
             if !folds.discard(record.ticket) {
@@ -84,9 +81,6 @@ impl<A> Folds<A> {
             }
         }
         let Some(is_whole) = delivery.enter_fold(folds.stores_positions()) else { return delivery.nack_unseen() };
-        if is_whole {
-            context.record_arrived(Stage::SINK);
-        }
         if folds.add(delivery, &self.limits, init, add) {
             if is_whole && folds.has_sealed() {
                 folds.close(&mut self.closed, &self.limits, None);
@@ -103,18 +97,18 @@ impl<A> Folds<A> {
         self.repeats.retain(|_, (at, _)| now - *at < REPEATS_WITHIN);
         self.shards.retain(|(shard, _), folds| {
             folds.is_careful &= self.repeats.contains_key(shard);
-            let is_flushed = flush.is_some_and(|flush| flush.includes(&folds.shard.context.gauges.flush_request));
+            let is_flushed = flush.is_some_and(|flush| folds.shard.asks_to_flush(flush));
             let is_due = |since| {
                 is_flushed
                     || self.ended.is_some()
                     || now - since >= max_wait
-                    || folds.assignment() != Assignment::Active
+                    || folds.shard.assignment() != Assignment::Active
             };
             if folds.open_since().is_some_and(is_due) {
                 folds.seal();
             }
             folds.close(&mut self.closed, &self.limits, self.ended);
-            folds.assignment() != Assignment::Revoked
+            folds.shard.assignment() != Assignment::Revoked
         });
         let deadlines = self.shards.values().filter_map(|folds| folds.open_since()?.checked_add(max_wait));
         self.look_at = (self.len() > 0).then(|| deadlines.fold(now + LOOK_INTERVAL, Instant::min));

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use tokio::time::Instant;
 
-use crate::{
-    delivery::Delivery,
-    state::{assignment::Assignment, settlement::RecordKey},
+use crate::delivery::{
+    Delivery,
+    holder::{Assignment, RecordKey},
 };
 
 /// How far work has begun in each shard, by serial number.
@@ -26,13 +26,13 @@ struct Frontier {
 impl Frontiers {
     /// Whether work on this record begins.
     pub(super) fn begins<T>(&mut self, delivery: &Delivery<T>) -> bool {
-        let record = delivery.record_key();
+        let record = delivery.handle().key();
         let is_begun = self.0.get(&record.shard).is_some_and(|frontier| frontier.last_begun == record);
         let frontier = self.0.entry(record.shard).or_insert(Frontier { last_begun: record, fills_until: None });
         let is_gap = is_begun || record.precedes(&frontier.last_begun);
-        let assignment = delivery.assignment();
+        let assignment = delivery.handle().assignment();
         if !assignment.starts_work() {
-            let (now, drain) = (Instant::now(), delivery.shard_state().context.settings.drain_timeout);
+            let (now, drain) = (Instant::now(), delivery.handle().settings().drain_timeout);
             return is_gap
                 && assignment == Assignment::Draining
                 && now < *frontier.fills_until.get_or_insert(now + drain / 2);

@@ -9,7 +9,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use crate::state::settlement::RecordKey;
+use crate::delivery::holder::RecordKey;
 
 /// All queues. `I` is what they hold.
 #[derive(Debug)]
@@ -217,7 +217,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::state::tracker::Ticket;
+    use crate::delivery::holder::Ticket;
 
     const NOTHING: [u64; 0] = [];
 

@@ -1,42 +1,33 @@
 //! The records of one generation of one shard that a resequencer holds (A12).
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use tokio::time::Instant;
 
-use super::gap_watch::GapWatch;
-use crate::{
-    budget::CountedBytes,
-    delivery::Delivery,
-    state::{shard::Shard, stage::Stage, tracker::Ticket},
+use crate::delivery::{
+    Delivery,
+    holder::{Buffered, GapWatch, ShardHandle, Stage, Ticket},
 };
 
-/// See the module. No handler has seen these records, so dropping it gives them back.
+/// See the module. No handler has seen these records, so dropping it nacks them.
 pub(super) struct HeldRecords<T> {
-    pub(super) shard: Arc<Shard>,
+    pub(super) shard: ShardHandle,
     held: BTreeMap<Ticket, HeldRecord<T>>,
-    /// [`Shard::failed_parts`] at the last look.
+    /// [`ShardHandle::failed_parts`] at the last look.
     failed_parts: usize,
     watch: GapWatch,
 }
 
 /// A record, or the parts of it that have arrived: at least one.
 struct HeldRecord<T> {
-    parts: Vec<Delivery<T>>,
+    parts: Buffered<Vec<Delivery<T>>>,
     /// The least stage of the parts.
     stage: Stage,
-    bytes: CountedBytes,
-}
-
-impl<T> Drop for HeldRecord<T> {
-    fn drop(&mut self) {
-        self.parts.drain(..).for_each(Delivery::nack_unseen);
-    }
 }
 
 impl<T> HeldRecords<T> {
-    pub(super) fn new(shard: &Arc<Shard>) -> Self {
-        Self { shard: Arc::clone(shard), held: BTreeMap::new(), failed_parts: 0, watch: GapWatch::default() }
+    pub(super) fn new(shard: &ShardHandle) -> Self {
+        Self { shard: shard.clone(), held: BTreeMap::new(), failed_parts: 0, watch: GapWatch::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -44,27 +35,17 @@ impl<T> HeldRecords<T> {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.held.values().map(|record| record.parts.len()).sum()
-    }
-
-    /// Whether the next holder of the shard is to have its records (B1).
-    pub(super) fn is_recalled(&self) -> bool {
-        self.held.values().next().is_none_or(|record| !record.parts[0].assignment().starts_work())
+        self.held.values().map(|record| record.parts.records.len()).sum()
     }
 
     pub(super) fn hold(&mut self, delivery: Delivery<T>) {
-        let (stage, bytes) = (delivery.stage(), delivery.bytes());
-        let record = self.held.entry(delivery.record_key().ticket).and_modify(|record| record.bytes.add(bytes));
-        let record = record.or_insert_with(|| HeldRecord {
-            parts: Vec::new(),
-            stage,
-            bytes: self.shard.returned_bytes.count_bytes(bytes),
-        });
+        let (ticket, stage) = (delivery.handle().key().ticket, delivery.stage());
+        let record = self.held.entry(ticket).or_insert_with(|| HeldRecord { parts: Buffered::default(), stage });
         record.stage = record.stage.min(stage);
         record.parts.push(delivery);
     }
 
-    /// Gives back the parts of a record. It is redelivered only once all of them are.
+    /// Nacks the parts of a record. It is redelivered only once all of them are.
     pub(super) fn release(&mut self, ticket: Ticket) {
         self.held.remove(&ticket);
     }
@@ -73,11 +54,11 @@ impl<T> HeldRecords<T> {
     pub(super) fn pass(&mut self) -> Option<Vec<Delivery<T>>> {
         loop {
             let first = self.held.first_entry()?;
-            match self.shard.gap(first.key().generation(), first.get().stage) {
+            match self.shard.gap(first.get().stage) {
                 Ok(Some(gap)) if gap.ticket <= *first.key() => return None,
                 // A part that failed in another branch may have left the record at its stage.
-                Ok(_) if !first.get().parts[0].has_failed_sibling() => {
-                    let mut parts = std::mem::take(&mut first.remove().parts);
+                Ok(_) if !first.get().parts.records[0].has_failed_sibling() => {
+                    let mut parts = first.remove().parts.take();
                     parts.sort_by_key(Delivery::rank);
                     return Some(parts);
                 }
@@ -86,15 +67,15 @@ impl<T> HeldRecords<T> {
         }
     }
 
-    /// Gives back what can never pass: failed attempts, and all behind a gap that this instance will not close.
+    /// Nacks what can never pass: failed attempts, and all behind a gap that this instance will not close.
     pub(super) fn look(&mut self, now: Instant) {
         let failed_parts = self.shard.failed_parts();
         if std::mem::replace(&mut self.failed_parts, failed_parts) != failed_parts {
-            self.held.retain(|_, record| !record.parts[0].has_failed_sibling());
+            self.held.retain(|_, record| !record.parts.records[0].has_failed_sibling());
         }
         let Some((ticket, first)) = self.held.first_key_value() else { return };
-        match self.shard.gap(ticket.generation(), first.stage) {
-            Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment(gap.ticket.generation()).redelivers() => {
+        match self.shard.gap(first.stage) {
+            Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment().redelivers() => {
                 drop(self.held.split_off(&gap.ticket));
             }
             Ok(Some(gap)) if gap.ticket <= *ticket => self.watch.look(&self.shard, &gap, now),

@@ -1,34 +1,25 @@
-//! The parts that failed in `process` and wait for their next attempt (A9). Giving one back would repeat its whole
+//! The parts that failed in `process` and wait for their next attempt (A9). A nack of one would repeat its whole
 //! record, and a record of many parts might never succeed.
 
 use std::collections::BTreeMap;
 
 use tokio::time::{Duration, Instant};
 
-use super::{
-    batch::Batch,
-    batch_parts::{put_back, tried_again},
-};
-use crate::{budget::CountedBytes, delivery::Delivery, state::pending_work::PendingWork};
+use super::{batch::Batch, batch_parts::tried_again};
+use crate::delivery::{Delivery, holder::Buffered};
 
-/// See the module. Dropping it gives the parts back.
+/// See the module. Dropping it nacks the parts.
 pub(super) struct PartRetries<T> {
     /// By due time, then by arrival.
     waiting: BTreeMap<(Instant, u64), FailedParts<T>>,
     arrivals: u64,
 }
 
-/// Those of one call.
-struct FailedParts<T> {
-    parts: Batch<T>,
-    _bytes: CountedBytes,
-    _work: Option<PendingWork>,
-}
+/// Those of one call, so of one generation.
+type FailedParts<T> = Buffered<Vec<Delivery<T>>>;
 
-impl<T> Drop for FailedParts<T> {
-    fn drop(&mut self) {
-        put_back(std::mem::take(&mut self.parts));
-    }
+fn is_redelivered<T>(failed: &FailedParts<T>) -> bool {
+    failed.records.first().is_some_and(|first| first.handle().assignment().redelivers())
 }
 
 impl<T> PartRetries<T> {
@@ -37,15 +28,17 @@ impl<T> PartRetries<T> {
     }
 
     /// Keeps parts of one generation for this long.
-    pub(super) fn add(&mut self, mut parts: Batch<T>, pause: Duration) {
-        parts.deliveries.iter_mut().for_each(Delivery::step_back);
-        let Some((first, others)) = parts.deliveries.split_first() else { return };
-        let (mut bytes, work) = (first.shard_state().returned_bytes.count_bytes(first.bytes()), first.begin_work());
-        for part in others {
-            bytes.add(part.bytes());
+    pub(super) fn add(&mut self, parts: Batch<T>, pause: Duration) {
+        let Some(first) = parts.deliveries.first() else { return };
+        let mut failed = FailedParts::default();
+        failed.hold.keep_read_open(first.handle());
+        for mut part in parts {
+            // It has to pass the last resequencer again.
+            part.arrive(part.stage().previous());
+            failed.push(part);
         }
         self.arrivals += 1;
-        self.waiting.insert((Instant::now() + pause, self.arrivals), FailedParts { parts, _bytes: bytes, _work: work });
+        self.waiting.insert((Instant::now() + pause, self.arrivals), failed);
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
@@ -57,15 +50,15 @@ impl<T> PartRetries<T> {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now) {
             // It keeps a bounded read open until the parts are in a batch.
             let mut failed = first.remove();
-            if failed.parts.assignment().redelivers() {
-                tried_again(std::mem::take(&mut failed.parts), true).into_iter().for_each(&mut retry);
+            if is_redelivered(&failed) {
+                tried_again(Batch::of(failed.take()), true).into_iter().for_each(&mut retry);
             }
         }
     }
 
-    /// Gives back the parts of shards that are leaving.
-    pub(super) fn give_back_recalled(&mut self) {
-        self.waiting.retain(|_, failed| failed.parts.assignment().redelivers());
+    /// Nacks the parts of shards that are leaving.
+    pub(super) fn nack_leaving(&mut self) {
+        self.waiting.retain(|_, failed| is_redelivered(failed));
     }
 
     pub(super) fn clear(&mut self) {

@@ -25,14 +25,16 @@ use super::{
     batch::Batch,
     batch_builder::Grouping,
     batch_failures::BatchFailures,
-    batch_parts::{BatchParts, CLONE_INTERVAL, NextStep, put_back},
+    batch_parts::{BatchParts, CLONE_INTERVAL, NextStep},
     batches::Batches,
     halving_pace::HalvingPace,
     part_retries::PartRetries,
 };
 use crate::{
-    delivery::Delivery,
-    state::{settlement::RecordKey, shard::Shard, stage::SinkId},
+    delivery::{
+        Delivery,
+        holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId},
+    },
     util::timer::Timer,
 };
 
@@ -176,7 +178,7 @@ struct Calls<T, F, Fut> {
     /// Set with `in_order`.
     sink: Option<SinkId>,
     /// That of the last batch, for the settings of its subscription.
-    last_shard: Option<Arc<Shard>>,
+    last_shard: Option<ShardHandle>,
     /// When to look for shards that are leaving.
     look_at: Option<Instant>,
     timer: Timer,
@@ -254,7 +256,7 @@ where
                 *this.has_succeeded = parts.called(answer.map(Into::into));
             }
         }
-        while let Some(pause) = this.of.as_mut().and_then(|(_, parts)| parts.take_back())
+        while let Some(pause) = this.of.as_mut().and_then(|(_, parts)| parts.settle_call())
             // A longer one is no part of the call: the next step of the batch waits for it.
             && pause <= CLONE_INTERVAL
         {
@@ -276,14 +278,14 @@ where
     /// Starts a batch of a free shard.
     fn start(&mut self, batch: Batch<T>) {
         let Some(first) = batch.deliveries.first() else { return };
-        let key = first.record_key();
-        if !first.assignment().starts_work()
+        let key = first.handle().key();
+        if !first.handle().assignment().starts_work()
             || self.blocked.get(&key.shard).is_some_and(|failed| failed.shares_generation(&key))
         {
-            return put_back(batch);
+            return drop(Buffered::new(batch));
         }
-        first.count_batch();
-        self.last_shard = Some(Arc::clone(first.shard_state()));
+        first.handle().report(Notice::BatchStarted);
+        self.last_shard = Some(first.handle().clone());
         self.blocked.remove(&key.shard);
         self.busy.insert(key.shard);
         self.advance(key.shard, BatchParts::new(batch, self.sink));
@@ -292,7 +294,7 @@ where
     /// Goes on with a batch: calls the handler with its next part, rests, or leaves the shard to the next batch.
     fn advance(&mut self, shard: usize, mut parts: BatchParts<T>) {
         let now = Instant::now();
-        if let Some(pause) = parts.take_back() {
+        if let Some(pause) = parts.settle_call() {
             return self.resting.push_back(RestingBatch { shard, parts, until: now + pause });
         }
         if let Some((failed, pause)) = parts.take_failed() {
@@ -333,9 +335,8 @@ where
 
     /// Until when calls may run after the source has failed at this time.
     fn deadline(&self, failed_at: Instant) -> Instant {
-        let context =
-            self.last_shard.as_ref().map(|shard| &shard.context).filter(|context| context.lifecycle.can_settle());
-        failed_at + context.map_or(Duration::ZERO, |context| context.settings.drain_timeout)
+        let shard = self.last_shard.as_ref().filter(|shard| shard.can_settle());
+        failed_at + shard.map_or(Duration::ZERO, |shard| shard.settings().drain_timeout)
     }
 
     /// Waits until a rest or a pause is over, until it is time to look for shards that are leaving, or until
@@ -374,9 +375,9 @@ where
         loop {
             let now = Instant::now();
             if calls.look_at.take_if(|at| *at <= now).is_some() {
-                this.batches.as_mut().give_back_recalled();
-                calls.retries.give_back_recalled();
-                calls.wake(|_, batch| batch.parts.is_recalled());
+                this.batches.as_mut().nack_leaving();
+                calls.retries.nack_leaving();
+                calls.wake(|_, batch| batch.parts.is_leaving());
             }
             calls.retries.take_due(now, |part| this.batches.as_mut().retry(part));
             calls.wake(|calls, batch| batch.until <= now && calls.has_room());
@@ -389,7 +390,7 @@ where
                 continue;
             }
             if calls.has_room() {
-                match this.batches.as_mut().poll_free(cx, |first| !calls.busy.contains(&first.record_key().shard)) {
+                match this.batches.as_mut().poll_free(cx, |first| !calls.busy.contains(&first.handle().key().shard)) {
                     Poll::Ready(Some(Ok(batch))) => {
                         calls.start(batch);
                         continue;

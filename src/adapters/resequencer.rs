@@ -2,27 +2,26 @@
 //!
 //! It stamps each arrival with a [`Stage`], and the shard's tracker says which record is the first that has not reached
 //! that stage. Records before this *gap* pass, and the others wait in their shard's lane, a [`HeldRecords`]. A record
-//! that is settled elsewhere, or given back below, moves the gap without telling anybody. So while it holds records, it
+//! that is settled elsewhere, or nacked below, moves the gap without telling anybody. So while it holds records, it
 //! also looks on a timer.
 
 use std::{
     collections::BTreeMap,
     pin::Pin,
     task::{Context, Poll, ready},
+    vec,
 };
 
 use futures::Stream;
 use tokio::time::Instant;
 
-use super::{
-    gap_watch::{next_look, wait_at_the_end},
-    lane::HeldRecords,
-    split::WaitingParts,
-};
+use super::lane::HeldRecords;
 use crate::{
     config::position_sink::PositionSink,
-    delivery::{Delivery, StageArrival},
-    state::stage::Stage,
+    delivery::{
+        Delivery,
+        holder::{Buffered, Stage, StageArrival, next_look, wait_at_the_end},
+    },
     util::timer::Timer,
 };
 
@@ -45,7 +44,7 @@ pub(super) enum Passed<T> {
 type LaneKey = (usize, u64);
 
 fn lane_key<T>(delivery: &Delivery<T>) -> LaneKey {
-    let record = delivery.record_key();
+    let record = delivery.handle().key();
     (record.shard, record.ticket.generation())
 }
 
@@ -64,7 +63,7 @@ pub(super) struct Resequencer<T> {
     /// What passes goes to a sink that stores positions. Parts in other branches then have to be settled first.
     pub(super) feeds_sink: bool,
     /// The rest of the record that is being yielded.
-    parts: WaitingParts<T>,
+    parts: Buffered<vec::IntoIter<Delivery<T>>>,
     /// None of them is empty.
     lanes: BTreeMap<LaneKey, HeldRecords<T>>,
     /// The lanes whose first record may be able to pass.
@@ -81,7 +80,7 @@ impl<T> Resequencer<T> {
         Self {
             scope,
             feeds_sink: false,
-            parts: WaitingParts::default(),
+            parts: Buffered::default(),
             lanes: BTreeMap::new(),
             due: Vec::new(),
             source: Source::Open,
@@ -93,11 +92,11 @@ impl<T> Resequencer<T> {
 
     /// How many deliveries it holds.
     pub(super) fn len(&self) -> usize {
-        self.parts.len() + self.lanes.values().map(HeldRecords::len).sum::<usize>()
+        self.parts.records.len() + self.lanes.values().map(HeldRecords::len).sum::<usize>()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lanes.is_empty() && self.parts.len() == 0
+        self.lanes.is_empty() && self.parts.records.len() == 0
     }
 
     pub(super) fn has_source(&self) -> bool {
@@ -110,15 +109,15 @@ impl<T> Resequencer<T> {
         self.due.extend(self.lanes.keys());
     }
 
-    /// Gives back all that it holds.
+    /// Nacks all that it holds.
     pub(super) fn clear(&mut self) {
-        self.parts = WaitingParts::default();
+        self.parts = Buffered::default();
         self.lanes.clear();
     }
 
-    /// Gives back the records of shards that are leaving.
-    pub(super) fn give_back_recalled(&mut self) {
-        self.lanes.retain(|_, lane| !lane.is_recalled());
+    /// Nacks the records of shards that are leaving.
+    pub(super) fn nack_leaving(&mut self) {
+        self.lanes.retain(|_, lane| lane.shard.assignment().starts_work());
     }
 
     /// The next delivery in order. Errors pass at once.
@@ -128,12 +127,12 @@ impl<T> Resequencer<T> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Delivery<T>, E>>> {
         loop {
-            if let Some(part) = self.parts.next() {
+            if let Some(part) = self.parts.records.next() {
                 return Poll::Ready(Some(Ok(part)));
             }
             match ready!(self.poll_record(source.as_mut(), cx)?) {
                 Some(Passed::One(delivery)) => return Poll::Ready(Some(Ok(delivery))),
-                Some(Passed::Parts(parts)) => self.parts = WaitingParts::new(parts),
+                Some(Passed::Parts(parts)) => self.parts.records = parts.into_iter(),
                 None => return Poll::Ready(None),
             }
         }
@@ -189,7 +188,7 @@ impl<T> Resequencer<T> {
     fn arrive(&self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
         let is_ordered = match self.scope {
             Scope::Nothing => false,
-            Scope::Resumed => matches!(delivery.shard_state().context.settings.position_sink, PositionSink::User),
+            Scope::Resumed => matches!(delivery.handle().settings().position_sink, PositionSink::User),
             Scope::All => true,
         };
         if !is_ordered {
@@ -203,10 +202,10 @@ impl<T> Resequencer<T> {
     fn hold(&mut self, delivery: Delivery<T>, arrival: StageArrival) {
         let key = lane_key(&delivery);
         if arrival == StageArrival::Void {
-            self.lanes.entry(key).and_modify(|lane| lane.release(delivery.record_key().ticket));
+            self.lanes.entry(key).and_modify(|lane| lane.release(delivery.handle().key().ticket));
             delivery.nack_unseen();
         } else {
-            self.lanes.entry(key).or_insert_with(|| HeldRecords::new(delivery.shard_state())).hold(delivery);
+            self.lanes.entry(key).or_insert_with(|| HeldRecords::new(delivery.handle())).hold(delivery);
             self.held_at = None;
         }
         if arrival != StageArrival::Partial && self.lanes.contains_key(&key) {
@@ -237,7 +236,7 @@ impl<T> Resequencer<T> {
             }
         }
         if let Source::Ended(since) = self.source {
-            self.lanes.retain(|_, lane| now - since < wait_at_the_end(&lane.shard.context));
+            self.lanes.retain(|_, lane| now - since < wait_at_the_end(&lane.shard));
         }
         None
     }

@@ -7,21 +7,14 @@
 //! **What a fold has taken, it cannot give back.** If a record comes again after some of its parts went in, the fold is
 //! discarded and the shard read again. If that repeats, each record gets its own fold, which can be discarded alone.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::collections::VecDeque;
 
 use tokio::time::{Duration, Instant};
 
-use super::{
-    gap_watch::{GapWatch, wait_at_the_end},
-    sink_wait,
-};
 use crate::{
-    delivery::{AckSet, Delivery},
-    state::{
-        assignment::Assignment,
-        shard::{Backpressure, Shard},
-        stage::{SinkId, Stage},
-        tracker::{Obstacle, Place, Ticket},
+    delivery::{
+        AckSet, Delivery,
+        holder::{GapWatch, Hold, Obstacle, Place, ShardHandle, SinkId, Stage, Ticket, sink_waits, wait_at_the_end},
     },
     types::sink_position::SinkPosition,
 };
@@ -52,8 +45,7 @@ pub(super) struct FoldLimits {
 
 /// See the module.
 pub(super) struct ShardFolds<A> {
-    pub(super) shard: Arc<Shard>,
-    first: Ticket,
+    pub(super) shard: ShardHandle,
     /// Set if the sink stores their positions.
     sink: Option<SinkId>,
     /// Each record has its own fold.
@@ -65,7 +57,7 @@ pub(super) struct ShardFolds<A> {
     yielded: Option<Ticket>,
     stragglers: u64,
     watch: GapWatch,
-    backpressure: Option<Backpressure>,
+    hold: Hold,
 }
 
 struct Fold<A> {
@@ -89,8 +81,7 @@ enum FoldReadiness {
 impl<A> ShardFolds<A> {
     pub(super) fn new<T>(first: &Delivery<T>, sink: Option<SinkId>, is_careful: bool) -> Self {
         Self {
-            shard: Arc::clone(first.shard_state()),
-            first: first.record_key().ticket,
+            shard: first.handle().clone(),
             sink,
             is_careful,
             sealed: VecDeque::new(),
@@ -98,7 +89,7 @@ impl<A> ShardFolds<A> {
             yielded: None,
             stragglers: 0,
             watch: GapWatch::default(),
-            backpressure: None,
+            hold: Hold::default(),
         }
     }
 
@@ -119,10 +110,6 @@ impl<A> ShardFolds<A> {
         self.open.as_ref().map(|fold| fold.since)
     }
 
-    pub(super) fn assignment(&self) -> Assignment {
-        self.shard.assignment(self.first.generation())
-    }
-
     /// Adds a delivery to its fold. Returns whether that is a sealed one, or has just begun.
     pub(super) fn add<T, X: std::fmt::Display>(
         &mut self,
@@ -131,7 +118,7 @@ impl<A> ShardFolds<A> {
         init: impl FnOnce(&Delivery<T>) -> A,
         add: impl FnOnce(&mut A, &Delivery<T>) -> Result<usize, X>,
     ) -> bool {
-        let (ticket, sink) = (delivery.record_key().ticket, self.sink.unwrap_or_default());
+        let (ticket, sink) = (delivery.handle().key().ticket, self.sink.unwrap_or_default());
         let new = || {
             let (value, acks) = (init(&delivery), AckSet::of_sink(sink));
             Fold { value, acks, weight: 0, first: ticket, last: ticket, since: Instant::now() }
@@ -169,7 +156,7 @@ impl<A> ShardFolds<A> {
         let own = |fold: &Fold<A>| (fold.first, fold.last) == (ticket, ticket);
         let sealed = self.sealed.iter().position(own).and_then(|at| self.sealed.remove(at));
         let Some(fold) = sealed.or_else(|| self.open.take_if(|fold| own(fold))) else {
-            self.shard.rewind(ticket.generation(), None);
+            self.shard.rewind();
             return false;
         };
         fold.acks.forget();
@@ -193,14 +180,16 @@ impl<A> ShardFolds<A> {
                     break;
                 }
                 FoldReadiness::Void => {
-                    self.shard.rewind(self.first.generation(), None);
+                    self.shard.rewind();
                     (self.sealed, self.open) = (VecDeque::new(), None);
                 }
             }
         }
-        let is_crowded = self.is_crowded(limits);
-        self.backpressure =
-            is_crowded.then(|| self.backpressure.take().unwrap_or_else(|| Backpressure::on(&self.shard)));
+        if self.is_crowded(limits) {
+            self.hold.apply_backpressure(&self.shard);
+        } else {
+            self.hold.lift_backpressure();
+        }
     }
 
     fn judge(&self, fold: &Fold<A>, ended: Option<Instant>, now: Instant) -> FoldReadiness {
@@ -208,7 +197,7 @@ impl<A> ShardFolds<A> {
             Some(sink) => obstacle.stage.is_none() && obstacle.sink == Some(sink) && obstacle.ticket <= fold.last,
             None => obstacle.stage.is_none() || obstacle.is_nacked,
         };
-        let Ok(reach) = self.shard.reach(fold.last.generation(), passes) else { return FoldReadiness::Void };
+        let Ok(reach) = self.shard.reach(passes) else { return FoldReadiness::Void };
         let Some(obstacle) = reach.obstacle_to(fold.last) else {
             return FoldReadiness::Complete(self.sink.and(reach.last));
         };
@@ -216,14 +205,14 @@ impl<A> ShardFolds<A> {
             let has_waited = ended.is_some() || now - fold.since >= STRAGGLERS;
             return if has_waited { FoldReadiness::Complete(None) } else { FoldReadiness::Waits(obstacle) };
         }
-        let is_lost = obstacle.is_nacked && !self.assignment().redelivers();
-        let is_late = ended.is_some_and(|since| now - since >= wait_at_the_end(&self.shard.context));
+        let is_lost = obstacle.is_nacked && !self.shard.assignment().redelivers();
+        let is_late = ended.is_some_and(|since| now - since >= wait_at_the_end(&self.shard));
         if is_lost || is_late { FoldReadiness::Void } else { FoldReadiness::Waits(obstacle) }
     }
 
     fn wait(&mut self, obstacle: &Obstacle, now: Instant) {
         if let Some(sink) = self.sink {
-            sink_wait::note(&self.shard, sink);
+            sink_waits(&self.shard, sink);
             if obstacle.stage.is_some_and(|stage| stage < Stage::SINK) {
                 self.watch.look(&self.shard, obstacle, now);
             }
@@ -232,7 +221,7 @@ impl<A> ShardFolds<A> {
 
     /// Whether the sealed folds hold two folds' weight, and more than a resequencer would.
     fn is_crowded(&self, limits: &FoldLimits) -> bool {
-        let most = self.shard.context.settings.max_in_flight;
+        let most = self.shard.settings().max_in_flight;
         let (weight, items) = self
             .sealed
             .iter()
@@ -243,14 +232,15 @@ impl<A> ShardFolds<A> {
     /// None if all its records were rejected.
     fn finish(&mut self, Fold { value, mut acks, .. }: Fold<A>, end: Option<Place>) -> Option<Folded<A>> {
         let (epoch, (ticket, number)) = acks.end(end)?;
-        let position = if self.yielded < Some(ticket) {
+        let ordinal = if self.yielded < Some(ticket) {
             self.yielded = Some(ticket);
-            self.shard.position(epoch, (ticket, number))
+            ticket.ordinal()
         } else {
             // Its last record may have ended an earlier fold. No generation has ordinals this low.
             self.stragglers += 1;
-            SinkPosition::of_delivery(self.shard.id.clone(), epoch, self.stragglers, number)
+            self.stragglers
         };
+        let position = SinkPosition::of_delivery(self.shard.id().clone(), epoch, ordinal, number);
         Some(Folded { value, acks, position })
     }
 }

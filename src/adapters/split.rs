@@ -10,50 +10,21 @@ use std::{
 use futures::Stream;
 use pin_project::pin_project;
 
-use crate::delivery::Delivery;
+use crate::delivery::{Delivery, holder::Buffered};
 
 /// The stream of [`split_each`](crate::DeliveryStreamExt::split_each).
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct SplitEach<S, F, U> {
-    parts: WaitingParts<U>,
+    parts: Buffered<vec::IntoIter<Delivery<U>>>,
     #[pin]
     source: S,
     split: F,
 }
 
-/// No handler has seen them, so dropping this gives them back.
-pub(super) struct WaitingParts<U>(vec::IntoIter<Delivery<U>>);
-
-impl<U> WaitingParts<U> {
-    pub(super) fn new(parts: Vec<Delivery<U>>) -> Self {
-        Self(parts.into_iter())
-    }
-
-    pub(super) fn next(&mut self) -> Option<Delivery<U>> {
-        self.0.next()
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
-    }
-}
-
-impl<U> Default for WaitingParts<U> {
-    fn default() -> Self {
-        Self::new(Vec::new())
-    }
-}
-
-impl<U> Drop for WaitingParts<U> {
-    fn drop(&mut self) {
-        self.0.by_ref().for_each(Delivery::nack_unseen);
-    }
-}
-
 impl<S, F, U> SplitEach<S, F, U> {
     pub(super) fn new(source: S, split: F) -> Self {
-        Self { parts: WaitingParts::default(), source, split }
+        Self { parts: Buffered::default(), source, split }
     }
 }
 
@@ -69,19 +40,19 @@ where
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
         loop {
-            if let Some(part) = this.parts.0.next() {
+            if let Some(part) = this.parts.records.next() {
                 return Poll::Ready(Some(Ok(part)));
             }
             let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
             match delivery.try_split(&mut *this.split) {
-                Ok(parts) => this.parts.0 = parts.into_iter(),
+                Ok(parts) => this.parts.records = parts.into_iter(),
                 Err(malformed) => malformed.reject(),
             }
         }
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.parts.0.len(), (self.source.size_hint().1 == Some(0)).then_some(self.parts.0.len()))
+        (self.parts.records.len(), (self.source.size_hint().1 == Some(0)).then_some(self.parts.records.len()))
     }
 }
 

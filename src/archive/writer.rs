@@ -21,10 +21,12 @@ use super::{
 use crate::{
     adapters::{delivery_stream_ext::DeliveryStreamExt, resequence::Resequence, shard_folds::Folded},
     config::position_sink::{OwnSink, PositionSink},
-    delivery::Delivery,
+    delivery::{
+        Delivery,
+        holder::{Hold, ShardHandle},
+    },
     error::KinesisError,
     position::resume::SinkClaim,
-    state::{context::SubscriptionContext, pending_work::PendingWork},
     subscription::descriptor::KinesisStream,
     types::id::ShardId,
     util::mutex::lock,
@@ -137,26 +139,21 @@ impl Archive {
         Err(KinesisError::invalid("archive", problem))
     }
 
-    /// Refuses an item for whose shard the archive has no claim. `source` is the subscription of the item before.
-    fn admit<T>(
-        &self,
-        item: Delivery<T>,
-        source: &mut Option<Arc<SubscriptionContext>>,
-    ) -> Result<Delivery<T>, KinesisError> {
-        let context = &item.shard_state().context;
-        if source.as_ref().is_some_and(|source| Arc::ptr_eq(source, context)) {
+    /// Refuses an item for whose shard the archive has no claim. `source` is a shard of the item before.
+    fn admit<T>(&self, item: Delivery<T>, source: &mut Option<ShardHandle>) -> Result<Delivery<T>, KinesisError> {
+        let shard = item.handle();
+        if source.as_ref().is_some_and(|source| source.shares_subscription(shard)) {
             return Ok(item);
         }
-        let is_resumed = matches!(&context.settings.position_sink, PositionSink::Own(sink) if *sink == self.sink);
-        let problem =
-            if source.as_ref().is_some_and(|other| other.lifecycle.is_running() && context.lifecycle.is_running()) {
-                "they come from two subscriptions; give each its own archive and prefix"
-            } else if is_resumed || context.service.is_ephemeral() && self.stream.get().is_some() {
-                *source = Some(Arc::clone(context));
-                return Ok(item);
-            } else {
-                NOT_CLAIMED
-            };
+        let is_resumed = matches!(&shard.settings().position_sink, PositionSink::Own(sink) if *sink == self.sink);
+        let problem = if source.as_ref().is_some_and(|other| other.is_running() && shard.is_running()) {
+            "they come from two subscriptions; give each its own archive and prefix"
+        } else if is_resumed || shard.is_ephemeral() && self.stream.get().is_some() {
+            *source = Some(shard.clone());
+            return Ok(item);
+        } else {
+            NOT_CLAIMED
+        };
         item.nack_unseen();
         Err(KinesisError::invalid("items", problem))
     }
@@ -170,7 +167,7 @@ impl Archive {
         let commit_in_order = |fold: Folded<OpenFiles<C>>| {
             let (running, ended) = oneshot::channel::<()>();
             let previous = latest.insert(fold.position.shard().clone(), ended);
-            let work = fold.acks.context().and_then(PendingWork::begin);
+            let work = fold.acks.handle().as_ref().map(Hold::of_work);
             async move {
                 if let Some(previous) = previous {
                     _ = previous.await;
@@ -204,7 +201,8 @@ impl Archive {
         let shard = position.shard().clone();
         let head = || lock(&self.heads).get(&shard).cloned();
         // Records that do not outlive their subscription have nothing to resume from, so nobody has made the claim.
-        if let Some(stream) = self.stream.get().filter(|_| acks.context().is_some_and(|of| !of.settings.sink_decides()))
+        if let Some(stream) =
+            self.stream.get().filter(|_| acks.handle().is_some_and(|of| !of.settings().sink_decides()))
             && head().is_none_or(|head| head.entry.epoch != position.epoch())
         {
             let claim = self.clone().claim(Arc::clone(stream), shard.clone(), position.epoch()).await;

@@ -117,6 +117,11 @@ impl CountedBytes {
         self.bytes += bytes;
     }
 
+    #[inline]
+    pub(crate) fn is_of(&self, shard: &ShardReturnedBytes) -> bool {
+        Arc::ptr_eq(&self.shard.0, &shard.0)
+    }
+
     /// Whether their shard has to wait until fewer of its records wait.
     pub(crate) fn is_full(&self) -> bool {
         self.shard.is_full()

@@ -125,10 +125,10 @@ impl AckSet {
     /// Takes over the duty of a delivery, a part or an acker, of any shard. Needs no runtime.
     pub fn insert(&mut self, delivery: impl Into<Acker>) {
         let acker: Acker = delivery.into();
-        let (delivered, ticket) = (&*acker.delivered, acker.delivered.ticket);
+        let (delivered, ticket) = (&*acker.delivered, acker.delivered.handle.ticket);
         let place = || (ticket, delivered.record.extended_sequence_number());
-        let range = self.ranges.entry((delivered.shard.serial, ticket.generation())).or_insert_with(|| {
-            let (shard, epoch) = (Arc::clone(&delivered.shard), delivered.epoch);
+        let range = self.ranges.entry((delivered.handle.state.serial, ticket.generation())).or_insert_with(|| {
+            let (shard, epoch) = (Arc::clone(&delivered.handle.state), delivered.handle.epoch);
             ShardRange { shard, epoch, pin: None, last: place(), records: 0, deliveries: 0, verdicts: Vec::new() }
         });
         // The parts of a record mostly follow each other, and count once then.
@@ -233,10 +233,11 @@ impl AckSet {
         }
     }
 
-    /// The subscription of a set of one shard.
+    /// The shard of a set of one shard.
     #[cfg(feature = "object-store")]
-    pub(crate) fn context(&self) -> Option<&Arc<crate::state::context::SubscriptionContext>> {
-        Some(&self.ranges.values().next()?.shard.context)
+    pub(crate) fn handle(&self) -> Option<super::shard_handle::ShardHandle> {
+        let ShardRange { shard, epoch, last, .. } = self.ranges.values().next()?;
+        Some(super::shard_handle::ShardHandle { state: Arc::clone(shard), ticket: last.0, epoch: *epoch })
     }
 
     /// Settles all without waiting, as [`Delivery::ack`](crate::Delivery::ack) does.

@@ -4,7 +4,10 @@ use std::{fmt, ops::Deref, sync::Arc, thread, time::Duration};
 
 use crate::{
     config::{max_age::TooOld, redelivery::Reason, settings::OnDrop},
-    delivery::{lease_handle::LeaseToken, part_stages::PartRank, part_verdicts::FailedPart, split_record::SplitRecord},
+    delivery::{
+        lease_handle::LeaseToken, part_stages::PartRank, part_verdicts::FailedPart, shard_handle::ShardHandle,
+        split_record::SplitRecord,
+    },
     error::KinesisError,
     state::{
         assignment::Assignment,
@@ -30,9 +33,7 @@ pub struct Acker {
 
 /// A delivered record, and what settling it takes. Boxed, because a delivery moves at every step of a pipeline.
 pub(super) struct DeliveredRecord {
-    pub(super) shard: Arc<Shard>,
-    pub(super) ticket: Ticket,
-    pub(super) epoch: u64,
+    pub(super) handle: ShardHandle,
     pub(super) attempts: u32,
     /// The record was delivered before, whether or not a handler received it.
     pub(super) is_redelivery: bool,
@@ -98,7 +99,14 @@ impl Acker {
     /// [`Delivery::split`](crate::Delivery::split).
     #[must_use]
     pub fn split(mut self, parts: usize) -> Vec<Self> {
-        let DeliveredRecord { ticket, epoch, attempts, is_redelivery, first_failure, stage, .. } = *self.delivered;
+        let DeliveredRecord {
+            handle: ShardHandle { ticket, epoch, .. },
+            attempts,
+            is_redelivery,
+            first_failure,
+            stage,
+            ..
+        } = *self.delivered;
         let rank = self.rank();
         let split = if let Some(split) = self.split_record().cloned() {
             split.change(|stages| stages.add(stage, parts));
@@ -109,7 +117,7 @@ impl Acker {
         };
         let part = |rank| {
             let (shard, record) =
-                (Arc::clone(&split.whole.delivered.shard), RecordHolder::Part(Arc::clone(&split), rank));
+                (Arc::clone(&split.whole.delivered.handle.state), RecordHolder::Part(Arc::clone(&split), rank));
             let mut part = Self::new(shard, ticket, epoch, record, attempts);
             let delivered = &mut *part.delivered;
             (delivered.is_redelivery, delivered.first_failure, delivered.stage) = (is_redelivery, first_failure, stage);
@@ -135,7 +143,7 @@ impl Acker {
     #[inline]
     pub(super) fn arrive(&mut self, stage: Stage) -> StageArrival {
         let before = std::mem::replace(&mut self.delivered.stage, stage);
-        let DeliveredRecord { shard, ticket, .. } = &*self.delivered;
+        let DeliveredRecord { handle: ShardHandle { state: shard, ticket, .. }, .. } = &*self.delivered;
         shard.context.has_stage(stage);
         if let Some(split) = self.split_record() {
             return part_arrives(split, before, stage);
@@ -152,9 +160,7 @@ impl Acker {
         let delivered = DeliveredRecord {
             is_regrouped: false,
             stage: Stage::DELIVERED,
-            shard,
-            ticket,
-            epoch,
+            handle: ShardHandle { state: shard, ticket, epoch },
             attempts,
             is_redelivery: false,
             record,
@@ -169,7 +175,7 @@ impl Acker {
     /// Notes that an attempt of a whole record begins.
     #[inline]
     pub(super) fn open_verdict(&mut self) {
-        let DeliveredRecord { shard, record, verdict, .. } = &mut *self.delivered;
+        let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, verdict, .. } = &mut *self.delivered;
         if let RecordHolder::Whole(record) = record {
             *verdict = shard.context.verdicts.delivered(&shard.id, &record.sequence_number);
         }
@@ -178,7 +184,11 @@ impl Acker {
     /// See [`Delivery::lease`](crate::Delivery::lease).
     #[must_use]
     pub fn lease(&self) -> LeaseToken {
-        LeaseToken::new(Arc::clone(&self.delivered.shard), self.delivered.epoch, self.delivered.ticket)
+        LeaseToken::new(
+            Arc::clone(&self.delivered.handle.state),
+            self.delivered.handle.epoch,
+            self.delivered.handle.ticket,
+        )
     }
 
     /// See [`Delivery::commit`](crate::Delivery::commit).
@@ -191,7 +201,7 @@ impl Acker {
     ///
     /// The same as [`Delivery::commit`](crate::Delivery::commit).
     pub async fn commit(mut self) -> Result<Commit, KinesisError> {
-        let (shard, ticket) = (Arc::clone(&self.delivered.shard), self.delivered.ticket);
+        let (shard, ticket) = (Arc::clone(&self.delivered.handle.state), self.delivered.handle.ticket);
         let pending = if self.split_record().is_some() {
             self.ack();
             shard.commit_settled(&[ticket])
@@ -242,7 +252,8 @@ impl Acker {
     /// Notes that the shard has settled the record.
     pub(super) fn note_settled(&mut self) {
         self.delivered.settled = true;
-        let DeliveredRecord { shard, record, first_failure, stage, .. } = &*self.delivered;
+        let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, first_failure, stage, .. } =
+            &*self.delivered;
         match record {
             RecordHolder::Whole(_) => _ = first_failure.inspect(|first| shard.context.sink.recovered(*first)),
             RecordHolder::Part(split, _) => _ = split.change(|stages| stages.remove(*stage)),
@@ -257,15 +268,15 @@ impl Acker {
         match self.split_record() {
             Some(split) if is_written => split.written(),
             Some(_) => {}
-            None if is_written => self.delivered.shard.ack(&[self.delivered.ticket]),
-            None => self.delivered.shard.skip(&[self.delivered.ticket]),
+            None if is_written => self.delivered.handle.state.ack(&[self.delivered.handle.ticket]),
+            None => self.delivered.handle.state.skip(&[self.delivered.handle.ticket]),
         }
         self.note_settled();
     }
 
     /// Whether the record becomes a dead letter if it is rejected.
     pub(crate) fn has_dead_letters(&self) -> bool {
-        self.delivered.shard.context.settings.retries.has_dead_letters()
+        self.delivered.handle.state.context.settings.retries.has_dead_letters()
     }
 
     /// Lets go of the page of which the record is a slice.
@@ -273,6 +284,11 @@ impl Acker {
         if let RecordHolder::Whole(record) = &mut self.delivered.record {
             *record = record.detached();
         }
+    }
+
+    /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
+    pub(super) fn nack_unseen(mut self) {
+        self.nack_as(Nack::Unseen, Reason::Nacked, RetryPlace::Stream);
     }
 
     /// Whether it still has the duty to settle.
@@ -303,7 +319,7 @@ impl Acker {
 
     /// What becomes of the record, if it waits with its holder.
     fn kept(&self, nack: Nack, place: RetryPlace) -> Option<Disposition> {
-        let DeliveredRecord { shard, ticket, attempts, .. } = &*self.delivered;
+        let DeliveredRecord { handle: ShardHandle { state: shard, ticket, .. }, attempts, .. } = &*self.delivered;
         let disposition = (place != RetryPlace::Stream).then(|| shard.disposition(*ticket, nack, *attempts))?;
         let is_blocked = place == RetryPlace::HolderInOrder && !disposition.is_local();
         (is_blocked || matches!(disposition, Disposition::Redeliver(_))).then_some(disposition)
@@ -312,7 +328,14 @@ impl Acker {
     /// Tells the breaker of a failure, and takes the attempt back if no handler had it, or if the sink may be to blame
     /// (B2, B3). Returns the nack, with the pause of the breaker.
     fn charge(&mut self, nack: Nack, reason: &Reason) -> Nack {
-        let DeliveredRecord { shard, ticket, record, attempts, first_failure, stage, .. } = &mut *self.delivered;
+        let DeliveredRecord {
+            handle: ShardHandle { state: shard, ticket, .. },
+            record,
+            attempts,
+            first_failure,
+            stage,
+            ..
+        } = &mut *self.delivered;
         let (context, settings) = (&shard.context, &shard.context.settings);
         match nack {
             Nack::Unseen | Nack::TooOld(_) => *attempts = attempts.saturating_sub(1),
@@ -345,8 +368,15 @@ impl Acker {
     /// Passes the duty on: that of a part to its record, and that of a record to its shard.
     pub(super) fn release(&mut self, nack: Nack, reason: Reason) -> Disposition {
         self.delivered.settled = true;
-        let DeliveredRecord { shard, ticket, attempts, record, settlement, stage, first_failure, .. } =
-            &mut *self.delivered;
+        let DeliveredRecord {
+            handle: ShardHandle { state: shard, ticket, .. },
+            attempts,
+            record,
+            settlement,
+            stage,
+            first_failure,
+            ..
+        } = &mut *self.delivered;
         let settlement = settlement.take().inspect(Settlement::nacked);
         if let RecordHolder::Part(split, _) = record {
             let next = split.failed(*stage, FailedPart { attempts: *attempts, nack, reason }, settlement);
@@ -383,7 +413,7 @@ impl Drop for Acker {
         if self.delivered.settled {
             return;
         }
-        let context = Arc::clone(&self.delivered.shard.context);
+        let context = Arc::clone(&self.delivered.handle.state.context);
         let is_panic = thread::panicking();
         if context.settings.on_drop == OnDrop::Ack && !is_panic && context.lifecycle.can_settle() {
             self.settle(true);
@@ -398,7 +428,7 @@ impl Drop for Acker {
             Disposition::Skip | Disposition::Stale => return,
         };
         if context.lifecycle.is_running() {
-            context.warn_of_drop(&self.delivered.shard.id, is_panic, becomes);
+            context.warn_of_drop(&self.delivered.handle.state.id, is_panic, becomes);
         }
     }
 }
@@ -406,10 +436,10 @@ impl Drop for Acker {
 impl fmt::Debug for Acker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Acker")
-            .field("stream", &self.delivered.shard.context.stream)
-            .field("shard", &self.delivered.shard.id)
+            .field("stream", &self.delivered.handle.state.context.stream)
+            .field("shard", &self.delivered.handle.state.id)
             .field("sequence_number", &self.delivered.record.extended_sequence_number())
-            .field("epoch", &self.delivered.epoch)
+            .field("epoch", &self.delivered.handle.epoch)
             .field("attempt", &self.delivered.attempts)
             .finish_non_exhaustive()
     }

@@ -75,14 +75,14 @@ fn settle<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<S
 fn by_shard(ackers: &[Acker]) -> Vec<(Arc<Shard>, Vec<Ticket>)> {
     let mut shards: Vec<(Arc<Shard>, Vec<Ticket>)> = Vec::new();
     let mut places: BTreeMap<usize, usize> = BTreeMap::new();
-    for run in ackers.chunk_by(|one, next| Arc::ptr_eq(&one.delivered.shard, &next.delivered.shard)) {
+    for run in ackers.chunk_by(|one, next| Arc::ptr_eq(&one.delivered.handle.state, &next.delivered.handle.state)) {
         let Some(first) = run.first() else { continue };
-        let shard = &first.delivered.shard;
+        let shard = &first.delivered.handle.state;
         let place = *places.entry(Arc::as_ptr(shard).addr()).or_insert(shards.len());
         if place == shards.len() {
             shards.push((Arc::clone(shard), Vec::with_capacity(run.len())));
         }
-        shards[place].1.extend(run.iter().map(|acker| acker.delivered.ticket));
+        shards[place].1.extend(run.iter().map(|acker| acker.delivered.handle.ticket));
     }
     shards
 }

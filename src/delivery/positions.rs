@@ -15,9 +15,9 @@ use crate::{
 /// For each shard and epoch of each stream, the last of these deliveries and the position, if there is one.
 pub(crate) fn sink_positions<T>(deliveries: &[Delivery<T>]) -> Vec<(&Delivery<T>, Option<SinkPosition>)> {
     let mut leases = BTreeMap::<_, Vec<_>>::new();
-    for run in deliveries.chunk_by(Delivery::shares_generation) {
+    for run in deliveries.chunk_by(|one, next| one.handle().shares_generation(next.handle())) {
         let Some(first) = run.first() else { continue };
-        leases.entry((first.shard(), first.record_key().shard, first.epoch())).or_default().extend(run);
+        leases.entry((first.shard(), first.handle().key().shard, first.epoch())).or_default().extend(run);
     }
     leases.into_values().filter_map(position).collect()
 }
@@ -30,7 +30,7 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
         // The batch has waited for all that is `awaited`.
         return Some((last, Some(last.own_position())));
     }
-    let (held, shard) = (whole_records(&deliveries, |_| false), last.shard_state());
+    let (held, shard) = (whole_records(&deliveries, |_| false), &last.handle().state);
     // Whole records in their order may go in several batches, which the sink writes one after another. Those in earlier
     // batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
     let given = last.is_unchecked().then(|| shard.last_exact_position());
@@ -59,17 +59,17 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
 pub(crate) fn awaited<T>(deliveries: &[Delivery<T>]) -> Option<Obstacle> {
     let (first, last) = deliveries.first().zip(deliveries.last())?;
     if !deliveries.iter().any(Delivery::is_part)
-        && last.shard_state().is_front(ticket(first), ticket(last), deliveries.len())
+        && last.handle().state.is_front(ticket(first), ticket(last), deliveries.len())
     {
         return None;
     }
     let held = whole_records(&Vec::from_iter(deliveries), Delivery::is_regrouped);
     let mut is_held = walk(&held);
-    last.shard_state().reach(ticket(last).generation(), |obstacle| is_held(obstacle)).ok()?.obstacle_to(ticket(last))
+    last.handle().state.reach(ticket(last).generation(), |obstacle| is_held(obstacle)).ok()?.obstacle_to(ticket(last))
 }
 
 fn ticket<T>(delivery: &Delivery<T>) -> Ticket {
-    delivery.record_key().ticket
+    delivery.handle().ticket
 }
 
 /// The records of which all open parts are among these sorted deliveries, or of which one `stands_for_all`.

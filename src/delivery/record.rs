@@ -17,16 +17,15 @@ use crate::{
         acker::{Acker, RecordHolder, RetryPlace, StageArrival},
         lease_handle::LeaseToken,
         part_stages::PartRank,
+        shard_handle::ShardHandle,
         split_record::SplitRecord,
     },
     error::KinesisError,
     position::KinesisPosition,
     state::{
-        assignment::Assignment,
         events::Nacked,
         nack::{Disposition, Nack},
-        pending_work::PendingWork,
-        settlement::{OutcomeWatch, RecordKey, Settlement, TrackedOutcome},
+        settlement::{OutcomeWatch, Settlement, TrackedOutcome},
         shard::Shard,
         stage::Stage,
         traces,
@@ -139,12 +138,12 @@ impl<T> Delivery<T> {
 
     /// The name of its stream.
     pub fn stream(&self) -> &str {
-        &self.acker.delivered.shard.context.stream
+        &self.acker.delivered.handle.state.context.stream
     }
 
     /// Its shard.
     pub fn shard(&self) -> &ShardId {
-        &self.acker.delivered.shard.id
+        &self.acker.delivered.handle.state.id
     }
 
     /// The sequence number: the position of the record in its shard. The user records of one aggregated record share
@@ -207,7 +206,7 @@ impl<T> Delivery<T> {
     /// learns the epoch that your sink holds. Without it, fence with a store that lasts, and delete the epochs of your
     /// sink together with the rows.
     pub fn epoch(&self) -> u64 {
-        self.acker.delivered.epoch
+        self.acker.delivered.handle.epoch
     }
 
     /// The position to store in your sink, in the transaction that writes the effect of this record: see
@@ -220,8 +219,8 @@ impl<T> Delivery<T> {
     /// too late.
     pub fn sink_position(&self) -> SinkPosition {
         // It has no other position to fall back on, so a wrong one can only be reported.
-        let shard = self.shard_state();
-        if self.is_unchecked() && shard.position_taken(self.record_key().ticket) {
+        let shard = &self.handle().state;
+        if self.is_unchecked() && shard.position_taken(self.handle().ticket) {
             shard.context.warn_of_late_record(&shard.id);
         }
         self.own_position()
@@ -229,13 +228,7 @@ impl<T> Delivery<T> {
 
     /// Whether the user stores its position, although it has passed no resequencer.
     pub(super) fn is_unchecked(&self) -> bool {
-        self.stage() == Stage::DELIVERED && self.shard_state().context.settings.position_sink == PositionSink::User
-    }
-
-    /// The same, only to compare it.
-    pub(crate) fn own_position(&self) -> SinkPosition {
-        let delivered = &self.acker.delivered;
-        delivered.shard.position(delivered.epoch, (delivered.ticket, delivered.record.extended_sequence_number()))
+        self.stage() == Stage::DELIVERED && self.handle().state.context.settings.position_sink == PositionSink::User
     }
 
     /// The lease under which the record was delivered. Long work can ask it whether this instance still holds the
@@ -267,25 +260,12 @@ impl<T> Delivery<T> {
     /// "Traces" in `docs/monitoring.md` shows how a trace goes on from the producer, through the headers.
     pub fn span(&self) -> Span {
         let delivered = &self.acker.delivered;
-        traces::process(&delivered.shard, delivered.epoch, &delivered.record.sequence_number, delivered.attempts)
-    }
-
-    /// Whether both deliveries are from the same shard.
-    pub(crate) fn shares_shard<U>(&self, other: &Delivery<U>) -> bool {
-        Arc::ptr_eq(&self.acker.delivered.shard, &other.acker.delivered.shard)
-    }
-
-    /// Whether both deliveries are from the same generation of the same shard, so that both are valid or neither is.
-    pub(crate) fn shares_generation<U>(&self, other: &Delivery<U>) -> bool {
-        self.shares_shard(other) && self.acker.delivered.ticket.shares_generation(other.acker.delivered.ticket)
-    }
-
-    /// Warns, once per subscription, if its bound keeps batches of this size from filling (A5).
-    pub(crate) fn check_batch_size(&self, size: usize) {
-        let context = &self.acker.delivered.shard.context;
-        if context.settings.max_in_flight / 2 < size {
-            context.warn_of_small_bound(size);
-        }
+        traces::process(
+            &delivered.handle.state,
+            delivered.handle.epoch,
+            &delivered.record.sequence_number,
+            delivered.attempts,
+        )
     }
 
     /// Settles the record and waits until the lease store holds a checkpoint that covers it, or until it is clear that
@@ -484,8 +464,8 @@ impl<T> Delivery<T> {
             payload: payload.take(&acker.delivered.record.payload),
             headers: acker.delivered.record.headers.clone(),
             partition_key: acker.delivered.record.partition_key().map(Box::from),
-            stream: Arc::clone(&acker.delivered.shard.context.stream),
-            shard: acker.delivered.shard.id.clone(),
+            stream: Arc::clone(&acker.delivered.handle.state.context.stream),
+            shard: acker.delivered.handle.state.id.clone(),
             sequence_number: acker.delivered.record.sequence_number.clone(),
             arrived_at: acker.delivered.record.arrived_at,
             aggregated: acker.delivered.record.aggregated.clone(),
@@ -494,14 +474,41 @@ impl<T> Delivery<T> {
     }
 
     /// The whole record, with its payload as Kinesis returned it.
-    pub(crate) fn original(&self) -> Record {
-        let shard = &self.acker.delivered.shard;
+    fn original(&self) -> Record {
+        let shard = &self.handle().state;
         self.acker.delivered.record.clone().into_record(Arc::clone(&shard.context.stream), shard.id.clone())
     }
 
-    /// Identifies the record.
-    pub(crate) fn record_key(&self) -> RecordKey {
-        RecordKey { shard: self.acker.delivered.shard.serial, ticket: self.acker.delivered.ticket }
+    /// The bytes of the record as Kinesis returned it, or a part's share of them.
+    pub(super) fn bytes(&self) -> usize {
+        self.acker.split_record().map_or_else(|| self.acker.delivered.record.bytes(), |split| split.share)
+    }
+
+    /// How many deliveries its record has that are not settled. None if one has failed.
+    pub(super) fn open_parts(&self) -> Option<usize> {
+        self.acker.split_record().map(Arc::as_ref).map_or(Some(1), SplitRecord::open_parts)
+    }
+
+    pub(super) fn is_regrouped(&self) -> bool {
+        self.acker.delivered.is_regrouped
+    }
+}
+
+/// For the [holders](super::holder) of records.
+impl<T> Delivery<T> {
+    /// Its shard and its subscription.
+    #[inline]
+    pub(crate) fn handle(&self) -> &ShardHandle {
+        &self.acker.delivered.handle
+    }
+
+    /// Its [position](Self::sink_position), only to compare it.
+    pub(crate) fn own_position(&self) -> SinkPosition {
+        let delivered = &self.acker.delivered;
+        delivered
+            .handle
+            .state
+            .position(delivered.handle.epoch, (delivered.handle.ticket, delivered.record.extended_sequence_number()))
     }
 
     /// Whether the record was delivered before.
@@ -509,47 +516,18 @@ impl<T> Delivery<T> {
         self.acker.delivered.is_redelivery
     }
 
-    /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
-    pub(crate) fn nack_unseen(mut self) {
-        self.acker.nack_as(Nack::Unseen, Reason::Nacked, RetryPlace::Stream);
-    }
-
-    /// Whether its shard is still this instance's.
-    pub(crate) fn assignment(&self) -> Assignment {
-        self.acker.delivered.shard.assignment(self.acker.delivered.ticket.generation())
-    }
-
-    /// See [`Shard::is_suspended`].
-    pub(crate) fn is_suspended(&self) -> bool {
-        self.acker.delivered.shard.is_suspended(self.acker.delivered.ticket.generation())
-    }
-
     /// Whether the record is probably poison.
     pub(crate) fn is_suspect(&self) -> bool {
-        self.shard_state().context.sink.suspects(self.acker.delivered.first_failure)
-    }
-
-    pub(crate) fn shard_state(&self) -> &Arc<Shard> {
-        &self.acker.delivered.shard
-    }
-
-    /// The bytes of the record as Kinesis returned it, or a part's share of them.
-    pub(crate) fn bytes(&self) -> usize {
-        self.acker.split_record().map_or_else(|| self.acker.delivered.record.bytes(), |split| split.share)
+        self.handle().state.context.sink.suspects(self.acker.delivered.first_failure)
     }
 
     pub(crate) fn is_part(&self) -> bool {
         self.acker.split_record().is_some()
     }
 
-    /// Whether another part of its record was given back or rejected.
+    /// Whether another part of its record was nacked.
     pub(crate) fn has_failed_sibling(&self) -> bool {
         self.open_parts().is_none()
-    }
-
-    /// How many deliveries its record has that are not settled. None if one has failed.
-    pub(crate) fn open_parts(&self) -> Option<usize> {
-        self.acker.split_record().map(Arc::as_ref).map_or(Some(1), SplitRecord::open_parts)
     }
 
     /// Orders the parts of a record.
@@ -561,35 +539,45 @@ impl<T> Delivery<T> {
         self.acker.delivered.stage
     }
 
-    /// Notes that it has reached a resequencer.
+    /// Moves it to the stage of a resequencer, or back to an earlier one.
     #[inline]
     pub(crate) fn arrive(&mut self, stage: Stage) -> StageArrival {
         self.acker.arrive(stage)
     }
 
-    /// Notes that a part has to pass the last resequencer again.
-    pub(crate) fn step_back(&mut self) {
-        self.acker.arrive(self.stage().previous());
-    }
-
     /// Notes that a fold is about to take it. Returns whether its record is whole then, or none if the record comes
     /// again anyway.
+    #[inline]
     pub(crate) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
-        self.acker.split_record().map_or(Some(true), |split| split.enter_fold(stores_position))
+        let context = &self.handle().state.context;
+        context.has_stage(Stage::SINK);
+        let is_whole = self.acker.split_record().map_or(Some(true), |split| split.enter_fold(stores_position))?;
+        if is_whole {
+            context.record_arrived(Stage::SINK);
+        }
+        Some(is_whole)
     }
 
-    /// Whether an earlier attempt of its record has reached the sink. Only the first delivery of an attempt says so.
+    /// Whether an earlier attempt of its record has reached the sink, of which it warns. Only the first delivery of an
+    /// attempt says so.
+    #[inline]
     pub(crate) fn repeats(&self) -> bool {
-        self.is_redelivery() && self.shard_state().take_repeat(self.acker.delivered.ticket)
-    }
-
-    pub(crate) fn is_regrouped(&self) -> bool {
-        self.acker.delivered.is_regrouped
+        let ShardHandle { state: shard, ticket, .. } = self.handle();
+        let repeats = self.is_redelivery() && shard.take_repeat(*ticket);
+        if repeats {
+            shard.context.warn_of_repeated_parts(&shard.id);
+        }
+        repeats
     }
 
     /// Notes that it leaves the order of its shard.
     pub(crate) fn regroup(&mut self) {
         self.acker.delivered.is_regrouped = true;
+    }
+
+    /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
+    pub(crate) fn nack_unseen(self) {
+        self.acker.nack_unseen();
     }
 
     /// Nacks it. If the record waits with its holder, returns it, and the pause before its next attempt.
@@ -603,12 +591,12 @@ impl<T> Delivery<T> {
     /// stream instead, which gives it up.
     pub(crate) fn redeliver_in_place(mut self, now: Instant) -> Option<Self> {
         let delivered = &mut *self.acker.delivered;
-        if delivered.shard.context.too_old(delivered.record.arrived_at, now).is_some() {
+        if delivered.handle.state.context.too_old(delivered.record.arrived_at, now).is_some() {
             self.nack_after(Duration::ZERO);
             return None;
         }
         (delivered.attempts, delivered.is_redelivery) = (delivered.attempts.saturating_add(1), true);
-        delivered.shard.count(|counts| {
+        delivered.handle.state.count(|counts| {
             counts.given_back += 1;
             counts.redeliveries += 1;
         });
@@ -616,25 +604,10 @@ impl<T> Delivery<T> {
         Some(self)
     }
 
-    /// Notes that a handler works on this record, or on a batch that begins with it.
-    pub(crate) fn begin_work(&self) -> Option<PendingWork> {
-        PendingWork::begin(&self.acker.delivered.shard.context)
-    }
-
-    /// Counts a batch that begins with this record and that a handler gets.
-    pub(crate) fn count_batch(&self) {
-        self.acker.delivered.shard.count(|counts| counts.batches += 1);
-    }
-
-    /// Counts a batch that begins with this record and that is halved.
-    pub(crate) fn count_halving(&self) {
-        self.acker.delivered.shard.count(|counts| counts.halvings += 1);
-    }
-
     /// Attaches a settlement, through which the watch learns the outcome of the record. A redelivery still has the
     /// settlement of its first delivery.
     pub(crate) fn settlement(&mut self, watch: &OutcomeWatch, queue: u64) -> Arc<TrackedOutcome> {
-        let record_key = self.record_key();
+        let record_key = self.handle().key();
         Settlement::attach(&mut self.acker.delivered.settlement, watch, queue, record_key)
     }
 }

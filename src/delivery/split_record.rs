@@ -55,9 +55,9 @@ impl SplitRecord {
         change(&mut verdicts.stages);
         let stage = verdicts.stages.least().filter(|_| verdicts.worst.is_none())?;
         if Some(stage) > before {
-            _ = whole.shard.arrive(whole.ticket, stage);
+            _ = whole.handle.state.arrive(whole.handle.ticket, stage);
         } else if Some(stage) < before {
-            whole.shard.set_back(whole.ticket, stage, false);
+            whole.handle.state.set_back(whole.handle.ticket, stage, false);
         }
         Some(stage)
     }
@@ -65,14 +65,14 @@ impl SplitRecord {
     /// Notes that a part at this stage was nacked. Returns what that means for the record while its shard is active.
     pub(super) fn failed(&self, stage: Stage, part: FailedPart, settlement: Option<Settlement>) -> Disposition {
         let (whole, mut verdicts) = (&*self.whole.delivered, lock(&self.verdicts));
-        let next = decide(part.nack, part.attempts, Assignment::Active, &whole.shard.context.settings);
+        let next = decide(part.nack, part.attempts, Assignment::Active, &whole.handle.state.context.settings);
         verdicts.stages.remove(stage);
         verdicts.add(part, settlement);
         if next.is_retry() {
             verdicts.is_retried = true;
-            whole.shard.set_back(whole.ticket, Stage::DELIVERED, verdicts.is_folded);
+            whole.handle.state.set_back(whole.handle.ticket, Stage::DELIVERED, verdicts.is_folded);
         }
-        whole.shard.part_failed();
+        whole.handle.state.part_failed();
         next
     }
 

@@ -104,7 +104,7 @@ pub(crate) struct Gauges {
     pub(crate) lost: AtomicU64,
     /// Leases given up because reads failed.
     pub(crate) given_up: AtomicU64,
-    /// Pieces of work that are not done: see [`PendingWork`](crate::state::pending_work::PendingWork).
+    /// How many holders of records keep a bounded read open.
     pub(crate) pending_work: AtomicUsize,
     /// The stream has ended because a bounded read reached its stop.
     pub(crate) reached_stop: AtomicBool,

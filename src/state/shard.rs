@@ -14,7 +14,6 @@
 //! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
 //! - `set_side`: the steps of sets; `set_retries`: what is remembered of those that failed,
-//! - `backpressure`: how an adapter holds new records back,
 //! - `write_rate`: whether commits cost many writes,
 //! - `throughput`: the weight that renewals store,
 //! - `overdue`: a warning about a record that its consumer does not settle,
@@ -27,7 +26,6 @@
 //! **A ticket is a record's position within a generation,** which is one opening of the shard. A call that arrives with
 //! a ticket of an earlier generation is stale and changes nothing.
 
-mod backpressure;
 mod checkpointer;
 mod consumer_side;
 mod counts;
@@ -49,7 +47,6 @@ mod view;
 mod write_rate;
 
 pub(crate) use crate::state::shard::{
-    backpressure::Backpressure,
     consumer_side::{ClockReading, PendingCommit, Permit, Unsettled},
     counts::ShardCounts,
     exit::Exit,

@@ -37,6 +37,7 @@ use crate::{
         close::Closer,
         last_verdicts::{Ending, LastVerdicts},
         pause::Pauser,
+        read_control::ReadControl,
         seek::Seeker,
         stats_handle::StatsHandle,
     },
@@ -169,6 +170,10 @@ impl Subscription {
     /// Once this was polled, closing continues without it. A dropped future only loses the report.
     pub async fn close(self) -> CloseReport {
         self.closer().close().await
+    }
+
+    pub(crate) fn read_control(&self) -> ReadControl {
+        ReadControl(Arc::clone(&self.context))
     }
 
     pub(crate) fn context(&self) -> &Arc<SubscriptionContext> {

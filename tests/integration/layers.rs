@@ -77,6 +77,34 @@ fn imports(text: &str) -> BTreeSet<String> {
     found.into_iter().filter(|name| ORDER.contains(&name.as_str())).collect()
 }
 
+/// The modules of the engine. Holders of records reach them through `delivery::holder`.
+const ENGINE: &[&str] = &["budget", "state", "reading", "coordination", "dead_letters", "kinesis", "lease"];
+
+/// The modules of the engine that a file names in any path, and its calls that return the state of a subscription.
+fn engine_paths(text: &str) -> Vec<&'static str> {
+    let code = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n");
+    let words: Vec<&str> = code.split(|letter: char| !letter.is_alphanumeric() && !"_:".contains(letter)).collect();
+    let is_module = |path: &str, module: &str| path.contains("::") && path.split("::").any(|part| part == module);
+    let named = ENGINE.iter().copied().filter(|module| words.iter().any(|path| is_module(path, module)));
+    named.chain(code.contains(".context()").then_some("context()")).collect()
+}
+
+#[test]
+fn holders_of_records_know_nothing_of_the_engine() {
+    assert_eq!(
+        engine_paths("use crate::{\n    budget::Bytes,\n};\nfn f(_: crate::state::Shard) {}"),
+        ["budget", "state"]
+    );
+    assert_eq!(engine_paths("// state::Shard\nlet state = source.context();"), ["context()"]);
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut holders = sources(&src);
+    holders.retain(|file| ["adapters", "archive"].contains(&module(file, &src).as_str()));
+    assert!(holders.len() > 20, "{holders:?}");
+    for file in holders {
+        assert_eq!(engine_paths(&fs::read_to_string(&file).unwrap()), [""; 0], "{}", file.display());
+    }
+}
+
 #[test]
 fn every_module_imports_only_from_lower_layers() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");

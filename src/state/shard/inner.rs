@@ -46,7 +46,7 @@ pub(crate) struct Shard {
     /// next reader continues with it.
     pub(crate) halvings: AtomicU32,
     /// How many adapters hold its new records back.
-    pub(super) backpressure: AtomicUsize,
+    pub(crate) backpressure: AtomicUsize,
     /// How many of its parts were given back or rejected.
     pub(super) failed_parts: AtomicUsize,
     inner: Mutex<ShardInner>,

@@ -114,6 +114,6 @@ pub(super) fn shards(items: &[Item]) -> Vec<u64> {
 
 /// Tells apart the shards of a subscription, and each new beginning of their reading.
 pub(super) fn generation<T>(delivery: &Delivery<T>) -> (usize, u64) {
-    let key = delivery.record_key();
+    let key = delivery.handle().key();
     (key.shard, key.ticket.generation())
 }

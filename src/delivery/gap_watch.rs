@@ -5,11 +5,9 @@
 
 use tokio::time::{Duration, Instant};
 
-use super::sink_wait::StopWait;
-use crate::state::{
-    context::SubscriptionContext,
-    shard::Shard,
-    tracker::{Obstacle, Ticket},
+use crate::{
+    delivery::{shard_handle::ShardHandle, sink_wait::StopWait},
+    state::tracker::{Obstacle, Ticket},
 };
 
 /// How long a delivered record is awaited before the first probe, and the time between probes.
@@ -24,19 +22,19 @@ const SHORTEST_LOOK: Duration = Duration::from_millis(5);
 const LONGEST_LOOK: Duration = Duration::from_millis(200);
 
 /// When to look again at what another task may settle: the longer nothing has changed, the later.
-pub(super) fn next_look(changed_at: Instant, now: Instant) -> Instant {
+pub(crate) fn next_look(changed_at: Instant, now: Instant) -> Instant {
     now + (now - changed_at).clamp(SHORTEST_LOOK, LONGEST_LOOK)
 }
 
 /// How long an adapter waits for other tasks once its source has ended. If the subscription still runs, the user has
 /// cut the stream off, and the missing record may never come.
-pub(super) fn wait_at_the_end(context: &SubscriptionContext) -> Duration {
-    if context.lifecycle.is_running() { Duration::from_secs(1) } else { context.settings.drain_timeout / 2 }
+pub(crate) fn wait_at_the_end(shard: &ShardHandle) -> Duration {
+    if shard.is_running() { Duration::from_secs(1) } else { shard.settings().drain_timeout / 2 }
 }
 
 /// The wait for one gap after another.
 #[derive(Debug, Default)]
-pub(super) struct GapWatch(Option<Wait>);
+pub(crate) struct GapWatch(Option<Wait>);
 
 #[derive(Debug)]
 struct Wait {
@@ -50,7 +48,7 @@ struct Wait {
 
 impl GapWatch {
     /// Notes that the gap is still there, and probes if it is time.
-    pub(super) fn look(&mut self, shard: &Shard, gap: &Obstacle, now: Instant) {
+    pub(crate) fn look(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
         self.0.take_if(|wait| wait.gap != gap.ticket);
         let probe_at = now + FIRST_PROBE;
         let wait = self.0.get_or_insert(Wait {
@@ -65,9 +63,9 @@ impl GapWatch {
         if gap.is_nacked {
             (wait.probe_at, wait.size) = (probe_at, 1);
         }
-        let left = shard.context.settings.max_in_flight - wait.admitted;
+        let left = shard.settings().max_in_flight - wait.admitted;
         let records = if now < wait.probe_at { 0 } else { wait.size.min(left) };
-        if shard.probe(gap.ticket, records, wait.since) && records > 0 {
+        if shard.state.probe(gap.ticket, records, wait.since) && records > 0 {
             wait.admitted += records;
             (wait.probe_at, wait.size) = (now + NEXT_PROBE, LARGEST_PROBE.min(2 * records));
         }

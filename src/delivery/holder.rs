@@ -1,0 +1,34 @@
+//! The interface between the engine and whatever holds a record: the adapters and the archive. They import nothing else
+//! of the engine, which `tests/integration/layers.rs` checks.
+//!
+//! A holder follows five rules:
+//!
+//! 1. **It keeps what no handler has seen in a [`Buffered`].** That counts the bytes, and nacks the records without an
+//!    attempt when it is dropped, whatever `on_drop` says. It drops them before their source.
+//! 2. **It keeps a bounded read open** while it may still nack a record, and applies backpressure once it has enough
+//!    records of a shard. Both are part of a [`Hold`].
+//! 3. **It asks two questions before it starts work,** through the [`ShardHandle`] of the delivery: what the
+//!    [`Assignment`] is, and whether the shard is suspended. Nothing notifies it of a change, so it asks again on a
+//!    timer while it holds records.
+//! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryPlace`], and learns whether the record stays with it.
+//! 5. **It waits for an earlier record with a [`GapWatch`] or a [`StopWait`].** They probe a shard that the wait has
+//!    stalled, and end a wait that cannot end.
+
+pub(crate) use crate::{
+    delivery::{
+        acker::{RetryPlace, StageArrival},
+        buffered::{Buffered, Hold},
+        commit_all::ack_all,
+        gap_watch::{GapWatch, next_look, wait_at_the_end},
+        positions::{awaited, sink_positions},
+        shard_handle::{Notice, ShardHandle},
+        sink_wait::{StopWait, sink_waits},
+    },
+    state::{
+        assignment::Assignment,
+        nack::Nack,
+        settlement::{Outcome, OutcomeWatch, RecordKey, TrackedOutcome},
+        stage::{SinkId, Stage},
+        tracker::{Obstacle, Place, Ticket},
+    },
+};

@@ -1,0 +1,159 @@
+//! What the holder of a record may ask of its shard and its subscription, and tell them.
+
+use std::sync::Arc;
+
+use crate::{
+    config::settings::Settings,
+    error::KinesisError,
+    state::{
+        assignment::Assignment,
+        settlement::RecordKey,
+        shard::{GenerationOver, Shard},
+        stage::Stage,
+        tracker::{Obstacle, Reach, Ticket},
+    },
+    types::id::ShardId,
+    util::flush::FlushRequests,
+};
+
+/// One generation of a shard, seen from one of its records. A clone has no duty to settle.
+#[derive(Clone, Debug)]
+pub(crate) struct ShardHandle {
+    pub(super) state: Arc<Shard>,
+    pub(super) ticket: Ticket,
+    pub(super) epoch: u64,
+}
+
+/// What a holder reports: for the statistics, the log, or later decisions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Notice {
+    /// A handler gets a batch that begins with the record.
+    BatchStarted,
+    BatchHalved,
+    /// A part has reached the sink, which ends an outage although its record is not whole (B2).
+    PartWritten,
+    /// The sink has answered with success for all up to the record, and settles them later (Z4).
+    KeptBySink,
+    /// The sink has failed records up to this one, and has written others of their batch (Z4).
+    FailedInSink,
+    /// `max_in_flight` keeps batches of this size from filling (A5).
+    SmallBound(usize),
+    /// Changes of key keep ending batches early (A11).
+    SmallGroups,
+    /// More keys are active than this (A11).
+    ManyGroups(usize),
+    /// A batch was written without a position (Z4).
+    NoPosition,
+}
+
+impl ShardHandle {
+    pub(crate) fn id(&self) -> &ShardId {
+        &self.state.id
+    }
+
+    /// Identifies the record.
+    #[inline]
+    pub(crate) fn key(&self) -> RecordKey {
+        RecordKey { shard: self.state.serial, ticket: self.ticket }
+    }
+
+    #[inline]
+    pub(crate) fn shares_shard(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.state, &other.state)
+    }
+
+    /// Whether both have the same assignment, now and later.
+    #[inline]
+    pub(crate) fn shares_generation(&self, other: &Self) -> bool {
+        self.shares_shard(other) && self.ticket.shares_generation(other.ticket)
+    }
+
+    /// Whether the shard is still this instance's.
+    pub(crate) fn assignment(&self) -> Assignment {
+        self.state.assignment(self.ticket.generation())
+    }
+
+    /// Whether work has to wait for now: the shard is paused, or its lease has expired.
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.state.is_suspended(self.ticket.generation())
+    }
+
+    /// Gives the lease up, so that the shard is read again from its checkpoint.
+    pub(crate) fn rewind(&self) {
+        self.state.rewind(self.ticket.generation(), None);
+    }
+
+    /// The first record that is neither settled nor at this stage.
+    pub(crate) fn gap(&self, stage: Stage) -> Result<Option<Obstacle>, GenerationOver> {
+        self.state.gap(self.ticket.generation(), stage)
+    }
+
+    /// How far a position may go, if it passes these obstacles.
+    pub(crate) fn reach(&self, passes: impl FnMut(&Obstacle) -> bool) -> Result<Reach, GenerationOver> {
+        self.state.reach(self.ticket.generation(), passes)
+    }
+
+    /// Changes whenever a part of any record of the shard is nacked.
+    pub(crate) fn failed_parts(&self) -> usize {
+        self.state.failed_parts()
+    }
+
+    /// Whether the record is being retried after [`Notice::FailedInSink`]. Only the first call says so.
+    pub(crate) fn take_failed_in_sink(&self) -> bool {
+        self.state.take_failed_in_sink(self.ticket)
+    }
+
+    pub(crate) fn report(&self, notice: Notice) {
+        let (shard, context) = (&self.state, &self.state.context);
+        match notice {
+            Notice::BatchStarted => shard.count(|counts| counts.batches += 1),
+            Notice::BatchHalved => shard.count(|counts| counts.halvings += 1),
+            Notice::PartWritten => context.sink_succeeded(),
+            Notice::KeptBySink => shard.kept_by_sink(self.ticket),
+            Notice::FailedInSink => shard.failed_in_sink(self.ticket),
+            Notice::SmallBound(size) => context.warn_of_small_bound(size),
+            Notice::SmallGroups => context.warn_of_small_groups(),
+            Notice::ManyGroups(most) => context.warn_of_many_groups(most),
+            Notice::NoPosition => context.warn_of_no_position(&shard.id),
+        }
+    }
+
+    /// The settings of the subscription.
+    #[inline]
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.state.context.settings
+    }
+
+    /// Whether the subscription runs or drains.
+    pub(crate) fn can_settle(&self) -> bool {
+        self.state.context.lifecycle.can_settle()
+    }
+
+    /// Whether the subscription made one of these requests.
+    pub(crate) fn asks_to_flush(&self, flush: FlushRequests) -> bool {
+        flush.includes(&self.state.context.gauges.flush_request)
+    }
+
+    /// Ends the subscription with this error, unless it closes already.
+    pub(crate) fn fail(&self, error: KinesisError) {
+        if self.is_running() {
+            self.state.context.fail(error);
+        }
+    }
+
+    /// Whether the subscription has not begun to close.
+    pub(crate) fn is_running(&self) -> bool {
+        self.state.context.lifecycle.is_running()
+    }
+
+    #[cfg(feature = "object-store")]
+    pub(crate) fn shares_subscription(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.state.context, &other.state.context)
+    }
+
+    /// Whether the records exist only for this subscription, so that a sink has nothing to resume.
+    #[cfg(feature = "object-store")]
+    pub(crate) fn is_ephemeral(&self) -> bool {
+        self.state.context.service.is_ephemeral()
+    }
+}
