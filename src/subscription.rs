@@ -3,8 +3,8 @@
 //! Read in this order:
 //!
 //! 1. [`descriptor`]: `KinesisStream`, which stream to read and how; [`start`] turns it into a running subscription.
-//! 2. [`stream`]: [`Subscription`], the merge of all shards and the delivery of their records. [`tolerant`] hides the
-//!    errors that the library handles, and [`last_verdicts`] ends a bounded read.
+//! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records of the [`merge`] of all shards.
+//!    [`tolerant`] hides the errors that the library handles, and [`last_verdicts`] ends a bounded read.
 //! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes on a signal, and
 //!    [`read_control`] is the handle of `batches`.
 //!
@@ -15,6 +15,7 @@ pub(crate) mod close;
 mod close_on;
 pub(crate) mod descriptor;
 mod last_verdicts;
+mod merge;
 pub(crate) mod pause;
 pub(crate) mod read_control;
 pub(crate) mod seek;

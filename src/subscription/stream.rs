@@ -1,8 +1,8 @@
 //! The merged stream of all shards, as the user polls it.
 //!
 //! The stream looks at three places, in this order: the events (errors, redeliveries, the end), the page whose records
-//! it hands out, and the pages that the readers have ready. It registers its waker with all of them before it returns
-//! pending.
+//! it delivers, and the pages that the readers have ready. The last two are its [`Merge`]. It registers its waker with
+//! all of them before it returns pending.
 
 use std::{
     fmt,
@@ -12,12 +12,8 @@ use std::{
     time::Duration,
 };
 
-use futures::{
-    Stream, StreamExt,
-    stream::{FusedStream, SelectAll},
-};
+use futures::{Stream, stream::FusedStream};
 use tokio::{sync::mpsc, time::Instant};
-use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::{
     delivery::Delivery,
@@ -28,14 +24,13 @@ use crate::{
         context::SubscriptionContext,
         events::{Event, Nacked, Redelivery},
         nack::Nack,
-        page::Page,
-        page_entry::PageEntry,
         shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
     },
     status::stats::SubscriptionStats,
     subscription::{
         close::Closer,
         last_verdicts::{Ending, LastVerdicts},
+        merge::{Item, Merge},
         pause::Pauser,
         read_control::ReadControl,
         seek::Seeker,
@@ -44,8 +39,6 @@ use crate::{
     types::close_report::CloseReport,
     util::{flush, timer::Timer},
 };
-
-type Item = Result<Delivery, KinesisError>;
 
 /// The records of all shards that this instance reads, merged into one stream. Made by
 /// [`ConnectedKinesisBroker::subscribe`](crate::ConnectedKinesisBroker::subscribe).
@@ -80,11 +73,7 @@ pub struct Subscription {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     seeker: Seeker,
-    /// New shards, from the coordinator.
-    opened: UnboundedReceiverStream<Pages>,
-    pages: SelectAll<Pages>,
-    /// The page whose records are being handed out.
-    current: Option<(Arc<Shard>, Page)>,
+    merge: Merge,
     /// When to look at the events again, and the timer that wakes the stream then.
     check_events_at: Option<Instant>,
     timer: Timer,
@@ -118,9 +107,7 @@ impl Subscription {
             context,
             shards,
             seeker,
-            opened: opened.into(),
-            pages: SelectAll::new(),
-            current: None,
+            merge: Merge::new(opened),
             check_events_at: None,
             timer: Timer::default(),
             has_redelivered: false,
@@ -203,11 +190,8 @@ impl Subscription {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            if self.has_redelivered
-                && self.current.is_none()
-                && let Poll::Ready(page) = self.poll_page(cx)
-            {
-                self.current = Some(page);
+            if self.has_redelivered && !self.merge.has_page() {
+                _ = self.merge.poll_page(cx);
             }
             let admitted = self.context.sink.admitted(now);
             let mut has_called_the_user = false;
@@ -223,19 +207,16 @@ impl Subscription {
             if has_called_the_user {
                 continue;
             }
-            if self.current.is_some() && admitted.new {
-                if let record @ Poll::Ready(_) = self.poll_record(reading) {
+            if self.merge.has_page() && admitted.new {
+                if let record @ Poll::Ready(_) = self.merge.poll_record(reading) {
                     self.has_redelivered = false;
                     self.note(&record, admitted);
-                    self.delivered_at = Some(now).filter(|_| self.current.is_some() && self.last_error.is_none());
+                    self.delivered_at = Some(now).filter(|_| self.merge.has_page() && self.last_error.is_none());
                     return record;
                 }
                 continue;
             }
-            if self.current.is_none()
-                && let Poll::Ready(page) = self.poll_page(cx)
-            {
-                self.current = Some(page);
+            if !self.merge.has_page() && self.merge.poll_page(cx).is_ready() {
                 continue;
             }
             ready!(self.poll_idle(cx, admitted, now));
@@ -250,7 +231,7 @@ impl Subscription {
 
     /// Waits until there may be something to yield, and ends a bounded read that is done.
     fn poll_idle(&mut self, cx: &mut Context<'_>, admitted: Admitted, now: Instant) -> Poll<()> {
-        let is_all_delivered = self.current.is_none() && self.pages.is_empty() && self.context.is_finished();
+        let is_all_delivered = self.merge.is_empty() && self.context.is_finished();
         if is_all_delivered && self.shards.all().iter().filter(|shard| shard.take_rewind()).count() > 0 {
             // The coordinator may have decided just before the rewind, so it decides again.
             self.context.events.finish(false);
@@ -298,9 +279,7 @@ impl Subscription {
             Poll::Ready(Some(Ok(_))) if admitted.next_probe.is_some() => {
                 self.context.sink.probed();
                 // The shards take turns in a probe.
-                if let Some((shard, page)) = self.current.take() {
-                    shard.set_aside(page);
-                }
+                self.merge.set_aside();
             }
             _ => {}
         }
@@ -319,7 +298,7 @@ impl Subscription {
         if self.check_events_at.is_none_or(|at| now < at) {
             return Poll::Pending;
         }
-        let may_redeliver = admitted.redeliveries && !(self.has_redelivered && admitted.new && self.current.is_some());
+        let may_redeliver = admitted.redeliveries && !(self.has_redelivered && admitted.new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {
             match event {
                 // It was logged when it happened.
@@ -332,8 +311,7 @@ impl Subscription {
                     }
                 }
                 Event::End => {
-                    self.current = None;
-                    self.pages.clear();
+                    self.merge.clear();
                     self.ended = true;
                     return Poll::Ready(None);
                 }
@@ -380,74 +358,6 @@ impl Subscription {
         let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source };
         self.context.count_error(&error);
         error
-    }
-
-    /// The next record of the current page. Pending if there is none, if none may be handed out now, or if it is too
-    /// old.
-    fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
-        let Some((shard, page)) = &mut self.current else { return Poll::Pending };
-        let position = page.peek();
-        let out = position
-            .as_ref()
-            .map_or(Permit::Stale, |position| shard.deliver(page.generation(), position, page.arrived_at(), reading));
-        let Permit::Granted(ticket, epoch) = out else {
-            if let Some((shard, page)) = self.current.take()
-                && out == Permit::NotNow
-            {
-                shard.set_aside(page);
-            }
-            return Poll::Pending;
-        };
-        let Some(entry) = position.and_then(|position| page.take(position)) else { return Poll::Pending };
-        let shard = Arc::clone(shard);
-        if page.is_empty() {
-            self.current = None;
-        }
-        match entry {
-            PageEntry::Plain(record) => match self.context.too_old(record.arrived_at, reading.time()) {
-                None => Poll::Ready(Some(Ok(Delivery::new(shard, ticket, epoch, record, 1)))),
-                Some(becomes) => {
-                    let reason = self.context.expires(&shard.id, becomes, None);
-                    Delivery::new(shard, ticket, epoch, record, 1).expire(becomes, reason);
-                    Poll::Pending
-                }
-            },
-            PageEntry::Nothing => {
-                shard.settle_spent(ticket, None);
-                Poll::Pending
-            }
-            PageEntry::Foreign => {
-                shard.count(|counts| counts.foreign_hash_keys += 1);
-                shard.settle_spent(ticket, None);
-                Poll::Pending
-            }
-            PageEntry::Aggregated { sequence_number, partition_key, data, lacks_keys } => {
-                shard.settle_spent(ticket, None);
-                let (stream, shard_id) = (Arc::clone(&self.context.stream), shard.id.clone());
-                let partition_key = partition_key.map(Arc::from);
-                let error = KinesisError::AggregatedRecord {
-                    stream,
-                    shard: shard_id,
-                    sequence_number,
-                    partition_key,
-                    data,
-                    lacks_keys,
-                };
-                self.context.count_error(&error);
-                Poll::Ready(Some(Err(error)))
-            }
-        }
-    }
-
-    /// The next page of any shard that has one.
-    fn poll_page(&mut self, cx: &mut Context<'_>) -> Poll<(Arc<Shard>, Page)> {
-        while let Poll::Ready(Some(pages)) = self.opened.poll_next_unpin(cx) {
-            self.pages.push(pages);
-        }
-        match self.pages.poll_next_unpin(cx) {
-            Poll::Ready(Some(page)) => Poll::Ready(page),
-            Poll::Ready(None) | Poll::Pending => Poll::Pending,
-        }
     }
 }
 
