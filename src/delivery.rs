@@ -7,7 +7,7 @@
 //! Read in this order:
 //!
 //! - `record`: [`Delivery`], the record with its payload,
-//! - `acker`: [`Acker`], which settles one record, or one part of it,
+//! - `acker`: [`Acker`], which settles one record, or one part of it; `delivered_record`: the way of a nack,
 //! - [`holder`]: the interface for adapters, over `buffered`, `shard_handle`, `gap_watch` and `sink_wait`,
 //! - `split_record`: what the parts share: their verdicts (`part_verdicts`), and where they are (`part_stages`),
 //! - `ack_set`: [`AckSet`], many ackers without their records,
@@ -23,6 +23,7 @@ mod ack_set;
 mod acker;
 mod buffered;
 mod commit_all;
+mod delivered_record;
 mod gap_watch;
 pub(crate) mod holder;
 #[cfg(feature = "json")]

@@ -1,4 +1,4 @@
-//! Records that are handed out and settled together.
+//! Records that are delivered and settled together.
 //!
 //! **An error passes the batch that is being filled,** because it does not have to wait; a fatal error is yielded after
 //! the batch, as the end of the stream is. Records that no handler saw are given back, whatever a drop means for this
@@ -24,7 +24,7 @@ use crate::{
     types::{commit::Commit, sink_position::SinkPosition},
 };
 
-/// Deliveries that were handed out together, and the duty to settle them. `T` is the type of their payloads, as with a
+/// Deliveries that were delivered together, and the duty to settle them. `T` is the type of their payloads, as with a
 /// [`Delivery`].
 ///
 /// | call | meaning |

@@ -1,7 +1,7 @@
 //! A batch that is processed part by part, and the settling of each part.
 //!
-//! **In order, a record that failed stays here for its next attempt.** A nack would let later records pass it.
-//! It is nacked only once this instance cannot redeliver it, and then blocks what is behind it.
+//! **In order, a record that failed stays here for its next attempt.** A redelivery would let later records pass it.
+//! It goes to the stream only once this instance cannot retry it, and then blocks what is behind it.
 //!
 //! **A sink that stores positions gets a part only once all before it is settled** (Z4), and a part has whole records.
 
@@ -277,8 +277,8 @@ fn is_for_position<T>(part: &Batch<T>) -> bool {
     part.deliveries.first().is_some_and(|first| first.stage() == Stage::SINK)
 }
 
-/// The records of a part, at their next attempt. Those that are too old by now go back to the stream, which disposes of
-/// them. With `drops_failed`, so do the parts of a record that is given up or comes again anyway.
+/// The records of a part, at their next attempt. Those that are too old by now go back to the stream, which gives them
+/// up. With `drops_failed`, so do the parts of a record that is given up or comes again anyway.
 pub(super) fn tried_again<T>(failed: Batch<T>, drops_failed: bool) -> Batch<T> {
     let now = Instant::now();
     let (void, failed): (Batch<T>, Batch<T>) =

@@ -73,7 +73,7 @@ impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
 /// What waits for its key. Dropping it nacks its delivery.
 enum Queued<T> {
     /// It counts against `max_buffered_bytes` meanwhile. An orphan came after the end of its subscription, for example
-    /// out of a `collect`: nobody recalls it, so its handler runs.
+    /// out of a `collect`: no next owner waits for it, so its handler runs.
     Delivery { buffered: Buffered<Option<Delivery<T>>>, is_orphan: bool },
     /// The place of a part that was nacked.
     Placeholder(Arc<TrackedOutcome>),

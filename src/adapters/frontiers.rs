@@ -1,8 +1,8 @@
 //! Which waiting records `buffer_by` still starts while their shard is leaving (B1).
 //!
-//! Keys advance at different speeds, and a checkpoint stops at the first gap. Giving back a record from before one that
+//! Keys advance at different speeds, and a checkpoint stops at the first gap. A nack of a record from before one that
 //! has begun makes the next holder repeat finished work. So gaps are filled, for half of the drain time; all later
-//! records are given back.
+//! records are nacked.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Which delivery may be worked on, and which ones wait: pure bookkeeping, one queue for each key.
 //!
-//! A queue is *busy* with one record, *waits* for the redelivery of one that was given back, or is *ready* for its next
+//! A queue is *busy* with one record, *waits* for the redelivery of one that was nacked, or is *ready* for its next
 //! record. A queue without records is removed, so neither memory nor time depends on the number of keys.
 //!
 //! **Records behind a redelivery have no separate bound.** The record can be redelivered only if the stream is polled,
@@ -44,9 +44,9 @@ enum QueueState {
 pub(super) enum WorkEnd {
     /// The next record of the queue may start.
     Free,
-    /// The record was given back and will be redelivered.
+    /// The record was nacked and will be redelivered.
     Back(RecordKey),
-    /// The record was given back and will not be redelivered in this generation of its shard.
+    /// The record was nacked and will not be redelivered in this generation of its shard.
     Lost(RecordKey),
 }
 
@@ -291,7 +291,7 @@ mod tests {
         arrive(&mut queues, 1, [2, 3]);
         assert_eq!(queues.arrive(1, at(0), true, 0), None);
         assert_eq!(queues.arrive(1, at(1), true, 1), None);
-        // The queue is busy with a record that was given back and is already queued again.
+        // The queue is busy with a record that was nacked and is already queued again.
         assert_eq!(queues.done(1, WorkEnd::Back(at(1))), NOTHING);
         assert_eq!(queues.next(), Some((1, 90)));
         assert_eq!((rest(&mut queues, 1), counts(&queues)), (vec![0, 1, 2, 3], (0, 0, false)));
@@ -343,7 +343,7 @@ mod tests {
         Arrive(u64),
         /// The work on one of the records ends.
         Done(usize, Ending),
-        /// One of the records that were given back is settled, redelivered or lost.
+        /// One of the records that were nacked is settled, redelivered or lost.
         Then(usize, Ending),
         Start,
     }
@@ -371,7 +371,7 @@ mod tests {
     struct Model {
         queues: KeyQueues<u64>,
         arrived: u64,
-        /// Records under work and records given back, each with its queue.
+        /// Records under work and records nacked, each with its queue.
         working: BTreeMap<u64, u64>,
         back: BTreeMap<u64, u64>,
         settled: BTreeSet<u64>,

@@ -16,9 +16,10 @@
 
 pub(crate) use crate::{
     delivery::{
-        acker::{RetryPlace, StageArrival},
+        acker::StageArrival,
         buffered::{Buffered, Hold},
         commit_all::ack_all,
+        delivered_record::RetryPlace,
         gap_watch::{GapWatch, next_look, wait_at_the_end},
         positions::{awaited, sink_positions},
         shard_handle::{Notice, ShardHandle},

@@ -14,7 +14,8 @@ use crate::{
     config::{max_age::TooOld, position_sink::PositionSink, redelivery::Reason},
     dead_letters::dead_letter::DeadLetter,
     delivery::{
-        acker::{Acker, RecordHolder, RetryPlace, StageArrival},
+        acker::{Acker, StageArrival},
+        delivered_record::{RecordHolder, RetryPlace},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
@@ -98,7 +99,7 @@ impl Delivery {
     #[inline]
     pub(crate) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: Kept, attempts: u32) -> Self {
         let mut acker = Acker::new(shard, ticket, epoch, RecordHolder::Whole(record), attempts);
-        acker.open_verdict();
+        acker.delivered.open_verdict();
         Self { payload: Payload::KEPT, acker }
     }
 
@@ -116,7 +117,7 @@ impl Delivery {
 
     /// Gives up a record that is too old for its first delivery (A8).
     pub(crate) fn expire(mut self, becomes: TooOld, reason: Reason) {
-        self.acker.nack_as(Nack::TooOld(becomes), reason, RetryPlace::Stream);
+        self.acker.delivered.nack(Nack::TooOld(becomes), reason, RetryPlace::Stream);
     }
 }
 
@@ -582,9 +583,9 @@ impl<T> Delivery<T> {
 
     /// Nacks it. If the record waits with its holder, returns it, and the pause before its next attempt.
     pub(crate) fn nack_in_place(mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Option<(Self, Duration)> {
-        let disposition = self.acker.nack_as(nack, reason, place);
+        let disposition = self.acker.delivered.nack(nack, reason, place);
         let pause = if let Disposition::Redeliver(pause) = disposition { pause } else { Duration::ZERO };
-        self.acker.is_open().then_some((self, pause))
+        (!self.acker.delivered.settled).then_some((self, pause))
     }
 
     /// Begins the next attempt of a record that has waited with its holder. One that is too old by now goes to the
@@ -600,7 +601,7 @@ impl<T> Delivery<T> {
             counts.given_back += 1;
             counts.redeliveries += 1;
         });
-        self.acker.open_verdict();
+        self.acker.delivered.open_verdict();
         Some(self)
     }
 

@@ -101,6 +101,6 @@ impl Drop for SplitRecord {
             return self.whole.settle(*self.is_written.get_mut());
         };
         whole.attempts = attempts;
-        self.whole.release(nack, reason);
+        whole.release(nack, reason);
     }
 }

@@ -425,9 +425,9 @@ impl SubscriptionContext {
         self.read_limit.store(records, Ordering::Relaxed);
     }
 
-    /// Whether reading has ended, the stream has nothing left to yield, and no handler may still give a record back.
+    /// Whether reading has ended, the stream has nothing left to yield, and no handler may still nack a record.
     pub(crate) fn is_finished(&self) -> bool {
-        // In this order: a record that is given back enters a queue first, and only then its work is done.
+        // In this order: a record that is nacked enters a queue first, and only then its work is done.
         self.gauges.pending_work.load(Ordering::Acquire) == 0 && self.has_yielded_all()
     }
 

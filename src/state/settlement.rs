@@ -1,12 +1,12 @@
 //! How `buffer_by_key` learns the outcome of a record after the record went into the user's future.
 //!
 //! **Why the settlement travels with the duty to settle.** `buffer_by_key` has to learn what became of a record after
-//! the record went into the user's future: settled, given back, or lost when its generation ended. Asking the shard's
+//! the record went into the user's future: settled, nacked, or lost when its generation ended. Asking the shard's
 //! state would mean a check of every waiting key at every poll. Instead a settlement on the acker travels through the
 //! events into the next delivery, or through the dead-letter queue to the end, and notifies only the key queue that it
 //! concerns. A delivery without a settlement pays one empty pointer.
 //!
-//! **When a generation ends, the events and the dead-letter queue drop the returned records of that shard,** so that no
+//! **When a generation ends, the events and the dead-letter queue drop the nacked records of that shard,** so that no
 //! key waits for a redelivery that will not happen.
 
 use std::{
@@ -51,7 +51,7 @@ impl RecordKey {
 pub(crate) enum Outcome {
     /// Delivered, and not settled.
     Delivered,
-    /// Given back, and waiting for a redelivery.
+    /// Nacked, and waiting for a redelivery.
     Nacked,
     /// Redelivered, and not settled.
     Redelivered,
@@ -63,13 +63,13 @@ pub(crate) enum Outcome {
 impl Outcome {
     const ALL: [Self; 5] = [Self::Delivered, Self::Nacked, Self::Redelivered, Self::Settled, Self::Lost];
 
-    /// Whether the record was given back earlier, so that a key queue may be waiting for it.
+    /// Whether the record was nacked earlier, so that a key queue may be waiting for it.
     fn is_awaited(self) -> bool {
         matches!(self, Self::Nacked | Self::Redelivered)
     }
 }
 
-/// Collects the records that were given back and then reached their end unseen by the watch's owner.
+/// Collects the records that were nacked and then reached their end unseen by the watch's owner.
 #[derive(Debug, Default)]
 pub(crate) struct OutcomeWatch(Arc<WatchInner>);
 
@@ -87,7 +87,7 @@ impl OutcomeWatch {
         self.0.waker.register(waker);
     }
 
-    /// Takes the records that were given back and have reached their end since the last call.
+    /// Takes the records that were nacked and have reached their end since the last call.
     pub(crate) fn take(&self) -> Vec<Arc<TrackedOutcome>> {
         if !self.0.has_ended.swap(false, Ordering::AcqRel) {
             return Vec::new();
@@ -173,7 +173,7 @@ impl Settlement {
         adopted.append(&mut parts);
     }
 
-    /// The record is given back.
+    /// The record is nacked.
     pub(crate) fn nacked(&self) {
         self.set(Outcome::Nacked);
     }

@@ -5,7 +5,7 @@
 //! end of a shard only after every record is settled or given up.
 //!
 //! **An error takes its place in the order of its shard.** A reader is one page ahead of the stream, so the error waits
-//! until the record before it was handed out.
+//! until the record before it was delivered.
 
 use std::{
     collections::{BTreeMap, HashSet},

@@ -6,7 +6,7 @@ use std::{
 };
 
 use kinesis_stream::{
-    TooOld,
+    AckSet, TooOld,
     prelude::*,
     testing::{self, Verdict},
 };
@@ -183,6 +183,65 @@ async fn errors_come_in_their_place() {
     let (orders, verdicts) = testing::subscription([Ok("a"), Err(testing::error(Fatal)), Ok("b")]).await;
     assert_eq!(payloads(orders).await, ["a", "Fatal"]);
     assert_eq!(verdicts.all(), [Verdict::Acked, Verdict::Open]);
+}
+
+// R12
+#[tokio::test(start_paused = true)]
+async fn an_error_follows_an_aggregated_record_that_no_handler_gets() {
+    let aggregate = include_bytes!("../../src/wire/aggregate/golden/aws_kinesis_agg-1.2.3.bin");
+    let items = [Ok(testing::delivery(aggregate.to_vec())), Err(testing::error(ErrorClass::Lasting))];
+    let (orders, verdicts) = testing::subscription(items).await;
+    assert_eq!(timeout(Duration::from_mins(1), payloads(orders)).await.unwrap(), ["Record", "Lasting"]);
+    assert_eq!(verdicts.attempts(0), [Verdict::Open]);
+}
+
+// A9, A10
+#[tokio::test(start_paused = true)]
+async fn a_verdict_is_open_until_every_part_and_set_is_settled() {
+    let halves = || {
+        let (order, verdict) = testing::delivery("ab").build();
+        let mut parts = order.split(|bytes| bytes.to_vec());
+        (parts.remove(0), parts.remove(0), verdict)
+    };
+    let (first, second, verdict) = halves();
+    first.nack_because("away");
+    assert_eq!(verdict.get(), Verdict::Open);
+    second.ack();
+    assert_eq!(verdict.get(), nacked("away"));
+
+    let (first, second, verdict) = halves();
+    first.nack();
+    second.reject("no JSON");
+    assert_eq!(verdict.get(), Verdict::Rejected { reason: "no JSON".into() });
+
+    for is_written in [true, false] {
+        let (first, second, verdict) = halves();
+        let set = AckSet::from_iter([first]);
+        second.ack();
+        assert_eq!(verdict.get(), Verdict::Open);
+        if is_written {
+            set.ack();
+        } else {
+            set.nack_because("away");
+        }
+        assert_eq!(verdict.get(), if is_written { Verdict::Acked } else { nacked("away") });
+    }
+}
+
+// A8, A9
+#[tokio::test(start_paused = true)]
+async fn a_retry_in_place_is_an_attempt_of_a_whole_record_and_none_of_a_split_one() {
+    async fn fail_once<T>(batch: std::sync::Arc<Batch<T>>) -> Result<BatchFailures, String> {
+        Ok(if batch.deliveries()[0].attempt() == 1 { BatchFailures::all("away") } else { BatchFailures::none() })
+    }
+    let (orders, verdicts) = testing::subscription(["ab"]).await;
+    orders.batches(2).unwrap().process(1, fail_once).in_order().await.unwrap();
+    assert_eq!(verdicts.attempts(0), [nacked("away"), Verdict::Acked]);
+
+    let (orders, verdicts) = testing::subscription(["ab"]).await;
+    let parts = orders.split_each(|bytes| Ok::<_, String>(bytes.to_vec()));
+    parts.batches(2).unwrap().process(1, fail_once).await.unwrap();
+    assert_eq!(verdicts.attempts(0), [Verdict::Acked]);
 }
 
 // A7, R12

@@ -177,8 +177,8 @@ impl Opener {
         placed: Option<place::Opened>,
     ) -> Reader {
         let awaited_until = plan.awaited_until.filter(|until| Instant::now() < *until);
-        let told = placed.as_ref().and_then(|placed| placed.now);
-        let tip = told.map_or_else(|| place.checkpoint.origin(), |told| Origin::Timestamp(tip_at(told.0)));
+        let service_time = placed.as_ref().and_then(|placed| placed.now);
+        let tip = service_time.map_or_else(|| place.checkpoint.origin(), |now| Origin::Timestamp(tip_at(now.0)));
         let is_late = place.origin == Origin::Latest && awaited_until.is_none();
         let origin = if is_late { tip.clone() } else { place.origin.clone() };
         tracing::info!(shard = %shard.id, epoch = opening.epoch, ?origin, "opened the shard");

@@ -24,7 +24,7 @@ pub(crate) struct ShardCounts {
     pub(crate) bytes: u64,
     /// Those of the last page.
     pub(super) last_page: (u64, u64),
-    /// Deliveries that the user settled, and that were given back.
+    /// Deliveries that the user settled, and that were nacked.
     pub(crate) acked: u64,
     pub(crate) given_back: u64,
     pub(crate) reads: u64,
@@ -62,7 +62,7 @@ struct Silence {
     since: Instant,
     /// One of them was a read.
     has_read: bool,
-    /// A warning told so.
+    /// It was logged.
     is_told: bool,
     /// When the reader gave up.
     gave_up_at: Option<Instant>,

@@ -40,14 +40,14 @@ pub(crate) struct Shard {
     pub(crate) serial: usize,
     /// The bytes of its pages.
     pub(crate) bytes_held: Arc<AtomicUsize>,
-    /// The bytes of its records that wait, in an adapter or after they were given back.
+    /// The bytes of its records that wait, in an adapter or after they were nacked.
     pub(crate) returned_bytes: ShardReturnedBytes,
     /// How often the number of records that a read asks for is halved: large pages take too long on a slow line. The
     /// next reader continues with it.
     pub(crate) halvings: AtomicU32,
     /// How many adapters hold its new records back.
     pub(crate) backpressure: AtomicUsize,
-    /// How many of its parts were given back or rejected.
+    /// How many of its parts were nacked.
     pub(super) failed_parts: AtomicUsize,
     inner: Mutex<ShardInner>,
     /// Notified whenever a record may become deliverable, and when the lease was renewed or is over.
@@ -74,7 +74,7 @@ pub(super) struct ShardInner {
     pub(super) sink_epoch: u64,
     /// This subscription has stored the end of the shard.
     pub(super) ended_here: bool,
-    /// The generation of which an `AckSet` was given back. The shard is read again in the next one.
+    /// The generation of which an `AckSet` was nacked. The shard is read again in the next one.
     pub(super) rewound: Option<u64>,
     pub(super) set_retries: SetRetries,
     /// The last seek: the epoch and ordinal at which it opened the shard, and its place.

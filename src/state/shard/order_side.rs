@@ -43,7 +43,7 @@ impl Shard {
         self.write(|inner| inner.tracker.take_repeat(ticket))
     }
 
-    /// Notes that a part was given back or rejected.
+    /// Notes that a part was nacked.
     pub(crate) fn part_failed(&self) {
         self.failed_parts.fetch_add(1, Release);
     }

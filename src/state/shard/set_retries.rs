@@ -1,4 +1,4 @@
-//! What a shard remembers of the sets that were given back (A10): pure, with the time passed in.
+//! What a shard remembers of the sets that were nacked (A10): pure, with the time passed in.
 //!
 //! Each such set ends the lease, and with it all that the tracker knows. This outlives the lease, until a set moves the
 //! checkpoint.
@@ -24,7 +24,7 @@ pub(super) struct SetRetries {
     letters: HashSet<ExtendedSequenceNumber>,
 }
 
-/// A set that was given back.
+/// A set that was nacked.
 #[derive(Debug)]
 pub(super) struct FailedSet {
     pub(super) epoch: u64,
@@ -33,7 +33,7 @@ pub(super) struct FailedSet {
     pub(super) reason: Reason,
 }
 
-/// The sets that were given back in a row.
+/// The sets that were nacked in a row.
 #[derive(Debug)]
 pub(super) struct FailedSets {
     pub(super) since: Instant,

@@ -88,12 +88,12 @@ impl Shard {
         })
     }
 
-    /// When a new reader may begin, if a set was given back before.
+    /// When a new reader may begin, if a set was nacked before.
     pub(crate) fn take_retry_at(&self) -> Option<Instant> {
         self.write(|inner| inner.set_retries.take_retry_at())
     }
 
-    /// Set while its sets are given back again and again.
+    /// Set while its sets are nacked again and again.
     pub(crate) fn failing_sets(&self) -> Option<SinkFailure> {
         self.write(|inner| {
             let is_ours = inner.term.is_some() || inner.elsewhere.is_none() && !inner.succession.is_succeeded;

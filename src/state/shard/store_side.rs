@@ -237,7 +237,7 @@ impl Shard {
         self.write(|inner| inner.tracker.open() > 0)
     }
 
-    /// Adds its unsettled deliveries to the report: those in hand, and those that were given back.
+    /// Adds its unsettled deliveries to the report: those in hand, and those that were nacked.
     pub(crate) fn report_unsettled(&self, report: &mut CloseReport) {
         self.write(|inner| {
             let tracker = &inner.tracker;

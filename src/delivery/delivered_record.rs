@@ -1,0 +1,179 @@
+//! What an acker knows of its record, and the way of a nack from there to the shard.
+
+use std::{ops::Deref, sync::Arc};
+
+use crate::{
+    config::{max_age::TooOld, redelivery::Reason},
+    delivery::{
+        part_stages::PartRank, part_verdicts::FailedPart, shard_handle::ShardHandle, split_record::SplitRecord,
+    },
+    state::{
+        assignment::Assignment,
+        breaker::{FailedAttempt, StreakId},
+        events::Nacked,
+        nack::{Disposition, Nack, decide},
+        settlement::Settlement,
+        stage::Stage,
+        verdicts::OpenVerdict,
+    },
+    types::record::Kept,
+    util::mutex::lock,
+};
+
+/// A delivered record, and what settling it takes. Boxed, because a delivery moves at every step of a pipeline.
+pub(super) struct DeliveredRecord {
+    pub(super) handle: ShardHandle,
+    pub(super) attempts: u32,
+    /// The record was delivered before, whether or not a handler received it.
+    pub(super) is_redelivery: bool,
+    /// The record as Kinesis returned it, for a redelivery.
+    pub(super) record: RecordHolder,
+    /// An adapter has taken it out of the order of its shard.
+    pub(super) is_regrouped: bool,
+    /// How many resequencers it has reached.
+    pub(super) stage: Stage,
+    /// The streak in which the record first failed.
+    pub(super) first_failure: Option<StreakId>,
+    pub(super) settled: bool,
+    /// Tells `buffer_by_key` the outcome of the record.
+    pub(super) settlement: Option<Settlement>,
+    /// Tells a test of the handler.
+    pub(super) verdict: Option<OpenVerdict>,
+}
+
+/// Where a record waits for its next attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetryPlace {
+    /// In the subscription, which redelivers it.
+    Stream,
+    /// With its holder, if this instance gives it another attempt.
+    Holder,
+    /// The same, and also if it is left to the next owner: the holder then nacks it with all that is behind it.
+    HolderInOrder,
+}
+
+/// Where a delivery finds its record.
+pub(super) enum RecordHolder {
+    Whole(Kept),
+    Part(Arc<SplitRecord>, PartRank),
+}
+
+impl Deref for RecordHolder {
+    type Target = Kept;
+
+    #[inline]
+    fn deref(&self) -> &Kept {
+        match self {
+            Self::Whole(record) => record,
+            Self::Part(split, _) => &split.record,
+        }
+    }
+}
+
+impl DeliveredRecord {
+    /// Notes that an attempt of a whole record begins.
+    #[inline]
+    pub(super) fn open_verdict(&mut self) {
+        let Self { handle: ShardHandle { state: shard, .. }, record, verdict, .. } = self;
+        if let RecordHolder::Whole(record) = record {
+            *verdict = shard.context.verdicts.delivered(&shard.id, &record.sequence_number);
+        }
+    }
+
+    /// Every nack of a delivery. It stays unsettled if the record waits with its holder.
+    pub(super) fn nack(&mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Disposition {
+        if let Some(blocked) = self.kept(nack, place).filter(|kept| !kept.is_local()) {
+            return blocked;
+        }
+        let charged = self.charge(nack, &reason);
+        let kept = self.kept(charged, place);
+        let is_retried_alone = kept.is_some() && matches!(self.record, RecordHolder::Part(..));
+        OpenVerdict::nacked(&mut self.verdict, nack, &reason, is_retried_alone);
+        if let Some(kept) = kept {
+            return kept;
+        }
+        // The key of a rejected record goes on at once, and does not wait for the dead letter.
+        let settlement = self.settlement.take_if(|_| nack == Nack::Reject);
+        let disposition = self.release(charged, reason);
+        if let Some(settlement) = settlement.filter(|_| disposition.is_local()) {
+            settlement.settled();
+        }
+        disposition
+    }
+
+    /// What becomes of the record, if it waits with its holder.
+    fn kept(&self, nack: Nack, place: RetryPlace) -> Option<Disposition> {
+        let Self { handle: ShardHandle { state: shard, ticket, .. }, attempts, .. } = self;
+        let disposition = (place != RetryPlace::Stream).then(|| shard.disposition(*ticket, nack, *attempts))?;
+        let is_blocked = place == RetryPlace::HolderInOrder && !disposition.is_local();
+        (is_blocked || matches!(disposition, Disposition::Redeliver(_))).then_some(disposition)
+    }
+
+    /// Tells the breaker of a failure, and takes the attempt back if no handler had it, or if the sink may be to blame
+    /// (B2, B3). Returns the nack, with the pause of the breaker.
+    fn charge(&mut self, nack: Nack, reason: &Reason) -> Nack {
+        let Self { handle: ShardHandle { state: shard, ticket, .. }, record, attempts, first_failure, stage, .. } =
+            self;
+        let (context, settings) = (&shard.context, &shard.context.settings);
+        match nack {
+            Nack::Unseen | Nack::TooOld(_) => *attempts = attempts.saturating_sub(1),
+            Nack::Reject | Nack::LetterFailed | Nack::LetterRefused => {}
+            Nack::Retry(Some(_)) if !settings.pause_on_outage => {}
+            _ if shard.assignment(ticket.generation()) == Assignment::Revoked => {}
+            Nack::Retry(_) | Nack::Unavailable | Nack::Dropped => {
+                // The parts of a record fail as one.
+                let mut of_parts =
+                    if let RecordHolder::Part(split, _) = &*record { Some(lock(&split.verdicts)) } else { None };
+                let first_failure = of_parts.as_mut().map_or(first_failure, |parts| &mut parts.first_failure);
+                let attempt = FailedAttempt {
+                    records: 1,
+                    is_declared: nack == Nack::Unavailable,
+                    is_last: !decide(nack, *attempts, Assignment::Active, settings).is_retry(),
+                    pause: settings.retries.backoff(*attempts),
+                    stage: *stage,
+                };
+                let excused = context.sink.failed(attempt, first_failure, reason);
+                context.warn_if_sink_fails();
+                if excused.is_some() {
+                    *attempts = attempts.saturating_sub(1);
+                    return Nack::Retry(nack.pause().or(excused));
+                }
+            }
+        }
+        nack
+    }
+
+    /// Passes the duty on: that of a part to its record, and that of a record to its shard.
+    pub(super) fn release(&mut self, nack: Nack, reason: Reason) -> Disposition {
+        self.settled = true;
+        let Self {
+            handle: ShardHandle { state: shard, ticket, .. },
+            attempts,
+            record,
+            settlement,
+            stage,
+            first_failure,
+            ..
+        } = self;
+        let settlement = settlement.take().inspect(Settlement::nacked);
+        if let RecordHolder::Part(split, _) = record {
+            let next = split.failed(*stage, FailedPart { attempts: *attempts, nack, reason }, settlement);
+            return if shard.assignment(ticket.generation()).redelivers() { next } else { Disposition::Stale };
+        }
+        // A record that waits must not keep its whole page in memory.
+        let record = if nack == Nack::TooOld(TooOld::Skip) { Kept::clone(record) } else { record.detached() };
+        let nacked = Nacked {
+            ticket: *ticket,
+            shard: shard.id.clone(),
+            _counted: shard.returned_bytes.count(&record),
+            record,
+            attempts: *attempts,
+            first_failure: *first_failure,
+            is_rejected: nack == Nack::Reject,
+            reason,
+            refusal: None,
+            settlement,
+        };
+        shard.nack(nacked, nack)
+    }
+}
