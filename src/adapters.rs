@@ -1,5 +1,5 @@
-//! Adapters between a stream of deliveries and the user's sink. They run only while they are polled, and know the engine
-//! only through [`holder`](crate::delivery::holder), which has the rules for a new one.
+//! Adapters between a stream of deliveries and the user's sink. They run only while they are polled, and know the
+//! engine only through [`holder`](crate::delivery::holder), which has the rules for a new one.
 //!
 //! 1. [`batches`]: many records at a time, over [`batch_builder`] and [`batch`] (what the user gets).
 //! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`halving_pace`] and

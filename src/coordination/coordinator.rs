@@ -212,7 +212,7 @@ impl Coordinator {
                 self.shards.all().iter().for_each(|shard| shard.set_succeeded(parents.contains(&shard.id)));
             }
             Action::Leave(shard) => {
-                self.with(&shard, |shard| _ = shard.leave(Exit::Drain { until: self.drained_at() }))
+                self.with(&shard, |shard| _ = shard.leave(Exit::Drain { until: self.drained_at() }));
             }
             Action::HandOver(row, requester) => self.hand_over(&row, &requester),
             Action::Forget(shard) => self.shards.forget(&shard),

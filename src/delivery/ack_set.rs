@@ -132,10 +132,11 @@ impl AckSet {
             ShardRange { shard, epoch, pin: None, last: place(), records: 0, deliveries: 0, verdicts: Vec::new() }
         });
         // The parts of a record mostly follow each other, and count once then.
-        if (range.records == 0 || ticket != range.last.0) && range.shard.join_set(ticket, self.sink, &mut range.pin) {
-            range.records += 1;
+        let is_counted = range.records > 0 && ticket == range.last.0;
+        if is_counted || range.shard.join_set(ticket, self.sink, &mut range.pin) {
+            range.records += usize::from(!is_counted);
             if let Some(verdict) = &delivered.verdict {
-                range.verdicts.push(verdict.clone());
+                range.verdicts.push(verdict.for_set());
             }
         }
         if ticket > range.last.0 {

@@ -3,8 +3,9 @@
 //!
 //! A holder follows five rules:
 //!
-//! 1. **It keeps what no handler has seen in a [`Buffered`].** That counts the bytes, and nacks the records without an
-//!    attempt when it is dropped, whatever `on_drop` says. It drops them before their source.
+//! 1. **It keeps what no handler has seen in a [`Buffered`].** That counts the bytes of what is pushed into it, and
+//!    nacks the records without an attempt when it is dropped, whatever `on_drop` says. The holder drops it before its
+//!    source.
 //! 2. **It keeps a bounded read open** while it may still nack a record, and applies backpressure once it has enough
 //!    records of a shard. Both are part of a [`Hold`].
 //! 3. **It asks two questions before it starts work,** through the [`ShardHandle`] of the delivery: what the

@@ -11,7 +11,7 @@ pub(crate) enum Assignment {
     Finishing,
     /// A hand-over or a close: settling has an effect, and the next owner gets every record on which no work has begun.
     Draining,
-    /// A seek, a rewind or a lost lease: settling has no effect.
+    /// A seek, a rewind or a lost lease: the records come again, however they are settled.
     Revoked,
 }
 

@@ -1,8 +1,8 @@
-//! What becomes of a record that is not acknowledged: pure. [`decide`] is the only place that decides a retry, for whole
-//! records and parts, for redeliveries and retries in place, and for dead letters that were not written.
+//! What becomes of a record that is not acknowledged: pure. [`decide`] is the only place that decides a retry: for
+//! whole records and parts, for redeliveries and retries in place, and for dead letters that were not written.
 //!
-//! **A record counts as attempted only once a handler has received it.** One that an adapter buffered keeps the attempts
-//! it had before, so it never becomes a dead letter that no handler saw.
+//! **A record counts as attempted only once a handler has received it.** One that an adapter buffered keeps the
+//! attempts it had before, so it never becomes a dead letter that no handler saw.
 //!
 //! **A rejected record has one rule with a record whose attempts are spent,** also if its attempts have no limit.
 //!

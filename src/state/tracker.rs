@@ -700,7 +700,7 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        HandOut,
+        Deliver,
         Settle(prop::sample::Index),
         GiveBack(prop::sample::Index),
         Again(prop::sample::Index),
@@ -710,7 +710,7 @@ mod tests {
     fn steps() -> impl Strategy<Value = Vec<Step>> {
         let pick = any::<prop::sample::Index>;
         let step = prop_oneof![
-            40 => Just(Step::HandOut),
+            40 => Just(Step::Deliver),
             40 => pick().prop_map(Step::Settle),
             8 => pick().prop_map(Step::GiveBack),
             8 => pick().prop_map(Step::Again),
@@ -741,7 +741,7 @@ mod tests {
             let pick =
                 |index: &prop::sample::Index| (!self.tickets.is_empty()).then(|| index.index(self.tickets.len()));
             match step {
-                Step::HandOut => {
+                Step::Deliver => {
                     let offset = u64::try_from(self.tickets.len()).unwrap();
                     self.tickets.push(tracker.deliver(number(offset), None, Instant::now()));
                 }

@@ -1,9 +1,9 @@
 //! What handlers decided about their deliveries, for the feature `testing`. Without the feature this is empty, and with
 //! it a [`VerdictLog`] keeps something only if a test enables it.
 //!
-//! It has two hooks. [`VerdictLog::delivered`] opens a verdict, which travels with the duty to settle: into the parts of
-//! the record, and into sets. [`OpenVerdict::nacked`] notes a failure. An acknowledgement needs no hook: a verdict that
-//! nobody holds any more, and of which no holder was nacked, is `Acked`.
+//! It has two hooks. [`VerdictLog::delivered`] opens a verdict, which travels with the duty to settle: into the parts
+//! of the record, and into sets. [`OpenVerdict::nacked`] notes a failure. An acknowledgement needs no hook: a verdict
+//! that nobody holds any more, and of which no holder was nacked, is `Acked`.
 
 use crate::{
     config::redelivery::Reason,
@@ -70,16 +70,25 @@ mod log {
         is_nacked: bool,
     }
 
-    /// A share in the verdict on one delivery, which is open for as long as anybody has one.
+    /// What the ackers of a delivery share. Each set has its own.
+    #[derive(Debug, Default)]
+    struct Holders(Arc<Mutex<Attempt>>);
+
+    /// A share in the verdict on one delivery.
     #[derive(Clone, Debug)]
-    pub(crate) struct OpenVerdict(Arc<Mutex<Attempt>>);
+    pub(crate) struct OpenVerdict(Arc<Holders>);
 
     impl OpenVerdict {
+        /// The share of a set. It keeps the verdict open only if nothing has failed.
+        pub(crate) fn for_set(&self) -> Self {
+            Self(Arc::new(Holders(Arc::clone(&self.0.0))))
+        }
+
         /// Notes a failure, and gives the share up. A part that is retried alone keeps its share, since its record may
         /// still succeed.
         pub(crate) fn nacked(share: &mut Option<Self>, nack: Nack, reason: &Reason, is_retried_alone: bool) {
-            if let Some(Self(attempt)) = share {
-                let mut attempt = lock(attempt);
+            if let Some(Self(holders)) = share {
+                let mut attempt = lock(&holders.0);
                 attempt.failure.take_if(|before| nack == Nack::Reject && !matches!(before, Verdict::Rejected { .. }));
                 attempt.failure = attempt.failure.take().or_else(|| Verdict::of(nack, reason));
                 attempt.is_nacked |= !is_retried_alone;
@@ -89,11 +98,14 @@ mod log {
 
         /// For the share that the log itself keeps.
         fn read(&self) -> Verdict {
-            if Arc::strong_count(&self.0) > 1 {
-                return Verdict::Open;
+            // Counted first: a holder notes its failure before it gives its share up.
+            let (has_ackers, has_sets) = (Arc::strong_count(&self.0) > 1, Arc::strong_count(&self.0.0) > 1);
+            let attempt = lock(&self.0.0);
+            match (has_ackers, attempt.is_nacked) {
+                (false, true) => attempt.failure.clone().unwrap_or(Verdict::Open),
+                (false, false) if !has_sets => Verdict::Acked,
+                _ => Verdict::Open,
             }
-            let attempt = lock(&self.0);
-            if attempt.is_nacked { attempt.failure.clone().unwrap_or(Verdict::Open) } else { Verdict::Acked }
         }
     }
 
@@ -162,6 +174,10 @@ mod log {
     pub(crate) enum OpenVerdict {}
 
     impl OpenVerdict {
+        pub(crate) fn for_set(&self) -> Self {
+            self.clone()
+        }
+
         pub(crate) fn nacked(_: &mut Option<Self>, _: Nack, _: &Reason, _: bool) {}
     }
 }

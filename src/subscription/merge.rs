@@ -13,17 +13,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::{
-    config::redelivery::Reason,
     delivery::Delivery,
     error::KinesisError,
     reading::read_ahead::Pages,
     state::{
-        nack::Nack,
         page::Page,
         page_entry::PageEntry,
         shard::{ClockReading, Permit, Shard},
-        tracker::Ticket,
-        verdicts::OpenVerdict,
     },
 };
 
@@ -96,16 +92,16 @@ impl Merge {
                 }
             },
             PageEntry::Nothing => {
-                pass_over(&shard, ticket);
+                shard.settle_spent(ticket, None);
                 Poll::Pending
             }
             PageEntry::Foreign => {
                 shard.count(|counts| counts.foreign_hash_keys += 1);
-                pass_over(&shard, ticket);
+                shard.settle_spent(ticket, None);
                 Poll::Pending
             }
             PageEntry::Aggregated { sequence_number, partition_key, data, lacks_keys } => {
-                pass_over(&shard, ticket);
+                shard.settle_spent(ticket, None);
                 let (stream, shard_id) = (Arc::clone(&shard.context.stream), shard.id.clone());
                 let partition_key = partition_key.map(Arc::from);
                 let error = KinesisError::AggregatedRecord {
@@ -134,12 +130,4 @@ impl Merge {
         self.current = None;
         self.pages.clear();
     }
-}
-
-/// Settles an aggregated record, or a user record of one, that no handler gets.
-#[cold]
-fn pass_over(shard: &Shard, ticket: Ticket) {
-    let mut verdict = shard.number_of(ticket).and_then(|number| shard.context.verdicts.delivered(&shard.id, &number));
-    OpenVerdict::nacked(&mut verdict, Nack::Unseen, &Reason::Nacked, false);
-    shard.settle_spent(ticket, None);
 }

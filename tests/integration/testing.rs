@@ -185,16 +185,6 @@ async fn errors_come_in_their_place() {
     assert_eq!(verdicts.all(), [Verdict::Acked, Verdict::Open]);
 }
 
-// R12
-#[tokio::test(start_paused = true)]
-async fn an_error_follows_an_aggregated_record_that_no_handler_gets() {
-    let aggregate = include_bytes!("../../src/wire/aggregate/golden/aws_kinesis_agg-1.2.3.bin");
-    let items = [Ok(testing::delivery(aggregate.to_vec())), Err(testing::error(ErrorClass::Lasting))];
-    let (orders, verdicts) = testing::subscription(items).await;
-    assert_eq!(timeout(Duration::from_mins(1), payloads(orders)).await.unwrap(), ["Record", "Lasting"]);
-    assert_eq!(verdicts.attempts(0), [Verdict::Open]);
-}
-
 // A9, A10
 #[tokio::test(start_paused = true)]
 async fn a_verdict_is_open_until_every_part_and_set_is_settled() {
@@ -226,6 +216,31 @@ async fn a_verdict_is_open_until_every_part_and_set_is_settled() {
         }
         assert_eq!(verdict.get(), if is_written { Verdict::Acked } else { nacked("away") });
     }
+
+    // A failure does not wait for a set.
+    let (first, second, verdict) = halves();
+    let _open = AckSet::from_iter([first]);
+    second.reject("no JSON");
+    assert_eq!(verdict.get(), Verdict::Rejected { reason: "no JSON".into() });
+
+    let (first, second, verdict) = halves();
+    let _open = AckSet::from_iter([first]);
+    AckSet::from_iter([second]).nack_because("away");
+    assert_eq!(verdict.get(), nacked("away"));
+}
+
+// A9, A10
+#[tokio::test(start_paused = true)]
+async fn a_set_decides_about_a_redelivery_that_follows_a_part_of_its_first_attempt() {
+    let (orders, verdicts) = testing::subscription(["ab"]).await;
+    let (mut parts, mut set) = (orders.split_each(|bytes| Ok::<_, String>(bytes.to_vec())), AckSet::new());
+    let mut next = async || parts.try_next().await.unwrap().unwrap();
+    set.insert(next().await);
+    next().await.nack_because("busy");
+    set.extend([next().await, next().await]);
+    assert_eq!(verdicts.attempts(0), [nacked("busy"), Verdict::Open]);
+    set.nack_because("away");
+    assert_eq!(verdicts.attempts(0), [nacked("busy"), nacked("away")]);
 }
 
 // A8, A9

@@ -98,7 +98,7 @@ impl Reader {
         if let Some(held) = claim.overtakes(epoch) {
             tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
             self.shard.claimed_in_sink(held);
-            self.shard.leave(Exit::Revoke { generation: self.opening.generation });
+            self.shard.leave(Exit::Release { generation: self.opening.generation });
             return Asked::Overtaken;
         }
         self.shard.claimed_in_sink(epoch);

@@ -1,5 +1,5 @@
-//! The one way in which this instance leaves a shard: stop reading, discard what was not delivered, keep open deliveries
-//! valid until a deadline, and release. The renewer stores the last checkpoint and releases the lease.
+//! The one way in which this instance leaves a shard: stop reading, discard what was not delivered, and keep open
+//! deliveries valid until a deadline. The renewer then stores the last checkpoint and releases the lease.
 
 use tokio::time::Instant;
 
@@ -14,8 +14,8 @@ pub(crate) enum Exit {
     HandOver { epoch: u64, until: Instant },
     /// The reader of this generation gave up. The shard is taken again only after a listing.
     ReaderGaveUp { generation: u64, until: Instant },
-    /// This generation cannot go on under its lease: a set was nacked, or the sink holds a higher epoch.
-    Revoke { generation: u64 },
+    /// At once, without a drain: a set of this generation was nacked, or the sink holds a higher epoch.
+    Release { generation: u64 },
 }
 
 impl Exit {
@@ -27,7 +27,7 @@ impl Exit {
             Self::Drain { until } => Some(until),
             Self::HandOver { epoch, until } => (epoch == term.held.epoch && !term.is_leaving()).then_some(until),
             Self::ReaderGaveUp { generation, until } => is_current(generation).then_some(until),
-            Self::Revoke { generation } => is_current(generation).then_some(now),
+            Self::Release { generation } => is_current(generation).then_some(now),
         }
     }
 }
@@ -48,7 +48,7 @@ impl Shard {
             Some(())
         });
         self.drop_waiting();
-        if let Exit::Revoke { .. } = exit {
+        if let Exit::Release { .. } = exit {
             self.context.wakeups.wake_renewer(&self.id);
         }
         self.wake();

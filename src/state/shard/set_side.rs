@@ -70,7 +70,8 @@ impl Shard {
         if is_first != Some(true) {
             return false;
         }
-        self.leave(Exit::Revoke { generation });
+        // The generation is revoked already, so nothing is delivered between these two steps.
+        self.leave(Exit::Release { generation });
         context.events.finish(false);
         if let Some((failures, lasted, reason)) = lasting {
             let (stream, shard) = (Arc::clone(&context.stream), self.id.clone());
