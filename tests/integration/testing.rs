@@ -246,7 +246,7 @@ async fn a_set_decides_about_a_redelivery_that_follows_a_part_of_its_first_attem
 // A8, A9
 #[tokio::test(start_paused = true)]
 async fn a_retry_in_place_is_an_attempt_of_a_whole_record_and_none_of_a_split_one() {
-    async fn fail_once<T>(batch: std::sync::Arc<Batch<T>>) -> Result<BatchFailures, String> {
+    async fn fail_once<T: Send + Sync>(batch: std::sync::Arc<Batch<T>>) -> Result<BatchFailures, String> {
         Ok(if batch.deliveries()[0].attempt() == 1 { BatchFailures::all("away") } else { BatchFailures::none() })
     }
     let (orders, verdicts) = testing::subscription(["ab"]).await;
