@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    budget::CountedBytes,
+    budget::{CountedBytes, ShardReturnedBytes},
     delivery::{acker::Acker, record::Delivery, shard_handle::ShardHandle},
     state::{context::SubscriptionContext, shard::Shard},
 };
@@ -114,11 +114,13 @@ impl Hold {
         let (shard, bytes) = (&delivery.handle().state.returned_bytes, delivery.bytes());
         match &mut self.last_run {
             Some(run) if run.is_of(shard) => run.add(bytes),
-            last => {
-                if let Some(earlier) = last.replace(shard.count_bytes(bytes)) {
-                    self.earlier_runs.push(earlier);
-                }
-            }
+            _ => self.begin_run(shard, bytes),
+        }
+    }
+
+    fn begin_run(&mut self, shard: &ShardReturnedBytes, bytes: usize) {
+        if let Some(earlier) = self.last_run.replace(shard.count_bytes(bytes)) {
+            self.earlier_runs.push(earlier);
         }
     }
 }

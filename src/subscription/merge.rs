@@ -62,7 +62,7 @@ impl Merge {
 
     /// The next record of the current page. Pending if there is none, if none may be delivered now, or if it is too
     /// old.
-    #[inline]
+    // Not inline: its caller is generic, so it would be compiled in the user's crate, without its callees.
     pub(super) fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
         let Some((shard, page)) = &mut self.current else { return Poll::Pending };
         let position = page.peek();
