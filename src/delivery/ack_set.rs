@@ -135,8 +135,8 @@ impl AckSet {
         let is_counted = range.records > 0 && ticket == range.last.0;
         if is_counted || range.shard.join_set(ticket, self.sink, &mut range.pin) {
             range.records += usize::from(!is_counted);
-            if let Some(verdict) = &delivered.verdict {
-                range.verdicts.push(verdict.for_set());
+            if let Some(verdict) = OpenVerdict::for_set(delivered.verdict.as_ref()) {
+                range.verdicts.push(verdict);
             }
         }
         if ticket > range.last.0 {

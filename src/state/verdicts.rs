@@ -80,8 +80,9 @@ mod log {
 
     impl OpenVerdict {
         /// The share of a set. It keeps the verdict open only if nothing has failed.
-        pub(crate) fn for_set(&self) -> Self {
-            Self(Arc::new(Holders(Arc::clone(&self.0.0))))
+        #[inline]
+        pub(crate) fn for_set(share: Option<&Self>) -> Option<Self> {
+            share.map(|Self(holders)| Self(Arc::new(Holders(Arc::clone(&holders.0)))))
         }
 
         /// Notes a failure, and gives the share up. A part that is retried alone keeps its share, since its record may
@@ -174,8 +175,8 @@ mod log {
     pub(crate) enum OpenVerdict {}
 
     impl OpenVerdict {
-        pub(crate) fn for_set(&self) -> Self {
-            self.clone()
+        pub(crate) fn for_set(_: Option<&Self>) -> Option<Self> {
+            None
         }
 
         pub(crate) fn nacked(_: &mut Option<Self>, _: Nack, _: &Reason, _: bool) {}

@@ -47,6 +47,10 @@ impl Shard {
             }
             Some(())
         });
+        // The coordinator repeats a hand-over at each pass while the shard drains.
+        if left.is_none() && matches!(exit, Exit::HandOver { .. }) {
+            return false;
+        }
         self.drop_waiting();
         if let Exit::Release { .. } = exit {
             self.context.wakeups.wake_renewer(&self.id);
