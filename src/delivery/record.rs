@@ -495,7 +495,7 @@ impl<T> Delivery<T> {
     }
 }
 
-/// For the [holders](super::holder) of records.
+// For the holders of records: see `holder.rs`.
 impl<T> Delivery<T> {
     /// Its shard and its subscription.
     #[inline]
