@@ -66,7 +66,7 @@ pub(crate) struct Hold {
     /// The bytes of each run of records of one shard. Most holds have one run, which needs no allocation.
     earlier_runs: Vec<CountedBytes>,
     last_run: Option<CountedBytes>,
-    backpressure: Option<Backpressure>,
+    backpressure: Option<AppliedBackpressure>,
     read: Option<OpenRead>,
 }
 
@@ -94,7 +94,7 @@ impl Hold {
     pub(crate) fn apply_backpressure(&mut self, shard: &ShardHandle) {
         self.backpressure.get_or_insert_with(|| {
             shard.state.backpressure.fetch_add(1, Ordering::SeqCst);
-            Backpressure(Arc::clone(&shard.state))
+            AppliedBackpressure(Arc::clone(&shard.state))
         });
     }
 
@@ -126,9 +126,9 @@ impl Hold {
 }
 
 #[derive(Debug)]
-struct Backpressure(Arc<Shard>);
+struct AppliedBackpressure(Arc<Shard>);
 
-impl Drop for Backpressure {
+impl Drop for AppliedBackpressure {
     fn drop(&mut self) {
         if self.0.backpressure.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.0.wake();

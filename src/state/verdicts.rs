@@ -64,7 +64,7 @@ mod log {
 
     /// What the holders of one delivery have said.
     #[derive(Debug, Default)]
-    struct Attempt {
+    struct AttemptOutcome {
         /// The first reject, or else the first failure.
         failure: Option<Verdict>,
         is_nacked: bool,
@@ -72,7 +72,7 @@ mod log {
 
     /// What the ackers of a delivery share. Each set has its own.
     #[derive(Debug, Default)]
-    struct Holders(Arc<Mutex<Attempt>>);
+    struct Holders(Arc<Mutex<AttemptOutcome>>);
 
     /// A share in the verdict on one delivery.
     #[derive(Clone, Debug)]
