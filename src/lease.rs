@@ -47,7 +47,7 @@ pub(crate) use self::embedded::fuzz_row as fuzz_embedded_row;
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresLeaseStore;
 pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark, renewal::Renewal};
-pub(crate) use self::{quiet_mark::quiet_until, same_stream::is_same_stream};
+pub(crate) use self::{quiet_mark::marks, same_stream::is_same_stream};
 
 /// The consumer, stream and shard that a lease belongs to. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -102,7 +102,7 @@ pub struct Lease {
     /// For how long the last owner's lease lives after a write, so that instances with a shorter time to live wait as
     /// long. None if the owner did not say.
     pub ttl: Option<Duration>,
-    /// What [`LeaseStore::renew_with`] stored last as the mark of an idle shard. None by default.
+    /// What [`LeaseStore::renew_with`] stored last as the mark of an idle or moved shard. None by default.
     pub quiet: Option<QuietMark>,
     /// The throughput of the shard in bytes a second, smoothed, or 1 KiB a record if that is more. None unless its
     /// last owner balances by throughput. A take replaces it with [`Take::weight`].
@@ -425,7 +425,7 @@ impl Lease {
     /// unless [`quiet`](Self#structfield.quiet) was stored with this epoch and this checkpoint.
     #[must_use]
     pub fn quiet_until(&self) -> Option<i64> {
-        quiet_until(self)
+        marks(self).quiet.map(|quiet| quiet.until)
     }
 
     /// Whether the shard was read to its end.
@@ -540,17 +540,19 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// gets [`Take::since`].
     /// [`Lease::wanted_by`] is cleared; parents, creation time and time to live are those of the take. A store keeps
     /// the time to live in milliseconds at least. A store that [keeps weights](Self::keeps_weights) stores that of the
-    /// take.
+    /// take. [`Lease::quiet`] should stay, unless the checkpoint is forgotten. If a take removes it, the library writes
+    /// it again, and a crash in between forgets a seek under [`resume_from`](crate::KinesisStream::resume_from).
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>>;
 
     /// Shows that the holder lives: increases the counter and changes nothing else. Conditional on owner and epoch.
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write>;
 
-    /// A [renewal](Self::renew) that stores more in the same step: a [checkpoint](Self::checkpoint), the mark of an
-    /// idle shard, and a weight, each if it is given.
+    /// A [renewal](Self::renew) that stores more in the same step: a [checkpoint](Self::checkpoint), a
+    /// [`QuietMark`] and a weight, each if it is given.
     ///
     /// A store may leave this out. By default it stores only the checkpoint. The next reader of an idle shard then
-    /// reads through the empty stretch again.
+    /// reads through the empty stretch again, and under [`resume_from`](crate::KinesisStream::resume_from) a seek holds
+    /// only on its own instance until the sink has a newer position.
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         match &renewal.checkpoint {
             Some(checkpoint) => self.checkpoint(held, checkpoint),

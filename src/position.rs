@@ -11,9 +11,10 @@
 //! Library. Only the record itself shows whether it is a plain one or holds more user records.
 //!
 //! Also in this folder, all without I/O or a clock: `text` parses positions, [`present`] compares them with the
-//! service's clock, [`stream_shard`] orders shards, [`stop`] says where a bounded read ends, and [`resume`] asks a sink
-//! where a shard resumes.
+//! service's clock, [`stream_shard`] orders shards, [`stop`] says where a bounded read ends, [`resume`] asks a sink
+//! where a shard resumes, and [`marks`] weighs its answer against the lease row.
 
+pub(crate) mod marks;
 pub(crate) mod present;
 pub(crate) mod resume;
 pub(crate) mod start;
@@ -250,6 +251,19 @@ impl Checkpoint {
             None => Self::At(number),
             Some(before) => Self::After(ExtendedSequenceNumber::new(number, before)),
         }
+    }
+
+    /// Reads what `Display` writes, for a place in a shard.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        Some(match text.split(' ').collect::<Vec<_>>()[..] {
+            ["since", millis, "ms"] => Self::Since(millis.parse().ok()?),
+            ["at", number] => Self::At(number.into()),
+            ["after", record] => {
+                let (number, sub) = record.split_once(':').unwrap_or((record, "0"));
+                Self::After(ExtendedSequenceNumber::new(number, sub.parse().ok()?))
+            }
+            _ => return None,
+        })
     }
 
     pub(crate) fn is_end(&self) -> bool {

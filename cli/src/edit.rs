@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Result, anyhow};
 use futures::{StreamExt, stream};
-use kinesis_stream::{Checkpoint, Held, Lease, LeaseKey, LeaseStore, Seen, ShardId, Take, Write};
+use kinesis_stream::{Checkpoint, Held, Lease, LeaseKey, LeaseStore, Renewal, Seen, ShardId, Take, Write};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -139,7 +139,8 @@ async fn take(store: &dyn LeaseStore, edit: &Edit, owner: &str, force: bool) -> 
 async fn write(store: &dyn LeaseStore, taken: &[(&Lease, &Edit)]) -> Result<()> {
     let writes = taken.iter().filter_map(|(lease, edit)| Some((*lease, edit.checkpoint.as_ref()?)));
     let writes = stream::iter(writes).map(|(lease, checkpoint)| async move {
-        match store.checkpoint(&held(lease), checkpoint).await {
+        let held = held(lease);
+        match store.renew_with(&held, &Renewal::moving_to(&held, checkpoint.clone())).await {
             Ok(Write::Applied(())) => Ok(()),
             Ok(Write::Refused(_)) => Err(anyhow!("another instance took it")),
             Err(error) => Err(error.into()),

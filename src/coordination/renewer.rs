@@ -194,7 +194,7 @@ impl LeaseRenewer {
             async move {
                 let span = match op.store_op {
                     StoreOp::Save(..) => traces::settle(&shard, op.held.epoch),
-                    StoreOp::Renew(_) | StoreOp::Release => Span::none(),
+                    StoreOp::Renew | StoreOp::Release => Span::none(),
                 };
                 let answer = call_store(&context, &op).instrument(span.clone()).await;
                 traces::settled(&span, &answer);
@@ -319,11 +319,11 @@ impl Drop for EndOnDrop {
 
 /// Makes one call on the store.
 async fn call_store(context: &SubscriptionContext, op: &InFlightOp) -> Result<Write, StoreError> {
-    let renewal = Renewal::default().with_weight(op.weight);
+    let renewal = Renewal::default().with_weight(op.weight).with_quiet(op.mark.clone());
     let (name, renewal) = match &op.store_op {
         StoreOp::Release => return context.answer("release", context.store.release(&op.held)).await,
         StoreOp::Save(checkpoint, _) => ("checkpoint", renewal.with_checkpoint(Some(checkpoint.clone()))),
-        StoreOp::Renew(mark) => ("renew", renewal.with_quiet(mark.clone())),
+        StoreOp::Renew => ("renew", renewal),
     };
     context.answer(name, context.store.renew_with(&op.held, &renewal)).await
 }

@@ -88,7 +88,7 @@ impl ShardRange {
         drop(verdicts);
         shard.context.sink_succeeded();
         if let Some(pin) = pin {
-            shard.settle_set(pin, records);
+            shard.settle_set(pin, last.0, records);
         }
         (shard, vec![last.0])
     }

@@ -2,7 +2,7 @@
 
 use crate::error::{
     KinesisError,
-    service::{FailureKind, StoreErrorKind},
+    service::{FailureKind, StoreError, StoreErrorKind},
 };
 
 /// Work of a subscription that continues while it runs, and that can fail as a whole.
@@ -13,6 +13,8 @@ pub(crate) enum Work {
     ListShards,
     ReadShards,
     WriteDeadLetters,
+    /// Asking the sink of `resume_from`.
+    Claim,
     /// Reading a shard whose lease row is malformed.
     ReadRows,
 }
@@ -43,6 +45,8 @@ impl KinesisError {
             }
             Self::DeadLetter { source, .. } => Some((Work::WriteDeadLetters, source.kind().cure())),
             Self::DeadLetterFunction { .. } => Some((Work::WriteDeadLetters, Cure::Time)),
+            // Only an error of this type says what can end it.
+            Self::Resume { source, .. } => Some((Work::Claim, source.downcast_ref::<StoreError>()?.kind().cure())),
             _ => None,
         }
     }
@@ -74,7 +78,7 @@ impl FailureKind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::service::{Action, ServiceFailure, StoreError};
+    use crate::error::service::{Action, ServiceFailure};
 
     // X2
     #[test]
@@ -101,6 +105,7 @@ mod tests {
             dead_letter: "dead".into(),
             source: call(kind),
         };
+        let claim = |source| KinesisError::resume("s".into(), "a".into(), 1, 1, source);
         let table = [
             (store(None, StoreErrorKind::Unusable), Some((Work::ReadLeases, Cure::Person))),
             (store(None, StoreErrorKind::Temporary), Some((Work::ReadLeases, Cure::Time))),
@@ -121,6 +126,11 @@ mod tests {
             (letter(FailureKind::NotFound), Some((Work::WriteDeadLetters, Cure::Person))),
             (letter(FailureKind::Denied), Some((Work::WriteDeadLetters, Cure::Person))),
             (letter(FailureKind::Other), Some((Work::WriteDeadLetters, Cure::Time))),
+            (
+                claim(StoreError::new("no").with_kind(StoreErrorKind::Unusable).into()),
+                Some((Work::Claim, Cure::Person)),
+            ),
+            (claim("no".into()), None),
             (KinesisError::NotConnected, None),
         ];
         for (error, interrupts) in table {

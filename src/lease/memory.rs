@@ -99,7 +99,7 @@ impl LeaseStore for MemoryLeaseStore {
                 wanted_by: None,
                 is_foreign: false,
                 ttl: take.ttl,
-                quiet: None,
+                quiet: row.and_then(|row| row.quiet.clone()).filter(|_| !take.forget_checkpoint),
                 weight: take.weight,
             };
             rows.insert(take.key.clone(), taken.clone());

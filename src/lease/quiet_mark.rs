@@ -1,17 +1,38 @@
-//! The mark for a stretch without records behind a checkpoint (R14).
+//! The text that a row keeps beside its checkpoint. It has up to three parts, separated by `; `:
+//!
+//! | part | says |
+//! |---|---|
+//! | `quiet/1 EPOCH MILLISECONDS CHECKPOINT` | No record followed the checkpoint until then (R14). |
+//! | `sink/1 EPOCH.DELIVERY` | That stretch counts for a sink from this position on. |
+//! | `move/1 EPOCH.DELIVERY CHECKPOINT` | A sink with an earlier position resumes at this checkpoint (Z1). |
+//!
+//! They share one text, so that no store needs another column and a2508d8 still reads the row.
 
 use std::fmt;
 
-use crate::{lease::Lease, position::Checkpoint};
+use crate::{
+    lease::Lease,
+    position::{
+        Checkpoint,
+        marks::{Marks, Move, Quiet},
+    },
+    types::sink_position::Order,
+};
 
-/// The first word of the text.
-const VERSION: &str = "quiet/1";
+const QUIET: &str = "quiet/1";
+const SINK: &str = "sink/1";
+const MOVE: &str = "move/1";
+const SEPARATOR: &str = "; ";
+
+/// The text without parts. A renewal cannot remove a mark, only replace it.
+const NONE: &str = "none";
 
 /// Says that no record followed the checkpoint of a row until some time, so that the next reader of an idle shard need
-/// not walk the empty stretch again.
+/// not walk the empty stretch again. Under [`resume_from`](crate::KinesisStream::resume_from) it also records a seek or
+/// a reset, until the sink has a newer position.
 ///
-/// A store keeps its text: see [`LeaseStore::renew_with`](crate::LeaseStore::renew_with). The text names the epoch
-/// and the checkpoint that it was written with, and counts with no others. So a store never has to remove it.
+/// A store keeps its text: see [`LeaseStore::renew_with`](crate::LeaseStore::renew_with). The text names the epochs
+/// and the checkpoint for which it counts, so a store never has to remove it.
 ///
 /// ```
 /// use kinesis_stream::{Lease, LeaseKey, QuietMark, Seen};
@@ -25,9 +46,16 @@ const VERSION: &str = "quiet/1";
 pub struct QuietMark(Box<str>);
 
 impl QuietMark {
-    /// No record behind this checkpoint arrived before `until`, in Unix milliseconds by the service's clock.
-    pub(crate) fn new(epoch: u64, checkpoint: &Checkpoint, until: i64) -> Self {
-        Self(format!("{VERSION} {epoch} {until} {checkpoint}").into())
+    /// The marks of a row with this epoch and this checkpoint.
+    pub(crate) fn new(epoch: u64, checkpoint: Option<&Checkpoint>, marks: &Marks) -> Self {
+        let quiet = marks.quiet.zip(checkpoint);
+        let parts = [
+            quiet.map(|(quiet, checkpoint)| format!("{QUIET} {epoch} {} {checkpoint}", quiet.until)),
+            quiet.and_then(|(quiet, _)| quiet.needs).map(|needs| format!("{SINK} {needs}")),
+            marks.moved.as_ref().map(|Move { from, place }| format!("{MOVE} {from} {place}")),
+        ];
+        let text = parts.into_iter().flatten().collect::<Vec<_>>().join(SEPARATOR);
+        Self(if text.is_empty() { NONE.into() } else { text.into() })
     }
 
     /// The text to store: a single line of less than 256 bytes for the sequence numbers of Kinesis.
@@ -50,11 +78,31 @@ impl fmt::Display for QuietMark {
     }
 }
 
-/// The time of the row's mark, if that was written with the row's epoch and checkpoint.
-pub(crate) fn quiet_until(row: &Lease) -> Option<i64> {
-    let mark = row.quiet.as_ref()?;
-    let until = mark.0.split(' ').nth(2)?.parse().ok()?;
-    (*mark == QuietMark::new(row.epoch, row.checkpoint.as_ref()?, until)).then_some(until)
+/// What the mark of a row says. A quiet stretch counts only if it was written with the row's epoch and checkpoint.
+pub(crate) fn marks(row: &Lease) -> Marks {
+    row.quiet.as_ref().and_then(|mark| parse(&mark.0, row)).unwrap_or_default()
+}
+
+/// None if a part is unknown, because it may qualify the others.
+fn parse(text: &str, row: &Lease) -> Option<Marks> {
+    let (mut until, mut needs, mut moved) = (None, None, None);
+    for part in text.split(SEPARATOR) {
+        match part.split_once(' ')? {
+            (QUIET, rest) => {
+                let (epoch, rest) = rest.split_once(' ')?;
+                let (millis, checkpoint) = rest.split_once(' ')?;
+                let counts = epoch.parse() == Ok(row.epoch) && Some(Checkpoint::parse(checkpoint)?) == row.checkpoint;
+                until = counts.then_some(millis.parse().ok()?);
+            }
+            (SINK, order) => needs = Some(Order::parse(order)?),
+            (MOVE, rest) => {
+                let (from, place) = rest.split_once(' ')?;
+                moved = Some(Move { from: Order::parse(from)?, place: Checkpoint::parse(place)? });
+            }
+            _ => return None,
+        }
+    }
+    Some(Marks { quiet: until.map(|until| Quiet { until, needs }), moved })
 }
 
 #[cfg(test)]
@@ -80,9 +128,35 @@ mod tests {
         let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9));
         for (text, until) in table {
             let marked = row.clone().with_quiet(Some(text.into()));
-            assert_eq!(quiet_until(&marked), None);
+            assert_eq!(marked.quiet_until(), None);
             let checkpoint = Checkpoint::After(ExtendedSequenceNumber::new("49", 0));
-            assert_eq!(quiet_until(&marked.with_checkpoint(Some(checkpoint))), until, "{text}");
+            assert_eq!(marked.with_checkpoint(Some(checkpoint)).quiet_until(), until, "{text}");
+        }
+    }
+
+    // R14, Z1. Rows hold these texts, too.
+    #[test]
+    fn the_marks_for_a_sink_are_their_text() {
+        let checkpoint = Checkpoint::After(ExtendedSequenceNumber::new("49", 2));
+        let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_checkpoint(Some(checkpoint.clone()));
+        let quiet = Some(Quiet { until: 7, needs: Some(Order { epoch: 3, delivery: 41 }) });
+        let moved = |place| Some(Move { from: Order { epoch: 2, delivery: 5 }, place });
+        let table = [
+            ("none", None, None),
+            ("move/1 2.5 since 0 ms", None, moved(Checkpoint::Since(0))),
+            ("move/1 2.5 after 49:2", None, moved(checkpoint.clone())),
+            ("quiet/1 3 7 after 49:2; sink/1 3.41", quiet, None),
+            ("quiet/1 3 7 after 49:2; sink/1 3.41; move/1 2.5 at 8", quiet, moved(Checkpoint::At("8".into()))),
+        ];
+        let read = |text: &str| marks(&row.clone().with_quiet(Some(text.into())));
+        for (text, quiet, moved) in table {
+            let marks = Marks { quiet, moved };
+            assert_eq!(QuietMark::new(3, Some(&checkpoint), &marks).as_str(), text);
+            assert_eq!(read(text), marks);
+        }
+        assert_eq!(read("quiet/1 2 7 after 49:2; sink/1 2.41; move/1 2.5 at 8"), read("move/1 2.5 at 8"));
+        for unknown in ["move/2 2.5 at 8", "move/1 2 at 8", "move/1 2.5", "quiet/1 3 7 after 49:2; sink/2 3.41"] {
+            assert_eq!(read(unknown), Marks::default(), "{unknown}");
         }
     }
 }

@@ -1,7 +1,13 @@
 //! What a renewal can carry.
 
-use super::{Lease, QuietMark};
-use crate::position::Checkpoint;
+use super::{Held, Lease, QuietMark};
+use crate::{
+    position::{
+        Checkpoint,
+        marks::{Marks, Move},
+    },
+    types::sink_position::Order,
+};
 
 /// What [`LeaseStore::renew_with`](crate::LeaseStore::renew_with) stores. A part that is `None` stays as it is.
 ///
@@ -16,13 +22,31 @@ use crate::position::Checkpoint;
 pub struct Renewal {
     /// Stored as by [`LeaseStore::checkpoint`](crate::LeaseStore::checkpoint).
     pub checkpoint: Option<Checkpoint>,
-    /// Stored as [`Lease::quiet`]. Other writes may keep the mark or remove it.
+    /// Stored as [`Lease::quiet`]. Other writes should keep the mark.
     pub quiet: Option<QuietMark>,
     /// Stored as [`Lease::weight`].
     pub weight: Option<u64>,
 }
 
 impl Renewal {
+    /// What a tool stores that has taken a lease only to move its consumer to this checkpoint. Unlike a plain
+    /// checkpoint, it outranks the older positions of a sink under [`resume_from`](crate::KinesisStream::resume_from).
+    ///
+    /// ```
+    /// use kinesis_stream::{Checkpoint, Held, LeaseStore, Renewal, StoreError, Write};
+    ///
+    /// async fn replay(store: &dyn LeaseStore, held: &Held) -> Result<Write, StoreError> {
+    ///     store.renew_with(held, &Renewal::moving_to(held, Checkpoint::Since(0))).await
+    /// }
+    /// ```
+    #[must_use]
+    pub fn moving_to(held: &Held, checkpoint: Checkpoint) -> Self {
+        let from = Order::first_of(held.epoch.saturating_add(1));
+        let moved = (!checkpoint.is_end()).then(|| Move { from, place: checkpoint.clone() });
+        let mark = QuietMark::new(held.epoch, None, &Marks { quiet: None, moved });
+        Self { checkpoint: Some(checkpoint), quiet: Some(mark), weight: None }
+    }
+
     /// Sets [`checkpoint`](Self#structfield.checkpoint).
     #[must_use]
     pub fn with_checkpoint(self, checkpoint: Option<Checkpoint>) -> Self {

@@ -161,12 +161,12 @@ impl Reader {
         }
     }
 
-    /// The same reader, behind whose origin no record arrived until this time (R14).
-    pub(crate) fn quiet_until(self, until: Option<i64>) -> Self {
+    /// Notes that no record behind its origin arrived until this time (R14).
+    pub(crate) fn quiet_until(&mut self, until: Option<i64>) {
         if let Some(until) = until {
             self.shard.quiet_until(self.opening.generation, until);
         }
-        Self { quiet: QuietStretch::marked(until), ..self }
+        self.quiet = QuietStretch::marked(until);
     }
 
     /// The same reader with its first place.

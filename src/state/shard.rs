@@ -55,6 +55,6 @@ pub(crate) use crate::state::shard::{
     nacked::Recipient,
     shards::Shards,
     store_op::StoreOp,
-    store_side::{InFlightOp, NextOp, OpenedGeneration},
+    store_side::{InFlightOp, NextOp, OpenCause, OpenedGeneration},
     view::ShardView,
 };

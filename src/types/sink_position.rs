@@ -34,6 +34,33 @@ pub struct SinkPosition {
     record: ExtendedSequenceNumber,
 }
 
+/// The place of a position among those of its shard. Its text is `EPOCH.DELIVERY`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Order {
+    pub(crate) epoch: u64,
+    pub(crate) delivery: u64,
+}
+
+impl Order {
+    /// Before every delivery.
+    pub(crate) const NONE: Self = Self::first_of(0);
+
+    pub(crate) const fn first_of(epoch: u64) -> Self {
+        Self { epoch, delivery: 0 }
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (epoch, delivery) = text.split_once('.')?;
+        Some(Self { epoch: epoch.parse().ok()?, delivery: delivery.parse().ok()? })
+    }
+}
+
+impl fmt::Display for Order {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.epoch, self.delivery)
+    }
+}
+
 impl SinkPosition {
     /// The position of a record that another program wrote to the sink, so that its lease is unknown. It comes before
     /// every position that a delivery has.
@@ -45,9 +72,8 @@ impl SinkPosition {
         Self { shard, epoch, delivery, record }
     }
 
-    /// Orders the positions of one shard.
-    pub(crate) fn order(&self) -> (u64, u64) {
-        (self.epoch, self.delivery)
+    pub(crate) fn order(&self) -> Order {
+        Order { epoch: self.epoch, delivery: self.delivery }
     }
 
     /// The shard.

@@ -39,7 +39,7 @@ use crate::{
     },
     state::{
         context::SubscriptionContext,
-        shard::{Exit, OpenedGeneration, Shard, ShardOpening, Shards},
+        shard::{Exit, OpenCause, OpenedGeneration, Shard, ShardOpening, Shards},
     },
     util::clock::BothClocks,
 };
@@ -130,12 +130,13 @@ impl Opener {
                 Err(failure) => return StepOutcome::Unplaced(failure),
             }
         }
-        let Some(opened) = shard.open_at(step.place.checkpoint.clone(), step.reader.is_some()) else {
+        let cause = match step.purpose {
+            Purpose::Reset(_) => OpenCause::Reset,
+            Purpose::Resume | Purpose::Begin => OpenCause::Row(step.moved.clone()),
+        };
+        let Some(opened) = shard.open_at(step.place.checkpoint.clone(), cause, step.reader.is_some()) else {
             return StepOutcome::Interrupted;
         };
-        if matches!(step.purpose, Purpose::Reset(_)) {
-            shard.moved_to(step.place.checkpoint.clone());
-        }
         if let Some((opening, plan)) = opened.reading.clone().zip(step.reader) {
             let reader = self.reader(shard, opening, (step, plan), placed).await;
             // It fails only if the subscription was dropped, and then no one needs the pages.
@@ -183,7 +184,8 @@ impl Opener {
         let origin = if is_late { tip.clone() } else { place.origin.clone() };
         tracing::info!(shard = %shard.id, epoch = opening.epoch, ?origin, "opened the shard");
         let must_ask = self.context.settings.sink_decides() && shard.view().sink_epoch() < opening.epoch;
-        let mut reader = Reader::new(Arc::clone(shard), opening, origin).quiet_until(plan.quiet_until);
+        let mut reader = Reader::new(Arc::clone(shard), opening, origin);
+        reader.quiet_until(plan.quiet_until);
         if must_ask {
             reader = reader.after_sink(plan.sink);
         }
@@ -214,7 +216,7 @@ impl Opener {
             // The renewer keeps trying if this takes longer.
             let _ = timeout(self.context.settings.renew_interval, progress.wait_for(|_| None::<()>)).await;
         }
-        StepOutcome::Done { is_read: reading.is_some() }
+        StepOutcome::Done
     }
 
     pub(super) fn forget_unconfirmed(&mut self) {

@@ -15,7 +15,10 @@ use crate::{
     },
     kinesis::ListedShard,
     lease::{Consistency, Lease, Leases, Take},
-    position::start::{OpeningPlace, Start},
+    position::{
+        marks::Move,
+        start::{OpeningPlace, Start},
+    },
     reading::reader::SinkDecides,
     state::{shard::ShardView, siblings::Shares},
     types::id::ShardId,
@@ -145,6 +148,8 @@ pub(crate) struct Step {
     /// None if this instance holds the lease already.
     pub(crate) take: Option<Take>,
     pub(crate) place: OpeningPlace,
+    /// The move that the row records.
+    pub(crate) moved: Option<Move>,
     pub(crate) purpose: Purpose,
     /// None if only the row is written, and the lease is released again.
     pub(crate) reader: Option<ReaderPlan>,
@@ -175,9 +180,7 @@ pub(crate) struct ReaderPlan {
 /// What became of a step.
 #[derive(Debug)]
 pub(crate) enum StepOutcome {
-    Done {
-        is_read: bool,
-    },
+    Done,
     /// Another instance wrote to the row first. `is_taken`: it has taken the lease.
     Refused {
         is_taken: bool,

@@ -92,8 +92,6 @@ pub(super) struct Resets {
     /// The changes that were sent since the rows were read, and the progress of those that are done.
     sent: BTreeMap<ShardId, Option<Progress>>,
     seek: Option<SeekProgress>,
-    /// The shards that a seek has moved and that nobody has taken since. No sink may override their rows (Z1).
-    unopened: BTreeSet<ShardId>,
 }
 
 impl Resets {
@@ -151,7 +149,6 @@ impl Resets {
     /// Enters the rows of a new pass.
     pub(super) fn begin_pass(&mut self, scene: Scene<'_>) {
         self.sent.clear();
-        self.unopened.retain(|shard| scene.table.row(shard).is_some_and(|row| scene.table.ownership.has(row)));
         self.changes.retain(|shard, _| scene.stream.shards.has(shard));
         for (to, cause) in mem::take(&mut self.unplanned) {
             self.plan(&to, cause, scene);
@@ -216,10 +213,6 @@ impl Resets {
     /// Whether a reset has a claim on the row, or has written it in this pass.
     pub(super) fn has(&self, shard: &ShardId) -> bool {
         self.changes.contains_key(shard) || self.sent.contains_key(shard)
-    }
-
-    pub(super) fn overrides_sink(&self, shard: &ShardId) -> bool {
-        self.unopened.contains(shard)
     }
 
     /// What is newer than the rows. Children wait for a shard whose row is still to be written, and a place that is not
@@ -297,17 +290,11 @@ impl Resets {
 
     /// Enters what became of a step, also of one that was no part of a reset.
     pub(super) fn enter(&mut self, shard: &ShardId, outcome: StepOutcome) {
-        if let StepOutcome::Done { is_read: true } = outcome {
-            self.unopened.remove(shard);
-        }
         let Some(change) = self.changes.get_mut(shard) else { return };
-        let done = matches!(outcome, StepOutcome::Done { .. }).then(|| Progress::from(Some(&change.place.checkpoint)));
+        let done = matches!(outcome, StepOutcome::Done).then(|| Progress::from(Some(&change.place.checkpoint)));
         self.sent.insert(shard.clone(), done);
         match outcome {
-            StepOutcome::Done { is_read } => {
-                self.unopened.extend((!is_read).then(|| shard.clone()));
-                self.changes.remove(shard);
-            }
+            StepOutcome::Done => drop(self.changes.remove(shard)),
             StepOutcome::Unconfirmed(error) | StepOutcome::Unstored(error) => change.error = Some(error),
             StepOutcome::Unplaced(failure) if matches!(change.cause, ResetCause::Seek(_)) => {
                 self.fail(shard).map(|seek| seek.unplaced.insert(shard.clone(), failure));

@@ -23,8 +23,11 @@ use super::{
 use crate::{
     coordination::lineage::ShardVerdict,
     kinesis::ListedShard,
-    lease::quiet_until,
-    position::start::{Ancestry, OpeningPlace},
+    lease::marks,
+    position::{
+        marks::Marks,
+        start::{Ancestry, OpeningPlace},
+    },
     reading::reader::SinkDecides,
     state::shard::ShardView,
     types::id::ShardId,
@@ -66,7 +69,7 @@ impl Takes {
                 && !leaves_to_others(scene, &shard.id, pause)
                 && self.is_fresh(scene, shard)
             {
-                self.candidates.push(ready(scene, shard, *ancestry, resets.overrides_sink(&shard.id)));
+                self.candidates.push(ready(scene, shard, *ancestry));
             }
         }
     }
@@ -91,6 +94,7 @@ impl Takes {
                 shard: shard.clone(),
                 take: (!view.is_held()).then(|| scene.take(shard, Some(&place.checkpoint))),
                 place,
+                moved: None,
                 purpose: Purpose::Reset(until),
                 reader: (may_read && is_ready).then_some(reader),
             };
@@ -138,20 +142,22 @@ impl Takes {
 }
 
 /// The take of a shard that is ready.
-fn ready(scene: Scene<'_>, shard: &ListedShard, ancestry: Ancestry, overrides_sink: bool) -> Candidate {
+fn ready(scene: Scene<'_>, shard: &ListedShard, ancestry: Ancestry) -> Candidate {
     let Scene { stream, table, settings, .. } = scene;
     let (id, checkpoint) = (&shard.id, stream.checkpoint(table, &shard.id));
-    let asks_sink = settings.sink_decides() && !overrides_sink;
+    let asks_sink = settings.sink_decides();
+    let Marks { quiet, moved } = checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
     let place = stream.start.place(id, ancestry, checkpoint, asks_sink);
     let reader = ReaderPlan {
-        sink: if asks_sink { SinkDecides::Beginning } else { SinkDecides::Nothing },
-        quiet_until: table.row(id).filter(|_| checkpoint.is_some() && !settings.sink_decides()).and_then(quiet_until),
+        sink: if asks_sink { SinkDecides::Beginning(quiet) } else { SinkDecides::Nothing },
+        quiet_until: quiet.filter(|_| !asks_sink).map(|quiet| quiet.until),
         awaited_until: None,
     };
     let step = Step {
         shard: shard.clone(),
         take: Some(scene.take(shard, checkpoint.is_none().then_some(&place.checkpoint))),
         place,
+        moved,
         purpose: if checkpoint.is_some() { Purpose::Resume } else { Purpose::Begin },
         reader: Some(reader),
     };

@@ -71,9 +71,11 @@ fn text(step: &Step) -> String {
 }
 
 fn outcome(step: Step, failing: &str) -> (Step, StepOutcome) {
-    let done = StepOutcome::Done { is_read: step.reader.is_some() };
-    let outcome =
-        if step.shard.id.as_str() == failing { StepOutcome::Unconfirmed(StoreError::new("down")) } else { done };
+    let outcome = if step.shard.id.as_str() == failing {
+        StepOutcome::Unconfirmed(StoreError::new("down"))
+    } else {
+        StepOutcome::Done
+    };
     (step, outcome)
 }
 

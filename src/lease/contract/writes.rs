@@ -50,7 +50,7 @@ async fn every_applied_write_moves_the_counter_by_one(store: &dyn LeaseStore) {
 async fn a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a quiet mark");
     let held = row.taken(ONE).await;
-    let (before, mark) = (row.lease().await, QuietMark::new(held.epoch, &after("5"), 7));
+    let (before, mark) = (row.lease().await, QuietMark::from(&*format!("quiet/1 {} 7 after 5", held.epoch)));
     let renewal = Renewal::default().with_quiet(Some(mark.clone()));
     assert!(matches!(store.renew_with(&held, &renewal).await, Ok(APPLIED)));
     let marked = row.lease().await;

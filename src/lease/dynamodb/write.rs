@@ -68,7 +68,8 @@ impl DynamoDbLeaseStore {
             .set_or_remove(PARENTS, set_of(take.parents.iter().map(ShardId::as_str)))
             .set_or_remove(STREAM_CREATED, take.stream_created.map(number))
             .set_or_remove(TTL_MILLIS, take.ttl.map(|ttl| number(ttl.as_millis())))
-            .remove([WANTED_BY, CHECKPOINT_OWNER]);
+            .remove([WANTED_BY, CHECKPOINT_OWNER])
+            .remove(take.forget_checkpoint.then_some(QUIET_MARK));
         let write = match self.keys.kcl_stream(&take.key.stream)? {
             Some(stream) => write.set(STREAM_NAME, text(stream.as_str())).set(SHARD_ID, text(take.key.shard.as_str())),
             None => write,

@@ -86,6 +86,7 @@ impl<'txn> Rows<'txn> {
         let (epoch, counter) = row.as_ref().map_or((0, 0), |row| (row.epoch, row.counter));
         let epoch = self.next(&take.key, "epoch", take.epoch_before(epoch))?;
         let counter = self.next(&take.key, "counter", counter)?;
+        let quiet = row.as_ref().and_then(|row| row.quiet.clone()).filter(|_| !take.forget_checkpoint);
         let taken = Lease {
             key: take.key.clone(),
             owner: Some(Arc::clone(&take.owner)),
@@ -97,7 +98,7 @@ impl<'txn> Rows<'txn> {
             wanted_by: None,
             is_foreign: false,
             ttl: take.ttl,
-            quiet: None,
+            quiet,
             weight: None,
         };
         self.put(&taken, SyncNeed::Now)?;

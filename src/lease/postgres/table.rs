@@ -94,7 +94,8 @@ impl SqlTable {
         } else {
             self.update(
                 "owner = $6, epoch = $7, checkpoint = CASE WHEN $13 THEN $8 ELSE coalesce(checkpoint, $8) END, \
-                 parents = $9, stream_created = $10, ttl_millis = $11, weight = $12, wanted_by = NULL, quiet = NULL",
+                 parents = $9, stream_created = $10, ttl_millis = $11, weight = $12, wanted_by = NULL, \
+                 quiet = CASE WHEN $13 THEN NULL ELSE quiet END",
             )
         };
         let since = take.since.map(|since| checkpoint_text(&Checkpoint::Since(since))).transpose()?;

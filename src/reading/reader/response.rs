@@ -120,7 +120,7 @@ impl Reader {
         if let Some(time) = facts.shows.filter(|_| matches!(self.cursor, Cursor::At(_) | Cursor::Tip)) {
             self.shard.idle_at(self.opening.generation, time);
         }
-        let told = self.told.filter(|_| facts.fill == Fill::Empty && !self.context.settings.sink_decides());
+        let told = self.told.filter(|_| facts.fill == Fill::Empty);
         if let Some(until) = told.and_then(|told| self.quiet.found_empty(told)) {
             self.shard.quiet_until(self.opening.generation, until);
         }

@@ -13,7 +13,8 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::Reader;
 use crate::{
     budget::Forecast,
-    error::KinesisError,
+    error::{KinesisError, work::Work},
+    position::marks::Quiet,
     state::shard::{Exit, ShardCounts},
     util::backoff::doubled,
 };
@@ -28,8 +29,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// What the answer of the sink decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SinkDecides {
-    /// Where the reader begins.
-    Beginning,
+    /// Where the reader begins. The row had this quiet stretch.
+    Beginning(Option<Quiet>),
     /// Nothing: a seek says where the reader begins. The sink only learns of the epoch.
     Nothing,
 }
@@ -95,9 +96,10 @@ impl Reader {
                 return Asked::Failed;
             }
         };
+        self.context.succeeded(Work::Claim);
         if let Some(held) = claim.overtakes(epoch) {
             tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
-            self.shard.claimed_in_sink(held);
+            self.shard.overtaken_in_sink(self.opening.generation, held);
             self.shard.leave(Exit::Release { generation: self.opening.generation });
             return Asked::Overtaken;
         }
@@ -106,9 +108,12 @@ impl Reader {
         self.shard.count(ShardCounts::placed);
         let position = claim.into_position();
         tracing::info!(position = position.as_ref().map(tracing::field::display), "the sink has answered");
-        if let (SinkDecides::Beginning, Some(place)) = (question.decides, self.shard.resume_at(position.as_ref())) {
-            self.resume = place.origin();
-            self.forecast = Forecast::Unknown;
+        if let SinkDecides::Beginning(quiet) = question.decides
+            && let Some(resumed) = self.shard.resume(self.opening.generation, position.as_ref(), quiet)
+            && let Some(place) = resumed.place
+        {
+            (self.resume, self.forecast) = (place.origin(), Forecast::Unknown);
+            self.quiet_until(resumed.quiet_until);
         }
         Asked::Answered
     }

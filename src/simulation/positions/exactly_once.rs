@@ -26,6 +26,7 @@ use crate::{
     wire::aggregate::encode_with_keys,
 };
 
+mod moves;
 pub(crate) mod sink;
 mod storm;
 

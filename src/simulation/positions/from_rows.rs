@@ -171,17 +171,16 @@ async fn records_that_expire_behind_a_quiet_stretch_are_reported_as_lost() {
 
 // R14, Z1
 #[tokio::test(start_paused = true)]
-async fn a_sink_neither_writes_nor_uses_a_quiet_mark() {
+async fn a_new_sink_does_not_use_the_quiet_mark_of_a_consumer_without_one() {
     let harness = Harness::new(&["a"]);
-    let with_sink = || horizon().resume_from(async |_, _| Ok::<_, std::io::Error>(None));
-    for (stream, is_marked) in [(with_sink(), false), (horizon(), true)] {
-        let subscription = harness.instance("me").subscribe(stream).await;
-        sleep(seconds(600)).await;
-        subscription.close().await;
-        assert_eq!(harness.row("a").await.unwrap().quiet.is_some(), is_marked);
-    }
+    harness.kinesis.put("a", 1);
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
+    next(&mut subscription).await.ack();
+    sleep(seconds(600)).await;
+    subscription.close().await;
+    assert!(harness.row("a").await.unwrap().quiet_until().is_some());
     let me = harness.instance("me");
-    let _subscription = me.subscribe(with_sink()).await;
+    let _subscription = me.subscribe(horizon().resume_from(async |_, _| Ok::<_, std::io::Error>(None))).await;
     assert_eq!(me.service.places("a"), ["Horizon"]);
 }
 

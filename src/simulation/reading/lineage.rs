@@ -11,7 +11,7 @@ use crate::{
         scripted_service::ServiceOp,
         scripted_table::TableOp,
     },
-    state::shard::{Exit, NextOp, Shards, StoreOp},
+    state::shard::{Exit, NextOp, OpenCause, Shards, StoreOp},
 };
 
 /// When a shard was first read.
@@ -287,7 +287,7 @@ async fn a_late_shard_end_does_not_pass_undelivered_records() {
     let lease = harness.row("a").await.unwrap();
     let now = Instant::now();
     shard.begin(&lease.with_checkpoint(Some(Checkpoint::Since(0))), now);
-    let opening = shard.open_at(Checkpoint::Since(0), true).unwrap().reading.unwrap();
+    let opening = shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).unwrap().reading.unwrap();
     shard.fetched(opening.generation, 3).unwrap();
     shard.leave(Exit::Drain { until: now });
     shard.at_end(opening.generation, Vec::new());

@@ -15,7 +15,7 @@ use crate::{
     state::{
         events::Nacked,
         nack::{Disposition, Nack},
-        shard::{ClockReading, Permit, Shard},
+        shard::{ClockReading, OpenCause, Permit, Shard},
     },
     types::{
         commit::Commit,
@@ -129,7 +129,8 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
         let shard = Shard::new(Arc::clone(&context), "a".into());
         let now = Instant::now();
         shard.begin(&row, now);
-        let generation = shard.open_at(Checkpoint::Since(0), true).unwrap().reading.unwrap().generation;
+        let generation =
+            shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).unwrap().reading.unwrap().generation;
         let Permit::Granted(ticket, _) =
             shard.deliver(generation, &ExtendedSequenceNumber::new("a0", 0), None, ClockReading::New(now))
         else {

@@ -3,7 +3,14 @@
 //! **Leaving a shard never changes this.** Whatever is owed is written before the release, whether the shard is handed
 //! over, its reader gave up or the subscription closes.
 
-use crate::{position::Checkpoint, state::tracker::Watermark};
+use crate::{
+    position::{
+        Checkpoint,
+        marks::{Marks, Move, Resumption},
+    },
+    state::tracker::Watermark,
+    types::sink_position::{Order, SinkPosition},
+};
 
 /// A checkpoint that says where reading begins, and not what was settled.
 #[derive(Clone, Debug)]
@@ -16,10 +23,20 @@ struct FirstCheckpoint {
 
 /// No record follows the last one that was read until this time, in Unix milliseconds (R14).
 #[derive(Clone, Copy, Debug)]
-struct Quiet {
+struct IdleStretch {
     until: i64,
     /// A mark with this checkpoint was sent under this lease.
     was_sent: bool,
+}
+
+/// Whether the row holds the move of this generation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum MoveDebt {
+    #[default]
+    None,
+    Owed,
+    /// A checkpoint that carries it was sent.
+    Sent,
 }
 
 /// See the module.
@@ -32,7 +49,9 @@ pub(super) struct Checkpointer {
     stored: u64,
     /// A commit waits until every record below this offset is covered.
     wanted: u64,
-    quiet: Option<Quiet>,
+    quiet: Option<IdleStretch>,
+    moved: Option<Move>,
+    move_debt: MoveDebt,
 }
 
 impl Checkpointer {
@@ -53,6 +72,38 @@ impl Checkpointer {
         (self.beginning, self.quiet) = (Some(FirstCheckpoint { checkpoint, upto, is_stored }), None);
     }
 
+    /// Owes the row this move, with the next checkpoint.
+    pub(super) fn owe_move(&mut self, moved: Move) {
+        (self.moved, self.move_debt) = (Some(moved), MoveDebt::Owed);
+    }
+
+    /// The move that outranks older positions of the sink.
+    pub(super) fn moved(&self) -> Option<&Move> {
+        self.moved.as_ref()
+    }
+
+    /// Notes that the sink knows this epoch. If the lease is valid all the same, its row is younger than every position
+    /// of the sink, and so is a move in it (Z2).
+    pub(super) fn outrank(&mut self, epoch: u64) {
+        let row = self.beginning.as_ref().map(|beginning| &beginning.checkpoint);
+        if let Some(moved) = self.moved.take_if(|moved| row.is_some_and(|row| moved.is_fresh(row))) {
+            self.owe_move(Move { from: Order::first_of(epoch.saturating_add(1)), ..moved });
+        }
+    }
+
+    /// Weighs the position of the sink against the row and what else is known, before anything is read. The row is owed
+    /// the result.
+    pub(super) fn resume(&mut self, position: Option<&SinkPosition>, known: Marks) -> Option<Resumption> {
+        let row = self.beginning.as_ref()?.checkpoint.clone();
+        let moved = known.moved.into_iter().chain(self.moved.take()).max_by_key(|moved| moved.from);
+        let resumed = Marks { moved, ..known }.resume(&row, position);
+        self.moved.clone_from(&resumed.moved);
+        if let Some(place) = resumed.place.as_ref().filter(|place| **place != row) {
+            self.begin_at(place.clone(), 0);
+        }
+        Some(resumed)
+    }
+
     /// Owes the row the place of the first record, if it would otherwise name only a time (R13).
     pub(super) fn found_first(&mut self, first: Checkpoint) {
         if matches!(self.beginning, Some(FirstCheckpoint { checkpoint: Checkpoint::Since(_), .. })) {
@@ -70,9 +121,9 @@ impl Checkpointer {
         self.stored
     }
 
-    /// Whether the row holds the beginning, or progress since.
+    /// Whether the row holds the move and the beginning, or progress since.
     pub(super) fn has_begun(&self) -> bool {
-        self.beginning.as_ref().is_none_or(|beginning| beginning.is_stored)
+        self.move_debt == MoveDebt::None && self.beginning.as_ref().is_none_or(|beginning| beginning.is_stored)
     }
 
     /// Whether settled records are not covered yet.
@@ -101,6 +152,9 @@ impl Checkpointer {
     /// Notes that a checkpoint was sent.
     pub(super) fn sent(&mut self) {
         self.row = None;
+        if self.move_debt == MoveDebt::Owed {
+            self.move_debt = MoveDebt::Sent;
+        }
     }
 
     /// Notes that the row holds this checkpoint. `upto` is none if it is of an earlier generation.
@@ -108,6 +162,9 @@ impl Checkpointer {
         self.row = Some(checkpoint.clone());
         let Some(upto) = upto else { return };
         self.stored = self.stored.max(upto);
+        if self.move_debt == MoveDebt::Sent {
+            self.move_debt = MoveDebt::None;
+        }
         if let Some(beginning) = &mut self.beginning {
             beginning.is_stored |=
                 upto > beginning.upto || [&beginning.checkpoint, &Checkpoint::ShardEnd].contains(&checkpoint);
@@ -117,7 +174,7 @@ impl Checkpointer {
     /// Notes until when no record follows the last one that was read. None: one has followed.
     pub(super) fn set_quiet(&mut self, until: Option<i64>) {
         let was_sent = self.quiet.is_some_and(|quiet| quiet.was_sent);
-        self.quiet = until.map(|until| Quiet { until, was_sent });
+        self.quiet = until.map(|until| IdleStretch { until, was_sent });
     }
 
     /// The checkpoint of the row and until when no record follows it, if it covers all `read` records.
@@ -133,7 +190,7 @@ impl Checkpointer {
 
     /// Notes that a mark was sent. It only saves time, so one that fails is not waited for.
     pub(super) fn quiet_sent(&mut self) {
-        self.quiet = self.quiet.map(|quiet| Quiet { was_sent: true, ..quiet });
+        self.quiet = self.quiet.map(|quiet| IdleStretch { was_sent: true, ..quiet });
     }
 }
 
@@ -160,6 +217,7 @@ mod tests {
                     mark = Some(Watermark { upto, number: ExtendedSequenceNumber::new((upto - 1).to_string(), 0) });
                 }
                 "send" => checkpointer.sent(),
+                "move" => checkpointer.owe_move(Move { from: Order::first_of(2), place: after(9) }),
                 "late" => checkpointer.saved(&after(9), None),
                 "store" => {
                     let (checkpoint, upto) = checkpointer.owed(mark.as_ref()).unwrap();
@@ -188,6 +246,9 @@ mod tests {
             ("seek store first store", ""),
             ("seek settle", "after 0"),
             ("seek settle store", ""),
+            ("resume move", "after 9"),
+            ("resume move send store", ""),
+            ("resume send move store", "after 9"),
             ("resume lost", "since 0 ms"),
             ("resume lost store settle settle", "since 0 ms"),
             ("resume lost store settle settle store", ""),

@@ -141,7 +141,17 @@ impl Shard {
     /// Settles records; the next checkpoint covers them.
     pub(crate) fn ack(&self, tickets: &[Ticket]) {
         self.context.sink_succeeded();
-        self.skip(tickets);
+        self.settle(tickets, |inner, settled| self.acked(inner, tickets, settled.count));
+    }
+
+    #[inline]
+    fn acked(&self, inner: &mut ShardInner, tickets: &[Ticket], count: u64) {
+        inner.counts.acked += count;
+        if self.context.settings.sink_decides()
+            && let Some(last) = tickets.iter().max()
+        {
+            inner.written(*last);
+        }
     }
 
     /// The same for records that did not reach the sink, so that they say nothing of an outage.
@@ -161,7 +171,7 @@ impl Shard {
     pub(crate) fn commit(&self, tickets: &[Ticket]) -> PendingCommit {
         self.context.sink_succeeded();
         self.settle(tickets, |inner, settled| {
-            inner.counts.acked += settled.count;
+            self.acked(inner, tickets, settled.count);
             if settled.any_stale { PendingCommit::Done(Commit::Superseded) } else { PendingCommit::ask(inner, tickets) }
         })
     }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     budget::ShardReturnedBytes,
     kinesis::ListedShard,
-    position::Checkpoint,
+    position::marks::Move,
     state::{
         assignment::Assignment,
         context::SubscriptionContext,
@@ -77,8 +77,8 @@ pub(super) struct ShardInner {
     /// The generation of which an `AckSet` was nacked. The shard is read again in the next one.
     pub(super) rewound: Option<u64>,
     pub(super) set_retries: SetRetries,
-    /// The last seek: the epoch and ordinal at which it opened the shard, and its place.
-    pub(super) seek: Option<((u64, u64), Checkpoint)>,
+    /// The last seek of this instance, for a lease store that keeps no marks.
+    pub(super) seek: Option<Move>,
     pub(super) marks: SinkMarks,
     pub(super) succession: Succession,
     /// The last reader gave up, so the shard is taken again only after a listing.
@@ -274,5 +274,13 @@ impl ShardInner {
     /// The same, if records of this generation may still be delivered, now or later.
     pub(super) fn delivering(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
         if self.assignment(generation).redelivers() { self.term.as_mut() } else { None }
+    }
+
+    /// Notes that the sink has taken this record, and not merely that it is settled (R14).
+    #[inline]
+    pub(super) fn written(&mut self, ticket: Ticket) {
+        if let Some(term) = self.current(ticket.generation()) {
+            term.written(ticket);
+        }
     }
 }

@@ -14,8 +14,11 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     config::settings::Settings,
     error::service::{StoreError, StoreErrorKind},
-    lease::{Held, QuietMark},
-    position::Checkpoint,
+    lease::{Held, Lease, QuietMark, marks},
+    position::{
+        Checkpoint,
+        marks::{Marks, Move, Quiet, Resumption},
+    },
     state::{
         assignment::Assignment,
         shard::{
@@ -25,8 +28,9 @@ use crate::{
             throughput::WeightMeter,
             write_rate::WriteRate,
         },
-        tracker::{Tracker, Watermark},
+        tracker::{Ticket, Tracker, Watermark},
     },
+    types::sink_position::{Order, SinkPosition},
     util::{backoff::doubled, clock::BothClocks, watched::Watched},
 };
 
@@ -59,6 +63,10 @@ pub(crate) struct LeaseTerm {
     /// Records that are read and not delivered.
     unread: usize,
     checkpointer: Checkpointer,
+    /// What a sink must have for a quiet stretch to count: see [`Quiet::needs`].
+    sink_needs: Order,
+    /// The row may hold a move. Each write replaces that, so it is gone once it no longer holds.
+    had_move: bool,
     saved_at: Instant,
     commits: WriteRate,
     /// None unless the row keeps a weight.
@@ -77,8 +85,8 @@ pub(crate) struct LeaseTerm {
 }
 
 impl LeaseTerm {
-    /// A lease that a call sent at `sent_at` has just taken. `row` is its checkpoint.
-    pub(crate) fn new(held: Held, sent_at: Instant, row: Option<Checkpoint>, settings: &Settings) -> Self {
+    /// A lease that a call sent at `sent_at` has just taken, with this row.
+    pub(crate) fn new(held: Held, sent_at: Instant, row: &Lease, settings: &Settings) -> Self {
         Self {
             held,
             stop: CancellationToken::new(),
@@ -86,7 +94,9 @@ impl LeaseTerm {
             reading: Reading::Running,
             leave_at: None,
             unread: 0,
-            checkpointer: Checkpointer::new(row),
+            checkpointer: Checkpointer::new(row.checkpoint.clone()),
+            sink_needs: Order::NONE,
+            had_move: marks(row).moved.is_some(),
             saved_at: sent_at,
             commits: WriteRate::default(),
             throughput: None,
@@ -163,8 +173,36 @@ impl LeaseTerm {
     }
 
     /// Asks for this place to be stored instead of a position that is lost, and of each record read before.
-    pub(crate) fn restart_at(&mut self, place: Checkpoint, tracker: &Tracker) {
+    pub(crate) fn restart_at(&mut self, place: Checkpoint, tracker: &Tracker, settings: &Settings) {
+        if settings.sink_decides() {
+            self.checkpointer.owe_move(self.move_to(place.clone(), tracker.generation()));
+        }
         self.checkpointer.begin_at(place, self.read(tracker));
+    }
+
+    /// The move with which this generation begins at this place.
+    pub(crate) fn move_to(&self, place: Checkpoint, generation: u64) -> Move {
+        Move { from: self.order(Ticket::first_of(generation)), place }
+    }
+
+    /// See [`Checkpointer::resume`].
+    pub(crate) fn resume(&mut self, position: Option<&SinkPosition>, known: Marks) -> Option<Resumption> {
+        self.checkpointer.resume(position, known).inspect(|resumed| self.sink_needs = resumed.needs)
+    }
+
+    /// See [`Checkpointer::outrank`].
+    pub(crate) fn outrank(&mut self, epoch: u64) {
+        self.checkpointer.outrank(epoch);
+    }
+
+    /// Notes that a record of the current generation was acknowledged, and not skipped.
+    #[inline]
+    pub(super) fn written(&mut self, ticket: Ticket) {
+        self.sink_needs = self.sink_needs.max(self.order(ticket));
+    }
+
+    fn order(&self, ticket: Ticket) -> Order {
+        Order { epoch: self.held.epoch, delivery: ticket.ordinal() }
     }
 
     /// Asks for a checkpoint at once that covers every record below this offset.
@@ -191,13 +229,18 @@ impl LeaseTerm {
         self.leave_at = Some(self.leave_at.map_or(until, |at| at.min(until)));
     }
 
-    /// Begins a generation at this checkpoint, which the row is owed from now on. A write under way for the previous
-    /// generation may still take effect; its waiters learn that their commit is superseded.
+    /// Begins a generation at this checkpoint, which the row is owed from now on, with the move. A write under way for
+    /// the previous generation may still take effect; its waiters learn that their commit is superseded.
     ///
     /// Returns whether the shard is read from there. If not, the lease is released once the row holds the checkpoint.
-    pub(crate) fn open_at(&mut self, checkpoint: Checkpoint, reads: bool, now: Instant) -> bool {
+    pub(crate) fn open_at(&mut self, checkpoint: Checkpoint, moved: Option<Move>, reads: bool, now: Instant) -> bool {
         let reads = reads && self.view().can_move();
         self.checkpointer.open_at(checkpoint);
+        self.sink_needs = Order::NONE;
+        if let Some(moved) = moved {
+            self.had_move = true;
+            self.checkpointer.owe_move(moved);
+        }
         mem::take(&mut self.stop).cancel();
         let progress = StoredProgress { has_begun: self.checkpointer.has_begun(), ..StoredProgress::default() };
         mem::replace(&mut self.progress, Watched::new(progress)).close();
@@ -217,7 +260,7 @@ impl LeaseTerm {
         // A checkpoint that cannot be written must not cost the lease. Conversely, a stored checkpoint renews the
         // lease.
         if !leaves && self.retry.as_ref().is_some_and(|retry| retry.saves) && now >= self.renew_at {
-            return Some(StoreOp::Renew(None));
+            return Some(StoreOp::Renew);
         }
         if self.reading == Reading::EndStored {
             return Some(StoreOp::Release);
@@ -235,8 +278,7 @@ impl LeaseTerm {
         if leaves && !(quiet.is_some() && self.checkpointer.owes_quiet()) {
             return Some(StoreOp::Release);
         }
-        let mark = |(checkpoint, until)| QuietMark::new(self.held.epoch, checkpoint, until);
-        (leaves || soon >= self.renew_at).then(|| StoreOp::Renew(quiet.map(mark)))
+        (leaves || soon >= self.renew_at).then_some(StoreOp::Renew)
     }
 
     /// Whether the renewer has to act at once and not only in its next round.
@@ -262,15 +304,21 @@ impl LeaseTerm {
         retry.or_else(|| due().into_iter().flatten().filter(is_ahead).min())
     }
 
-    /// Notes that the call was sent: no other call is due until its result is known.
-    pub(crate) fn op_sent(&mut self, store_op: &StoreOp) {
+    /// Notes that the call is sent: no other call is due until its result is known. Returns the mark that it carries.
+    pub(crate) fn send(&mut self, store_op: &StoreOp, tracker: &Tracker, settings: &Settings) -> Option<QuietMark> {
         self.is_busy = true;
         self.suspended_in_call = false;
-        match store_op {
-            StoreOp::Save(..) => self.checkpointer.sent(),
-            StoreOp::Renew(Some(_)) => self.checkpointer.quiet_sent(),
-            StoreOp::Renew(None) | StoreOp::Release => {}
+        if let StoreOp::Save(..) = store_op {
+            self.checkpointer.sent();
         }
+        let (row, until) = self.checkpointer.quiet(self.read(tracker)).unzip();
+        let quiet = until.map(|until| Quiet { until, needs: settings.sink_decides().then_some(self.sink_needs) });
+        let marks = Marks { quiet, moved: self.checkpointer.moved().cloned() };
+        let mark = (self.had_move || marks != Marks::default()).then(|| QuietMark::new(self.held.epoch, row, &marks));
+        if quiet.is_some() {
+            self.checkpointer.quiet_sent();
+        }
+        mark
     }
 
     /// Notes that the call, sent at `sent_at`, was applied. It may belong to a generation that is over by now.
@@ -281,7 +329,7 @@ impl LeaseTerm {
             self.deadline = sent_at + settings.lease_ttl;
         }
         // A renewal that was made a little early does not move the next one.
-        let due_at = if matches!(store_op, StoreOp::Renew(_)) { self.renew_at.max(sent_at) } else { sent_at };
+        let due_at = if *store_op == StoreOp::Renew { self.renew_at.max(sent_at) } else { sent_at };
         self.renew_at = if self.suspended_in_call { sent_at } else { due_at + settings.renew_interval };
         let StoreOp::Save(checkpoint, upto) = store_op else { return };
         self.saved_at = sent_at;
@@ -379,17 +427,21 @@ impl Drop for LeaseTerm {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{lease::LeaseKey, types::extended_sequence_number::ExtendedSequenceNumber};
+    use crate::{
+        lease::{LeaseKey, Seen},
+        types::extended_sequence_number::ExtendedSequenceNumber,
+    };
 
     // A6
     #[test]
     fn a_late_write_of_an_earlier_generation_does_not_replace_the_place_of_a_seek() {
         let (settings, tracker, now) = (Settings::default(), Tracker::new(), Instant::now());
         let held = Held::new(LeaseKey::new("c", "s", "a"), "me", 1);
-        let mut term = LeaseTerm::new(held, now, Some(Checkpoint::Since(0)), &settings);
+        let row = Lease::new(held.key.clone(), Seen::new(1, 1)).with_checkpoint(Some(Checkpoint::Since(0)));
+        let mut term = LeaseTerm::new(held, now, &row, &settings);
         let old = StoreOp::Save(Checkpoint::After(ExtendedSequenceNumber::new("a9", 0)), 10);
-        term.op_sent(&old);
-        assert!(term.open_at(Checkpoint::Since(0), true, now));
+        term.send(&old, &tracker, &settings);
+        assert!(term.open_at(Checkpoint::Since(0), None, true, now));
         term.leave(now);
         term.applied(&old, false, now, &settings);
         assert_eq!(term.store_op(&tracker, now, &settings), Some(StoreOp::Save(Checkpoint::Since(0), 0)));

@@ -7,7 +7,10 @@ use tokio::{pin, select, time::Instant};
 use crate::{
     error::{KinesisError, service::StoreError},
     kinesis::ListedShard,
-    position::Checkpoint,
+    position::{
+        Checkpoint,
+        marks::{Marks, Quiet, Resumption},
+    },
     state::{
         page::Page,
         shard::{
@@ -15,6 +18,7 @@ use crate::{
             inner::{GenerationOver, Shard},
         },
     },
+    types::sink_position::SinkPosition,
 };
 
 impl Shard {
@@ -92,12 +96,31 @@ impl Shard {
         self.write(|inner| inner.sink_epoch = inner.sink_epoch.max(epoch));
     }
 
+    /// The same for an epoch that is not below that of this generation.
+    pub(crate) fn overtaken_in_sink(&self, generation: u64, epoch: u64) {
+        self.claimed_in_sink(epoch);
+        self.write(|inner| inner.current(generation).map(|term| term.outrank(epoch)));
+    }
+
+    /// Where the shard resumes if the sink has this position, and the row had this quiet stretch (Z1).
+    pub(crate) fn resume(
+        &self,
+        generation: u64,
+        position: Option<&SinkPosition>,
+        quiet: Option<Quiet>,
+    ) -> Option<Resumption> {
+        self.write_and_wake(|inner| {
+            let known = Marks { quiet, moved: inner.seek.clone() };
+            inner.current(generation)?.resume(position, known)
+        })
+    }
+
     /// Notes that the position of the reader is lost, and that it continues at the oldest record. The row is to hold
     /// that, so that the next reader does not lose the old position once more (H7).
     pub(crate) fn restart(&self, generation: u64) {
         self.write_and_wake(|inner| {
             if let Some(term) = inner.term.as_mut().filter(|_| generation == inner.tracker.generation()) {
-                term.restart_at(Checkpoint::Since(0), &inner.tracker);
+                term.restart_at(Checkpoint::Since(0), &inner.tracker, &self.context.settings);
             }
         });
     }

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use crate::{
     config::redelivery::Reason,
     error::KinesisError,
-    position::Checkpoint,
     state::{
         shard::{
             exit::Exit,
@@ -18,7 +17,7 @@ use crate::{
         tracker::{Pin, Ticket},
     },
     status::stats::SinkFailure,
-    types::{extended_sequence_number::ExtendedSequenceNumber, sink_position::SinkPosition},
+    types::extended_sequence_number::ExtendedSequenceNumber,
     util::mutex::lock,
 };
 
@@ -33,9 +32,10 @@ impl Shard {
         self.settle(&[], |inner, _| inner.tracker.unpin(pin, records));
     }
 
-    /// Settles the set with this pin.
-    pub(crate) fn settle_set(&self, pin: Pin, records: usize) {
+    /// Settles the set with this pin and this last record.
+    pub(crate) fn settle_set(&self, pin: Pin, last: Ticket, records: usize) {
         let has_moved = self.settle(&[], |inner, _| {
+            inner.written(last);
             let has_moved = inner.tracker.unpin(pin, records) && inner.tracker.covers(pin.ticket);
             if has_moved && inner.rewound != Some(pin.ticket.generation()) {
                 inner.set_retries = SetRetries::default();
@@ -120,23 +120,5 @@ impl Shard {
     /// Whether a record became a dead letter before a set made the shard read it again.
     pub(crate) fn has_letter(&self, record: &ExtendedSequenceNumber) -> bool {
         self.write(|inner| inner.set_retries.has_letter(record))
-    }
-
-    /// Notes that a seek has opened the current generation at this place.
-    pub(crate) fn moved_to(&self, place: Checkpoint) {
-        self.write(|inner| {
-            inner.set_retries = SetRetries::default();
-            let first = Ticket::first_of(inner.tracker.generation()).ordinal();
-            inner.seek = inner.term.as_ref().filter(|_| !place.is_end()).map(|term| ((term.held.epoch, first), place));
-        });
-    }
-
-    /// Where the shard resumes if the sink has this position. A seek holds until the sink has a position from after it,
-    /// also under later leases (Z1).
-    pub(crate) fn resume_at(&self, position: Option<&SinkPosition>) -> Option<Checkpoint> {
-        let seek = self.write(|inner| inner.seek.clone());
-        let seek = seek.filter(|(opened, _)| position.is_none_or(|position| position.order() < *opened));
-        let stored = position.map(|position| Checkpoint::After(position.extended_sequence_number().clone()));
-        seek.map(|(_, place)| place).or(stored)
     }
 }

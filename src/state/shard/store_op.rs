@@ -1,6 +1,6 @@
 //! The store calls that the renewer makes for a lease, and what waiters see of them.
 
-use crate::{error::service::StoreError, lease::QuietMark, position::Checkpoint};
+use crate::{error::service::StoreError, position::Checkpoint};
 
 /// A store call for the renewer to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -8,8 +8,7 @@ pub(crate) enum StoreOp {
     /// Store this checkpoint, which covers every record below the offset.
     Save(Checkpoint, u64),
     Release,
-    /// With the mark of an idle shard (R14).
-    Renew(Option<QuietMark>),
+    Renew,
 }
 
 impl StoreOp {
@@ -18,7 +17,7 @@ impl StoreOp {
         match self {
             Self::Save(..) => "storing a checkpoint",
             Self::Release => "releasing the lease",
-            Self::Renew(_) => "renewing the lease",
+            Self::Renew => "renewing the lease",
         }
     }
 

@@ -13,8 +13,8 @@ use tokio::{
 use crate::{
     error::service::StoreError,
     kinesis::ListedShard,
-    lease::{Held, Lease},
-    position::Checkpoint,
+    lease::{Held, Lease, QuietMark},
+    position::{Checkpoint, marks::Move},
     state::shard::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
         lease_term::LeaseTerm,
@@ -41,6 +41,7 @@ pub(crate) struct InFlightOp {
     pub(crate) held: Held,
     /// What a renewal or checkpoint stores as the weight of the shard.
     pub(crate) weight: Option<u64>,
+    pub(crate) mark: Option<QuietMark>,
     /// The generation for which the call was due.
     generation: u64,
     /// Few such calls are under way at once: a renewal, or a write for a lease that is being given up.
@@ -54,6 +55,15 @@ pub(crate) enum NextOp {
     /// A bounded call is due and waits until fewer are under way, but no longer than this.
     WaitsUntil(Instant),
     Send(InFlightOp),
+}
+
+/// Why a generation begins at its checkpoint.
+#[derive(Debug)]
+pub(crate) enum OpenCause {
+    /// The row says so. It had this move.
+    Row(Option<Move>),
+    /// A seek or a forced start.
+    Reset,
 }
 
 /// A generation that has begun.
@@ -70,7 +80,7 @@ impl Shard {
     pub(crate) fn begin(&self, lease: &Lease, sent_at: Instant) {
         let context = &self.context;
         let held = Held::new(context.lease_key(&self.id), Arc::clone(&context.owner), lease.epoch);
-        let mut term = LeaseTerm::new(held, sent_at, lease.checkpoint.clone(), &context.settings);
+        let mut term = LeaseTerm::new(held, sent_at, lease, &context.settings);
         term.renew_earlier(context.next_renewal_phase(), &context.settings);
         self.write(|inner| {
             let (memory, totals) = (context.settings.weight_memory(), (inner.counts.records, inner.counts.bytes));
@@ -82,13 +92,21 @@ impl Shard {
 
     /// Begins a generation at this checkpoint, after a take or for a seek. The renewer stores the checkpoint unless the
     /// row holds it. A shard that is leaving is not read, whatever `reads` says. None if the lease is not held.
-    pub(crate) fn open_at(&self, checkpoint: Checkpoint, reads: bool) -> Option<OpenedGeneration> {
+    pub(crate) fn open_at(&self, checkpoint: Checkpoint, cause: OpenCause, reads: bool) -> Option<OpenedGeneration> {
         let now = Instant::now();
         let opened = self.write_and_wake(|inner| {
             let term = inner.term.as_mut()?;
-            let reads = term.open_at(checkpoint, reads, now);
-            let opening =
-                ShardOpening { generation: inner.tracker.begin(), epoch: term.held.epoch, stop: term.stop.clone() };
+            let generation = inner.tracker.begin();
+            let moved = match cause {
+                OpenCause::Row(moved) => moved,
+                OpenCause::Reset => {
+                    inner.set_retries = SetRetries::default();
+                    inner.seek = (!checkpoint.is_end()).then(|| term.move_to(checkpoint.clone(), generation));
+                    inner.seek.clone()
+                }
+            };
+            let reads = term.open_at(checkpoint, moved.filter(|_| self.context.settings.sink_decides()), reads, now);
+            let opening = ShardOpening { generation, epoch: term.held.epoch, stop: term.stop.clone() };
             let progress = term.progress();
             (inner.aside, inner.full, inner.ended_here, inner.succession.is_succeeded) = (None, None, false, false);
             inner.marks.waiting_sinks = [None; 2];
@@ -163,7 +181,7 @@ impl Shard {
             self.notice_suspension(inner, now);
             let Some(term) = inner.term.as_mut() else { return NextOp::None };
             let Some(store_op) = term.store_op(&inner.tracker, now, settings) else { return NextOp::None };
-            let is_bounded = matches!(store_op, StoreOp::Renew(_)) || term.is_leaving();
+            let is_bounded = store_op == StoreOp::Renew || term.is_leaving();
             if is_bounded
                 && is_busy
                 && let Some(until) = term.bounded_call_waits_until(now, settings)
@@ -171,7 +189,7 @@ impl Shard {
                 return NextOp::WaitsUntil(until);
             }
             rate = term.count_commit(&store_op, &inner.tracker, now);
-            term.op_sent(&store_op);
+            let mark = term.send(&store_op, &inner.tracker, settings);
             let generation = inner.tracker.generation();
             // A shard that drains reads nothing, so its row keeps the weight from before.
             let (totals, is_read) = ((inner.counts.records, inner.counts.bytes), !term.is_leaving());
@@ -179,7 +197,7 @@ impl Shard {
                 let lag = inner.counts.behind(now, self.context.response_slack());
                 throughput.weigh(totals, lag.is_none_or(|lag| lag > settings.renew_interval), now)
             });
-            NextOp::Send(InFlightOp { store_op, held: term.held.clone(), weight, generation, is_bounded })
+            NextOp::Send(InFlightOp { store_op, held: term.held.clone(), weight, mark, generation, is_bounded })
         });
         if let Some(rate) = rate {
             self.context.warn_of_many_writes(&self.id, rate);
