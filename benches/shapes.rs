@@ -1,4 +1,4 @@
-//! The cost of a split part beside a plain delivery, and the memory of a fold at two sizes.
+//! The cost of a split part and of a decoded record beside a plain delivery, and the memory of a fold at two sizes.
 //!
 //! ```sh
 //! cargo bench --bench shapes
@@ -65,12 +65,16 @@ fn fold(records: usize) -> usize {
 fn main() {
     let records = if env::args().any(|arg| arg == "--bench") { 1_000_000 } else { 5_000 };
     let items = records / 5;
-    for parts in [2, 10, 100] {
+    for parts in [1, 2, 10, 100] {
         let split = move |records: Subscription| records.split_each(move |_| Ok::<_, Infallible>(0..parts));
         let mut ratios = [(); ROUNDS].map(|()| time(items, split) / time(items, |records| records));
         ratios.sort_by(f64::total_cmp);
         println!("a part, {parts} to a record: {:.2} of the CPU of a plain delivery", ratios[ROUNDS / 2]);
     }
+    let decode = |records: Subscription| records.decode_each(|payload| Ok::<_, Infallible>(payload.len()));
+    let mut ratios = [(); ROUNDS].map(|()| time(items, decode) / time(items, |records| records));
+    ratios.sort_by(f64::total_cmp);
+    println!("decode_each: {:.2} of the CPU of a plain delivery", ratios[ROUNDS / 2]);
     for records in [records, 10 * records] {
         println!("a fold of {records} records: at most {} KiB of heap, pages included", fold(records) >> 10);
     }

@@ -5,11 +5,12 @@
 //! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`halving_pace`] and
 //!    [`part_retries`].
 //! 3. [`buffer_by`]: parallel work in the order of each key, over [`key_queues`] and [`frontiers`].
-//! 4. [`split`]: one delivery into many or none. [`fold`]: many into one value, over [`shard_folds`].
+//! 4. [`split`]: one delivery into another, many or none. [`fold`]: many into one value, over [`shard_folds`].
 //! 5. [`resequencer`]: whole records in the order of their shard, over [`lane`]. It is part of `batches` and
 //!    `buffer_by`, and a stream in [`resequence`].
 //! 6. [`delivery_stream_ext`]: these adapters on every stream of deliveries.
 //! 7. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
+//! 8. `transactions`: `process` for a sink of the library that stores rows and position together.
 
 pub(crate) mod batch;
 mod batch_builder;
@@ -31,3 +32,5 @@ pub(crate) mod resequence;
 mod resequencer;
 pub(crate) mod shard_folds;
 pub(crate) mod split;
+#[cfg(feature = "postgres")]
+pub(crate) mod transactions;

@@ -390,8 +390,9 @@ pub enum KinesisError {
 
     /// A failure that only a person can end has lasted for the [`patience`](crate::KinesisStream::patience) of the
     /// subscription: a missing permission, credentials that do not load, a missing lease table, dead-letter stream or
-    /// consumer of enhanced fan-out, a table with another key, a KMS key that cannot be used, or a shard whose sets
-    /// fail while others commit. The library keeps trying, and yields this error once per patience.
+    /// consumer of enhanced fan-out, a table with another key, a KMS key that cannot be used, a wrong schema for a
+    /// `PostgresSink`, or a shard whose sets fail while others commit. The library keeps trying, and yields this error
+    /// once per patience.
     /// [`SubscriptionStats::failing`](crate::SubscriptionStats::failing) shows the failure from its beginning.
     #[error("stream {stream}: a failure has lasted for {} s, and only a person can end it", lasted.as_secs())]
     #[non_exhaustive]
@@ -401,7 +402,7 @@ pub enum KinesisError {
         /// The time since the first such failure. No call of this kind has succeeded since.
         lasted: Duration,
         /// The last failure: [`Read`](Self::Read), [`List`](Self::List), [`Store`](Self::Store),
-        /// [`DeadLetter`](Self::DeadLetter) or [`Sink`](Self::Sink).
+        /// [`Resume`](Self::Resume), [`DeadLetter`](Self::DeadLetter) or [`Sink`](Self::Sink).
         source: Arc<Self>,
     },
 
@@ -473,8 +474,9 @@ pub enum KinesisError {
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
 
-    /// The [sets](crate::AckSet) or folds of a shard are given back again and again, while other shards commit. The
-    /// library keeps reading the shard again. The stream yields this only as the source of [`Lasting`](Self::Lasting).
+    /// The [sets](crate::AckSet) or folds of a shard are given back again and again while other shards commit, or a
+    /// `PostgresSink` cannot write it until a person acts. The library keeps trying. The stream yields this only as the
+    /// source of [`Lasting`](Self::Lasting).
     #[error("stream {stream}, shard {shard}: its records were given back {failures} times in a row: {reason}")]
     #[non_exhaustive]
     Sink {

@@ -104,7 +104,7 @@
 //! | [`KinesisStream::max_age`], [`TooOld`] | records that are too old |
 //! | [`KinesisStream::stop_at`] | bounded replays and backfills |
 //! | [`Closer`], [`CloseReport`] | graceful shutdown |
-//! | [`KinesisStream::resume_from`], [`SinkPosition`], [`SinkClaim`] | exactly once, where the sink stores the position |
+//! | `PostgresSink`, [`KinesisStream::resume_from`], [`SinkPosition`], [`SinkClaim`] | exactly once, where the sink stores the position |
 //! | [`Delivery::unavailable`], [`KinesisStream::pause_on_outage`], [`Pauser`] | outages of your sink, and pauses |
 //! | [`Seeker`] | moving a running subscription to another position |
 //! | [`StatsHandle`], [`SubscriptionStats`] | the state of every shard |
@@ -127,7 +127,7 @@
 //!   database redb.
 //! - `dynamodb`: `DynamoDbLeaseStore`, leases in a DynamoDB table, which all instances of a consumer share and which
 //!   outlives them.
-//! - `postgres`: `PostgresLeaseStore`, the same in a PostgreSQL table.
+//! - `postgres`: `PostgresLeaseStore`, the same in a PostgreSQL table, and `PostgresSink`, rows exactly once.
 //! - `json`: `Delivery::json`, `Batch::json`, `Outgoing::json`, and JSON Lines in the module `payload`.
 //! - `gzip`, `zstd`, `cloudwatch-logs`, `dynamodb-changes`: more decoders in the module `payload`. `zstd` compiles C.
 //! - `object-store`: the module `archive`, files in object storage. `object-store-aws` adds the client for Amazon S3.
@@ -147,7 +147,7 @@
 //! | `SdkConfig` | aws-types | [`SdkConfig`] |
 //! | `Bytes` | bytes | [`Bytes`] |
 //! | `Client` | aws-sdk-dynamodb, with the feature `dynamodb` | `DynamoDbClient` |
-//! | `Config`, `MakeTlsConnect` | tokio-postgres, with the feature `postgres` | `PostgresConfig` |
+//! | `Config`, `MakeTlsConnect`, `Transaction` | tokio-postgres, with the feature `postgres` | `tokio_postgres`, `PostgresConfig` |
 //! | `ObjectStore`, `Path` | `object_store`, with the feature `object-store` | `archive::object_store` |
 //! | `Item` | `serde_dynamo`, with the feature `dynamodb-changes` | `payload::serde_dynamo` |
 //! | `Error`, `Map`, `Value` | `serde_json`, with the feature `json` | |
@@ -176,6 +176,10 @@ mod lease;
 #[cfg(any(feature = "gzip", feature = "json", feature = "zstd"))]
 pub mod payload;
 mod position;
+#[cfg(feature = "postgres")]
+mod postgres;
+#[cfg(feature = "postgres")]
+mod postgres_sink;
 pub mod prelude;
 mod publishing;
 mod reading;
@@ -197,14 +201,12 @@ pub use aws_sdk_dynamodb::Client as DynamoDbClient;
 pub use aws_types::SdkConfig;
 pub use bytes::Bytes;
 #[cfg(feature = "postgres")]
-pub use tokio_postgres::Config as PostgresConfig;
+pub use tokio_postgres::{self, Config as PostgresConfig};
 
 #[cfg(feature = "dynamodb")]
 pub use crate::lease::DynamoDbLeaseStore;
 #[cfg(feature = "embedded")]
 pub use crate::lease::EmbeddedLeaseStore;
-#[cfg(feature = "postgres")]
-pub use crate::lease::PostgresLeaseStore;
 #[cfg(any(test, feature = "contract"))]
 pub use crate::lease::contract;
 pub use crate::{
@@ -219,7 +221,7 @@ pub use crate::{
         process::Process,
         resequence::Resequence,
         shard_folds::Folded,
-        split::{FilterAcking, SplitEach},
+        split::{DecodeEach, FilterAcking, SplitEach},
     },
     broker::{ConnectedKinesisBroker, KinesisBroker},
     config::{
@@ -264,6 +266,8 @@ pub use crate::{
         sink_position::{ParseSinkPositionError, SinkPosition},
     },
 };
+#[cfg(feature = "postgres")]
+pub use crate::{lease::PostgresLeaseStore, postgres_sink::PostgresSink};
 
 /// The programs in the manual, as tests.
 #[cfg(doctest)]

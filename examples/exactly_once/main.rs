@@ -11,9 +11,11 @@
 //! Three workers share a stream. This program publishes events, kills workers with `SIGKILL`, pauses them with
 //! `SIGSTOP` for longer than their leases live, and splits and merges shards, all at random. Then it has the database
 //! count: every event must be there once. The table has no unique key that would hide a repeat. In front of the
-//! sink, a lookup reorders the events and fails for some (`lookup.rs`).
+//! sink, a lookup reorders the events and fails for some (`lookup.rs`). The server of `with-postgres` also gets a new
+//! password, and crashes.
 //!
-//! Three parts make this work; `tests.rs` shows what happens without each of them:
+//! Three parts make this work. `PostgresSink` has them built in, `sqlite.rs` writes them out, and `tests.rs` shows what
+//! happens without each of them:
 //!
 //! 1. **The claim.** A worker that opens a shard stores the epoch of its lease in the database, and learns the position
 //!    of the last event that took effect (`resume_from` in `worker.rs`).

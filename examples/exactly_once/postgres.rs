@@ -1,125 +1,119 @@
-//! The sink in PostgreSQL.
+//! The sink in PostgreSQL, and what happens to its server.
 
-use std::sync::{Mutex, PoisonError};
+use std::{env, fs, path::PathBuf, time::Duration};
 
-use kinesis_stream::{Batch, Delivery, ShardId, SinkPosition};
-use tokio_postgres::{Client, NoTls};
+use kinesis_stream::{
+    Delivery, PostgresConfig, PostgresLeaseStore, PostgresSink,
+    tokio_postgres::{self, Client, NoTls, Transaction},
+};
+use kinesis_stream_support::Rng;
+use tokio::{process::Command, time::sleep};
 
 use crate::{
-    Failure,
-    sink::{Counts, Place, ROWS, Statements, missing, overtaken},
+    Failure, SERVER_VARIABLE,
+    sink::{Counts, Place, ROWS},
 };
 
-/// `events` has no unique key, so that a repeated event shows.
-const TABLES: &str = "
-    CREATE TABLE IF NOT EXISTS events (shard text NOT NULL, event text NOT NULL);
-    CREATE TABLE IF NOT EXISTS positions (shard text PRIMARY KEY, epoch bigint NOT NULL, position text);";
+/// The role that needs a password on the server of `with-postgres`.
+const ROLE: &str = "guarded";
 
-pub(crate) const STATEMENTS: Statements = Statements {
-    claim: "INSERT INTO positions AS held (shard, epoch) VALUES ($1, $2)
-            ON CONFLICT (shard) DO UPDATE SET epoch = greatest(held.epoch, excluded.epoch) RETURNING epoch, position",
-    begin: "BEGIN",
-    lock: "SELECT position FROM positions WHERE shard = $1 AND epoch = $2 FOR UPDATE",
-    insert: "INSERT INTO events (shard, event) SELECT $1, unnest($2::text[])",
-    advance: "UPDATE positions SET epoch = $2, position = $3 WHERE shard = $1",
-    commit: "COMMIT",
-};
+/// A worker that is paused in a transaction keeps its shard for this long.
+const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The server ends the session of a worker that is paused in a transaction. Otherwise the worker would keep the row of
-/// the shard locked, and nobody could claim it.
-const SESSION: &str = "SET idle_in_transaction_session_timeout = '2s'";
-
+/// The tables of a storm.
 #[derive(Debug)]
-pub(crate) struct Postgres {
-    place: Place,
-    /// Connections without a transaction. A connection that failed does not come back.
-    idle: Mutex<Vec<Client>>,
-    pub(crate) statements: Statements,
-}
+pub(crate) struct Postgres(pub(crate) Place);
 
 impl Postgres {
-    pub(crate) async fn open(place: &Place) -> Result<Self, Failure> {
-        let this = Self { place: place.clone(), idle: Mutex::default(), statements: STATEMENTS };
-        let client = this.connect().await?;
-        // Two workers that create the same table at once would disturb each other.
-        client.batch_execute(&format!("BEGIN; SELECT pg_advisory_xact_lock(1); {TABLES} COMMIT")).await?;
-        this.keep(client);
+    /// `events` has no unique key, so that a repeated event shows.
+    pub(crate) async fn create(place: &Place) -> Result<Self, Failure> {
+        let (this, schema) = (Self(place.clone()), &place.schema);
+        let create = format!("CREATE SCHEMA {schema}; CREATE TABLE events (shard text NOT NULL, event text NOT NULL)");
+        this.connect().await?.batch_execute(&create).await?;
+        if this.control().is_some() {
+            let role = format!("DO 'BEGIN CREATE ROLE {ROLE}; EXCEPTION WHEN duplicate_object THEN END'");
+            this.connect().await?.batch_execute(&format!("{role}; ALTER ROLE {ROLE} LOGIN SUPERUSER")).await?;
+            this.change_password("first").await?;
+        }
         Ok(this)
     }
 
-    async fn connect(&self) -> Result<Client, Failure> {
-        let (client, connection) = tokio_postgres::connect(&self.place.database, NoTls).await?;
-        // It ends with the client, whose calls return the error.
-        tokio::spawn(connection);
-        let schema = &self.place.schema;
-        let lock = "SELECT pg_advisory_xact_lock(1)";
-        let create = format!("BEGIN; {lock}; CREATE SCHEMA IF NOT EXISTS {schema}; COMMIT");
-        client.batch_execute(&format!("{create}; SET search_path = {schema}; {SESSION}")).await?;
-        Ok(client)
+    pub(crate) fn sink(&self) -> Result<PostgresSink, Failure> {
+        let sink = PostgresSink::from_config(self.login()?, &format!("{}.positions", self.0.schema))?;
+        let (sink, file) = (sink.batch_size(50)?.timeout(TIMEOUT)?, self.password_file());
+        Ok(if self.control().is_some() { sink.password(move || tokio::fs::read(file.clone())) } else { sink })
     }
 
-    async fn client(&self) -> Result<Client, Failure> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        match idle.filter(|client| !client.is_closed()) {
-            Some(client) => Ok(client),
-            None => self.connect().await,
-        }
+    pub(crate) fn leases(&self) -> Result<PostgresLeaseStore, Failure> {
+        let leases = PostgresLeaseStore::from_config(self.login()?, &format!("{}.leases", self.0.schema))?;
+        let (leases, file) = (leases.create_if_missing(), self.password_file());
+        Ok(if self.control().is_some() { leases.password(move || tokio::fs::read(file.clone())) } else { leases })
     }
 
-    fn keep(&self, client: Client) {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(client);
-    }
-
-    pub(crate) async fn claim(&self, shard: &ShardId, epoch: i64) -> Result<(i64, Option<String>), Failure> {
-        let client = self.client().await?;
-        let row = client.query_one(self.statements.claim, &[&shard.as_str(), &epoch]).await?;
-        self.keep(client);
-        Ok((row.try_get(0)?, row.try_get(1)?))
-    }
-
-    pub(crate) async fn write(
-        &self,
-        batch: &Batch,
-        first: &Delivery,
-        to: Option<&SinkPosition>,
-    ) -> Result<(), Failure> {
-        // After an error the connection is dropped, which ends the transaction.
-        let client = self.client().await?;
-        client.batch_execute(self.statements.begin).await?;
-        let (shard, epoch) = (first.shard().as_str(), i64::try_from(first.epoch())?);
-        let Some(row) = client.query_opt(self.statements.lock, &[&shard, &epoch]).await? else {
-            return Err(overtaken(first));
-        };
-        let events = missing(batch, row.try_get(0)?)?;
-        // An earlier transaction may have taken effect without an answer. The position never moves back.
-        if !events.is_empty() {
-            client.execute(self.statements.insert, &[&shard, &events]).await?;
-            if let Some(to) = to {
-                client.execute(self.statements.advance, &[&shard, &epoch, &to.to_string()]).await?;
-            }
-        }
-        client.batch_execute(self.statements.commit).await?;
-        self.keep(client);
+    pub(crate) async fn insert(&self, transaction: &Transaction<'_>, events: &[Delivery]) -> Result<(), Failure> {
+        let texts = events.iter().map(|event| str::from_utf8(event.payload())).collect::<Result<Vec<_>, _>>()?;
+        let insert = format!("INSERT INTO {}.events SELECT $1, unnest($2::text[])", self.0.schema);
+        transaction.execute(&insert, &[&events[0].shard().as_str(), &texts]).await?;
         Ok(())
     }
 
+    /// Changes the password and crashes the server, at random times. Returns whether it may do so.
+    pub(crate) async fn upset(&self, mut rng: Rng) -> Result<bool, Failure> {
+        let Some(control) = self.control() else { return Ok(false) };
+        sleep(Duration::from_millis(1_000 + rng.below(3_000))).await;
+        self.change_password("second").await?;
+        sleep(Duration::from_millis(rng.below(3_000))).await;
+        let crash = format!("{control} stop --mode=immediate && sleep 0.{} && {control} start", rng.below(10));
+        if Command::new("bash").args(["-c", &crash]).status().await?.success() {
+            Ok(true)
+        } else {
+            Err("the server did not restart".into())
+        }
+    }
+
+    /// The command that stops and starts the server. Only that of `with-postgres` is disturbed.
+    fn control(&self) -> Option<String> {
+        let is_own = env::var(SERVER_VARIABLE).is_ok_and(|url| url == self.0.database);
+        env::var(format!("{SERVER_VARIABLE}_CTL")).ok().filter(|_| is_own)
+    }
+
+    async fn change_password(&self, password: &str) -> Result<(), Failure> {
+        let end_sessions = format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{ROLE}'");
+        let change = format!("ALTER ROLE {ROLE} PASSWORD '{password}'; COMMIT; {end_sessions}");
+        self.connect().await?.batch_execute(&change).await?;
+        Ok(fs::write(self.password_file(), password)?)
+    }
+
+    fn password_file(&self) -> PathBuf {
+        env::temp_dir().join(format!("{}.password", self.0.schema))
+    }
+
+    fn login(&self) -> Result<PostgresConfig, Failure> {
+        let mut config: PostgresConfig = self.0.database.parse()?;
+        self.control().map(|_| config.user(ROLE));
+        Ok(config)
+    }
+
+    async fn connect(&self) -> Result<Client, Failure> {
+        let (client, connection) = tokio_postgres::connect(&self.0.database, NoTls).await?;
+        // It ends with the client, whose calls return the error.
+        tokio::spawn(connection);
+        client.batch_execute(&format!("SET search_path = {}", self.0.schema)).await?;
+        Ok(client)
+    }
+
     pub(crate) async fn count(&self) -> Result<Counts, Failure> {
-        let client = self.client().await?;
-        let row = client.query_one("SELECT count(*), count(DISTINCT event) FROM events", &[]).await?;
-        self.keep(client);
+        let row = self.connect().await?.query_one("SELECT count(*), count(DISTINCT event) FROM events", &[]).await?;
         Ok(Counts { events: row.try_get(0)?, distinct: row.try_get(1)? })
     }
 
     pub(crate) async fn rows(&self) -> Result<Vec<String>, Failure> {
-        let client = self.client().await?;
-        let rows = client.query(ROWS, &[]).await?;
-        self.keep(client);
-        rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
+        self.connect().await?.query(ROWS, &[]).await?.iter().map(|row| Ok(row.try_get(0)?)).collect()
     }
 
     /// Removes the tables.
     pub(crate) async fn remove(&self) -> Result<(), Failure> {
-        let drop = format!("DROP SCHEMA {} CASCADE", self.place.schema);
-        Ok(self.client().await?.batch_execute(&drop).await?)
+        drop(fs::remove_file(self.password_file()));
+        Ok(self.connect().await?.batch_execute(&format!("DROP SCHEMA {} CASCADE", self.0.schema)).await?)
     }
 }

@@ -2,22 +2,7 @@
 
 use std::{env, fs, path::PathBuf};
 
-use kinesis_stream::{Batch, Delivery, ShardId, SinkClaim, SinkPosition};
-
 use crate::{Failure, postgres::Postgres, sqlite::Sqlite};
-
-/// The statements of the recipe, which differ a little between databases.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Statements {
-    /// Stores the epoch of a shard, unless the row holds a higher one. Returns the epoch and the position of the row.
-    pub(crate) claim: &'static str,
-    pub(crate) begin: &'static str,
-    /// Returns the position, if the row holds the epoch. Nobody else changes the row until the transaction ends.
-    pub(crate) lock: &'static str,
-    pub(crate) insert: &'static str,
-    pub(crate) advance: &'static str,
-    pub(crate) commit: &'static str,
-}
 
 /// Where the tables of a storm are.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -30,7 +15,7 @@ pub(crate) struct Place {
     pub(crate) schema: String,
 }
 
-/// The sink of one process.
+/// The tables of a storm.
 #[derive(Debug)]
 pub(crate) enum Sink {
     Postgres(Postgres),
@@ -62,7 +47,7 @@ impl Place {
     /// Removes the tables.
     pub(crate) async fn remove(&self) -> Result<(), Failure> {
         if self.is_postgres() {
-            return Postgres::open(self).await?.remove().await;
+            return Postgres(self.clone()).remove().await;
         }
         for ending in ["", "-wal", "-shm"] {
             let file = PathBuf::from(format!("{}{ending}", self.database));
@@ -75,31 +60,11 @@ impl Place {
 }
 
 impl Sink {
-    pub(crate) async fn open(place: &Place) -> Result<Self, Failure> {
+    pub(crate) async fn create(place: &Place) -> Result<Self, Failure> {
         if place.is_postgres() {
-            Ok(Self::Postgres(Postgres::open(place).await?))
+            Ok(Self::Postgres(Postgres::create(place).await?))
         } else {
             Sqlite::open(place).map(Self::Sqlite)
-        }
-    }
-
-    /// Claims a shard under this epoch: `resume_from` calls it.
-    pub(crate) async fn claim(&self, shard: &ShardId, epoch: u64) -> Result<SinkClaim, Failure> {
-        let (held, position) = match self {
-            Self::Postgres(postgres) => postgres.claim(shard, epoch.try_into()?).await?,
-            Self::Sqlite(sqlite) => sqlite.claim(shard, epoch.try_into()?)?,
-        };
-        Ok(SinkClaim::new(held.try_into()?, parsed(position)?))
-    }
-
-    /// Writes a batch of one shard in one transaction. An error if another worker has the shard by now.
-    pub(crate) async fn write(&self, batch: &Batch) -> Result<(), Failure> {
-        let Some(first) = batch.iter().next() else { return Ok(()) };
-        // A batch may have no position, for example if it holds only a part of a record. It must be written anyway.
-        let to = batch.sink_positions().pop();
-        match self {
-            Self::Postgres(postgres) => postgres.write(batch, first, to.as_ref()).await,
-            Self::Sqlite(sqlite) => sqlite.write(batch, first, to.as_ref()),
         }
     }
 
@@ -118,20 +83,4 @@ impl Sink {
             Self::Sqlite(sqlite) => sqlite.rows(),
         }
     }
-}
-
-/// The events of a batch that a sink with this position lacks.
-pub(crate) fn missing(batch: &Batch, position: Option<String>) -> Result<Vec<&str>, Failure> {
-    let position = parsed(position)?;
-    let events = batch.not_in_sink(position.as_ref()).map(|event| Ok(str::from_utf8(event.payload())?));
-    events.collect()
-}
-
-fn parsed(position: Option<String>) -> Result<Option<SinkPosition>, Failure> {
-    Ok(position.map(|position| position.parse()).transpose()?)
-}
-
-/// The answer to a transaction of a worker that was overtaken.
-pub(crate) fn overtaken(event: &Delivery) -> Failure {
-    format!("another worker has shard {}: the sink no longer holds epoch {}", event.shard(), event.epoch()).into()
 }

@@ -3,13 +3,15 @@
 
 use std::time::Duration;
 
-use kinesis_stream::{Lease, LeaseStore};
+use kinesis_stream::{Lease, LeaseStore, prelude::*};
 use kinesis_stream_support::{DynamoDb, Emulator, Rng};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    join,
+    time::{Instant, sleep},
+};
 
 use crate::{
-    Failure,
-    chaos::{self, Outcome},
+    Failure, chaos,
     fleet::Fleet,
     sink::{Counts, Place, Sink},
     worker::{STREAM, leases},
@@ -23,9 +25,9 @@ const KEYS: u64 = 40;
 /// half a minute.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Plays a storm. An error if an event is lost or repeated.
-pub(crate) async fn play(place: &Place, mut rng: Rng, actions: u32) -> Result<Outcome, Failure> {
-    let (kinesis, sink) = (Emulator::start(), Sink::open(place).await?);
+/// Plays a storm, and says what it did. An error if an event is lost or repeated.
+pub(crate) async fn play(place: &Place, mut rng: Rng, actions: u32) -> Result<String, Failure> {
+    let (kinesis, sink) = (Emulator::start(), Sink::create(place).await?);
     let dynamodb = (!place.is_postgres()).then(DynamoDb::start);
     let dynamodb_url = dynamodb.as_ref().map(DynamoDb::endpoint);
     kinesis.create_stream(STREAM, SHARDS).await;
@@ -38,8 +40,13 @@ pub(crate) async fn play(place: &Place, mut rng: Rng, actions: u32) -> Result<Ou
         kinesis.put(STREAM, &format!("key {}", keys.below(KEYS)), format!("event {number}")).await;
         sleep(Duration::from_millis(keys.below(6))).await;
     };
-    let outcome = chaos::run(&kinesis, &mut fleet, rng, actions, publish).await?;
-    let expected = i64::try_from(outcome.published)?;
+    let upset = match &sink {
+        Sink::Postgres(postgres) => postgres.upset(Rng(rng.below(u64::MAX))).left_future(),
+        Sink::Sqlite(_) => future::ok(false).right_future(),
+    };
+    let (outcome, was_upset) = join!(chaos::run(&kinesis, &mut fleet, rng, actions, publish), upset);
+    let (outcome, upset) = (outcome?, if was_upset? { ", a new password and a crash of the server" } else { "" });
+    let (expected, outcome) = (i64::try_from(outcome.published)?, format!("{outcome}{upset}"));
     let (mut arrived, mut since) = (0, Instant::now());
     while arrived < expected && since.elapsed() < PATIENCE {
         fleet.wait(Duration::from_millis(100)).await?;

@@ -2,17 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, prelude::*};
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    time::timeout,
-};
+use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, prelude::*};
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{
-    Failure,
-    lookup::looked_up,
-    sink::{Place, Sink},
-};
+use crate::{Failure, lookup::looked_up, postgres::Postgres, sink::Place, sqlite::Sqlite};
 
 /// What a worker needs to know.
 #[derive(Clone, Debug, clap::Args)]
@@ -33,43 +26,43 @@ pub(crate) struct Work {
 /// The name of the stream.
 pub(crate) const STREAM: &str = "events";
 
-/// A write that hangs must end: the lease of its shard is renewed meanwhile, and no other worker takes over.
-const LONGEST_WRITE: Duration = Duration::from_secs(20);
-
 /// Copies events to the sink until SIGTERM.
 pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
     let mut stop = signal(SignalKind::terminate())?;
-    let sink = Arc::new(Sink::open(&work.place).await?);
     let leases = leases(&work.place, work.dynamodb.as_deref())?;
     let broker = KinesisBroker::new().endpoint(&work.kinesis).test_credentials();
     let broker = broker.owner_id(&*work.owner).lease_store(leases).connect().await?;
-
-    let claims = Arc::clone(&sink);
-    let events = quick(KinesisStream::new(STREAM)).initial_position(KinesisPosition::horizon()).resume_from(
-        move |shard, epoch| {
-            let sink = Arc::clone(&claims);
-            async move { sink.claim(&shard, epoch).await }
-        },
-    );
-    let events = broker.subscribe(events).await?.close_on(async move {
-        stop.recv().await;
-    });
-    let write = async |batch: Arc<Batch>| {
-        let written = timeout(LONGEST_WRITE, sink.write(&batch)).await.unwrap_or_else(|late| Err(late.into()));
-        // Whatever failed, a smaller batch would not help. The same records come again, in order.
-        Ok::<_, Failure>(written.map_or_else(BatchFailures::all, |()| BatchFailures::none()))
+    let events = quick(KinesisStream::new(STREAM)).initial_position(KinesisPosition::horizon());
+    let subscribe = async |events: KinesisStream| {
+        let stopped = async move {
+            stop.recv().await;
+        };
+        Ok::<_, KinesisError>(looked_up(broker.subscribe(events).await?.close_on(stopped).tolerant()))
     };
-    let written = looked_up(events.tolerant()).batches(50)?.process(4, write).in_order().await;
+    let written = if work.place.is_postgres() {
+        let postgres = Postgres(work.place.clone());
+        let sink = postgres.sink()?;
+        let events = subscribe(sink.resume(events)).await?;
+        sink.write(events, async |transaction, events| postgres.insert(transaction, events).await).await
+    } else {
+        let sink = Arc::new(Sqlite::open(&work.place)?);
+        let claims = Arc::clone(&sink);
+        let events =
+            subscribe(events.resume_from(move |shard, epoch| future::ready(claims.claim(&shard, epoch)))).await?;
+        // No event can be wrong for this table, so every failure is an outage.
+        let write = async |batch: Arc<Batch>| {
+            Ok::<_, Failure>(sink.write(&batch).map_or_else(BatchFailures::unavailable, BatchFailures::from))
+        };
+        events.batches(50)?.process(4, write).in_order().await
+    };
     broker.shutdown().await;
     Ok(written?)
 }
 
 /// The leases are in the database of the sink. Workers that write to a file keep them in DynamoDB.
-pub(crate) fn leases(place: &Place, dynamodb: Option<&str>) -> Result<Arc<dyn LeaseStore>, KinesisError> {
+pub(crate) fn leases(place: &Place, dynamodb: Option<&str>) -> Result<Arc<dyn LeaseStore>, Failure> {
     Ok(match dynamodb {
-        None => {
-            Arc::new(PostgresLeaseStore::new(&place.database, &format!("{}.leases", place.schema))?.create_if_missing())
-        }
+        None => Arc::new(Postgres(place.clone()).leases()?),
         Some(url) => Arc::new(DynamoDbLeaseStore::new("leases")?.endpoint(url).test_credentials().create_if_missing()),
     })
 }

@@ -230,6 +230,13 @@ impl<S, T, E> Batches<S, T, E> {
         self.filling.resequencer.feeds_sink = true;
     }
 
+    /// For a sink of the library, which needs the order whoever stores the positions.
+    #[cfg(feature = "postgres")]
+    pub(super) fn of_own_sink(mut self) -> Self {
+        self.filling.resequencer = Resequencer::new(Scope::All);
+        self
+    }
+
     /// How many batches are being filled, or wait to be taken.
     pub(super) fn waiting(&self) -> usize {
         self.filling.builder.len()

@@ -11,7 +11,7 @@ use super::{
     fold::FoldByShard,
     measure::Measure,
     resequence::Resequence,
-    split::{FilterAcking, SplitEach},
+    split::{DecodeEach, FilterAcking, SplitEach},
 };
 use crate::{delivery::Delivery, error::KinesisError};
 
@@ -167,6 +167,29 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         Fut: Future<Output = Result<R, E>>,
     {
         BufferBy::new(self, QueueBy::Key(Measure::hashing(key)), n, f)
+    }
+
+    /// Replaces each payload with what `decode` makes of it. An error [rejects](Delivery::reject) the record with that
+    /// reason. Errors of the source pass, and `next` is cancel safe.
+    ///
+    /// ```
+    /// use kinesis_stream::{payload, prelude::*};
+    ///
+    /// #[derive(serde::Deserialize)]
+    /// struct Quake {
+    ///     magnitude: f64,
+    /// }
+    ///
+    /// fn decoded(quakes: Subscription) -> impl Stream<Item = Result<Delivery<Quake>, KinesisError>> {
+    ///     quakes.decode_each(payload::json)
+    /// }
+    /// ```
+    fn decode_each<U, X, F>(self, decode: F) -> DecodeEach<Self, F>
+    where
+        F: FnMut(&T) -> Result<U, X>,
+        X: Display,
+    {
+        DecodeEach { source: self, decode }
     }
 
     /// [Splits](Delivery::split) each delivery into the items that `split` decodes from its payload: the `flat_map` of

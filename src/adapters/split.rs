@@ -1,4 +1,4 @@
-//! One delivery into many, or into none (A9).
+//! One delivery into another, into many, or into none (A9).
 
 use std::{
     fmt,
@@ -59,6 +59,45 @@ where
 impl<S: fmt::Debug, F, U> fmt::Debug for SplitEach<S, F, U> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SplitEach").field("source", &self.source).finish_non_exhaustive()
+    }
+}
+
+/// The stream of [`decode_each`](crate::DeliveryStreamExt::decode_each).
+#[pin_project]
+#[must_use = "streams do nothing unless polled"]
+pub struct DecodeEach<S, F> {
+    #[pin]
+    pub(super) source: S,
+    pub(super) decode: F,
+}
+
+impl<S, T, E, F, U, X> Stream for DecodeEach<S, F>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    F: FnMut(&T) -> Result<U, X>,
+    X: fmt::Display,
+{
+    type Item = Result<Delivery<U>, E>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut this = self.project();
+        loop {
+            let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
+            match delivery.try_map(&mut *this.decode) {
+                Ok(decoded) => return Poll::Ready(Some(Ok(decoded))),
+                Err(malformed) => malformed.reject(),
+            }
+        }
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (0, self.source.size_hint().1)
+    }
+}
+
+impl<S: fmt::Debug, F> fmt::Debug for DecodeEach<S, F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DecodeEach").field("source", &self.source).finish_non_exhaustive()
     }
 }
 

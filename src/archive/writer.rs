@@ -1,7 +1,7 @@
 //! [`Archive`]: connects a subscription to the logs of its shards.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     fmt,
     future::ready,
     pin::{Pin, pin},
@@ -26,7 +26,7 @@ use crate::{
         holder::{Hold, ShardHandle},
     },
     error::KinesisError,
-    position::resume::SinkClaim,
+    position::resume::{ResumeFrom, SinkClaim, SinkKey},
     subscription::descriptor::KinesisStream,
     types::id::ShardId,
     util::mutex::lock,
@@ -77,8 +77,8 @@ impl Archive {
         if *self.stream.get_or_init(|| Arc::clone(&name)) != name {
             self.second_stream.get_or_init(|| Arc::clone(&name));
         }
-        let claim = move |shard, epoch| archive.clone().claim(Arc::clone(&name), shard, epoch);
-        stream.resume_from(claim).own_sink(self.sink.clone())
+        let claim = move |key: SinkKey, epoch| archive.clone().claim(Arc::clone(&name), key.shard, epoch);
+        stream.resume_own(ResumeFrom::new(claim), self.sink.clone())
     }
 
     /// Writes and settles the items until their stream ends. Any steps may stand before it: it
@@ -116,21 +116,15 @@ impl Archive {
             let item = item.and_then(|item| Ok(self.admit(item, &mut source)?));
             ready(item.map_err(|failed| error = Some(failed)).ok().map(Ok))
         });
-        let report = {
+        let completion = {
             let folds =
                 Resequence::new(items, true).fold_by_shard(|_| OpenFiles::new(), |open, item| open.add(&files, item));
             let folds = pin!(folds.of_own_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
             self.commit_all(folds).await?;
-            self.sink.final_report()
+            self.sink.completion(&BTreeSet::new())
         };
         error.map_or(Ok(()), Err)?;
-        let Some(report) = report else { return Ok(()) };
-        let report = report.await;
-        if report.reached_stop && report.unfinished.is_empty() {
-            Ok(())
-        } else {
-            Err(KinesisError::Incomplete { report }.into())
-        }
+        Ok(completion.await?)
     }
 
     fn check_stream(&self) -> Result<(), KinesisError> {

@@ -1,4 +1,4 @@
-//! The interface between the engine and whatever holds a record: the adapters and the archive. They import nothing else
+//! The interface between the engine and whatever holds a record: the adapters and the sinks. They import nothing else
 //! of the engine, which `tests/integration/layers.rs` checks.
 //!
 //! A holder follows five rules:

@@ -42,7 +42,11 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
     let reach = shard.reach(ticket(last).generation(), |obstacle| {
         obstacle.ticket <= ticket(last) && (is_held(obstacle) || is_ahead(obstacle))
     });
-    let Ok(reach) = reach else { return Some((last, (!is_cut).then(|| last.own_position()))) };
+    let Ok(reach) = reach else {
+        // The sink takes the rows until the next claim. A batch of `in_order` has waited until its records were whole.
+        let is_whole = last.stage() == Stage::SINK && !deliveries.iter().any(|delivery| delivery.is_regrouped());
+        return Some((last, (!is_cut || is_whole).then(|| last.own_position())));
+    };
     let is_exact = reach.obstacle_to(ticket(last)).is_none();
     if is_exact && given.is_some() {
         shard.exact_position_taken(ticket(last));

@@ -152,8 +152,30 @@ impl ShardHandle {
     }
 
     /// Whether the records exist only for this subscription, so that a sink has nothing to resume.
-    #[cfg(feature = "object-store")]
+    #[cfg(any(feature = "object-store", feature = "postgres"))]
     pub(crate) fn is_ephemeral(&self) -> bool {
         self.state.context.service.is_ephemeral()
+    }
+}
+
+/// For a sink that keeps the positions of several streams.
+#[cfg(feature = "postgres")]
+impl ShardHandle {
+    pub(crate) fn stream(&self) -> &Arc<str> {
+        &self.state.context.stream
+    }
+
+    pub(crate) fn sink_key(&self) -> crate::position::resume::SinkKey {
+        self.state.sink_key()
+    }
+
+    /// Yields that the writes of this shard have failed for this long, and that a person has to act.
+    pub(crate) fn report_lasting(
+        &self,
+        lasted: std::time::Duration,
+        failures: u32,
+        reason: &crate::config::redelivery::Reason,
+    ) {
+        self.state.report_lasting_sink(lasted, failures, reason);
     }
 }

@@ -1,33 +1,28 @@
 //! Leases in a PostgreSQL table, which the instances of a consumer share.
 //!
-//! Read in this order: `table` (the statements), `row` (the format), `pool` (connections), `failure` and `name`.
+//! Read in this order: `table` (the statements) and `row` (the format). Connections are in [`crate::postgres`].
 //!
 //! **Each write is one statement, conditional on epoch and counter.** A holder reads its row first to learn the
 //! counter. An abandoned write that arrives after a later one thus names an old counter, and is refused.
 //!
 //! **No transaction spans two round trips,** so a process that stalls holds no lock.
 
-use std::{fmt, sync::Arc};
+use std::{error::Error, fmt, sync::Arc};
 
 use tokio_postgres::{
     Config, Socket,
     tls::{MakeTlsConnect, TlsConnect},
 };
 
-mod failure;
-mod name;
-mod pool;
 mod row;
 mod table;
 
-use self::{
-    name::TableName,
-    table::{RowChange, SqlTable},
-};
+use self::table::{RowChange, SqlTable};
 use crate::{
     error::{KinesisError, service::StoreError},
     lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
+    postgres::failure,
 };
 
 /// How often a holder's write is tried on a row whose counter changes: another instance asks for the shard, or an
@@ -71,6 +66,9 @@ const TRIES: u32 = 5;
 /// setting, lock or open transaction. So PgBouncer works in transaction mode. Without [`tls`](Self::tls) they are not
 /// encrypted.
 ///
+/// If the connection string lists several hosts, the store uses one that accepts writes, and begins with the one that
+/// did so last. `connect_timeout` then limits the whole login on each host.
+///
 /// A renewal, a checkpoint and a release are two round trips each. Other writes, and a read of all streams of a
 /// consumer, are one. A round trip times out after 10 s, and the wait for a locked row after 2 s. A statement that
 /// times out or is abandoned is cancelled on the server. PgBouncer may drop that cancellation: there, set
@@ -94,7 +92,7 @@ impl PostgresLeaseStore {
     /// [`KinesisError::Invalid`]: the connection string is malformed or names no host, or a part of the table's name is
     /// not 1 to 63 bytes long.
     pub fn new(connection: &str, table: &str) -> Result<Self, KinesisError> {
-        Self::from_config(connection.parse().map_err(|error| failure::malformed(&error))?, table)
+        Self::from_config(failure::parse(connection)?, table)
     }
 
     /// As [`new`](Self::new), with this configuration. If it sets no `connect_timeout`, that is 2 s for each host.
@@ -102,14 +100,15 @@ impl PostgresLeaseStore {
     /// # Errors
     ///
     /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
+    #[expect(clippy::needless_pass_by_value, reason = "the signature is released")]
     pub fn from_config(config: Config, table: &str) -> Result<Self, KinesisError> {
-        Ok(Self { table: SqlTable::new(TableName::parse(table)?, pool::Pool::new(config)?) })
+        Ok(Self { table: SqlTable::new(&config, table)? })
     }
 
     /// Creates the table at the first call if it is missing. Several instances may do so at once. The schema must
     /// exist, and the role needs `CREATE` on it. A table that existed and is missing later is not created again.
     pub fn create_if_missing(mut self) -> Self {
-        self.table.create_if_missing = true;
+        self.table.0.create_if_missing = true;
         self
     }
 
@@ -124,7 +123,31 @@ impl PostgresLeaseStore {
         T::TlsConnect: Send + Sync,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
-        self.table.pool = self.table.pool.with_tls(connector);
+        self.table.0.pool = self.table.0.pool.with_login(|login| login.with_tls(connector));
+        self
+    }
+
+    /// Asks this function for the password of each new connection, in place of that in the connection string. Use it
+    /// for a password that rotates, or for an IAM token of Amazon RDS, which lasts 15 minutes.
+    ///
+    /// ```
+    /// use kinesis_stream::PostgresLeaseStore;
+    ///
+    /// let leases = PostgresLeaseStore::new("postgres://archive@localhost/quakes", "leases")?
+    ///     .password(|| tokio::fs::read_to_string("/run/secrets/postgres"));
+    /// # Ok::<(), kinesis_stream::KinesisError>(())
+    /// ```
+    ///
+    /// If the function fails or takes 10 s, the call fails with [`Credentials`](crate::StoreErrorKind::Credentials) and
+    /// is retried. Open connections are not affected.
+    pub fn password<F, Fut, P, E>(mut self, password: F) -> Self
+    where
+        F: Fn() -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<P, E>> + Send + 'static,
+        P: AsRef<[u8]>,
+        E: Into<Box<dyn Error + Send + Sync>>,
+    {
+        self.table.0.pool = self.table.0.pool.with_login(|login| login.with_password(password));
         self
     }
 
@@ -134,7 +157,7 @@ impl PostgresLeaseStore {
     ///
     /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
     pub fn max_connections(mut self, most: usize) -> Result<Self, KinesisError> {
-        self.table.pool = self.table.pool.with_size(most)?;
+        self.table.0.pool = self.table.0.pool.with_size(most)?;
         Ok(self)
     }
 
@@ -164,7 +187,7 @@ impl PostgresLeaseStore {
                 Write::Refused(now) => row = now,
             }
         }
-        Err(StoreError::new(format!("{}: it changed {TRIES} times during one write", self.table.name.row(&held.key))))
+        Err(StoreError::new(format!("{}: it changed {TRIES} times during one write", self.table.0.name.row(&held.key))))
     }
 }
 
@@ -225,7 +248,7 @@ impl LeaseStore for PostgresLeaseStore {
 impl fmt::Debug for PostgresLeaseStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresLeaseStore")
-            .field("table", &format_args!("{}", self.table.name))
+            .field("table", &format_args!("{}", self.table.0.name))
             .finish_non_exhaustive()
     }
 }

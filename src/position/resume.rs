@@ -55,6 +55,15 @@ impl From<SinkPosition> for SinkClaim {
     }
 }
 
+/// Whose position is asked for.
+#[derive(Clone, Debug)]
+#[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only that sink serves several consumers"))]
+pub(crate) struct SinkKey {
+    pub(crate) consumer: Arc<str>,
+    pub(crate) stream: Arc<str>,
+    pub(crate) shard: ShardId,
+}
+
 /// The error of a sink.
 pub(crate) type SinkError = Box<dyn Error + Send + Sync>;
 
@@ -62,27 +71,28 @@ type ClaimFuture = BoxFuture<'static, Result<SinkClaim, SinkError>>;
 
 /// The function that the user set. Two settings are equal if they share one function.
 #[derive(Clone)]
-pub(crate) struct ResumeFrom(Arc<dyn Fn(ShardId, u64) -> ClaimFuture + Send + Sync>);
+pub(crate) struct ResumeFrom(Arc<dyn Fn(SinkKey, u64) -> ClaimFuture + Send + Sync>);
 
 impl ResumeFrom {
     pub(crate) fn new<F, Fut, C, E>(claim: F) -> Self
     where
-        F: Fn(ShardId, u64) -> Fut + Send + Sync + 'static,
+        F: Fn(SinkKey, u64) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<C, E>> + Send + 'static,
         C: Into<SinkClaim>,
         E: Into<SinkError>,
     {
-        Self(Arc::new(move |shard, epoch| {
-            let claimed = claim(shard, epoch);
+        Self(Arc::new(move |key, epoch| {
+            let claimed = claim(key, epoch);
             Box::pin(async move { claimed.await.map(Into::into).map_err(Into::into) })
         }))
     }
 
     /// Asks the sink once.
-    pub(crate) async fn ask(&self, shard: &ShardId, epoch: u64) -> Result<SinkClaim, SinkError> {
-        let claim = (self.0)(shard.clone(), epoch).await?;
+    pub(crate) async fn ask(&self, key: SinkKey, epoch: u64) -> Result<SinkClaim, SinkError> {
+        let shard = key.shard.clone();
+        let claim = (self.0)(key, epoch).await?;
         match &claim.position {
-            Some(position) if position.shard() != shard => {
+            Some(position) if *position.shard() != shard => {
                 Err(format!("the sink returned the position of another shard: {position}").into())
             }
             _ => Ok(claim),

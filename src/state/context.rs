@@ -133,7 +133,7 @@ impl SubscriptionContext {
                 let lifecycle = lifecycle.clone();
                 (!lifecycle.is_running()).then(|| async move { lifecycle.over().await }.boxed())
             };
-            sink.attach(settings.must_reach_stop.then(|| Box::new(report) as _));
+            sink.attach(&stream, settings.must_reach_stop.then(|| Box::new(report) as _));
         }
         Arc::new(Self {
             meter: Meter::new(&stream, &consumer),

@@ -146,7 +146,8 @@ impl KinesisStream {
     ///
     /// Each later transaction writes rows and [position](crate::Batch::sink_positions) together, and only if the sink
     /// still holds the [epoch](crate::Delivery::epoch) of these records. So an instance that was overtaken cannot
-    /// write, whatever it believes. `docs/exactly-once.md` has the statements for several databases.
+    /// write, whatever it believes. `docs/exactly-once.md` has the statements for several databases, and
+    /// `PostgresSink` does all this for PostgreSQL.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -182,7 +183,8 @@ impl KinesisStream {
     ///   records of a shard one after another.
     /// - **Records that the handler rejects** are passed by the position of their batch. If none may be lost, write
     ///   them to the sink, too.
-    /// - **A [seek](crate::Seeker) moves reading,** and not the position in the sink, until the next transaction.
+    /// - **A [seek](crate::Seeker) or a reset outranks the position** until the sink has a newer one, also over restarts
+    ///   and hand-overs.
     ///
     /// `claim` may be called again with the same epoch, and its future may be dropped. If it fails, or does not answer
     /// within 30 s, the stream yields [`KinesisError::Resume`], and the library asks again after a pause that doubles
@@ -195,14 +197,15 @@ impl KinesisStream {
         C: Into<SinkClaim>,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
-        self.settings.resume_from = Some(ResumeFrom::new(claim));
+        self.settings.resume_from = Some(ResumeFrom::new(move |key, epoch| claim(key.shard, epoch)));
         self.settings.position_sink = PositionSink::User;
         self
     }
 
-    /// Says that the function of `resume_from` is that of a sink of the library.
-    #[cfg(feature = "object-store")]
-    pub(crate) fn own_sink(mut self, sink: crate::config::position_sink::OwnSink) -> Self {
+    /// `resume_from` for a sink of the library.
+    #[cfg(any(feature = "object-store", feature = "postgres"))]
+    pub(crate) fn resume_own(mut self, claim: ResumeFrom, sink: crate::config::position_sink::OwnSink) -> Self {
+        self.settings.resume_from = Some(claim);
         self.settings.position_sink = PositionSink::Own(sink);
         self
     }

@@ -223,7 +223,7 @@ impl FanOutService for ScriptedKinesis {
 }
 
 impl Service for ScriptedKinesis {
-    #[cfg(feature = "object-store")]
+    #[cfg(any(feature = "object-store", feature = "postgres"))]
     fn is_ephemeral(&self) -> bool {
         true
     }

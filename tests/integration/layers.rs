@@ -19,6 +19,7 @@ const ORDER: &[&str] = &[
     "status",
     "aws",
     "kinesis",
+    "postgres",
     "lease",
     "state",
     "connection",
@@ -31,6 +32,7 @@ const ORDER: &[&str] = &[
     "subscription",
     "adapters",
     "archive",
+    "postgres_sink",
     "broker",
     "testing",
     "prelude",
@@ -98,7 +100,7 @@ fn holders_of_records_know_nothing_of_the_engine() {
     assert_eq!(engine_paths("// state::Shard\nlet state = source.context();"), ["context()"]);
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut holders = sources(&src);
-    holders.retain(|file| ["adapters", "archive"].contains(&module(file, &src).as_str()));
+    holders.retain(|file| ["adapters", "archive", "postgres_sink"].contains(&module(file, &src).as_str()));
     assert!(holders.len() > 20, "{holders:?}");
     for file in holders {
         assert_eq!(engine_paths(&fs::read_to_string(&file).unwrap()), [""; 0], "{}", file.display());

@@ -1,16 +1,22 @@
-//! `PostgresLeaseStore`. The tests in this file need no server. `.ci/run postgres` runs the others on a server of their
-//! own, one at a time, and those of `anywhere` once more through PgBouncer.
+//! `PostgresLeaseStore` and `PostgresSink`. The tests in this file need no server. `.ci/run postgres` runs the others on
+//! a server of their own, one at a time, and those of `anywhere` once more through PgBouncer.
 
 use std::{env, net::TcpListener};
 
-use kinesis_stream::{Held, KinesisError, LeaseKey, LeaseStore, PostgresLeaseStore, StoreErrorKind, Take, Write};
+use kinesis_stream::{
+    Held, KinesisError, LeaseKey, LeaseStore, PostgresLeaseStore, PostgresSink, StoreErrorKind, Take, Write,
+};
 use kinesis_stream_support::{chain, unique};
 use tokio::time::{Duration, sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
 mod anywhere;
 mod format;
+mod job;
+mod logins;
+mod servers;
 mod settings;
+mod wire;
 
 /// The limit of every wait.
 const PATIENCE: Duration = Duration::from_mins(1);
@@ -58,7 +64,11 @@ fn store(table: &str) -> PostgresLeaseStore {
 }
 
 async fn connect() -> Client {
-    let (client, connection) = tokio_postgres::connect(&url(), NoTls).await.unwrap();
+    connect_to(&url()).await
+}
+
+async fn connect_to(url: &str) -> Client {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
     tokio::spawn(connection);
     client
 }
@@ -103,6 +113,17 @@ fn a_pool_has_1_to_1000_connections() {
     let store = PostgresLeaseStore::new("host=localhost", "leases").unwrap();
     let accepted = [0, 1, 1_000, usize::MAX].map(|most| store.clone().max_connections(most).is_ok());
     assert_eq!(accepted, [false, true, true, false]);
+}
+
+// X3
+#[test]
+fn a_sink_refuses_settings_outside_their_limits_and_shows_no_password() {
+    let sink = PostgresSink::new("host=localhost password=secret", "jobs.positions").unwrap();
+    assert_eq!(format!("{sink:?}"), r#"PostgresSink { positions: "jobs"."positions", .. }"#);
+    assert_eq!([0, 1, 10_000, 10_001].map(|most| sink.clone().batch_size(most).is_ok()), [false, true, true, false]);
+    let timeouts = [Duration::ZERO, Duration::from_millis(100), Duration::from_hours(1), Duration::MAX];
+    assert_eq!(timeouts.map(|timeout| sink.clone().timeout(timeout).is_ok()), [false, true, true, false]);
+    assert!(PostgresSink::new("host=localhost", "").unwrap_err().to_string().contains("table of positions"));
 }
 
 // X3

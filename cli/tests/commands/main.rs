@@ -359,6 +359,48 @@ async fn a_reset_moves_a_consumer_that_runs_only_if_forced() {
     broker.shutdown().await;
 }
 
+/// Resets a consumer whose sink holds all records.
+async fn reset_under_a_sink(site: &Site) {
+    site.put(&["a", "b"]).await;
+    let position = Arc::new(std::sync::Mutex::new(None));
+    let read = async |expected: &[&str]| {
+        let (broker, stored) = (site.broker("worker-1").await, Arc::clone(&position));
+        let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).stop_at_tip();
+        let stream = stream.resume_from(move |_, _| future::ok::<_, KinesisError>(stored.lock().unwrap().clone()));
+        let write = |record: Delivery| {
+            *position.lock().unwrap() = Some(record.sink_position());
+            let payload = record.payload().clone();
+            record.ack();
+            payload
+        };
+        let written: Vec<_> = broker.subscribe(stream).await.unwrap().map_ok(write).try_collect().await.unwrap();
+        broker.shutdown().await;
+        assert_eq!(written, expected);
+    };
+    read(&["a", "b"]).await;
+    site.run("reset --to horizon --apply").await.done();
+    // A take by anyone keeps the move.
+    take_and_release(site).await;
+    read(&["a", "b"]).await;
+    read(&[]).await;
+    assert_eq!(fields(&site.run("lag --json").await.json(), "lag_seconds"), [0.0]);
+}
+
+async fn take_and_release(site: &Site) {
+    let store = site.leases();
+    let row = store.leases("billing", STREAM).await.unwrap().remove(0);
+    let take =
+        Take::new(row.key.clone(), "visitor").with_seen(Some(row.seen())).with_stream_created(row.stream_created);
+    store.take(&take).await.unwrap();
+    store.release(&Held::new(row.key, "visitor", row.epoch + 1)).await.unwrap();
+}
+
+// Z1
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_outranks_the_position_of_a_sink() {
+    reset_under_a_sink(&Site::new(1).await).await;
+}
+
 // H1, H6
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reset_reads_closed_shards_again_before_their_children() {

@@ -20,6 +20,13 @@ mod anywhere {
     use super::site;
     use crate::{fields, next, subscribe};
 
+    // Z1
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs PostgreSQL"]
+    async fn a_reset_outranks_the_position_of_a_sink() {
+        crate::reset_under_a_sink(&site(1, "?sslmode=disable").await).await;
+    }
+
     // A3, E2
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs PostgreSQL"]

@@ -4,19 +4,16 @@ use std::time::Duration;
 
 use tokio_postgres::{Row, types::FromSql};
 
-use super::name::TableName;
 use crate::{
     error::service::{StoreError, StoreErrorKind},
     lease::{Lease, LeaseKey, QuietMark, Seen, next_count::full},
     position::Checkpoint,
+    postgres::name::TableName,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
 
 /// The version in the column `format`.
 pub(super) const FORMAT: i32 = 1;
-
-/// What follows `CREATE TABLE name`.
-pub(super) const DEFINITION: &str = include_str!("columns.sql");
 
 /// What [`lease`] reads, and the rest of the key. A table may have more columns.
 pub(super) const COLUMNS: &str = "stream, shard, format, owner, epoch, counter, checkpoint, parents, stream_created, \

@@ -1,35 +1,35 @@
 //! The statements on the table. Each is a separate transaction.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{collections::BTreeMap, sync::Arc};
 
-use tokio_postgres::{Row, error::SqlState, types::Type};
+use tokio_postgres::{Config, Row, types::Type};
 
-use super::{
-    failure::Failure,
-    name::TableName,
-    pool::{Parameter, Pool},
-    row::{self, COLUMNS, DEFINITION, FORMAT, MOST, bigint, checkpoint_text},
-};
+use super::row::{self, COLUMNS, FORMAT, MOST, bigint, checkpoint_text};
 use crate::{
-    error::service::StoreError,
+    error::{KinesisError, service::StoreError},
     lease::{Lease, LeaseKey, Leases, QuietMark, Renewal, Seen, Take, Write, next_count::next_count},
     position::Checkpoint,
+    postgres::{
+        failure::Failure,
+        table::{LIMIT_WAIT, Parameter, Table, TableKind},
+    },
     types::id::ShardId,
+};
+
+const KIND: TableKind = TableKind {
+    what: "lease table",
+    definition: include_str!("columns.sql"),
+    connections: 4,
+    if_missing: "there is no such table: create it as the documentation of PostgresLeaseStore shows, or call \
+                 create_if_missing()",
+    if_different: "the table has other columns or another key: give the leases a table as the documentation of \
+                   PostgresLeaseStore shows",
+    if_denied: "permission denied: the role needs SELECT, INSERT, UPDATE and DELETE on the table, and to create it, \
+                CREATE on its schema",
 };
 
 /// The row of a key. [`SqlTable::on_row`] binds these parameters.
 const IS_ROW: &str = "consumer = $1 AND stream = $2 AND shard = $3";
-
-/// A condition that always holds, and limits the wait for a locked row in this transaction alone. The limit is below
-/// the default renewal interval, so an error names the cause. It also works through PgBouncer, which may drop a
-/// cancellation.
-const LIMIT_WAIT: &str = "set_config('lock_timeout', '2s', true) IS NOT NULL";
 
 /// A write other than a take.
 #[derive(Clone, Copy, Debug)]
@@ -40,31 +40,24 @@ pub(super) enum RowChange<'a> {
     Delete,
 }
 
-/// A table and the connections to it.
 #[derive(Clone)]
-pub(super) struct SqlTable {
-    pub(super) name: TableName,
-    pub(super) pool: Pool,
-    pub(super) create_if_missing: bool,
-    /// A statement has succeeded, so the table exists. If it is missing later, someone dropped it on purpose.
-    existed: Arc<AtomicBool>,
-}
+pub(super) struct SqlTable(pub(super) Table);
 
 impl SqlTable {
-    pub(super) fn new(name: TableName, pool: Pool) -> Self {
-        Self { name, pool, create_if_missing: false, existed: Arc::default() }
+    pub(super) fn new(config: &Config, name: &str) -> Result<Self, KinesisError> {
+        Table::new(&KIND, config, name).map(Self)
     }
 
     /// The rows of each of these streams, in their order.
     pub(super) async fn read(&self, consumer: &str, streams: &[Arc<str>]) -> Result<Vec<Leases>, StoreError> {
         let names: Vec<&str> = streams.iter().map(AsRef::as_ref).collect();
-        let select = format!("SELECT {COLUMNS} FROM {} WHERE consumer = $1 AND stream = ANY($2)", self.name);
-        let rows = self.query(&select, &[(&consumer, Type::TEXT), (&names, Type::TEXT_ARRAY)]).await?;
+        let select = format!("SELECT {COLUMNS} FROM {} WHERE consumer = $1 AND stream = ANY($2)", self.0.name);
+        let rows = self.0.query(&select, &[(&consumer, Type::TEXT), (&names, Type::TEXT_ARRAY)]).await?;
         let (consumer, mut by_stream) = (Arc::<str>::from(consumer), BTreeMap::<&str, Leases>::new());
         for row in &rows {
             let stream = self.text(row, "stream")?;
             let key = LeaseKey::new(Arc::clone(&consumer), stream, self.text(row, "shard")?);
-            let lease = row::lease(&self.name, &key, row);
+            let lease = row::lease(&self.0.name, &key, row);
             by_stream.entry(stream).or_default().push(key, lease);
         }
         Ok(names.iter().map(|stream| by_stream.get(stream).cloned().unwrap_or_default()).collect())
@@ -72,18 +65,18 @@ impl SqlTable {
 
     pub(super) async fn consumers(&self) -> Result<Vec<(String, String)>, StoreError> {
         let rows =
-            self.query(&format!("SELECT DISTINCT consumer, stream FROM {} ORDER BY 1, 2", self.name), &[]).await?;
+            self.0.query(&format!("SELECT DISTINCT consumer, stream FROM {} ORDER BY 1, 2", self.0.name), &[]).await?;
         rows.iter().map(|row| Ok((self.text(row, "consumer")?.into(), self.text(row, "stream")?.into()))).collect()
     }
 
     pub(super) async fn find(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
-        let row = self.on_row(&format!("SELECT {COLUMNS} FROM {} WHERE {IS_ROW}", self.name), key, &[]).await?;
-        row.map(|row| row::lease(&self.name, key, &row)).transpose()
+        let row = self.on_row(&format!("SELECT {COLUMNS} FROM {} WHERE {IS_ROW}", self.0.name), key, &[]).await?;
+        row.map(|row| row::lease(&self.0.name, key, &row)).transpose()
     }
 
     /// See [`LeaseStore::take`](crate::LeaseStore::take).
     pub(super) async fn take(&self, take: &Take) -> Result<Write<Lease>, StoreError> {
-        let (table, key, seen) = (&self.name, &take.key, take.seen.unwrap_or(Seen::new(0, 0)));
+        let (table, key, seen) = (&self.0.name, &take.key, take.seen.unwrap_or(Seen::new(0, 0)));
         let epoch = next_count(table.row(key), "epoch", take.epoch_before(seen.epoch), MOST - 1)?;
         let statement = if take.seen.is_none() {
             format!(
@@ -136,7 +129,7 @@ impl SqlTable {
             RowChange::WantedBy(by) => {
                 self.if_seen(&self.update("wanted_by = $6"), key, seen, &[(&by, Type::TEXT)]).await
             }
-            RowChange::Delete => self.if_seen(&as_seen(&format!("DELETE FROM {}", self.name)), key, seen, &[]).await,
+            RowChange::Delete => self.if_seen(&as_seen(&format!("DELETE FROM {}", self.0.name)), key, seen, &[]).await,
         };
         Ok(match written? {
             Write::Applied(_) => Write::Applied(()),
@@ -146,7 +139,7 @@ impl SqlTable {
 
     /// The statement that makes these assignments in a row that is as seen, and increases its counter.
     fn update(&self, assignments: &str) -> String {
-        as_seen(&format!("UPDATE {} SET counter = counter + 1, {assignments}", self.name))
+        as_seen(&format!("UPDATE {} SET counter = counter + 1, {assignments}", self.0.name))
     }
 
     /// Runs a write that returns its row if it was applied. `$4` and `$5` are epoch and counter, and the values follow.
@@ -169,37 +162,12 @@ impl SqlTable {
     async fn on_row(&self, sql: &str, key: &LeaseKey, more: &[Parameter<'_>]) -> Result<Option<Row>, StoreError> {
         let key: [Parameter<'_>; 3] =
             [(&&*key.consumer, Type::TEXT), (&&*key.stream, Type::TEXT), (&key.shard.as_str(), Type::TEXT)];
-        Ok(self.query(sql, &[&key, more].concat()).await?.pop())
-    }
-
-    /// Runs a statement. If the table is missing and may be created, creates it and runs the statement again.
-    async fn query(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, StoreError> {
-        let mut rows = self.pool.query(sql, parameters).await;
-        if rows.as_ref().is_err_and(|failure| failure.is(&[SqlState::UNDEFINED_TABLE]))
-            && self.create_if_missing
-            && !self.existed.load(Ordering::Relaxed)
-        {
-            self.create().await.map_err(|failure| failure.on(&self.name))?;
-            rows = self.pool.query(sql, parameters).await;
-        }
-        let rows = rows.map_err(|failure| failure.on(&self.name))?;
-        self.existed.store(true, Ordering::Relaxed);
-        Ok(rows)
-    }
-
-    async fn create(&self) -> Result<(), Failure> {
-        tracing::info!(table = %self.name, "creating the lease table");
-        // `IF NOT EXISTS` does not cover a table that another instance creates at the same time.
-        let exists = [SqlState::UNIQUE_VIOLATION, SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_OBJECT];
-        match self.pool.query(&format!("CREATE TABLE IF NOT EXISTS {} {DEFINITION}", self.name), &[]).await {
-            Err(failure) if !failure.is(&exists) => Err(failure),
-            _ => Ok(()),
-        }
+        Ok(self.0.query(sql, &[&key, more].concat()).await?.pop())
     }
 
     /// A column of the key.
     fn text<'a>(&self, row: &'a Row, column: &str) -> Result<&'a str, StoreError> {
-        row.try_get(column).map_err(|error| Failure::Key(error).on(&self.name))
+        row.try_get(column).map_err(|error| self.0.error(Failure::Column(error)))
     }
 }
 

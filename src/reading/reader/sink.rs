@@ -84,7 +84,7 @@ impl Reader {
         let epoch = self.opening.epoch;
         self.shard.count(|counts| counts.asked(Instant::now(), false));
         let late = |_| Err(format!("no answer within {ANSWER_LIMIT:?}").into());
-        let claim = match timeout(ANSWER_LIMIT, sink.ask(&self.shard.id, epoch)).await.unwrap_or_else(late) {
+        let claim = match timeout(ANSWER_LIMIT, sink.ask(self.shard.sink_key(), epoch)).await.unwrap_or_else(late) {
             Ok(claim) => claim,
             Err(source) => {
                 let failures = question.failures.saturating_add(1);

@@ -64,6 +64,27 @@ async fn an_archive_refuses_a_second_stream_that_resumes_from_it_and_loses_none(
     Box::pin(mix_two_streams(true)).await;
 }
 
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_seek_holds_although_the_process_dies_before_the_next_commit() {
+    let (harness, bucket) = (Harness::new(&["a"]), Bucket::default());
+    harness.kinesis.put("a", 100);
+    let backfill = async || {
+        let archive = bucket.archive();
+        let subscription = harness.instance("me").subscribe(archive.resume(horizon().stop_at_tip())).await;
+        let closer = subscription.closer();
+        to_end(archive.write(items(subscription), files(60))).await.unwrap();
+        closer.close().await;
+        bucket.rows().await.len()
+    };
+    assert_eq!(backfill().await, 100);
+    let seeking = harness.instance("seeking");
+    let subscription = seeking.subscribe(bucket.archive().resume(horizon())).await;
+    subscription.seeker().seek(KinesisPosition::horizon()).await.unwrap();
+    seeking.die(subscription);
+    assert_eq!([backfill().await, backfill().await], [200, 200]);
+}
+
 // Z5, A9, B4
 #[tokio::test(start_paused = true)]
 async fn a_pause_in_the_middle_of_a_record_repeats_no_part() {

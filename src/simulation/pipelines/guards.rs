@@ -231,3 +231,22 @@ async fn a_record_that_fails_alone_is_not_skipped_for_the_position_of_its_batch(
         assert_eq!(tally(&table, &range("a", 0..50)), EACH_ONCE);
     }
 }
+
+// Z4
+#[tokio::test(start_paused = true)]
+async fn a_batch_of_parts_keeps_its_position_if_the_lease_is_lost_during_its_transaction() {
+    let (harness, sink) = stream_of(3);
+    let subscription = harness.instance("me").subscribe(sink.resumes(horizon())).await;
+    let slow_write = async |batch: Arc<Batch<String>>| {
+        if batch.deliveries()[0].epoch() == 1 {
+            harness.steal("a", "other").await;
+            sleep(seconds(5)).await;
+            // The sink still takes the rows. Without a position, the next owner would repeat them.
+            assert_eq!((batch.deliveries()[0].lease().is_held(), batch.sink_positions().len()), (false, 1));
+        }
+        write(&sink, &batch).await
+    };
+    let pipeline = split(items(subscription), 2).batches(10).unwrap().process(1, slow_write).in_order();
+    assert!(timeout(seconds(60), pipeline).await.is_err());
+    assert_eq!(tally(&sink.rows(), &parts(3, 2)), EACH_ONCE);
+}

@@ -10,6 +10,7 @@ use crate::{
     position::{
         Checkpoint,
         marks::{Marks, Quiet, Resumption},
+        resume::SinkKey,
     },
     state::{
         page::Page,
@@ -89,6 +90,11 @@ impl Shard {
     /// Notes whether the service says that the shard does not exist.
     pub(crate) fn set_not_found(&self, is_not_found: bool) {
         self.write(|inner| inner.service.is_not_found = is_not_found);
+    }
+
+    pub(crate) fn sink_key(&self) -> SinkKey {
+        let (consumer, stream) = (Arc::clone(&self.context.consumer), Arc::clone(&self.context.stream));
+        SinkKey { consumer, stream, shard: self.id.clone() }
     }
 
     /// Notes an epoch that the sink holds. The next take of the shard raises the epoch above it.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use crate::{
     config::redelivery::Reason,
@@ -63,7 +63,7 @@ impl Shard {
                 let from = inner.tracker.oldest().map(|(number, _)| number.clone());
                 let set = FailedSet { epoch, from, reason: reason.clone() };
                 let streak = inner.set_retries.failed(set, commit, &context.settings, now);
-                lasting = streak.map(|streak| (streak.failures, now - streak.since, reason.to_string().into()));
+                lasting = streak.map(|streak| (streak.failures, now - streak.since, reason));
             }
             Some(is_first)
         });
@@ -74,11 +74,16 @@ impl Shard {
         self.leave(Exit::Release { generation });
         context.events.finish(false);
         if let Some((failures, lasted, reason)) = lasting {
-            let (stream, shard) = (Arc::clone(&context.stream), self.id.clone());
-            let source = Arc::new(KinesisError::Sink { stream: Arc::clone(&stream), shard, failures, reason });
-            self.report(KinesisError::Lasting { stream, lasted, source });
+            self.report_lasting_sink(lasted, failures, reason);
         }
         true
+    }
+
+    /// Yields that the sink has failed the records of this shard for this long.
+    pub(crate) fn report_lasting_sink(&self, lasted: Duration, failures: u32, reason: &Reason) {
+        let (stream, shard, reason) = (Arc::clone(&self.context.stream), self.id.clone(), reason.to_string().into());
+        let source = Arc::new(KinesisError::Sink { stream: Arc::clone(&stream), shard, failures, reason });
+        self.report(KinesisError::Lasting { stream, lasted, source });
     }
 
     /// Whether it was rewound. Once its lease is released, only the first call says so.

@@ -12,6 +12,8 @@ use tokio::{process::Command, select, time::timeout};
 
 use super::{PATIENCE, Site, key, store, taken};
 
+mod sink;
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL"]
 async fn the_store_keeps_the_contract() {

@@ -21,6 +21,7 @@ use super::{
 use crate::{
     Closer, KinesisError, MemoryLeaseStore, Pauser, Seeker, StatsHandle, Subscription,
     archive::Archive,
+    config::position_sink::OwnSink,
     error::chain::Chain,
     kinesis::Service,
     lease::LeaseStore,
@@ -117,9 +118,9 @@ impl Program {
         }
     }
 
-    async fn subscribe(&self, index: usize, archive: Option<&Archive>) -> Subscription {
+    async fn subscribe(&self, index: usize, archive: Option<&Archive>, own: &OwnSink) -> Subscription {
         loop {
-            let (_, settings) = source::settings(&self.world, index, archive).checked().unwrap();
+            let (_, settings) = source::settings(&self.world, index, archive, own).checked().unwrap();
             let identity =
                 Identity { consumer: "test".into(), stream: STREAMS[index].into(), owner: self.owner.as_str().into() };
             let Link { service, table } = &self.links[index];
@@ -136,9 +137,10 @@ impl Program {
     async fn run(&self) {
         let world = &self.world;
         let archive = matches!(world.plan.sink, Sink::Archive(_)).then(|| archive::open(world));
+        let own = OwnSink::default();
         let (mut flows, mut handles) = (Vec::new(), Vec::new());
         for index in 0..self.links.len() {
-            let subscription = self.subscribe(index, archive.as_ref()).await;
+            let subscription = self.subscribe(index, archive.as_ref(), &own).await;
             handles.push(Handles {
                 closer: subscription.closer(),
                 stats: subscription.stats_handle(),
@@ -153,7 +155,7 @@ impl Program {
         } else {
             let source = if flows.len() == 1 { flows.remove(0) } else { select_all(flows).boxed() };
             let flow = (0..world.plan.steps.len()).fold(source, |flow, at| steps::apply(world, flow, at));
-            let result = self.sink(flow, archive.as_ref()).await;
+            let result = self.sink(flow, archive.as_ref(), &own).await;
             self.judge_end(&result);
         }
         let closes: Vec<_> = handles.iter().map(|handles| handles.closer.close()).collect();
@@ -167,7 +169,7 @@ impl Program {
         lock(&self.handles).clear();
     }
 
-    async fn sink(&self, flow: Flow, archive: Option<&Archive>) -> Result<(), KinesisError> {
+    async fn sink(&self, flow: Flow, archive: Option<&Archive>, own: &OwnSink) -> Result<(), KinesisError> {
         let world = &self.world;
         match world.plan.sink {
             Sink::Acks(n) => plain_sinks::acks(world, flow, n).await,
@@ -181,6 +183,7 @@ impl Program {
             Sink::InOrder(recipe, batching) => position_sinks::in_order(world, flow, recipe, batching).await,
             Sink::ByShard => position_sinks::by_shard(world, flow).await,
             Sink::Folds(folding) => position_sinks::write_folds(world, flow, folding).await,
+            Sink::Transactions(size) => position_sinks::transactions(world, flow, own, size).await,
             Sink::Archive(folding) => archive::write(archive.unwrap(), flow, folding).await,
         }
     }
@@ -188,7 +191,7 @@ impl Program {
     /// Judges how the sink has ended. The errors of the source were judged there.
     fn judge_end(&self, result: &Result<(), KinesisError>) {
         let plan = &self.world.plan;
-        let is_backfill = plan.has(Setting::Bounded) && matches!(plan.sink, Sink::Archive(_));
+        let is_backfill = plan.has(Setting::Bounded) && matches!(plan.sink, Sink::Archive(_) | Sink::Transactions(_));
         match result {
             Err(error @ KinesisError::Invalid { .. }) if !is_backfill => {
                 self.world.oracle().violate(format!("error: {}", Chain(error)));

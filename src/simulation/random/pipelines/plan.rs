@@ -19,6 +19,8 @@ pub(super) enum Step {
     /// `split_each`, into at most this many parts.
     Split(u64),
     Filter,
+    /// `decode_each`, to which one item in so many is malformed.
+    Decode(u64),
     /// A lookup on `n` items at once, which now and then takes `slow`.
     Unordered {
         n: usize,
@@ -109,6 +111,8 @@ pub(super) enum Sink {
     /// `fold_by_shard` into the table.
     Folds(Folding),
     Archive(Folding),
+    /// What `PostgresSink` does, on the table, with batches of this size.
+    Transactions(usize),
 }
 
 /// What a transaction does with a batch that has no position.
@@ -185,6 +189,8 @@ impl Plan {
     fn is_meant(&self) -> bool {
         let fits_sink = match self.sink {
             Sink::Archive(_) => self.source.streams == 1,
+            // Its probes after an outage would not fill a chunk.
+            Sink::Transactions(_) => !self.needs_traffic(),
             Sink::ByShard => !self.any(|step| matches!(step, Step::Split(_) | Step::Tee(_) | Step::TeeToSet(_))),
             Sink::InOrder(Recipe::Old, batching) => batching.group_by != Some(GroupBy::Part),
             _ => true,
@@ -198,7 +204,7 @@ impl Plan {
         let drops = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::ByShard)
             || self.any(|step| match step {
                 Step::Fail(verdict, _) => verdict == Verdict::Drop,
-                _ => !matches!(step, Step::Split(_) | Step::Filter | Step::Resequence),
+                _ => !matches!(step, Step::Split(_) | Step::Filter | Step::Decode(_) | Step::Resequence),
             });
         let parts: u64 = self.steps.iter().map(|step| if let Step::Split(most) = step { *most } else { 1 }).product();
         fits_sink && parts <= 30 && !(self.needs_traffic() && stops_traffic || self.has(Setting::AckOnDrop) && drops)
@@ -219,7 +225,10 @@ impl Plan {
 
     /// Whether the sink says where a shard resumes.
     pub(super) fn resumes(&self) -> bool {
-        matches!(self.sink, Sink::InOrder(..) | Sink::ByShard | Sink::Folds(_) | Sink::Archive(_))
+        matches!(
+            self.sink,
+            Sink::InOrder(..) | Sink::ByShard | Sink::Folds(_) | Sink::Archive(_) | Sink::Transactions(_)
+        )
     }
 
     /// Whether the sink gets each item once.
@@ -237,7 +246,14 @@ impl Plan {
     /// Whether nothing but the sink gives an item back.
     pub(super) fn only_the_sink_fails(&self) -> bool {
         let fails = |step| {
-            matches!(step, Step::Fail(..) | Step::Tee(_) | Step::TeeToSet(_) | Step::BufferBy { fails: true, .. })
+            matches!(
+                step,
+                Step::Fail(..)
+                    | Step::Decode(_)
+                    | Step::Tee(_)
+                    | Step::TeeToSet(_)
+                    | Step::BufferBy { fails: true, .. }
+            )
         };
         self.weather == Weather::Calm && !self.any(fails)
     }
@@ -270,7 +286,7 @@ impl Step {
     fn draw(rng: &mut Rng, max_in_flight: usize) -> Self {
         let (n, slow) = (*rng.pick(&[2, 8, 64]), *rng.pick(&[300, 1_500, 5_000]));
         let verdicts = [Verdict::Nack, Verdict::NackAfter, Verdict::Unavailable, Verdict::Drop, Verdict::Reject];
-        match rng.below(22) {
+        match rng.below(23) {
             0..5 => Self::Split(*rng.pick(&[2, 3, 9])),
             5 => Self::Filter,
             6..9 => Self::Unordered { n, slow },
@@ -285,6 +301,7 @@ impl Step {
             15..19 => Self::Fail(*rng.pick(&verdicts), *rng.pick(&[6, 25])),
             19 => Self::Tee(slow.min(4_000)),
             20 => Self::TeeToSet(slow.min(4_000)),
+            21 => Self::Decode(*rng.pick(&[6, 25])),
             _ => Self::Channel(n),
         }
     }
@@ -304,7 +321,7 @@ impl Sink {
     fn draw(rng: &mut Rng, max_in_flight: usize) -> Self {
         let batching = Batching::draw(rng, max_in_flight);
         let folding = Folding { items: *rng.pick(&[1, 4, 15, 1_000]), wait: *rng.pick(&[300, 2_000, 8_000]) };
-        match rng.below(18) {
+        match rng.below(21) {
             0 => Self::Acks(*rng.pick(&[1, 8])),
             1 => Self::Commits(batching),
             2..4 => Self::Process { batching, in_order: rng.one_in(3) },
@@ -313,6 +330,7 @@ impl Sink {
             6..11 => Self::InOrder(*rng.pick(&[Recipe::Old, Recipe::New]), batching),
             11..13 => Self::ByShard,
             13..15 => Self::Folds(folding),
+            15..18 => Self::Transactions(batching.size),
             _ => Self::Archive(folding),
         }
     }

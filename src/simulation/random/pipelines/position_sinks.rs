@@ -5,7 +5,7 @@ use std::{convert::Infallible, sync::Arc};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream::BoxStream};
 
 use super::{
-    item::{Flow, Item, Payload, items},
+    item::{Flow, Item, Payload, STREAMS, items},
     plain_sinks::{answer, check_batch, settle},
     plan::{Batching, Folding, Recipe},
     steps::batches,
@@ -13,7 +13,10 @@ use super::{
     world::{Failure, World},
 };
 use crate::{
-    Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError, simulation::model::harness::millis,
+    Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError,
+    adapters::transactions::{Fault, Unit, write_all},
+    config::position_sink::OwnSink,
+    simulation::model::harness::millis,
 };
 
 /// The stream of a fold, and its items.
@@ -54,6 +57,35 @@ async fn write_batch(world: &Arc<World>, batch: &Batch<Payload>, recipe: Recipe)
         return Ok(());
     }
     transaction.commit(world, rows, to).await
+}
+
+pub(super) async fn transactions(
+    world: &Arc<World>,
+    flow: Flow,
+    own: &OwnSink,
+    size: usize,
+) -> Result<(), KinesisError> {
+    let failed = |failure| {
+        let faults: &[Fault] = match failure {
+            Failure::Down => &[Fault::Outage, Fault::Denied],
+            Failure::NoResponse => &[Fault::Outage, Fault::Slow],
+            Failure::Refused => &[Fault::Row, Fault::Unknown],
+            Failure::Overtaken => &[Fault::Stale],
+        };
+        let fault = faults[usize::try_from(world.below(2)).unwrap() % faults.len()];
+        world.oracle().note(&format!("a transaction fails: {fault:?}"));
+        fault.because(failure)
+    };
+    let transact = |unit: Unit<Payload>| {
+        async move {
+            let stream = STREAMS.iter().position(|name| **name == **unit.shard.stream()).unwrap();
+            let transaction = world.table.begin((stream, unit.to.shard().clone()), unit.to.epoch()).map_err(failed)?;
+            let rows = items(unit.rows(transaction.stored.as_ref())?);
+            if rows.is_empty() { Ok(()) } else { transaction.commit(world, rows, Some(unit.to)).await.map_err(failed) }
+        }
+        .boxed()
+    };
+    write_all(flow, own, (size, 3), transact).await
 }
 
 pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), KinesisError> {

@@ -10,22 +10,23 @@ use futures::{StreamExt, future::ready};
 use super::{
     item::{Flow, Item, Payload, RecordId, STREAMS, generation},
     oracle::MAX_AGE,
-    plan::{Letters, Setting},
+    plan::{Letters, Setting, Sink},
     world::{STOP, World},
 };
 use crate::{
     DeadLetter, Delivery, ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, Subscription,
     archive::Archive,
+    config::position_sink::OwnSink,
     error::chain::Chain,
+    position::resume::{ResumeFrom, SinkKey},
     simulation::model::{
         harness::{millis, seconds},
         kinesis::EPOCH,
     },
-    types::id::ShardId,
 };
 
 /// The settings of a subscription to one of the streams. Those that the plan leaves open differ from one to the next.
-pub(super) fn settings(world: &Arc<World>, index: usize, archive: Option<&Archive>) -> KinesisStream {
+pub(super) fn settings(world: &Arc<World>, index: usize, archive: Option<&Archive>, own: &OwnSink) -> KinesisStream {
     let source = &world.plan.source;
     let mut stream = KinesisStream::new(STREAMS[index])
         .initial_position(KinesisPosition::horizon())
@@ -56,7 +57,7 @@ pub(super) fn settings(world: &Arc<World>, index: usize, archive: Option<&Archiv
     };
     match archive {
         Some(archive) => archive.resume(stream),
-        None if world.plan.resumes() => with_claims(Arc::clone(world), index, stream),
+        None if world.plan.resumes() => with_claims(Arc::clone(world), index, stream, own),
         None => stream,
     }
 }
@@ -72,11 +73,17 @@ fn with_dead_letters(world: Arc<World>, index: usize, stream: KinesisStream) -> 
     })
 }
 
-fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream) -> KinesisStream {
-    stream.resume_from(move |shard: ShardId, epoch| {
+fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream, own: &OwnSink) -> KinesisStream {
+    let is_own = matches!(world.plan.sink, Sink::Transactions(_));
+    let claim = move |shard, epoch| {
         let world = Arc::clone(&world);
         async move { world.call(Vec::new(), move |world| Ok(world.table.claim((index, shard), epoch))).await }
-    })
+    };
+    if is_own {
+        stream.resume_own(ResumeFrom::new(move |key: SinkKey, epoch| claim(key.shard, epoch)), own.clone())
+    } else {
+        stream.resume_from(claim)
+    }
 }
 
 /// The items of a subscription, without the errors that a program tolerates.

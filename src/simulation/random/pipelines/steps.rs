@@ -36,6 +36,9 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             flow.split_each(split).boxed()
         }
         Step::Filter => flow.filter_acking(move |delivery| delivery.payload().item.is_kept(at)).boxed(),
+        Step::Decode(odds) => flow
+            .decode_each(move |payload| if world.fails(odds) { Err("malformed") } else { Ok(payload.clone()) })
+            .boxed(),
         Step::Unordered { n, slow } => {
             flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffer_unordered(n).boxed()
         }

@@ -1,32 +1,32 @@
-//! The name of the table, quoted for SQL.
+//! The name of a table, quoted for SQL.
 
 use std::{fmt, sync::Arc};
 
-use crate::{error::KinesisError, lease::LeaseKey};
+use crate::error::KinesisError;
 
 /// The server cuts a longer identifier, so two names could mean one table.
 const MOST_BYTES: usize = 63;
 
 /// Displays as SQL.
 #[derive(Clone, Debug)]
-pub(super) struct TableName(Arc<str>);
+pub(crate) struct TableName(Arc<str>);
 
 impl TableName {
     /// `name` or `schema.name`.
-    pub(super) fn parse(name: &str) -> Result<Self, KinesisError> {
+    pub(crate) fn parse(what: &'static str, name: &str) -> Result<Self, KinesisError> {
         let parts: Vec<_> = name.split('.').collect();
         let fits = |part: &&str| (1..=MOST_BYTES).contains(&part.len()) && !part.contains('\0');
         // The name is not shown: with the arguments swapped, it is the connection string.
         if parts.len() > 2 || !parts.iter().all(fits) || name.contains("://") {
             let limit = format!("it must be `name` or `schema.name`, each part 1 to {MOST_BYTES} bytes without NUL");
-            return Err(KinesisError::invalid("lease table", limit));
+            return Err(KinesisError::invalid(what, limit));
         }
         let quoted: Vec<_> = parts.iter().map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect();
         Ok(Self(quoted.join(".").into()))
     }
 
     /// Names a row in an error.
-    pub(super) fn row(&self, key: &LeaseKey) -> impl fmt::Display {
+    pub(crate) fn row(&self, key: impl fmt::Display) -> impl fmt::Display {
         fmt::from_fn(move |f| write!(f, "PostgreSQL table {self}, row {key}"))
     }
 }
@@ -57,7 +57,7 @@ mod tests {
             ("postgres://user@localhost", None),
         ];
         for (name, quoted) in table {
-            assert_eq!(TableName::parse(name).ok().map(|name| name.to_string()), quoted, "{name}");
+            assert_eq!(TableName::parse("table", name).ok().map(|name| name.to_string()), quoted, "{name}");
         }
     }
 }

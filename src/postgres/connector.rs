@@ -1,0 +1,287 @@
+//! How a connection opens: hosts, password and TLS.
+//!
+//! **The hosts are tried here, one by one.** `tokio-postgres` would wait for ever for a host that accepts the
+//! connection and then stalls, and would begin with the first host each time.
+//!
+//! **An attempt outlives its caller.** Calls on a lease store are abandoned after a few seconds. The next call continues
+//! the attempt, so a slow password function or a long list of hosts delays a connection and does not prevent it.
+
+use std::{
+    error::Error as StdError,
+    hash::{BuildHasher, RandomState},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use deadpool::managed::{Manager, Metrics, RecycleError, RecycleResult};
+use futures::{FutureExt, future::BoxFuture};
+use tokio::time::timeout;
+use tokio_postgres::{
+    CancelToken, Client, Config, Error, NoTls, Socket,
+    config::{Host, LoadBalanceHosts, TargetSessionAttrs},
+    tls::{MakeTlsConnect, TlsConnect},
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::failure::{self, Failure};
+use crate::{error::KinesisError, util::mutex::lock};
+
+/// Less than the default renewal interval, so that one call on a lease store gets past a host that is gone.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The limit of the password function, and of the login on a single host.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+const DEFAULT_PORT: u16 = 5432;
+
+/// A client, and the task that drives its socket.
+pub(crate) struct Connection {
+    pub(super) client: Client,
+    _task: AbortOnDropHandle<Result<(), Error>>,
+}
+
+/// A TLS connector without its type.
+pub(crate) trait Transport: Send + Sync {
+    fn connect(&self, config: Config) -> BoxFuture<'static, Result<Connection, Error>>;
+    fn cancel(&self, token: CancelToken) -> BoxFuture<'static, Result<(), Error>>;
+}
+
+impl<T> Transport for T
+where
+    T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
+    T::Stream: Send + Sync,
+    T::TlsConnect: Send + Sync,
+    <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
+{
+    fn connect(&self, config: Config) -> BoxFuture<'static, Result<Connection, Error>> {
+        let tls = self.clone();
+        Box::pin(async move {
+            let (client, socket) = config.connect(tls).await?;
+            Ok(Connection { client, _task: AbortOnDropHandle::new(tokio::spawn(socket)) })
+        })
+    }
+
+    fn cancel(&self, token: CancelToken) -> BoxFuture<'static, Result<(), Error>> {
+        let tls = self.clone();
+        Box::pin(async move { token.cancel_query(tls).await })
+    }
+}
+
+type Password = dyn Fn() -> BoxFuture<'static, Result<Vec<u8>, Box<dyn StdError + Send + Sync>>> + Send + Sync;
+
+/// Where and how to log in.
+#[derive(Clone)]
+pub(crate) struct Login {
+    /// One configuration for each host.
+    hosts: Arc<[Config]>,
+    /// The host that accepted the last connection.
+    preferred: Arc<AtomicUsize>,
+    pub(super) transport: Arc<dyn Transport>,
+    password: Option<Arc<Password>>,
+}
+
+impl Login {
+    pub(crate) fn new(config: &Config) -> Result<Self, KinesisError> {
+        let hosts = by_host(config).map_err(|problem| KinesisError::invalid("PostgreSQL connection", problem))?;
+        Ok(Self { hosts: hosts.into(), preferred: Arc::default(), transport: Arc::new(NoTls), password: None })
+    }
+
+    pub(crate) fn with_tls(self, connector: impl Transport + 'static) -> Self {
+        Self { transport: Arc::new(connector), ..self }
+    }
+
+    pub(crate) fn with_password<Fut, P, E>(self, password: impl Fn() -> Fut + Send + Sync + 'static) -> Self
+    where
+        Fut: Future<Output = Result<P, E>> + Send + 'static,
+        P: AsRef<[u8]>,
+        E: Into<Box<dyn StdError + Send + Sync>>,
+    {
+        let bytes = |answer: Result<P, E>| answer.map(|password| password.as_ref().to_vec()).map_err(Into::into);
+        Self { password: Some(Arc::new(move || password().map(bytes).boxed())), ..self }
+    }
+
+    async fn connect(self) -> Result<Connection, Failure> {
+        let password = self.password().await?;
+        let first = match self.hosts[0].get_load_balance_hosts() {
+            LoadBalanceHosts::Random => usize::from(RandomState::new().hash_one(()).to_ne_bytes()[0]),
+            _ => self.preferred.load(Ordering::Relaxed),
+        };
+        let mut failures = Vec::new();
+        for index in (first..first + self.hosts.len()).map(|index| index % self.hosts.len()) {
+            match self.connect_to(self.hosts[index].clone(), password.as_deref()).await {
+                Ok(connection) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return Ok(connection);
+                }
+                Err(failure) => failures.push(failure),
+            }
+        }
+        Err(failure::most_telling(failures))
+    }
+
+    async fn password(&self) -> Result<Option<Vec<u8>>, Failure> {
+        let Some(password) = &self.password else { return Ok(None) };
+        let late = |_| Err(format!("no answer within {LOGIN_TIMEOUT:?}").into());
+        timeout(LOGIN_TIMEOUT, password()).await.unwrap_or_else(late).map(Some).map_err(Failure::Password)
+    }
+
+    async fn connect_to(&self, mut host: Config, password: Option<&[u8]>) -> Result<Connection, Failure> {
+        if let Some(password) = password {
+            host.password(password);
+        }
+        let limit = host.get_connect_timeout().copied().unwrap_or_default();
+        let limit = if self.hosts.len() == 1 { limit.max(LOGIN_TIMEOUT) } else { limit };
+        let connected = timeout(limit, self.transport.connect(host)).await.map_err(|_| Failure::Timeout(limit))?;
+        connected.map_err(Failure::Connect)
+    }
+}
+
+/// A configuration for each host. Of several, only one that accepts writes is of use.
+fn by_host(all: &Config) -> Result<Vec<Config>, &'static str> {
+    let (hosts, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
+    let count = hosts.len().max(addresses.len());
+    if count == 0 {
+        return Err("it names no host");
+    }
+    if hosts.iter().any(|host| matches!(host, Host::Tcp(name) if name.contains('@'))) {
+        return Err("its host contains `@`: in a user name or a password, write that as `%40`");
+    }
+    if ports.len() > 1 && ports.len() != count || hosts.len().min(addresses.len()) % count != 0 {
+        return Err("its lists of hosts, addresses and ports differ in length");
+    }
+    let one = |index: usize| {
+        let mut one = without_hosts(all);
+        match hosts.get(index) {
+            Some(Host::Tcp(name)) => _ = one.host(name),
+            #[cfg(unix)]
+            Some(Host::Unix(path)) => _ = one.host_path(path),
+            None => {}
+        }
+        addresses.get(index).map(|address| one.hostaddr(*address));
+        if count > 1 && all.get_target_session_attrs() == TargetSessionAttrs::Any {
+            one.target_session_attrs(TargetSessionAttrs::ReadWrite);
+        }
+        one.port(ports.get(index).or(ports.first()).copied().unwrap_or(DEFAULT_PORT));
+        one
+    };
+    Ok((0..count).map(one).collect())
+}
+
+/// `Config` cannot remove a host, so all else is copied.
+fn without_hosts(all: &Config) -> Config {
+    let mut copy = Config::new();
+    all.get_user().map(|user| copy.user(user));
+    all.get_password().map(|password| copy.password(password));
+    all.get_dbname().map(|name| copy.dbname(name));
+    all.get_options().map(|options| copy.options(options));
+    all.get_application_name().map(|name| copy.application_name(name));
+    all.get_tcp_user_timeout().map(|limit| copy.tcp_user_timeout(*limit));
+    all.get_keepalives_interval().map(|interval| copy.keepalives_interval(interval));
+    all.get_keepalives_retries().map(|retries| copy.keepalives_retries(retries));
+    copy.connect_timeout(all.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT))
+        .ssl_mode(all.get_ssl_mode())
+        .ssl_negotiation(all.get_ssl_negotiation())
+        .channel_binding(all.get_channel_binding())
+        .keepalives(all.get_keepalives())
+        .keepalives_idle(all.get_keepalives_idle())
+        .target_session_attrs(all.get_target_session_attrs())
+        .load_balance_hosts(all.get_load_balance_hosts());
+    copy
+}
+
+type AttemptTask = AbortOnDropHandle<Result<Connection, Failure>>;
+
+/// Opens the connections of a pool.
+pub(super) struct Connector {
+    pub(super) login: Login,
+    /// Attempts whose callers are gone: at most one for each place in the pool.
+    abandoned: Mutex<Vec<AttemptTask>>,
+}
+
+impl Connector {
+    pub(super) fn new(login: Login) -> Self {
+        Self { login, abandoned: Mutex::default() }
+    }
+}
+
+/// An attempt that is left to the next caller if it is dropped unfinished.
+struct Attempt<'a> {
+    task: Option<AttemptTask>,
+    connector: &'a Connector,
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        lock(&self.connector.abandoned).extend(self.task.take());
+    }
+}
+
+impl Manager for Connector {
+    type Type = Connection;
+    type Error = Failure;
+
+    async fn create(&self) -> Result<Connection, Failure> {
+        let mut attempt = Attempt { task: lock(&self.abandoned).pop(), connector: self };
+        let begin = || AbortOnDropHandle::new(tokio::spawn(self.login.clone().connect()));
+        let connected = attempt.task.get_or_insert_with(begin).await;
+        attempt.task = None;
+        connected.unwrap_or_else(|ended| Err(Failure::Pool(ended.into())))
+    }
+
+    async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<Failure> {
+        if connection.client.is_closed() { Err(RecycleError::message("closed")) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hosts(connection: &str) -> Result<Vec<Config>, &'static str> {
+        by_host(&connection.parse().unwrap())
+    }
+
+    #[test]
+    fn each_host_has_its_port_and_all_other_settings() {
+        let settings = "user=u password=p dbname=d options=-cx=1 application_name=a sslmode=require \
+                        sslnegotiation=direct channel_binding=require connect_timeout=7 tcp_user_timeout=8 keepalives=0 \
+                        keepalives_idle=9 keepalives_interval=3 keepalives_retries=4 load_balance_hosts=random";
+        let writable = "target_session_attrs=read-write";
+        let table: [(&str, &[&str]); 4] = [
+            ("host=a", &["host=a port=5432"]),
+            ("host=a,b port=1", &[&format!("host=a port=1 {writable}"), &format!("host=b port=1 {writable}")]),
+            (
+                "host=a,b hostaddr=127.0.0.1,127.0.0.2 port=1,2",
+                &[
+                    &format!("host=a hostaddr=127.0.0.1 port=1 {writable}"),
+                    &format!("host=b hostaddr=127.0.0.2 port=2 {writable}"),
+                ],
+            ),
+            ("hostaddr=127.0.0.1 port=1", &["hostaddr=127.0.0.1 port=1"]),
+        ];
+        for (all, each) in table {
+            let each: Vec<Config> = each.iter().map(|one| format!("{one} {settings}").parse().unwrap()).collect();
+            assert_eq!(hosts(&format!("{all} {settings}")), Ok(each), "{all}");
+        }
+        for uneven in ["host=a,b,c port=1,2", "host=a,b hostaddr=127.0.0.1"] {
+            assert!(hosts(uneven).unwrap_err().contains("differ in length"), "{uneven}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_abandoned_attempt_is_continued() {
+        let calls = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&calls);
+        let login = Login::new(&"host=127.0.0.1".parse().unwrap()).unwrap().with_password(move || {
+            counted.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_secs(5)).map(|()| Err::<&str, _>("no token"))
+        });
+        let (connector, patience) = (Connector::new(login), Duration::from_secs(3));
+        assert!(timeout(patience, connector.create()).await.is_err());
+        assert!(matches!(timeout(patience, connector.create()).await, Ok(Err(Failure::Password(_)))));
+        assert_eq!(calls.load(Ordering::Relaxed), 1);
+    }
+}

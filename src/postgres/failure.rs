@@ -1,0 +1,174 @@
+//! Why a connection or a statement of the library failed, and what to do. No text here holds a part of the connection
+//! string: in a malformed one, any part may be the password.
+
+use std::{error::Error as StdError, io, time::Duration};
+
+use tokio_postgres::{Config, Error, error::SqlState};
+
+use super::{name::TableName, table::TableKind};
+use crate::error::{
+    KinesisError,
+    chain::Chain,
+    service::{
+        StoreError,
+        StoreErrorKind::{self, Credentials, Temporary, Unusable},
+    },
+};
+
+const NO_DATABASE: &str = "there is no such database: create it, or correct the connection string";
+const READ_ONLY: &str = "the server is read-only: connect to the primary, or list all hosts in the connection string";
+const TOO_MANY: &str = "the server has too many connections: lower max_connections(), or use PgBouncer";
+
+/// The kind of a failure, and its cause with the remedy.
+type Diagnosis = (StoreErrorKind, &'static str);
+
+#[derive(Debug)]
+pub(crate) enum Failure {
+    Password(Box<dyn StdError + Send + Sync>),
+    Connect(Error),
+    Pool(Box<dyn StdError + Send + Sync>),
+    Statement(Error),
+    Timeout(Duration),
+    /// A column of the library is null, or has another type.
+    Column(Error),
+}
+
+impl Failure {
+    /// Whether the server refused the statement with one of these codes.
+    pub(super) fn is(&self, codes: &[SqlState]) -> bool {
+        matches!(self, Self::Statement(error) if error.code().is_some_and(|code| codes.contains(code)))
+    }
+
+    fn of_login(&self) -> Option<Diagnosis> {
+        let Self::Connect(error) = self else { return None };
+        diagnose_login(error.code().map_or("", SqlState::code), &Chain(error).to_string())
+    }
+
+    /// The error of a call on this table.
+    pub(super) fn on(self, name: &TableName, table: &TableKind) -> StoreError {
+        let said = |(kind, what)| StoreError::new(format!("PostgreSQL table {name}: {what}")).with_kind(kind);
+        let unreachable = "cannot connect: check that the server runs, the connection string, and the settings of TLS";
+        match (self.of_login(), self) {
+            (found, Self::Connect(error)) => said(found.unwrap_or((Temporary, unreachable))).caused_by(error),
+            (_, Self::Statement(error)) => {
+                let found = error.code().and_then(|code| diagnose_statement(code.code(), table));
+                said(found.unwrap_or((Temporary, "a statement failed"))).caused_by(error)
+            }
+            (_, Self::Password(error)) => {
+                said((Credentials, "the password function failed")).caused_by(io::Error::other(error))
+            }
+            (_, Self::Pool(error)) => {
+                said((Temporary, "no connection is available")).caused_by(io::Error::other(error))
+            }
+            (_, Self::Timeout(limit)) => said((
+                Temporary,
+                &format!("no response in {limit:?}: check the network, the load, and locks on the table"),
+            )),
+            (_, Self::Column(error)) => said((Unusable, table.if_different)).caused_by(error),
+        }
+    }
+}
+
+/// Of the failures of all hosts, one that a person has to end, or else one that names its cause.
+pub(super) fn most_telling(failures: Vec<Failure>) -> Failure {
+    let rank = |failure: &Failure| failure.of_login().map(|(kind, _)| kind != Temporary);
+    failures.into_iter().max_by_key(rank).unwrap_or_else(|| Failure::Pool("there is no host".into()))
+}
+
+/// What a refused login means. PgBouncer has one code for all refusals and the client has none, so the text counts too.
+fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
+    let says = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    let needs_tls = "the server refuses a connection without TLS: pass a connector to tls(), and set sslmode=require. \
+                     If it is not meant to demand TLS, add this host to pg_hba.conf";
+    let wrong_password = "the server refuses the login: check user, password and the password function, if any";
+    Some(match code {
+        "28000" if says(&["no encryption", "SSL off", "insecure"]) => (Unusable, needs_tls),
+        "28000" => (Credentials, "the server refuses the login: check user, password and pg_hba.conf"),
+        "28P01" => (Credentials, wrong_password),
+        "3D000" => (Unusable, NO_DATABASE),
+        "42501" => (Unusable, "permission denied: the role needs CONNECT on the database"),
+        "53300" => (Temporary, TOO_MANY),
+        "08P01" if says(&["SSL required"]) => (Unusable, needs_tls),
+        "08P01" if says(&["authentication failed", "no such user", "login rejected"]) => (Credentials, wrong_password),
+        "08P01" if says(&["no such database"]) => (Unusable, NO_DATABASE),
+        "08P01" if says(&["unsupported startup parameter"]) => {
+            (Unusable, "PgBouncer refuses a parameter of the connection string: remove `options`")
+        }
+        "08P01" if says(&["max_client_conn"]) => (Temporary, "PgBouncer has too many clients: raise max_client_conn"),
+        "" if says(&["password missing"]) => {
+            (Credentials, "the server demands a password: put it into the connection string, or call password()")
+        }
+        "" if says(&["no TLS implementation"]) => (Unusable, "sslmode=require needs a connector: pass one to tls()"),
+        "" if says(&["does not support TLS"]) => (Unusable, "the server offers no TLS: enable it, or change sslmode"),
+        "" if says(&["certificate"]) => {
+            (Unusable, "a certificate is not accepted: check the host name, and the roots of the connector of tls()")
+        }
+        "" if says(&["does not allow writes"]) => (Temporary, READ_ONLY),
+        _ => return None,
+    })
+}
+
+/// What the code of a refused statement means, if a person has to act.
+fn diagnose_statement(code: &str, table: &TableKind) -> Option<Diagnosis> {
+    Some(match code {
+        "3F000" => (Unusable, "there is no such schema: create it"),
+        "42P01" => (Unusable, table.if_missing),
+        "42501" => (Unusable, table.if_denied),
+        "22021" | "22P05" => (Unusable, "the name of a consumer, stream or owner has a character that it cannot store"),
+        "25006" => (Temporary, READ_ONLY),
+        "55P03" => (Temporary, "a row is locked: end the open transaction that has changed it"),
+        code if code.starts_with("42") || code.starts_with("23") => (Unusable, table.if_different),
+        // PgBouncer logs in to the server only when a statement needs it.
+        code => return diagnose_login(code, ""),
+    })
+}
+
+/// Reads a connection string.
+pub(crate) fn parse(connection: &str) -> Result<Config, KinesisError> {
+    connection.parse().map_err(|error: Error| {
+        // This cause names a known option. The others quote the string.
+        let cause =
+            error.source().map(ToString::to_string).filter(|cause| cause.starts_with("invalid value for option"));
+        let cause = cause.unwrap_or_else(|| "malformed, or with an unknown option".to_owned());
+        KinesisError::invalid(
+            "PostgreSQL connection",
+            format!(
+                "{cause}; expected postgres://user:password@host:port/database, percent-encoded, or key=value pairs; \
+                 sslmode is disable, prefer or require"
+            ),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // X2
+    #[test]
+    fn a_refused_login_names_its_cause_and_the_setting() {
+        let entry = r#"no pg_hba.conf entry for host "127.0.0.1", user "u", database "d""#;
+        let table = [
+            ("28000", &*format!("{entry}, no encryption"), Some((Unusable, "tls()"))),
+            ("28000", &format!("{entry}, SSL off"), Some((Unusable, "sslmode=require"))),
+            ("28000", &format!("{entry}, SSL encryption"), Some((Credentials, "pg_hba.conf"))),
+            ("28P01", "password authentication failed", Some((Credentials, "password"))),
+            ("08P01", "SASL authentication failed", Some((Credentials, "password"))),
+            ("08P01", "password authentication failed", Some((Credentials, "password"))),
+            ("08P01", "SSL required", Some((Unusable, "tls()"))),
+            ("08P01", "no such database: d", Some((Unusable, "no such database"))),
+            ("08P01", "no more connections allowed (max_client_conn)", Some((Temporary, "max_client_conn"))),
+            ("08P01", "pgbouncer cannot connect to server", None),
+            ("57P03", "the database system is starting up", None),
+            ("", "invalid configuration: password missing", Some((Credentials, "password()"))),
+            ("", "error performing TLS handshake: invalid peer certificate: Expired", Some((Unusable, "roots"))),
+            ("", "error performing TLS handshake: connection reset by peer", None),
+            ("", "error connecting to server: database does not allow writes", Some((Temporary, "primary"))),
+        ];
+        for (code, text, expected) in table {
+            let found = diagnose_login(code, text);
+            assert_eq!(found.map(|(kind, _)| kind), expected.map(|(kind, _)| kind), "{text}");
+            assert!(found.zip(expected).is_none_or(|((_, said), (_, part))| said.contains(part)), "{text}: {found:?}");
+        }
+    }
+}

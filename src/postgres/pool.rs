@@ -1,0 +1,117 @@
+//! The connections, and what becomes of one whose work fails or is abandoned.
+
+use std::time::Duration;
+
+use deadpool::managed::{self, Object, PoolError};
+use tokio::{runtime::Handle, time::timeout};
+use tokio_postgres::Client;
+
+use super::{
+    connector::{Connector, Login},
+    failure::Failure,
+};
+use crate::error::KinesisError;
+
+const LARGEST_SIZE: usize = 1_000;
+
+/// How long a connection keeps its place in the pool while its statement is cancelled.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Clones share the connections.
+#[derive(Clone)]
+pub(crate) struct Pool(managed::Pool<Connector>);
+
+impl Pool {
+    pub(super) fn new(login: Login, size: usize) -> Self {
+        let builder = managed::Pool::builder(Connector::new(login)).max_size(size);
+        Self(builder.build().expect("only a pool with timeouts can fail to build"))
+    }
+
+    pub(crate) fn max_size(&self) -> usize {
+        self.0.status().max_size
+    }
+
+    /// A new pool that logs in differently.
+    pub(crate) fn with_login(&self, change: impl FnOnce(Login) -> Login) -> Self {
+        Self::new(change(self.0.manager().login.clone()), self.max_size())
+    }
+
+    pub(crate) fn with_size(&self, size: usize) -> Result<Self, KinesisError> {
+        if !(1..=LARGEST_SIZE).contains(&size) {
+            return Err(KinesisError::invalid(
+                "max_connections",
+                format!("expected 1 to {LARGEST_SIZE}; given: {size}"),
+            ));
+        }
+        Ok(Self::new(self.0.manager().login.clone(), size))
+    }
+
+    /// Waits for a connection, without a limit.
+    pub(crate) async fn acquire(&self) -> Result<Busy<'_>, Failure> {
+        match self.0.get().await {
+            Ok(connection) => Ok(Busy { pool: self, connection: Some(connection) }),
+            Err(PoolError::Backend(failure)) => Err(failure),
+            Err(_) => Err(Failure::Pool("the pool is closed".into())),
+        }
+    }
+
+    /// Closes the idle connections. After a failover they lead to a host that is gone or read-only, and each would cost
+    /// another call.
+    fn close_idle(&self) {
+        drop(self.0.retain(|_, _| false));
+    }
+}
+
+/// A connection with work under way. Dropping it abandons that work.
+pub(crate) struct Busy<'a> {
+    pool: &'a Pool,
+    /// None once the work has ended.
+    connection: Option<Object<Connector>>,
+}
+
+impl Busy<'_> {
+    pub(crate) fn client(&mut self) -> &mut Client {
+        &mut self.connection.as_mut().expect("only `end` and the drop take the connection").client
+    }
+
+    /// The work has ended. Only a connection that is known to be sound goes back into the pool.
+    pub(crate) fn end(mut self, is_sound: bool) {
+        if let Some(failed) = self.connection.take().filter(|_| !is_sound) {
+            drop(Object::take(failed));
+            self.pool.close_idle();
+        }
+    }
+}
+
+/// A server that waits for a lock does not notice a closed connection, so without a cancellation each retry would leave
+/// one more of its processes waiting.
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        let Some(connection) = self.connection.take() else { return };
+        self.pool.close_idle();
+        let cancel = self.pool.0.manager().login.transport.cancel(connection.client.cancel_token());
+        let connection = Doomed(Some(connection));
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(timeout(CANCEL_TIMEOUT, async move {
+                // The statement has ended when the connection responds.
+                cancel.await.ok()?;
+                connection.client()?.check_connection().await.ok()
+            }));
+        }
+    }
+}
+
+/// A connection that is closed when it is dropped, also if its task never ran.
+struct Doomed(Option<Object<Connector>>);
+
+impl Doomed {
+    fn client(&self) -> Option<&Client> {
+        self.0.as_ref().map(|connection| &connection.client)
+    }
+}
+
+impl Drop for Doomed {
+    fn drop(&mut self) {
+        drop(self.0.take().map(Object::take));
+    }
+}

@@ -1,0 +1,116 @@
+//! A table of the library, and statements on it that are a transaction each.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::time::timeout;
+use tokio_postgres::{
+    Config, Row,
+    error::SqlState,
+    types::{ToSql, Type},
+};
+
+use super::{connector::Login, failure::Failure, name::TableName, pool::Pool};
+use crate::error::{KinesisError, service::StoreError};
+
+/// The limit of a statement, with the wait for its connection.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a statement is tried that conflicts with another one. That needs a default isolation level above
+/// `READ COMMITTED`.
+const TRIES: u32 = 10;
+
+/// A condition that always holds, and limits the wait for a locked row in this transaction alone. The limit is below
+/// the default renewal interval, so an error names the cause. It also works through PgBouncer, which may drop a
+/// cancellation.
+pub(crate) const LIMIT_WAIT: &str = "set_config('lock_timeout', '2s', true) IS NOT NULL";
+
+/// A value and its type. With types, a statement needs no preparation.
+pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+
+/// What a table is for, and the remedies that depend on that.
+#[derive(Debug)]
+pub(crate) struct TableKind {
+    /// The table in the words of an error, as in `lease table`.
+    pub(crate) what: &'static str,
+    /// What follows `CREATE TABLE name`.
+    pub(crate) definition: &'static str,
+    pub(crate) connections: usize,
+    pub(crate) if_missing: &'static str,
+    pub(crate) if_different: &'static str,
+    pub(crate) if_denied: &'static str,
+}
+
+/// A table and the connections to it.
+#[derive(Clone)]
+pub(crate) struct Table {
+    kind: &'static TableKind,
+    pub(crate) name: TableName,
+    pub(crate) pool: Pool,
+    pub(crate) create_if_missing: bool,
+    /// A statement has succeeded, so the table exists. If it is missing later, someone dropped it on purpose.
+    existed: Arc<AtomicBool>,
+}
+
+impl Table {
+    pub(crate) fn new(kind: &'static TableKind, config: &Config, name: &str) -> Result<Self, KinesisError> {
+        let (name, login) = (TableName::parse(kind.what, name)?, Login::new(config)?);
+        Ok(Self {
+            kind,
+            name,
+            pool: Pool::new(login, kind.connections),
+            create_if_missing: false,
+            existed: Arc::default(),
+        })
+    }
+
+    /// Runs a statement. If the table is missing and may be created, creates it and runs the statement again.
+    pub(crate) async fn query(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, StoreError> {
+        // Read first: a concurrent statement may create the table and succeed meanwhile.
+        let may_create = self.create_if_missing && !self.existed.load(Ordering::Relaxed);
+        let mut rows = self.run(sql, parameters).await;
+        if may_create && rows.as_ref().is_err_and(|failure| failure.is(&[SqlState::UNDEFINED_TABLE])) {
+            self.create().await.map_err(|failure| self.error(failure))?;
+            rows = self.run(sql, parameters).await;
+        }
+        let rows = rows.map_err(|failure| self.error(failure))?;
+        self.existed.store(true, Ordering::Relaxed);
+        Ok(rows)
+    }
+
+    /// The error of a call on this table.
+    pub(crate) fn error(&self, failure: Failure) -> StoreError {
+        failure.on(&self.name, self.kind)
+    }
+
+    async fn create(&self) -> Result<(), Failure> {
+        tracing::info!(table = %self.name, "creating the {}", self.kind.what);
+        // `IF NOT EXISTS` does not cover a table that another instance creates at the same time.
+        let exists = [SqlState::UNIQUE_VIOLATION, SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_OBJECT];
+        match self.run(&format!("CREATE TABLE IF NOT EXISTS {} {}", self.name, self.kind.definition), &[]).await {
+            Err(failure) if !failure.is(&exists) => Err(failure),
+            _ => Ok(()),
+        }
+    }
+
+    async fn run(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
+        let run = async {
+            let mut connection = self.pool.acquire().await?;
+            let mut rows = connection.client().query_typed(sql, parameters).await;
+            for _ in 1..TRIES {
+                if !rows.as_ref().is_err_and(|error| error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {
+                    break;
+                }
+                rows = connection.client().query_typed(sql, parameters).await;
+            }
+            connection.end(rows.is_ok());
+            rows.map_err(Failure::Statement)
+        };
+        timeout(STATEMENT_TIMEOUT, run).await.unwrap_or(Err(Failure::Timeout(STATEMENT_TIMEOUT)))
+    }
+}

@@ -1,0 +1,245 @@
+//! Rows in PostgreSQL, each exactly once (Z6).
+//!
+//! Read in this order: `positions` (the table), `transaction` (one batch), and `verdict` (what an error means). What
+//! then becomes of the batch is decided in [`transactions`](crate::adapters::transactions).
+
+#![expect(clippy::future_not_send, reason = "the futures are `Send` if those of the user are")]
+
+use std::{error::Error, fmt, future::pending, time::Duration};
+
+use futures::Stream;
+use tokio::select;
+use tokio_postgres::{
+    Config, Socket, Transaction,
+    tls::{MakeTlsConnect, TlsConnect},
+};
+
+mod positions;
+mod transaction;
+mod verdict;
+
+use self::positions::Positions;
+use crate::{
+    adapters::transactions::write_all,
+    config::{
+        limits::{RECORDS_OF_A_READ, within},
+        position_sink::OwnSink,
+    },
+    delivery::Delivery,
+    error::{KinesisError, chain::Chain, service::StoreErrorKind},
+    position::resume::ResumeFrom,
+    postgres::failure,
+    subscription::descriptor::KinesisStream,
+};
+
+const BATCH_SIZE: usize = 1_000;
+
+/// As long as a lease lives by default, so a paused process has lost its locks when another one takes over.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const SHORTEST_TIMEOUT: Duration = Duration::from_millis(100);
+const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
+
+/// Writes a stream to PostgreSQL, each item exactly once. Behind the cargo feature `postgres`, off by default.
+///
+/// You write the rows, in a transaction of the sink. The sink stores the position of the shard in the same transaction,
+/// fences earlier owners, reconnects, and isolates rows that the server refuses.
+///
+/// ```no_run
+/// use kinesis_stream::{PostgresSink, prelude::*, tokio_postgres::Transaction};
+///
+/// async fn insert(transaction: &Transaction<'_>, quakes: &[Delivery]) -> anyhow::Result<()> {
+///     let data: Vec<&[u8]> = quakes.iter().map(|quake| quake.payload().as_ref()).collect();
+///     transaction.execute("INSERT INTO quakes (data) SELECT unnest($1::bytea[])", &[&data]).await?;
+///     Ok(())
+/// }
+///
+/// async fn run(broker: &ConnectedKinesisBroker) -> Result<(), KinesisError> {
+///     let sink = PostgresSink::new("postgres://archive@localhost/quakes", "positions")?;
+///     let quakes = broker.subscribe(sink.resume("quakes")).await?;
+///     sink.write(quakes.tolerant(), insert).await
+/// }
+/// ```
+///
+/// # The table
+///
+/// One table holds the positions of any number of consumers and streams. The role needs `SELECT`, `INSERT` and `UPDATE`
+/// on it. The sink creates it if it is missing, or you do, with `CREATE TABLE positions` and:
+///
+/// ```sql
+#[doc = include_str!("postgres_sink/columns.sql")]
+/// ```
+///
+/// `format` is the version of a row. `stream` is the name or the ARN, as the subscription gives it.
+///
+/// # Connections
+///
+/// Clones share one pool, which is apart from that of a [`PostgresLeaseStore`](crate::PostgresLeaseStore). Hosts,
+/// failover and PgBouncer work as described there. Errors and `Debug` show nothing of the connection string.
+#[derive(Clone)]
+#[must_use = "a sink does nothing until it writes"]
+pub struct PostgresSink {
+    positions: Positions,
+    batch_size: usize,
+    timeout: Duration,
+    own: OwnSink,
+}
+
+impl PostgresSink {
+    /// A sink in this database, which keeps its positions in this table. This does no I/O.
+    ///
+    /// `connection` is a URL such as `postgres://user:password@host/database`, or `key=value` pairs: see [`Config`].
+    /// `positions` is `name` or `schema.name`. Both parts are quoted, so case matters.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the connection string is malformed or names no host, or a part of the table's name is
+    /// not 1 to 63 bytes long.
+    pub fn new(connection: &str, positions: &str) -> Result<Self, KinesisError> {
+        Self::from_config(failure::parse(connection)?, positions)
+    }
+
+    /// As [`new`](Self::new), with this configuration.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
+    #[expect(clippy::needless_pass_by_value, reason = "as in `PostgresLeaseStore`")]
+    pub fn from_config(config: Config, positions: &str) -> Result<Self, KinesisError> {
+        let positions = Positions::new(&config, positions)?;
+        Ok(Self { positions, batch_size: BATCH_SIZE, timeout: TIMEOUT, own: OwnSink::default() })
+    }
+
+    /// Encrypts connections, as [`PostgresLeaseStore::tls`](crate::PostgresLeaseStore::tls) does.
+    pub fn tls<T>(mut self, connector: T) -> Self
+    where
+        T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
+        T::Stream: Send + Sync,
+        T::TlsConnect: Send + Sync,
+        <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
+    {
+        self.positions.table.pool = self.positions.table.pool.with_login(|login| login.with_tls(connector));
+        self
+    }
+
+    /// Asks this function for the password of each new connection, as
+    /// [`PostgresLeaseStore::password`](crate::PostgresLeaseStore::password) does.
+    pub fn password<F, Fut, P, E>(mut self, password: F) -> Self
+    where
+        F: Fn() -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<P, E>> + Send + 'static,
+        P: AsRef<[u8]>,
+        E: Into<Box<dyn Error + Send + Sync>>,
+    {
+        self.positions.table.pool = self.positions.table.pool.with_login(|login| login.with_password(password));
+        self
+    }
+
+    /// The most connections of this sink and its clones, and so the most shards that are written at once; 8 by default.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
+    pub fn max_connections(mut self, most: usize) -> Result<Self, KinesisError> {
+        self.positions.table.pool = self.positions.table.pool.with_size(most)?;
+        Ok(self)
+    }
+
+    /// The most items of one transaction; 1,000 by default. A record with more [parts](Delivery::split) goes alone.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the number is not 1 to 10,000.
+    pub fn batch_size(self, most: usize) -> Result<Self, KinesisError> {
+        within("batch_size", most, 1, RECORDS_OF_A_READ as usize)?;
+        Ok(Self { batch_size: most, ..self })
+    }
+
+    /// How long your function and the commit may take; 10 s by default. A batch that exceeds it is halved. The wait
+    /// for a lock is limited to a third of it. A process that is paused in a transaction, or a host that stalls, delays
+    /// its shard for this long.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the time is not 100 ms to an hour.
+    pub fn timeout(self, timeout: Duration) -> Result<Self, KinesisError> {
+        within("timeout", timeout, SHORTEST_TIMEOUT, LONGEST_TIMEOUT)?;
+        Ok(Self { timeout, ..self })
+    }
+
+    /// Sets [`resume_from`](KinesisStream::resume_from), so that each shard resumes after its last transaction and its
+    /// previous owner is fenced. Subscribe to the result. One sink may resume several streams.
+    ///
+    /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only a person can end the
+    /// failure, it becomes [`Lasting`](KinesisError::Lasting) after the [`patience`](KinesisStream::patience).
+    pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {
+        let positions = self.positions.clone();
+        let claim = move |key, epoch| {
+            let positions = positions.clone();
+            async move { positions.claim(&key, epoch).await }
+        };
+        stream.into().resume_own(ResumeFrom::new(claim), self.own.clone())
+    }
+
+    /// Writes and settles the items until their stream ends. Any steps may stand before it: it
+    /// [resequences](crate::DeliveryStreamExt::resequence) them.
+    ///
+    /// `insert` gets a transaction and items of one shard that are not in the database yet, in their order. A clone of
+    /// it is called for each transaction, and again with the same items if that fails. So it should have no effect
+    /// outside of the transaction. Its error may wrap that of the server, as long as that remains a
+    /// [`source`](Error::source).
+    ///
+    /// | failure | what happens |
+    /// |---|---|
+    /// | a bad row: a constraint, a value, `RAISE EXCEPTION` | The batch is halved, and the record is [rejected](Delivery::reject) with the server's message. |
+    /// | an error of your own | The same, but the record is retried up to [`max_attempts`](KinesisStream::max_attempts). |
+    /// | an outage, a deadlock, a lock that is held | Delivery pauses and the batch is retried. No attempt is spent. |
+    /// | a wrong schema, statement or permission | The same, until this returns one of the errors below. |
+    ///
+    /// # Errors
+    ///
+    /// - The first error of `items`, after running transactions have ended. Without
+    ///   [dead letters](KinesisStream::dead_letter), a bad row is one.
+    /// - [`KinesisError::Invalid`] if schema, statements or permissions are wrong before any transaction has succeeded,
+    ///   if `insert` ends the transaction, or if an item's subscription was not made with [`resume`](Self::resume).
+    /// - [`KinesisError::Lasting`] if they become wrong later and stay so for the
+    ///   [`patience`](KinesisStream::patience), or if the login is refused for as long.
+    /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future loses and repeats nothing.
+    pub async fn write<T, E, X>(
+        &self,
+        items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
+        insert: impl AsyncFnOnce(&Transaction<'_>, &[Delivery<T>]) -> Result<(), X> + Clone + Send,
+    ) -> Result<(), E>
+    where
+        T: Send + Sync,
+        E: From<KinesisError> + Send,
+        X: Into<Box<dyn Error + Send + Sync>>,
+    {
+        let transact = move |unit| transaction::run(&self.positions, self.timeout, unit, insert.clone());
+        let limits = (self.batch_size, self.positions.table.pool.max_size());
+        select! {
+            unusable = self.unusable() => Err(unusable.into()),
+            written = write_all(items, &self.own, limits, transact) => written,
+        }
+    }
+
+    /// Completes if the table cannot work as it is set up. No item would come then, because every claim fails.
+    async fn unusable(&self) -> KinesisError {
+        match self.positions.check().await {
+            Err(error) if error.kind() == StoreErrorKind::Unusable => {
+                KinesisError::invalid("sink", Chain(&error).to_string())
+            }
+            _ => pending().await,
+        }
+    }
+}
+
+impl fmt::Debug for PostgresSink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let positions = format_args!("{}", self.positions.table.name);
+        f.debug_struct("PostgresSink").field("positions", &positions).finish_non_exhaustive()
+    }
+}

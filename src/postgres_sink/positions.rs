@@ -1,0 +1,150 @@
+//! The table of positions, and the statements on it.
+//!
+//! **A claim stores the epoch and a random name of the sink.** The name fences a second process with the same epoch,
+//! which a lease store gives out if it loses a write.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio_postgres::{Config, Row, Transaction, types::Type};
+use uuid::Uuid;
+
+use crate::{
+    error::{
+        KinesisError,
+        service::{StoreError, StoreErrorKind},
+    },
+    position::resume::{SinkClaim, SinkKey},
+    postgres::{
+        failure::Failure,
+        table::{LIMIT_WAIT, Parameter, Table, TableKind},
+    },
+    types::sink_position::SinkPosition,
+};
+
+/// The version in the column `format`.
+const FORMAT: i32 = 1;
+
+const KIND: TableKind = TableKind {
+    what: "table of positions",
+    definition: include_str!("columns.sql"),
+    connections: 8,
+    if_missing: "the table was dropped while the sink ran: restore it, or a restart writes every record again",
+    if_different: "the table has other columns or another key. If it holds the positions of a `resume_from` of your \
+                   own, migrate it as docs/exactly-once.md shows",
+    if_denied: "permission denied: the role needs SELECT, INSERT and UPDATE on the table, and to create it, CREATE on \
+                its schema",
+};
+
+/// The row of a shard, if this sink has claimed it under this epoch. [`Positions::claimed`] binds the parameters.
+const IS_CLAIMED: &str = "consumer = $1 AND stream = $2 AND shard = $3 AND epoch = $4 AND writer = $5";
+
+/// A setting that lasts as long as the transaction that has locked the row.
+const IS_LOCKED: &str = "kinesis_stream.locked";
+
+#[derive(Clone)]
+pub(super) struct Positions {
+    pub(super) table: Table,
+    writer: Arc<str>,
+}
+
+impl Positions {
+    pub(super) fn new(config: &Config, name: &str) -> Result<Self, KinesisError> {
+        let mut table = Table::new(&KIND, config, name)?;
+        table.create_if_missing = true;
+        Ok(Self { table, writer: Uuid::new_v4().simple().to_string().into() })
+    }
+
+    /// Creates the table if it is missing, and has the server check a claim without making it.
+    pub(super) async fn check(&self) -> Result<(), StoreError> {
+        let key = SinkKey { consumer: "".into(), stream: "".into(), shard: "".into() };
+        self.claim_as("EXPLAIN", &key, 0).await.map(drop)
+    }
+
+    /// Stores the epoch, unless the row holds a higher one. Returns what the row then holds.
+    pub(super) async fn claim(&self, key: &SinkKey, epoch: u64) -> Result<SinkClaim, StoreError> {
+        let Some(row) = self.claim_as("", key, epoch).await?.pop() else {
+            let problem = format!("its format is not {FORMAT}: use the version of kinesis-stream that wrote it");
+            return Err(self.unreadable(key, &problem));
+        };
+        let held: i64 = row.try_get("epoch").map_err(|error| self.table.error(Failure::Column(error)))?;
+        Ok(SinkClaim::new(held.try_into().unwrap_or_default(), self.position(key, &row)?))
+    }
+
+    async fn claim_as(&self, verb: &str, key: &SinkKey, epoch: u64) -> Result<Vec<Row>, StoreError> {
+        let claim = format!(
+            "{verb} INSERT INTO {} AS held (consumer, stream, shard, format, epoch, writer) \
+             SELECT $1, $2, $3, {FORMAT}, $4, $5 WHERE {LIMIT_WAIT} ON CONFLICT (consumer, stream, shard) DO UPDATE \
+             SET epoch = greatest(held.epoch, $4), writer = CASE WHEN held.epoch > $4 THEN held.writer ELSE $5 END \
+             WHERE held.format = {FORMAT} RETURNING epoch, position",
+            self.table.name
+        );
+        self.table.query(&claim, &self.claimed(key, epoch).parameters()).await
+    }
+
+    /// Limits the transaction on the server, and locks the row. None unless the claim still holds.
+    ///
+    /// The limits are local, so that they work through PgBouncer. That for an idle transaction frees the row if this
+    /// process is paused.
+    pub(super) async fn lock(
+        &self,
+        transaction: &Transaction<'_>,
+        (key, epoch): (&SinkKey, u64),
+        timeout: Duration,
+    ) -> Result<Option<Row>, StoreError> {
+        let millis = timeout.as_millis();
+        let lock = format!(
+            "SELECT position FROM {} WHERE {IS_CLAIMED} AND format = {FORMAT} AND concat(\
+             set_config('statement_timeout', '{millis}', true), set_config('lock_timeout', '{}', true), \
+             set_config('idle_in_transaction_session_timeout', '{millis}', true), \
+             set_config('{IS_LOCKED}', 'on', true)) IS NOT NULL FOR UPDATE",
+            self.table.name,
+            millis / 3,
+        );
+        let row = transaction.query_typed_opt(&lock, &self.claimed(key, epoch).parameters()).await;
+        row.map_err(|error| self.table.error(Failure::Statement(error)))
+    }
+
+    /// Stores the position. False if this is no longer the transaction that has locked the row.
+    pub(super) async fn advance(
+        &self,
+        transaction: &Transaction<'_>,
+        key: &SinkKey,
+        to: &SinkPosition,
+    ) -> Result<bool, tokio_postgres::Error> {
+        let is_locked = format!("current_setting('{IS_LOCKED}', true) = 'on'");
+        let advance = format!("UPDATE {} SET position = $6 WHERE {IS_CLAIMED} AND {is_locked}", self.table.name);
+        let (claimed, text) = (self.claimed(key, to.epoch()), to.to_string());
+        let parameters = [&claimed.parameters()[..], &[(&text, Type::TEXT)]].concat();
+        Ok(transaction.execute_typed(&advance, &parameters).await? == 1)
+    }
+
+    /// The position in a row.
+    pub(super) fn position(&self, key: &SinkKey, row: &Row) -> Result<Option<SinkPosition>, StoreError> {
+        let text: Option<&str> = row.try_get("position").map_err(|error| self.table.error(Failure::Column(error)))?;
+        match text.map(str::parse::<SinkPosition>).transpose() {
+            Ok(Some(other)) if *other.shard() != key.shard => {
+                Err(self.unreadable(key, "its position is of another shard"))
+            }
+            position => position.map_err(|malformed| self.unreadable(key, &malformed.to_string())),
+        }
+    }
+
+    fn unreadable(&self, SinkKey { consumer, stream, shard }: &SinkKey, problem: &str) -> StoreError {
+        let row = self.table.name.row(format!("{consumer}/{stream}/{shard}"));
+        StoreError::new(format!("{row} cannot be read: {problem}")).with_kind(StoreErrorKind::Unusable)
+    }
+
+    fn claimed<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> Claimed<'a> {
+        Claimed([&key.consumer, &key.stream, key.shard.as_str(), &self.writer], epoch.try_into().unwrap_or(i64::MAX))
+    }
+}
+
+/// The values of [`IS_CLAIMED`].
+struct Claimed<'a>([&'a str; 4], i64);
+
+impl Claimed<'_> {
+    fn parameters(&self) -> [Parameter<'_>; 5] {
+        let Self([consumer, stream, shard, writer], epoch) = self;
+        [(consumer, Type::TEXT), (stream, Type::TEXT), (shard, Type::TEXT), (epoch, Type::INT8), (writer, Type::TEXT)]
+    }
+}

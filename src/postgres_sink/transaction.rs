@@ -1,0 +1,140 @@
+//! One transaction: lock the position, write the rows that it does not cover, and advance it.
+//!
+//! **The position is advanced last.** `COMMIT` succeeds without effect after an error that the user's function has
+//! ignored, while this statement fails.
+
+use std::{error::Error, time::Duration};
+
+use tokio::time::timeout;
+use tokio_postgres::Transaction;
+
+use super::{positions::Positions, verdict};
+use crate::{
+    adapters::transactions::{Failed, Fault, Unit},
+    delivery::Delivery,
+    postgres::{failure::Failure, pool::Busy},
+    types::sink_position::SinkPosition,
+};
+
+const ENDED: &str = "its function has ended the transaction, so rows may be stored without their position; remove \
+                     COMMIT and ROLLBACK from it";
+
+/// A failure, and whether the connection is idle and sound after it.
+enum Aborted {
+    Sound(Failed),
+    Unsound(Failed),
+    /// A statement may still run.
+    Abandoned(Failed),
+}
+
+pub(super) async fn run<T, X>(
+    positions: &Positions,
+    limit: Duration,
+    unit: Unit<T>,
+    insert: impl AsyncFnOnce(&Transaction<'_>, &[Delivery<T>]) -> Result<(), X>,
+) -> Result<(), Failed>
+where
+    X: Into<Box<dyn Error + Send + Sync>>,
+{
+    let acquired = timeout(limit, positions.table.pool.acquire()).await.unwrap_or(Err(Failure::Timeout(limit)));
+    let mut connection = acquired.map_err(|failure| own(positions, failure))?;
+    let outcome = transact(positions, limit, &mut connection, &unit, insert).await;
+    match outcome {
+        Ok(()) | Err(Aborted::Sound(_)) => connection.end(true),
+        Err(Aborted::Unsound(_)) => connection.end(false),
+        Err(Aborted::Abandoned(_)) => drop(connection),
+    }
+    outcome.map_err(|(Aborted::Sound(failed) | Aborted::Unsound(failed) | Aborted::Abandoned(failed))| failed)
+}
+
+async fn transact<T, X>(
+    positions: &Positions,
+    limit: Duration,
+    connection: &mut Busy<'_>,
+    unit: &Unit<T>,
+    insert: impl AsyncFnOnce(&Transaction<'_>, &[Delivery<T>]) -> Result<(), X>,
+) -> Result<(), Aborted>
+where
+    X: Into<Box<dyn Error + Send + Sync>>,
+{
+    // A shorter limit, because a host that has stalled mostly shows here.
+    let begun = timeout(limit / 2, begin(positions, limit, connection, unit)).await;
+    let begun = begun.map_err(|_| Aborted::Abandoned(own(positions, Failure::Timeout(limit / 2))))?;
+    let (transaction, stored) = begun.map_err(Aborted::Unsound)?;
+    let rows = unit.rows(stored.as_ref()).map_err(Aborted::Unsound)?;
+    let finish = async move {
+        if rows.is_empty() {
+            return transaction
+                .rollback()
+                .await
+                .map_err(|error| Aborted::Unsound(own(positions, Failure::Statement(error))));
+        }
+        let inserted = insert(&transaction, rows).await.map_err(|error| verdict::of_rows(&*error.into()));
+        let advanced = match inserted {
+            Ok(()) => advance(positions, &transaction, unit).await,
+            failed => failed,
+        };
+        match advanced {
+            Ok(()) => transaction.commit().await.map_err(|error| judged(verdict::of_rows(&error))),
+            Err(failed) => Err(roll_back(transaction, failed).await),
+        }
+    };
+    let late =
+        format_args!("the transaction took more than {limit:?}: lower batch_size(), or raise timeout()").to_string();
+    timeout(limit, finish).await.unwrap_or_else(|_| Err(Aborted::Abandoned(Fault::Slow.because(late))))
+}
+
+/// Returns the stored position. The records of a test subscription have none: they are new each time.
+async fn begin<'a, T>(
+    positions: &Positions,
+    limit: Duration,
+    connection: &'a mut Busy<'_>,
+    unit: &Unit<T>,
+) -> Result<(Transaction<'a>, Option<SinkPosition>), Failed> {
+    let transaction = connection.client().transaction().await;
+    let transaction = transaction.map_err(|error| own(positions, Failure::Statement(error)))?;
+    if unit.shard.is_ephemeral() {
+        return Ok((transaction, unit.committed.clone()));
+    }
+    let key = unit.shard.sink_key();
+    let row = positions.lock(&transaction, (&key, unit.to.epoch()), limit).await;
+    let row = row.map_err(|error| verdict::of_positions(&error))?;
+    let row = row.ok_or_else(|| Fault::Stale.because("the sink no longer holds the claim of this instance"))?;
+    Ok((transaction, positions.position(&key, &row).map_err(|error| verdict::of_positions(&error))?))
+}
+
+async fn advance<T>(positions: &Positions, transaction: &Transaction<'_>, unit: &Unit<T>) -> Result<(), Failed> {
+    let advanced = if unit.shard.is_ephemeral() {
+        transaction.batch_execute("SELECT").await.map(|()| true)
+    } else {
+        positions.advance(transaction, &unit.shard.sink_key(), &unit.to).await
+    };
+    match advanced {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Fault::Broken.because(ENDED)),
+        Err(error) => Err(match verdict::of_rows(&error).fault {
+            Fault::Unknown => Fault::Unknown
+                .because("the function of the sink has ignored an error of the server, or has not finished a COPY"),
+            _ => own(positions, Failure::Statement(error)),
+        }),
+    }
+}
+
+/// An error that says nothing of its cause is an outage if the connection is gone: the function may have kept only
+/// its text.
+async fn roll_back(transaction: Transaction<'_>, failed: Failed) -> Aborted {
+    match transaction.rollback().await {
+        Ok(()) => judged(failed),
+        Err(_) if failed.fault == Fault::Unknown => Aborted::Unsound(Failed { fault: Fault::Outage, ..failed }),
+        Err(_) => Aborted::Unsound(failed),
+    }
+}
+
+/// The search for a bad row keeps its connection.
+fn judged(failed: Failed) -> Aborted {
+    if matches!(failed.fault, Fault::Row | Fault::Unknown) { Aborted::Sound(failed) } else { Aborted::Unsound(failed) }
+}
+
+fn own(positions: &Positions, failure: Failure) -> Failed {
+    verdict::of_positions(&positions.table.error(failure))
+}

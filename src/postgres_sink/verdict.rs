@@ -1,0 +1,87 @@
+//! What an error in a transaction means: pure.
+
+use std::{error::Error, iter};
+
+use tokio_postgres::{error::DbError, types::WrongType};
+
+use crate::{
+    adapters::transactions::{Failed, Fault},
+    error::{
+        chain::Chain,
+        service::{StoreError, StoreErrorKind},
+    },
+};
+
+/// The fault that a SQLSTATE stands for, in a statement of the user or in the commit.
+fn of_code(code: &str) -> Fault {
+    match (code, code.get(..2).unwrap_or_default()) {
+        // Cancelled, or idle in the transaction for too long.
+        ("57014" | "25P03", _) => Fault::Slow,
+        // The function went on after an error, whose code is lost.
+        ("25P02", _) => Fault::Unknown,
+        // A read-only server, a lock that is not available, a prepared statement on another connection of a pooler.
+        ("25006" | "55P03" | "55006" | "26000" | "42P05", _) | (_, "08" | "40" | "53" | "57" | "58" | "72" | "XX") => {
+            Fault::Outage
+        }
+        // Cardinality, data, constraints, a view's check option, a value beyond a limit, `RAISE EXCEPTION`.
+        (_, "21" | "22" | "23" | "44" | "54") | ("P0001", _) => Fault::Row,
+        (_, "28") => Fault::Denied,
+        (_, "0A" | "25" | "2D" | "3D" | "3F" | "42" | "55") => Fault::Setup,
+        _ => Fault::Unknown,
+    }
+}
+
+/// The fault in an error that the client has found itself. It shows the kind of such an error only in the text.
+fn of_client(error: &(dyn Error + 'static)) -> Option<Fault> {
+    let text = error.to_string();
+    if error.is::<WrongType>() || text.contains(" parameters but got ") || text.starts_with("invalid column `") {
+        return Some(Fault::Setup);
+    }
+    matches!(&*text, "connection closed" | "error communicating with the server").then_some(Fault::Outage)
+}
+
+/// Judges an error of the user's function or of the commit. Any error may wrap that of the server.
+pub(super) fn of_rows(error: &(dyn Error + 'static)) -> Failed {
+    let chain = || iter::successors(Some(error), |error| (*error).source());
+    let of_server = chain().find_map(|error| error.downcast_ref::<DbError>()).map(|error| of_code(error.code().code()));
+    let text = |error: &(dyn Error + 'static)| match error.downcast_ref::<DbError>() {
+        // Its detail quotes the row (X3).
+        Some(error) => format!("{} (SQLSTATE {})", error.message(), error.code().code()),
+        None => error.to_string(),
+    };
+    let reason: Vec<_> = chain().map(text).filter(|text| text != "db error").collect();
+    of_server.or_else(|| chain().find_map(of_client)).unwrap_or(Fault::Unknown).because(reason.join(": "))
+}
+
+/// Judges an error of a connection, or of a statement on the table of positions.
+pub(super) fn of_positions(error: &StoreError) -> Failed {
+    let fault = match error.kind() {
+        StoreErrorKind::Temporary => Fault::Outage,
+        StoreErrorKind::Credentials => Fault::Denied,
+        StoreErrorKind::Unusable | StoreErrorKind::UnreadableRow => Fault::Setup,
+    };
+    fault.because(Chain(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Z6
+    #[test]
+    fn a_code_tells_an_outage_from_a_bad_row_from_a_wrong_schema() {
+        let table = [
+            (Fault::Outage, "08006 08P01 25006 26000 40001 40P01 42P05 53100 53300 55P03 57P01 57P03 58030 XX000"),
+            (Fault::Slow, "57014 25P03"),
+            (Fault::Row, "21000 22001 22003 22021 22P02 23502 23503 23505 23514 44000 54000 P0001"),
+            (Fault::Setup, "0A000 25001 3F000 42501 42601 42703 42804 42883 42P01 55000"),
+            (Fault::Denied, "28000 28P01"),
+            (Fault::Unknown, "25P02 38000 P0002 U1234 X"),
+        ];
+        for (fault, codes) in table {
+            for code in codes.split(' ') {
+                assert_eq!(of_code(code), fault, "{code}");
+            }
+        }
+    }
+}

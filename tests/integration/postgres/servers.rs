@@ -1,0 +1,149 @@
+//! Servers that a test starts, breaks and ends: PostgreSQL and PgBouncer from Debian's packages, on loopback.
+
+use std::{
+    env, fs,
+    net::{TcpListener, TcpStream},
+    os::unix::fs::PermissionsExt,
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+};
+
+use kinesis_stream_support::unique;
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+
+use crate::wire::eventually;
+
+/// A folder that the user of the servers can write. They refuse to run as root.
+struct Home(PathBuf);
+
+impl Home {
+    fn new() -> Self {
+        let home = env::temp_dir().join(unique("postgres"));
+        fs::create_dir(&home).unwrap();
+        fs::set_permissions(&home, fs::Permissions::from_mode(0o777)).unwrap();
+        Self(home)
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let versions = fs::read_dir("/usr/lib/postgresql").expect("apt install postgresql");
+        let newest = versions.map(|version| version.unwrap().path().join("bin")).max().unwrap();
+        let mut command = Command::new(if geteuid().is_root() { "setpriv" } else { "env" });
+        if geteuid().is_root() {
+            command.args(["--reuid=postgres", "--regid=postgres", "--init-groups"]);
+        }
+        command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/bin", newest.display())).env("HOME", &self.0);
+        command.arg(program).current_dir(&self.0).stdout(Stdio::null());
+        command
+    }
+
+    fn run(&self, program: &str, arguments: &str) {
+        assert!(self.command(program).args(arguments.split(' ')).status().unwrap().success(), "{program} {arguments}");
+    }
+}
+
+impl Drop for Home {
+    fn drop(&mut self) {
+        drop(fs::remove_dir_all(&self.0));
+    }
+}
+
+fn free_port() -> u16 {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+}
+
+/// Only the role `guarded` needs a password, and the role `encrypted` needs TLS.
+pub(super) struct Server {
+    home: Home,
+    pub(super) port: u16,
+}
+
+impl Server {
+    pub(super) fn primary() -> Self {
+        let home = Home::new();
+        home.run("initdb", "--pgdata=data --username=postgres --auth=trust --encoding=UTF8 --no-locale --no-sync");
+        let access = "host all guarded 127.0.0.1/32 scram-sha-256\nhost all,replication postgres 127.0.0.1/32 trust\n\
+                      hostssl all encrypted 127.0.0.1/32 trust\n";
+        fs::write(home.0.join("data/pg_hba.conf"), access).unwrap();
+        Self::start(home)
+    }
+
+    pub(super) fn standby(&self) -> Self {
+        let (home, source) = (Home::new(), format!("--host=127.0.0.1 --port={} --username=postgres", self.port));
+        home.run("pg_basebackup", &format!("--pgdata=data {source} --write-recovery-conf --checkpoint=fast --no-sync"));
+        Self::start(home)
+    }
+
+    fn start(home: Home) -> Self {
+        let port = free_port();
+        let settings =
+            format!("listen_addresses = '127.0.0.1'\nport = {port}\nunix_socket_directories = ''\nfsync = off\n");
+        fs::write(home.0.join("data/postgresql.conf"), settings).unwrap();
+        let server = Self { home, port };
+        server.control("start");
+        server
+    }
+
+    pub(super) fn url(&self) -> String {
+        format!("postgres://postgres@127.0.0.1:{}/postgres", self.port)
+    }
+
+    /// Runs `pg_ctl`.
+    pub(super) fn control(&self, action: &str) {
+        self.home.run("pg_ctl", &format!("--pgdata=data --log=log --wait --silent {action}"));
+    }
+
+    /// Restarts it as a standby.
+    pub(super) fn demote(&self) {
+        self.control("stop");
+        self.home.run("touch", "data/standby.signal");
+        self.control("start");
+    }
+
+    /// Sends a signal to the server and its children.
+    pub(super) fn signal(&self, signal: Signal) {
+        let Ok(file) = fs::read_to_string(self.home.0.join("data/postmaster.pid")) else { return };
+        let send = |pid: &str| _ = kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), signal);
+        let parent = file.lines().next().unwrap();
+        send(parent);
+        let children = Command::new("pgrep").args(["--parent", parent]).output().unwrap().stdout;
+        String::from_utf8(children).unwrap().lines().for_each(send);
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.signal(Signal::CONT);
+        drop(self.home.command("pg_ctl").args(["--pgdata=data", "--mode=immediate", "stop"]).status());
+    }
+}
+
+/// A PgBouncer that knows the user `guarded` with the password `right`.
+pub(super) struct Bouncer {
+    process: Child,
+    pub(super) port: u16,
+    _home: Home,
+}
+
+impl Bouncer {
+    pub(super) async fn start(behind: &Server, settings: &str) -> Self {
+        let (home, port) = (Home::new(), free_port());
+        let settings = format!(
+            "[databases]\npostgres = host=127.0.0.1 port={} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
+             listen_port = {port}\nunix_socket_dir =\npool_mode = transaction\nauth_file = users\n{settings}\n",
+            behind.port
+        );
+        fs::write(home.0.join("pgbouncer.ini"), settings).unwrap();
+        fs::write(home.0.join("users"), "\"guarded\" \"right\"\n").unwrap();
+        let process = home.command("pgbouncer").arg("pgbouncer.ini").stderr(Stdio::null()).spawn().unwrap();
+        let bouncer = Self { process, port, _home: home };
+        eventually("PgBouncer listens", async || TcpStream::connect(("127.0.0.1", port)).is_ok()).await;
+        bouncer
+    }
+}
+
+impl Drop for Bouncer {
+    fn drop(&mut self) {
+        drop(self.process.kill());
+        drop(self.process.wait());
+    }
+}
