@@ -18,7 +18,7 @@ mod positions;
 mod transaction;
 mod verdict;
 
-use self::positions::Positions;
+use self::positions::PositionTable;
 use crate::{
     adapters::transactions::write_all,
     config::{
@@ -69,7 +69,8 @@ const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
 #[doc = include_str!("postgres_sink/columns.sql")]
 /// ```
 ///
-/// `format` is the version of a row. `stream` is the name or the ARN, as the subscription gives it.
+/// `format` is the version of a row. `stream` is the name or the ARN, as the subscription gives it. A stream of the
+/// same name in another region or account is refused.
 ///
 /// # Connections
 ///
@@ -78,7 +79,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
 #[derive(Clone)]
 #[must_use = "a sink does nothing until it writes"]
 pub struct PostgresSink {
-    positions: Positions,
+    positions: PositionTable,
     batch_size: usize,
     timeout: Duration,
     own: OwnSink,
@@ -105,7 +106,7 @@ impl PostgresSink {
     /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
     #[expect(clippy::needless_pass_by_value, reason = "as in `PostgresLeaseStore`")]
     pub fn from_config(config: Config, positions: &str) -> Result<Self, KinesisError> {
-        let positions = Positions::new(&config, positions)?;
+        let positions = PositionTable::new(&config, positions)?;
         Ok(Self { positions, batch_size: BATCH_SIZE, timeout: TIMEOUT, own: OwnSink::default() })
     }
 
@@ -202,7 +203,7 @@ impl PostgresSink {
     /// - [`KinesisError::Invalid`] if schema, statements or permissions are wrong before any transaction has succeeded,
     ///   if `insert` ends the transaction, or if an item's subscription was not made with [`resume`](Self::resume).
     /// - [`KinesisError::Lasting`] if they become wrong later and stay so for the
-    ///   [`patience`](KinesisStream::patience), or if the login is refused for as long.
+    ///   [`patience`](KinesisStream::patience), or if the login is refused or a single record times out for as long.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     ///
     /// # Cancel safety
@@ -218,7 +219,7 @@ impl PostgresSink {
         E: From<KinesisError> + Send,
         X: Into<Box<dyn Error + Send + Sync>>,
     {
-        let transact = move |unit| transaction::run(&self.positions, self.timeout, unit, insert.clone());
+        let transact = move |write| transaction::run(&self.positions, self.timeout, write, insert.clone());
         let limits = (self.batch_size, self.positions.table.pool.max_size());
         select! {
             unusable = self.unusable() => Err(unusable.into()),

@@ -185,6 +185,9 @@ impl<T> Batch<T> {
     pub fn not_in_sink<'a>(&'a self, stored: Option<&SinkPosition>) -> impl Iterator<Item = &'a Delivery<T>> {
         let skips_failed = self.skips_failed(stored);
         let stored = stored.filter(|_| !skips_failed);
+        if let Some((first, stored)) = self.deliveries.first().zip(stored) {
+            first.handle().sink_has(stored);
+        }
         self.iter().filter(move |delivery| stored.is_none_or(|stored| !stored.covers(&delivery.own_position())))
     }
 

@@ -3,18 +3,17 @@
 //! It is `in_order` with a handler that knows what each [`Fault`] means for a batch.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     fmt::Display,
     sync::{Arc, Mutex},
 };
 
 use futures::{FutureExt, Stream};
-use tokio::time::Instant;
 
 use super::{batch::Batch, batch_failures::BatchFailures, delivery_stream_ext::DeliveryStreamExt};
 use crate::{
     config::{
-        position_sink::{OwnSink, PositionSink},
+        position_sink::{FinalReport, OwnSink, PositionSink, ReadKey},
         redelivery::Reason,
     },
     delivery::{
@@ -22,6 +21,7 @@ use crate::{
         holder::{Assignment, ShardHandle},
     },
     error::KinesisError,
+    position::resume::SinkKey,
     types::sink_position::SinkPosition,
     util::mutex::lock,
 };
@@ -79,7 +79,7 @@ enum Remedy {
 fn remedy(fault: Fault, is_alone: bool, has_written: bool) -> Remedy {
     match fault {
         Fault::Outage => Remedy::Wait,
-        Fault::Slow if is_alone => Remedy::Wait,
+        Fault::Slow if is_alone => Remedy::Escalate,
         Fault::Row if is_alone => Remedy::Reject,
         Fault::Slow | Fault::Row | Fault::Unknown => Remedy::Halve,
         Fault::Setup if has_written => Remedy::Escalate,
@@ -90,7 +90,7 @@ fn remedy(fault: Fault, is_alone: bool, has_written: bool) -> Remedy {
 }
 
 /// The work of one transaction.
-pub(crate) struct Unit<T> {
+pub(crate) struct BatchWrite<T> {
     batch: Arc<Batch<T>>,
     pub(crate) shard: ShardHandle,
     /// The position to store with the rows.
@@ -99,7 +99,7 @@ pub(crate) struct Unit<T> {
     pub(crate) committed: Option<SinkPosition>,
 }
 
-impl<T> Unit<T> {
+impl<T> BatchWrite<T> {
     /// The rows that a sink with this position lacks. There are none after a commit whose response was lost.
     pub(crate) fn rows(&self, stored: Option<&SinkPosition>) -> Result<&[Delivery<T>], Failed> {
         if self.committed.as_ref().is_some_and(|committed| stored.is_none_or(|stored| !stored.covers(committed))) {
@@ -110,43 +110,24 @@ impl<T> Unit<T> {
     }
 }
 
-/// What is remembered of one generation of a shard.
-struct ShardWrites {
-    shard: ShardHandle,
-    committed: Option<SinkPosition>,
-    needs_person: Option<Escalation>,
-}
-
-/// Failures since the last success of a shard that only a person can end.
-struct Escalation {
-    since: Instant,
-    /// When the stream was told last, or the first failure.
-    told_at: Instant,
-    failures: u32,
-}
+/// So many rejected records in a row suggest that the schema is wrong, and not they.
+const SUSPICIOUS: u32 = 10;
 
 #[derive(Default)]
 struct Writes {
-    /// By serial number.
-    shards: HashMap<usize, ShardWrites>,
-    streams: BTreeSet<Arc<str>>,
+    /// By the serial number of the shard: one generation, and the last position that it has committed.
+    shards: HashMap<usize, (ShardHandle, Option<SinkPosition>)>,
+    /// The subscriptions of the items.
+    reads: BTreeMap<ReadKey, Option<FinalReport>>,
     has_written: bool,
+    rejected_in_a_row: u32,
     /// It is returned even if a step of the pipeline drops errors.
     ended_by: Option<KinesisError>,
 }
 
 impl Writes {
-    fn of(&mut self, shard: &ShardHandle) -> &mut ShardWrites {
-        let new = || ShardWrites { shard: shard.clone(), committed: None, needs_person: None };
-        if !self.shards.get(&shard.key().shard).is_some_and(|known| known.shard.shares_generation(shard)) {
-            self.shards.retain(|_, known| known.shard.assignment() != Assignment::Revoked);
-            self.streams.insert(Arc::clone(shard.stream()));
-        }
-        self.shards.entry(shard.key().shard).or_insert_with(new)
-    }
-
     /// The work for a batch, or the answer if it gets no transaction.
-    fn begin<T>(&mut self, batch: Arc<Batch<T>>, own: &OwnSink) -> Result<Unit<T>, BatchFailures> {
+    fn begin<T>(&mut self, batch: Arc<Batch<T>>, own: &OwnSink) -> Result<BatchWrite<T>, BatchFailures> {
         let shard = batch.iter().next().ok_or_else(BatchFailures::none)?.handle().clone();
         let is_resumed = matches!(&shard.settings().position_sink, PositionSink::Own(sink) if sink == own);
         if !is_resumed && !shard.is_ephemeral() {
@@ -157,14 +138,27 @@ impl Writes {
             return Err(BatchFailures::unavailable(error));
         }
         let to = batch.sink_positions().pop().ok_or_else(|| BatchFailures::unavailable("the batch has no position"))?;
-        let committed = self.of(&shard).committed.clone();
-        Ok(Unit { batch, shard, to, committed })
+        let committed = self.of(&shard).cloned().unwrap_or_else(|| {
+            let SinkKey { consumer, stream, .. } = shard.sink_key();
+            self.reads.entry([consumer, stream]).or_insert_with_key(|key| own.take(key));
+            self.shards.retain(|_, (known, _)| known.assignment() != Assignment::Revoked);
+            self.shards.insert(shard.key().shard, (shard.clone(), None));
+            None
+        });
+        Ok(BatchWrite { batch, shard, to, committed })
+    }
+
+    fn of(&mut self, shard: &ShardHandle) -> Option<&mut Option<SinkPosition>> {
+        let (known, committed) = self.shards.get_mut(&shard.key().shard)?;
+        known.shares_generation(shard).then_some(committed)
     }
 
     fn succeeded(&mut self, shard: &ShardHandle, to: SinkPosition) {
-        self.has_written = true;
-        let writes = self.of(shard);
-        (writes.committed, writes.needs_person) = (Some(to), None);
+        (self.has_written, self.rejected_in_a_row) = (true, 0);
+        shard.committed(&to);
+        if let Some(committed) = self.of(shard) {
+            *committed = Some(to);
+        }
     }
 
     /// The answer of the handler.
@@ -173,13 +167,9 @@ impl Writes {
         let is_alone = batch.iter().all(|part| part.handle().key() == shard.key());
         match remedy(fault, is_alone, self.has_written) {
             Remedy::Halve => return Err(reason),
-            Remedy::Reject => {
-                let mut rejected = BatchFailures::none();
-                (0..batch.len()).for_each(|part| rejected.reject(part, &reason));
-                return Ok(rejected);
-            }
+            Remedy::Reject => return Ok(self.reject(shard, batch.len(), &reason)),
             Remedy::Wait => {}
-            Remedy::Escalate => self.of(shard).escalate(&reason, Instant::now()),
+            Remedy::Escalate => shard.sink_denied(&reason),
             Remedy::Rewind => {
                 tracing::warn!(stream = %shard.stream(), shard = %shard.id(), %reason, "the shard is claimed again");
                 shard.rewind();
@@ -189,21 +179,21 @@ impl Writes {
         Ok(BatchFailures::unavailable(reason))
     }
 
+    /// Many in a row only warn. A stop would be for good if a producer has sent as many bad records.
+    fn reject(&mut self, shard: &ShardHandle, parts: usize, reason: &Reason) -> BatchFailures {
+        self.rejected_in_a_row = self.rejected_in_a_row.saturating_add(1);
+        if self.rejected_in_a_row == SUSPICIOUS {
+            let reason = reason.to_string();
+            tracing::warn!(stream = %shard.stream(), ?reason, "the sink rejects every record: check its schema");
+        }
+        let mut rejected = BatchFailures::none();
+        (0..parts).for_each(|part| rejected.reject(part, reason));
+        rejected
+    }
+
     fn end(&mut self, shard: &ShardHandle, error: KinesisError) {
         shard.fail(error.clone());
         self.ended_by.get_or_insert(error);
-    }
-}
-
-impl ShardWrites {
-    /// Counts by shard, because the others may write to tables that are in order.
-    fn escalate(&mut self, reason: &Reason, now: Instant) {
-        let failing = self.needs_person.get_or_insert(Escalation { since: now, told_at: now, failures: 0 });
-        failing.failures = failing.failures.saturating_add(1);
-        if now >= failing.told_at + self.shard.settings().patience {
-            failing.told_at = now;
-            self.shard.report_lasting(now - failing.since, failing.failures, reason);
-        }
     }
 }
 
@@ -212,7 +202,7 @@ pub(crate) async fn write_all<T, E, Fut>(
     items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
     own: &OwnSink,
     (size, n): (usize, usize),
-    mut transact: impl FnMut(Unit<T>) -> Fut + Send,
+    mut transact: impl FnMut(BatchWrite<T>) -> Fut + Send,
 ) -> Result<(), E>
 where
     T: Send + Sync,
@@ -221,9 +211,9 @@ where
 {
     let writes = &Mutex::new(Writes::default());
     let handler = move |batch: Arc<Batch<T>>| {
-        let unit = lock(writes).begin(Arc::clone(&batch), own);
-        let (shard, to, transaction) = match unit {
-            Ok(unit) => (unit.shard.clone(), unit.to.clone(), transact(unit)),
+        let write = lock(writes).begin(Arc::clone(&batch), own);
+        let (shard, to, transaction) = match write {
+            Ok(write) => (write.shard.clone(), write.to.clone(), transact(write)),
             Err(answer) => return std::future::ready(Ok(answer)).left_future(),
         };
         let answer = move |outcome| match outcome {
@@ -236,9 +226,10 @@ where
         transaction.map(answer).right_future()
     };
     let written = items.batches(size)?.of_own_sink().process(n, handler).in_order().await;
-    let Writes { streams, ended_by, .. } = std::mem::take(&mut *lock(writes));
+    let Writes { reads, ended_by, .. } = std::mem::take(&mut *lock(writes));
+    let completion = own.completion(reads.into_values().flatten().collect());
     ended_by.map_or(written, |error| Err(error.into()))?;
-    Ok(own.completion(&streams).await?)
+    Ok(completion.await?)
 }
 
 #[cfg(test)]
@@ -252,7 +243,7 @@ mod tests {
         // For many records, for one, and for many before the first success.
         let table = [
             (Fault::Outage, [Wait, Wait, Wait]),
-            (Fault::Slow, [Halve, Wait, Halve]),
+            (Fault::Slow, [Halve, Escalate, Halve]),
             (Fault::Row, [Halve, Reject, Halve]),
             (Fault::Unknown, [Halve, Halve, Halve]),
             (Fault::Denied, [Escalate, Escalate, Escalate]),

@@ -1,7 +1,7 @@
 //! [`Archive`]: connects a subscription to the logs of its shards.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::HashMap,
     fmt,
     future::ready,
     pin::{Pin, pin},
@@ -121,7 +121,7 @@ impl Archive {
                 Resequence::new(items, true).fold_by_shard(|_| OpenFiles::new(), |open, item| open.add(&files, item));
             let folds = pin!(folds.of_own_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
             self.commit_all(folds).await?;
-            self.sink.completion(&BTreeSet::new())
+            self.sink.completion(Vec::new())
         };
         error.map_or(Ok(()), Err)?;
         Ok(completion.await?)

@@ -26,28 +26,42 @@ pub(crate) enum PositionSink {
     Own(OwnSink),
 }
 
-/// The report of a subscription. None while it runs.
-type FinalReport = Box<dyn Fn() -> Option<BoxFuture<'static, Arc<CloseReport>>> + Send>;
+/// The report of a bounded read. None while it runs.
+pub(crate) type FinalReport = Box<dyn Fn() -> Option<BoxFuture<'static, Arc<CloseReport>>> + Send>;
+
+/// A consumer and a stream.
+pub(crate) type ReadKey = [Arc<str>; 2];
 
 /// How a sink of the library knows its subscriptions, even if no delivery reaches it. Clones are equal.
 #[derive(Clone, Default)]
-pub(crate) struct OwnSink(Arc<Mutex<BTreeMap<Arc<str>, Option<FinalReport>>>>);
+pub(crate) struct OwnSink {
+    /// The bounded reads that no `write` has taken.
+    reads: Arc<Mutex<BTreeMap<ReadKey, FinalReport>>>,
+}
 
 impl OwnSink {
-    /// Notes the newest subscription to a stream, with its report if it is a bounded read.
-    pub(crate) fn attach(&self, stream: &Arc<str>, report: Option<FinalReport>) {
-        lock(&self.0).insert(Arc::clone(stream), report);
+    /// Notes the newest subscription of a consumer to a stream, with its report if it is a bounded read.
+    pub(crate) fn attach(&self, key: ReadKey, report: Option<FinalReport>) {
+        match report {
+            Some(report) => drop(lock(&self.reads).insert(key, report)),
+            None => drop(self.take(&key)),
+        }
     }
 
-    /// Fails if a bounded read of one of these streams has ended with work left. Without streams, all count.
+    /// Takes a bounded read for the `write` that gets its items.
+    pub(crate) fn take(&self, key: &ReadKey) -> Option<FinalReport> {
+        lock(&self.reads).remove(key)
+    }
+
+    /// Fails if a bounded read has ended with work left: one that was `taken`, or one of which no item has come.
     #[cfg(any(feature = "object-store", feature = "postgres"))]
     pub(crate) fn completion(
         &self,
-        streams: &std::collections::BTreeSet<Arc<str>>,
+        taken: Vec<FinalReport>,
     ) -> impl Future<Output = Result<(), crate::error::KinesisError>> + use<> {
-        let attached = lock(&self.0);
-        let asked = attached.iter().filter(|(stream, _)| streams.is_empty() || streams.contains(*stream));
-        let reports: Vec<_> = asked.filter_map(|(_, report)| report.as_ref()?()).collect();
+        let mut reads = lock(&self.reads);
+        let ended = reads.extract_if(.., |_, report| report().is_some()).map(|(_, report)| report);
+        let reports: Vec<_> = taken.into_iter().chain(ended).filter_map(|report| report()).collect();
         async move {
             for report in reports {
                 let report = report.await;
@@ -62,7 +76,7 @@ impl OwnSink {
 
 impl PartialEq for OwnSink {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        Arc::ptr_eq(&self.reads, &other.reads)
     }
 }
 

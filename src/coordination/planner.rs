@@ -501,7 +501,7 @@ impl Planner {
             self.actions.extend(would_take.first().cloned().map(Action::Trial));
         }
         if !self.notes.has_unconfirmed && !self.has_asked && local.count(ShardView::is_held) == 0 {
-            self.actions.extend([Work::WriteLeases, Work::Claim].map(Action::Idle));
+            self.actions.push_back(Action::Idle(Work::WriteLeases));
             self.actions.extend(local.pause.is_none().then_some(Action::Idle(Work::ReadShards)));
         }
         if self.known.settings.stop_at.is_some() {

@@ -12,7 +12,7 @@ use crate::{
         stage::Stage,
         tracker::{Obstacle, Reach, Ticket},
     },
-    types::id::ShardId,
+    types::{id::ShardId, sink_position::SinkPosition},
     util::flush::FlushRequests,
 };
 
@@ -103,6 +103,13 @@ impl ShardHandle {
         self.state.take_failed_in_sink(self.ticket)
     }
 
+    /// Notes that the sink holds this position, which may end a move (Z1).
+    pub(crate) fn sink_has(&self, position: &SinkPosition) {
+        if position.shard() == self.id() {
+            self.state.sink_has(self.ticket.generation(), position);
+        }
+    }
+
     pub(crate) fn report(&self, notice: Notice) {
         let (shard, context) = (&self.state, &self.state.context);
         match notice {
@@ -158,24 +165,27 @@ impl ShardHandle {
     }
 }
 
-/// For a sink that keeps the positions of several streams.
-#[cfg(feature = "postgres")]
+/// For the sinks of the library.
+#[cfg(any(feature = "object-store", feature = "postgres"))]
 impl ShardHandle {
     pub(crate) fn stream(&self) -> &Arc<str> {
         &self.state.context.stream
     }
 
+    #[cfg(feature = "postgres")]
     pub(crate) fn sink_key(&self) -> crate::position::resume::SinkKey {
         self.state.sink_key()
     }
 
-    /// Yields that the writes of this shard have failed for this long, and that a person has to act.
-    pub(crate) fn report_lasting(
-        &self,
-        lasted: std::time::Duration,
-        failures: u32,
-        reason: &crate::config::redelivery::Reason,
-    ) {
-        self.state.report_lasting_sink(lasted, failures, reason);
+    /// Notes that the sink has stored this position with its records.
+    pub(crate) fn committed(&self, position: &SinkPosition) {
+        self.state.sink_accepted();
+        self.sink_has(position);
+    }
+
+    /// Notes a failed write that only a person can end. The health shows it, and the stream once it lasts (X2).
+    pub(crate) fn sink_denied(&self, reason: impl std::fmt::Display) {
+        let reason = crate::config::redelivery::Reason::because(reason);
+        self.state.sink_denied(|failures| self.state.sink_error(failures, &reason));
     }
 }

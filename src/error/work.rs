@@ -13,8 +13,6 @@ pub(crate) enum Work {
     ListShards,
     ReadShards,
     WriteDeadLetters,
-    /// Asking the sink of `resume_from`.
-    Claim,
     /// Reading a shard whose lease row is malformed.
     ReadRows,
 }
@@ -45,10 +43,15 @@ impl KinesisError {
             }
             Self::DeadLetter { source, .. } => Some((Work::WriteDeadLetters, source.kind().cure())),
             Self::DeadLetterFunction { .. } => Some((Work::WriteDeadLetters, Cure::Time)),
-            // Only an error of this type says what can end it.
-            Self::Resume { source, .. } => Some((Work::Claim, source.downcast_ref::<StoreError>()?.kind().cure())),
             _ => None,
         }
+    }
+}
+
+impl StoreError {
+    /// Whether a person may have to end it.
+    pub(crate) fn needs_person(&self) -> bool {
+        self.kind().cure() != Cure::Time
     }
 }
 
@@ -105,7 +108,6 @@ mod tests {
             dead_letter: "dead".into(),
             source: call(kind),
         };
-        let claim = |source| KinesisError::resume("s".into(), "a".into(), 1, 1, source);
         let table = [
             (store(None, StoreErrorKind::Unusable), Some((Work::ReadLeases, Cure::Person))),
             (store(None, StoreErrorKind::Temporary), Some((Work::ReadLeases, Cure::Time))),
@@ -126,11 +128,6 @@ mod tests {
             (letter(FailureKind::NotFound), Some((Work::WriteDeadLetters, Cure::Person))),
             (letter(FailureKind::Denied), Some((Work::WriteDeadLetters, Cure::Person))),
             (letter(FailureKind::Other), Some((Work::WriteDeadLetters, Cure::Time))),
-            (
-                claim(StoreError::new("no").with_kind(StoreErrorKind::Unusable).into()),
-                Some((Work::Claim, Cure::Person)),
-            ),
-            (claim("no".into()), None),
             (KinesisError::NotConnected, None),
         ];
         for (error, interrupts) in table {

@@ -57,6 +57,8 @@ pub(crate) struct Resumption {
     pub(crate) moved: Option<Move>,
     /// See [`Quiet::needs`].
     pub(crate) needs: Order,
+    /// The checkpoint of the row, if it shows progress since the start or the move of which the sink has nothing.
+    pub(crate) lacks: Option<Checkpoint>,
 }
 
 impl Marks {
@@ -76,7 +78,10 @@ impl Marks {
         let lacks_nothing =
             |quiet: &Quiet| place.as_ref() == Some(row) || quiet.needs.is_some_and(|needs| needs <= has);
         let quiet_until = self.quiet.filter(lacks_nothing).map(|quiet| quiet.until);
-        Resumption { place: quiet_until.map(|_| row.clone()).or(place), quiet_until, moved, needs }
+        let place = quiet_until.map(|_| row.clone()).or(place);
+        let has_nothing = (moved.is_some() || position.is_none()) && place.as_ref() != Some(row);
+        let lacks = (has_nothing && matches!(row, Checkpoint::After(_))).then(|| row.clone());
+        Resumption { place, quiet_until, moved, needs, lacks }
     }
 }
 
@@ -105,6 +110,7 @@ mod tests {
             let resumed = marks.resume(&Checkpoint::parse(row).unwrap(), position.parse().ok().as_ref());
             let found = (resumed.place.unwrap().to_string(), resumed.moved.is_some());
             assert_eq!(found, (place.to_owned(), holds), "{row}, {position}");
+            assert_eq!(resumed.lacks.is_some(), holds && row == "after 20", "{row}, {position}");
         }
     }
 

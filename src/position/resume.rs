@@ -61,6 +61,8 @@ impl From<SinkPosition> for SinkClaim {
 pub(crate) struct SinkKey {
     pub(crate) consumer: Arc<str>,
     pub(crate) stream: Arc<str>,
+    /// It tells streams of one name in different regions or accounts apart.
+    pub(crate) arn: Option<Arc<str>>,
     pub(crate) shard: ShardId,
 }
 

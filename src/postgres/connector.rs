@@ -3,8 +3,8 @@
 //! **The hosts are tried here, one by one.** `tokio-postgres` would wait for ever for a host that accepts the
 //! connection and then stalls, and would begin with the first host each time.
 //!
-//! **An attempt outlives its caller.** Calls on a lease store are abandoned after a few seconds. The next call continues
-//! the attempt, so a slow password function or a long list of hosts delays a connection and does not prevent it.
+//! **An attempt outlives its caller.** Calls on a lease store are abandoned after a few seconds. The next call
+//! continues the attempt, so a slow password function or a long list of hosts only delays a connection.
 
 use std::{
     error::Error as StdError,
@@ -247,8 +247,9 @@ mod tests {
     #[test]
     fn each_host_has_its_port_and_all_other_settings() {
         let settings = "user=u password=p dbname=d options=-cx=1 application_name=a sslmode=require \
-                        sslnegotiation=direct channel_binding=require connect_timeout=7 tcp_user_timeout=8 keepalives=0 \
-                        keepalives_idle=9 keepalives_interval=3 keepalives_retries=4 load_balance_hosts=random";
+                        sslnegotiation=direct channel_binding=require connect_timeout=7 tcp_user_timeout=8 \
+                        keepalives=0 keepalives_idle=9 keepalives_interval=3 keepalives_retries=4 \
+                        load_balance_hosts=random";
         let writable = "target_session_attrs=read-write";
         let table: [(&str, &[&str]); 4] = [
             ("host=a", &["host=a port=5432"]),

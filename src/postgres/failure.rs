@@ -5,7 +5,7 @@ use std::{error::Error as StdError, io, time::Duration};
 
 use tokio_postgres::{Config, Error, error::SqlState};
 
-use super::{name::TableName, table::TableKind};
+use super::name::TableName;
 use crate::error::{
     KinesisError,
     chain::Chain,
@@ -18,6 +18,19 @@ use crate::error::{
 const NO_DATABASE: &str = "there is no such database: create it, or correct the connection string";
 const READ_ONLY: &str = "the server is read-only: connect to the primary, or list all hosts in the connection string";
 const TOO_MANY: &str = "the server has too many connections: lower max_connections(), or use PgBouncer";
+
+/// What a table is for, and the remedies that depend on that.
+#[derive(Debug)]
+pub(crate) struct TableKind {
+    /// The table in the words of an error, as in `lease table`.
+    pub(crate) what: &'static str,
+    /// What follows `CREATE TABLE name`.
+    pub(crate) definition: &'static str,
+    pub(crate) connections: usize,
+    pub(crate) if_missing: &'static str,
+    pub(crate) if_different: &'static str,
+    pub(crate) if_denied: &'static str,
+}
 
 /// The kind of a failure, and its cause with the remedy.
 type Diagnosis = (StoreErrorKind, &'static str);

@@ -15,7 +15,12 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 
-use super::{connector::Login, failure::Failure, name::TableName, pool::Pool};
+use super::{
+    connector::Login,
+    failure::{Failure, TableKind},
+    name::TableName,
+    pool::Pool,
+};
 use crate::error::{KinesisError, service::StoreError};
 
 /// The limit of a statement, with the wait for its connection.
@@ -33,22 +38,9 @@ pub(crate) const LIMIT_WAIT: &str = "set_config('lock_timeout', '2s', true) IS N
 /// A value and its type. With types, a statement needs no preparation.
 pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// What a table is for, and the remedies that depend on that.
-#[derive(Debug)]
-pub(crate) struct TableKind {
-    /// The table in the words of an error, as in `lease table`.
-    pub(crate) what: &'static str,
-    /// What follows `CREATE TABLE name`.
-    pub(crate) definition: &'static str,
-    pub(crate) connections: usize,
-    pub(crate) if_missing: &'static str,
-    pub(crate) if_different: &'static str,
-    pub(crate) if_denied: &'static str,
-}
-
 /// A table and the connections to it.
 #[derive(Clone)]
-pub(crate) struct Table {
+pub(crate) struct PooledTable {
     kind: &'static TableKind,
     pub(crate) name: TableName,
     pub(crate) pool: Pool,
@@ -57,7 +49,7 @@ pub(crate) struct Table {
     existed: Arc<AtomicBool>,
 }
 
-impl Table {
+impl PooledTable {
     pub(crate) fn new(kind: &'static TableKind, config: &Config, name: &str) -> Result<Self, KinesisError> {
         let (name, login) = (TableName::parse(kind.what, name)?, Login::new(config)?);
         Ok(Self {

@@ -5,6 +5,7 @@
     format   integer NOT NULL,
     epoch    bigint  NOT NULL,
     writer   text,
+    arn      text,
     position text,
     PRIMARY KEY (consumer, stream, shard)
 )

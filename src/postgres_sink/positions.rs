@@ -15,8 +15,8 @@ use crate::{
     },
     position::resume::{SinkClaim, SinkKey},
     postgres::{
-        failure::Failure,
-        table::{LIMIT_WAIT, Parameter, Table, TableKind},
+        failure::{Failure, TableKind},
+        table::{LIMIT_WAIT, Parameter, PooledTable},
     },
     types::sink_position::SinkPosition,
 };
@@ -35,35 +35,38 @@ const KIND: TableKind = TableKind {
                 its schema",
 };
 
-/// The row of a shard, if this sink has claimed it under this epoch. [`Positions::claimed`] binds the parameters.
+/// The row of a shard, if this sink has claimed it under this epoch. [`PositionTable::claimed`] binds the parameters.
 const IS_CLAIMED: &str = "consumer = $1 AND stream = $2 AND shard = $3 AND epoch = $4 AND writer = $5";
 
 /// A setting that lasts as long as the transaction that has locked the row.
 const IS_LOCKED: &str = "kinesis_stream.locked";
 
 #[derive(Clone)]
-pub(super) struct Positions {
-    pub(super) table: Table,
+pub(super) struct PositionTable {
+    pub(super) table: PooledTable,
     writer: Arc<str>,
 }
 
-impl Positions {
+impl PositionTable {
     pub(super) fn new(config: &Config, name: &str) -> Result<Self, KinesisError> {
-        let mut table = Table::new(&KIND, config, name)?;
+        let mut table = PooledTable::new(&KIND, config, name)?;
         table.create_if_missing = true;
         Ok(Self { table, writer: Uuid::new_v4().simple().to_string().into() })
     }
 
     /// Creates the table if it is missing, and has the server check a claim without making it.
     pub(super) async fn check(&self) -> Result<(), StoreError> {
-        let key = SinkKey { consumer: "".into(), stream: "".into(), shard: "".into() };
+        let key = SinkKey { consumer: "".into(), stream: "".into(), arn: None, shard: "".into() };
         self.claim_as("EXPLAIN", &key, 0).await.map(drop)
     }
 
     /// Stores the epoch, unless the row holds a higher one. Returns what the row then holds.
     pub(super) async fn claim(&self, key: &SinkKey, epoch: u64) -> Result<SinkClaim, StoreError> {
         let Some(row) = self.claim_as("", key, epoch).await?.pop() else {
-            let problem = format!("its format is not {FORMAT}: use the version of kinesis-stream that wrote it");
+            let problem = format!(
+                "its `arn` is of a stream in another region or account, or its format is not {FORMAT}. Give that \
+                 stream its own table, or use the version of kinesis-stream that wrote the row"
+            );
             return Err(self.unreadable(key, &problem));
         };
         let held: i64 = row.try_get("epoch").map_err(|error| self.table.error(Failure::Column(error)))?;
@@ -72,13 +75,15 @@ impl Positions {
 
     async fn claim_as(&self, verb: &str, key: &SinkKey, epoch: u64) -> Result<Vec<Row>, StoreError> {
         let claim = format!(
-            "{verb} INSERT INTO {} AS held (consumer, stream, shard, format, epoch, writer) \
-             SELECT $1, $2, $3, {FORMAT}, $4, $5 WHERE {LIMIT_WAIT} ON CONFLICT (consumer, stream, shard) DO UPDATE \
-             SET epoch = greatest(held.epoch, $4), writer = CASE WHEN held.epoch > $4 THEN held.writer ELSE $5 END \
-             WHERE held.format = {FORMAT} RETURNING epoch, position",
+            "{verb} INSERT INTO {} AS held (consumer, stream, shard, format, epoch, writer, arn) \
+             SELECT $1, $2, $3, {FORMAT}, $4, $5, $6 WHERE {LIMIT_WAIT} \
+             ON CONFLICT (consumer, stream, shard) DO UPDATE SET arn = $6, \
+             epoch = greatest(held.epoch, $4), writer = CASE WHEN held.epoch > $4 THEN held.writer ELSE $5 END \
+             WHERE held.format = {FORMAT} AND (held.arn IS NULL OR held.arn = $6) RETURNING epoch, position",
             self.table.name
         );
-        self.table.query(&claim, &self.claimed(key, epoch).parameters()).await
+        let (claimed, arn) = (self.claimed(key, epoch), key.arn.as_deref());
+        self.table.query(&claim, &[&claimed.parameters()[..], &[(&arn, Type::TEXT)]].concat()).await
     }
 
     /// Limits the transaction on the server, and locks the row. None unless the claim still holds.
@@ -118,6 +123,12 @@ impl Positions {
         Ok(transaction.execute_typed(&advance, &parameters).await? == 1)
     }
 
+    /// Whether the transaction that has locked the row has ended. One that has failed has not.
+    pub(super) async fn is_unlocked(transaction: &Transaction<'_>) -> bool {
+        let is_open = format!("SELECT WHERE current_setting('{IS_LOCKED}', true) = 'on'");
+        transaction.query_typed(&is_open, &[]).await.is_ok_and(|rows| rows.is_empty())
+    }
+
     /// The position in a row.
     pub(super) fn position(&self, key: &SinkKey, row: &Row) -> Result<Option<SinkPosition>, StoreError> {
         let text: Option<&str> = row.try_get("position").map_err(|error| self.table.error(Failure::Column(error)))?;
@@ -129,7 +140,7 @@ impl Positions {
         }
     }
 
-    fn unreadable(&self, SinkKey { consumer, stream, shard }: &SinkKey, problem: &str) -> StoreError {
+    fn unreadable(&self, SinkKey { consumer, stream, shard, .. }: &SinkKey, problem: &str) -> StoreError {
         let row = self.table.name.row(format!("{consumer}/{stream}/{shard}"));
         StoreError::new(format!("{row} cannot be read: {problem}")).with_kind(StoreErrorKind::Unusable)
     }

@@ -8,10 +8,11 @@ use std::{error::Error, time::Duration};
 use tokio::time::timeout;
 use tokio_postgres::Transaction;
 
-use super::{positions::Positions, verdict};
+use super::{positions::PositionTable, verdict};
 use crate::{
-    adapters::transactions::{Failed, Fault, Unit},
+    adapters::transactions::{BatchWrite, Failed, Fault},
     delivery::Delivery,
+    error::chain::Chain,
     postgres::{failure::Failure, pool::Busy},
     types::sink_position::SinkPosition,
 };
@@ -28,9 +29,9 @@ enum Aborted {
 }
 
 pub(super) async fn run<T, X>(
-    positions: &Positions,
+    positions: &PositionTable,
     limit: Duration,
-    unit: Unit<T>,
+    write: BatchWrite<T>,
     insert: impl AsyncFnOnce(&Transaction<'_>, &[Delivery<T>]) -> Result<(), X>,
 ) -> Result<(), Failed>
 where
@@ -38,7 +39,7 @@ where
 {
     let acquired = timeout(limit, positions.table.pool.acquire()).await.unwrap_or(Err(Failure::Timeout(limit)));
     let mut connection = acquired.map_err(|failure| own(positions, failure))?;
-    let outcome = transact(positions, limit, &mut connection, &unit, insert).await;
+    let outcome = transact(positions, limit, &mut connection, &write, insert).await;
     match outcome {
         Ok(()) | Err(Aborted::Sound(_)) => connection.end(true),
         Err(Aborted::Unsound(_)) => connection.end(false),
@@ -48,20 +49,20 @@ where
 }
 
 async fn transact<T, X>(
-    positions: &Positions,
+    positions: &PositionTable,
     limit: Duration,
     connection: &mut Busy<'_>,
-    unit: &Unit<T>,
+    write: &BatchWrite<T>,
     insert: impl AsyncFnOnce(&Transaction<'_>, &[Delivery<T>]) -> Result<(), X>,
 ) -> Result<(), Aborted>
 where
     X: Into<Box<dyn Error + Send + Sync>>,
 {
     // A shorter limit, because a host that has stalled mostly shows here.
-    let begun = timeout(limit / 2, begin(positions, limit, connection, unit)).await;
+    let begun = timeout(limit / 2, begin(positions, limit, connection, write)).await;
     let begun = begun.map_err(|_| Aborted::Abandoned(own(positions, Failure::Timeout(limit / 2))))?;
     let (transaction, stored) = begun.map_err(Aborted::Unsound)?;
-    let rows = unit.rows(stored.as_ref()).map_err(Aborted::Unsound)?;
+    let rows = write.rows(stored.as_ref()).map_err(Aborted::Unsound)?;
     let finish = async move {
         if rows.is_empty() {
             return transaction
@@ -71,43 +72,49 @@ where
         }
         let inserted = insert(&transaction, rows).await.map_err(|error| verdict::of_rows(&*error.into()));
         let advanced = match inserted {
-            Ok(()) => advance(positions, &transaction, unit).await,
+            Ok(()) => advance(positions, &transaction, write).await,
+            Err(_) if !write.shard.is_ephemeral() && PositionTable::is_unlocked(&transaction).await => {
+                Err(Fault::Broken.because(ENDED))
+            }
             failed => failed,
         };
         match advanced {
-            Ok(()) => transaction.commit().await.map_err(|error| judged(verdict::of_rows(&error))),
+            Ok(()) => transaction.commit().await.map_err(|error| judged(verdict::of_commit(&error))),
             Err(failed) => Err(roll_back(transaction, failed).await),
         }
     };
-    let late =
-        format_args!("the transaction took more than {limit:?}: lower batch_size(), or raise timeout()").to_string();
+    let late = format!("the transaction took more than {limit:?}: raise timeout(), or make it faster");
     timeout(limit, finish).await.unwrap_or_else(|_| Err(Aborted::Abandoned(Fault::Slow.because(late))))
 }
 
 /// Returns the stored position. The records of a test subscription have none: they are new each time.
 async fn begin<'a, T>(
-    positions: &Positions,
+    positions: &PositionTable,
     limit: Duration,
     connection: &'a mut Busy<'_>,
-    unit: &Unit<T>,
+    write: &BatchWrite<T>,
 ) -> Result<(Transaction<'a>, Option<SinkPosition>), Failed> {
     let transaction = connection.client().transaction().await;
     let transaction = transaction.map_err(|error| own(positions, Failure::Statement(error)))?;
-    if unit.shard.is_ephemeral() {
-        return Ok((transaction, unit.committed.clone()));
+    if write.shard.is_ephemeral() {
+        return Ok((transaction, write.committed.clone()));
     }
-    let key = unit.shard.sink_key();
-    let row = positions.lock(&transaction, (&key, unit.to.epoch()), limit).await;
+    let key = write.shard.sink_key();
+    let row = positions.lock(&transaction, (&key, write.to.epoch()), limit).await;
     let row = row.map_err(|error| verdict::of_positions(&error))?;
     let row = row.ok_or_else(|| Fault::Stale.because("the sink no longer holds the claim of this instance"))?;
     Ok((transaction, positions.position(&key, &row).map_err(|error| verdict::of_positions(&error))?))
 }
 
-async fn advance<T>(positions: &Positions, transaction: &Transaction<'_>, unit: &Unit<T>) -> Result<(), Failed> {
-    let advanced = if unit.shard.is_ephemeral() {
+async fn advance<T>(
+    positions: &PositionTable,
+    transaction: &Transaction<'_>,
+    write: &BatchWrite<T>,
+) -> Result<(), Failed> {
+    let advanced = if write.shard.is_ephemeral() {
         transaction.batch_execute("SELECT").await.map(|()| true)
     } else {
-        positions.advance(transaction, &unit.shard.sink_key(), &unit.to).await
+        positions.advance(transaction, &write.shard.sink_key(), &write.to).await
     };
     match advanced {
         Ok(true) => Ok(()),
@@ -115,17 +122,23 @@ async fn advance<T>(positions: &Positions, transaction: &Transaction<'_>, unit: 
         Err(error) => Err(match verdict::of_rows(&error).fault {
             Fault::Unknown => Fault::Unknown
                 .because("the function of the sink has ignored an error of the server, or has not finished a COPY"),
+            Fault::Setup => Fault::Setup.because(format_args!(
+                "the position cannot be stored, as if its function had changed the role or search_path; restore \
+                 them, or name the schema of the table of positions: {}",
+                Chain(&error)
+            )),
             _ => own(positions, Failure::Statement(error)),
         }),
     }
 }
 
-/// An error that says nothing of its cause is an outage if the connection is gone: the function may have kept only
-/// its text.
+/// Any error is an outage if the connection is gone: the function may have kept only its text.
 async fn roll_back(transaction: Transaction<'_>, failed: Failed) -> Aborted {
     match transaction.rollback().await {
         Ok(()) => judged(failed),
-        Err(_) if failed.fault == Fault::Unknown => Aborted::Unsound(Failed { fault: Fault::Outage, ..failed }),
+        Err(_) if matches!(failed.fault, Fault::Unknown | Fault::Setup) => {
+            Aborted::Unsound(Failed { fault: Fault::Outage, ..failed })
+        }
         Err(_) => Aborted::Unsound(failed),
     }
 }
@@ -135,6 +148,6 @@ fn judged(failed: Failed) -> Aborted {
     if matches!(failed.fault, Fault::Row | Fault::Unknown) { Aborted::Sound(failed) } else { Aborted::Unsound(failed) }
 }
 
-fn own(positions: &Positions, failure: Failure) -> Failed {
+fn own(positions: &PositionTable, failure: Failure) -> Failed {
     verdict::of_positions(&positions.table.error(failure))
 }

@@ -2,7 +2,10 @@
 
 use std::{error::Error, iter};
 
-use tokio_postgres::{error::DbError, types::WrongType};
+use tokio_postgres::{
+    error::{DbError, Severity},
+    types::WrongType,
+};
 
 use crate::{
     adapters::transactions::{Failed, Fault},
@@ -17,8 +20,11 @@ fn of_code(code: &str) -> Fault {
     match (code, code.get(..2).unwrap_or_default()) {
         // Cancelled, or idle in the transaction for too long.
         ("57014" | "25P03", _) => Fault::Slow,
-        // The function went on after an error, whose code is lost.
-        ("25P02", _) => Fault::Unknown,
+        // The function went on after an error, whose code is lost. Extensions have one code for any error.
+        ("25P02" | "XX000", _) => Fault::Unknown,
+        // Parameters or a binary `COPY` that do not fit, and a sequence at its end. A pooler also reports an outage as
+        // 08P01, but then the rollback fails.
+        ("08P01" | "22P03" | "2200H", _) => Fault::Setup,
         // A read-only server, a lock that is not available, a prepared statement on another connection of a pooler.
         ("25006" | "55P03" | "55006" | "26000" | "42P05", _) | (_, "08" | "40" | "53" | "57" | "58" | "72" | "XX") => {
             Fault::Outage
@@ -53,6 +59,14 @@ pub(super) fn of_rows(error: &(dyn Error + 'static)) -> Failed {
     of_server.or_else(|| chain().find_map(of_client)).unwrap_or(Fault::Unknown).because(reason.join(": "))
 }
 
+/// Judges the error of a commit. Unless the server has refused it, it may have taken effect.
+pub(super) fn of_commit(error: &tokio_postgres::Error) -> Failed {
+    let is_refusal =
+        |error: &DbError| error.parsed_severity() == Some(Severity::Error) && error.code().code() != "08P01";
+    let failed = of_rows(error);
+    if error.as_db_error().is_some_and(is_refusal) { failed } else { Failed { fault: Fault::Outage, ..failed } }
+}
+
 /// Judges an error of a connection, or of a statement on the table of positions.
 pub(super) fn of_positions(error: &StoreError) -> Failed {
     let fault = match error.kind() {
@@ -71,12 +85,12 @@ mod tests {
     #[test]
     fn a_code_tells_an_outage_from_a_bad_row_from_a_wrong_schema() {
         let table = [
-            (Fault::Outage, "08006 08P01 25006 26000 40001 40P01 42P05 53100 53300 55P03 57P01 57P03 58030 XX000"),
+            (Fault::Outage, "08006 25006 26000 40001 40P01 42P05 53100 53300 55P03 57P01 57P03 58030 XX001"),
             (Fault::Slow, "57014 25P03"),
             (Fault::Row, "21000 22001 22003 22021 22P02 23502 23503 23505 23514 44000 54000 P0001"),
-            (Fault::Setup, "0A000 25001 3F000 42501 42601 42703 42804 42883 42P01 55000"),
+            (Fault::Setup, "08P01 0A000 22P03 2200H 25001 3F000 42501 42601 42703 42804 42883 42P01 55000"),
             (Fault::Denied, "28000 28P01"),
-            (Fault::Unknown, "25P02 38000 P0002 U1234 X"),
+            (Fault::Unknown, "25P02 38000 P0002 U1234 X XX000"),
         ];
         for (fault, codes) in table {
             for code in codes.split(' ') {

@@ -83,6 +83,8 @@ pub(crate) struct SubscriptionContext {
     lease_read_limit: LeaseReadLimit,
     failures: Mutex<Failures>,
     pub(crate) warnings: Warnings,
+    /// That of the stream, once it is described.
+    pub(crate) arn: OnceLock<Arc<str>>,
     pub(crate) meter: Meter,
     pub(crate) verdicts: VerdictLog,
     given_advice: GivenAdvice,
@@ -133,7 +135,7 @@ impl SubscriptionContext {
                 let lifecycle = lifecycle.clone();
                 (!lifecycle.is_running()).then(|| async move { lifecycle.over().await }.boxed())
             };
-            sink.attach(&stream, settings.must_reach_stop.then(|| Box::new(report) as _));
+            sink.attach([&consumer, &stream].map(Arc::clone), settings.must_reach_stop.then(|| Box::new(report) as _));
         }
         Arc::new(Self {
             meter: Meter::new(&stream, &consumer),
@@ -164,6 +166,7 @@ impl SubscriptionContext {
             service_clock: ServiceClock::new(),
             push_consumer: PushConsumer::default(),
             warnings: Warnings::default(),
+            arn: OnceLock::new(),
             verdicts: VerdictLog::default(),
             given_advice: GivenAdvice::default(),
         })

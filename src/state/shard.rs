@@ -14,6 +14,7 @@
 //! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
 //! - `set_side`: the steps of sets; `set_retries`: what is remembered of those that failed,
+//! - `sink_side`: the claims of a sink; `denial`: its failures that need a person,
 //! - `write_rate`: whether commits cost many writes,
 //! - `throughput`: the weight that renewals store,
 //! - `overdue`: a warning about a record that its consumer does not settle,
@@ -29,6 +30,7 @@
 mod checkpointer;
 mod consumer_side;
 mod counts;
+mod denial;
 mod exit;
 mod inner;
 mod lease_term;
@@ -40,6 +42,7 @@ mod reading_state;
 mod set_retries;
 mod set_side;
 mod shards;
+mod sink_side;
 mod store_op;
 mod store_side;
 mod throughput;

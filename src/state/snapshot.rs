@@ -22,6 +22,7 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
         watermarks.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1))).unwrap_or_default();
     let failing_sets = || known.iter().filter_map(|shard| shard.failing_sets()).max_by_key(|failure| failure.lasted);
     let sink_failure = context.sink.failure(shards.iter().any(|shard| shard.in_flight > 0));
+    let denial = known.iter().filter_map(|shard| shard.denial()).max_by_key(|failure| failure.lasted);
     SubscriptionStats {
         stream: Arc::clone(&context.stream),
         consumer: Arc::clone(&context.consumer),
@@ -37,7 +38,7 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
             lost: gauges.lost.load(Ordering::Relaxed),
             given_up: gauges.given_up.load(Ordering::Relaxed),
         },
-        failing: context.failing(),
+        failing: context.failing().into_iter().chain(denial).collect(),
         errors: context.errors(),
         last_loss: context.last_loss(),
         delivered_until,

@@ -48,8 +48,8 @@ impl Failures {
             self.last_loss = Some((error.clone(), now));
         }
         let error = match error.interrupts() {
-            // Single reads and claims fail while others succeed, so only a cause that concerns all of them counts.
-            None | Some((Work::ReadShards | Work::Claim, Cure::Time)) => error,
+            // Single reads fail while others succeed, so only a cause that concerns all of them counts.
+            None | Some((Work::ReadShards, Cure::Time)) => error,
             Some((work, cure)) => self.interrupted(work, cure, error, now),
         };
         self.count(&error);
@@ -124,7 +124,6 @@ impl KinesisError {
         let (Self::Store { stream, .. }
         | Self::List { stream, .. }
         | Self::Read { stream, .. }
-        | Self::Resume { stream, .. }
         | Self::DeadLetter { stream, .. }) = &self
         else {
             return self;

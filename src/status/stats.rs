@@ -52,7 +52,8 @@ pub struct SubscriptionStats {
     /// How often leases changed hands.
     pub leases: LeaseCounts,
     /// Work that fails, and for how long: reading or writing leases, listing shards, writing dead letters. Reading
-    /// shards is in it if only a person can end the failure, for example a missing permission. Empty while all is well.
+    /// shards and writing to a sink of the library are in it if only a person can end the failure, such as a missing
+    /// permission. Empty while all is well.
     pub failing: Vec<OngoingFailure>,
     /// The earliest [`ShardStats::delivered_until`] of this instance's shards. None while that of one is not known,
     /// while a shard has no owner, and between the end of a shard and the start of its children. Records may still be in

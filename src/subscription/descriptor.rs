@@ -183,8 +183,8 @@ impl KinesisStream {
     ///   records of a shard one after another.
     /// - **Records that the handler rejects** are passed by the position of their batch. If none may be lost, write
     ///   them to the sink, too.
-    /// - **A [seek](crate::Seeker) or a reset outranks the position** until the sink has a newer one, also over restarts
-    ///   and hand-overs.
+    /// - **A [seek](crate::Seeker) or a reset outranks the position** until the sink has a newer one, also over
+    ///   restarts and hand-overs.
     ///
     /// `claim` may be called again with the same epoch, and its future may be dropped. If it fails, or does not answer
     /// within 30 s, the stream yields [`KinesisError::Resume`], and the library asks again after a pause that doubles

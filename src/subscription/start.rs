@@ -108,6 +108,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
     let described = described.map_err(|failure| KinesisError::refused(&context.stream, failure))?;
     context.distribution.note(&context.stream, &described);
     let Described { arn, created, now, max_record_kib, .. } = described;
+    context.arn.get_or_init(|| Arc::clone(&arn));
     let present = Present::new(now.map(|now| now.0), clock::unix_millis());
     context.service_clock.note(present.at_least, Instant::now());
     if let Some(dead_letter) = &context.settings.retries.dead_letter

@@ -1,5 +1,5 @@
-//! `PostgresLeaseStore` and `PostgresSink`. The tests in this file need no server. `.ci/run postgres` runs the others on
-//! a server of their own, one at a time, and those of `anywhere` once more through PgBouncer.
+//! `PostgresLeaseStore` and `PostgresSink`. The tests in this file need no server. `.ci/run postgres` runs the others
+//! on a server of their own, one at a time, and those of `anywhere` once more through PgBouncer.
 
 use std::{env, net::TcpListener};
 

@@ -10,8 +10,8 @@ use crate::{
     lease::{Lease, LeaseKey, Leases, QuietMark, Renewal, Seen, Take, Write, next_count::next_count},
     position::Checkpoint,
     postgres::{
-        failure::Failure,
-        table::{LIMIT_WAIT, Parameter, Table, TableKind},
+        failure::{Failure, TableKind},
+        table::{LIMIT_WAIT, Parameter, PooledTable},
     },
     types::id::ShardId,
 };
@@ -41,11 +41,11 @@ pub(super) enum RowChange<'a> {
 }
 
 #[derive(Clone)]
-pub(super) struct SqlTable(pub(super) Table);
+pub(super) struct SqlTable(pub(super) PooledTable);
 
 impl SqlTable {
     pub(super) fn new(config: &Config, name: &str) -> Result<Self, KinesisError> {
-        Table::new(&KIND, config, name).map(Self)
+        PooledTable::new(&KIND, config, name).map(Self)
     }
 
     /// The rows of each of these streams, in their order.

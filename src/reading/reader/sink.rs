@@ -13,8 +13,8 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::Reader;
 use crate::{
     budget::Forecast,
-    error::{KinesisError, work::Work},
-    position::marks::Quiet,
+    error::{KinesisError, service::StoreError},
+    position::marks::{Quiet, Resumption},
     state::shard::{Exit, ShardCounts},
     util::backoff::doubled,
 };
@@ -90,13 +90,17 @@ impl Reader {
                 let failures = question.failures.saturating_add(1);
                 self.question = Some(SinkQuestion { failures, ..question });
                 let (stream, shard) = (Arc::clone(&self.context.stream), self.shard.id.clone());
+                // Only an error of this type says what can end it.
+                let needs_person = source.downcast_ref().is_some_and(StoreError::needs_person);
                 let error = KinesisError::resume(stream, shard, epoch, failures, source);
                 self.context.log_error("the sink did not say where to resume", &error);
-                self.shard.report(error);
+                self.shard.report(error.clone());
+                if needs_person {
+                    self.shard.sink_denied(|_| error);
+                }
                 return Asked::Failed;
             }
         };
-        self.context.succeeded(Work::Claim);
         if let Some(held) = claim.overtakes(epoch) {
             tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
             self.shard.overtaken_in_sink(self.opening.generation, held);
@@ -110,11 +114,25 @@ impl Reader {
         tracing::info!(position = position.as_ref().map(tracing::field::display), "the sink has answered");
         if let SinkDecides::Beginning(quiet) = question.decides
             && let Some(resumed) = self.shard.resume(self.opening.generation, position.as_ref(), quiet)
-            && let Some(place) = resumed.place
         {
-            (self.resume, self.forecast) = (place.origin(), Forecast::Unknown);
-            self.quiet_until(resumed.quiet_until);
+            self.resume_at(resumed);
         }
         Asked::Answered
+    }
+
+    fn resume_at(&mut self, Resumption { place, quiet_until, lacks, .. }: Resumption) {
+        match (&place, lacks) {
+            (None, Some(checkpoint)) if checkpoint.origin() != self.resume => tracing::warn!(
+                %checkpoint, "the sink has no position, although the consumer has a checkpoint: the shard begins anew"
+            ),
+            (Some(place), Some(checkpoint)) => tracing::warn!(
+                %checkpoint, %place, "the sink is older than a move, after which records were settled: it resumes there"
+            ),
+            _ => {}
+        }
+        if let Some(place) = place {
+            (self.resume, self.forecast) = (place.origin(), Forecast::Unknown);
+            self.quiet_until(quiet_until);
+        }
     }
 }

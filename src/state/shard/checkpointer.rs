@@ -82,6 +82,11 @@ impl Checkpointer {
         self.moved.as_ref()
     }
 
+    /// Notes that the sink has this position. A move before it must not outrank a sink that is restored later.
+    pub(super) fn sink_has(&mut self, position: Order) {
+        self.moved.take_if(|moved| moved.from <= position);
+    }
+
     /// Notes that the sink knows this epoch. If the lease is valid all the same, its row is younger than every position
     /// of the sink, and so is a move in it (Z2).
     pub(super) fn outrank(&mut self, epoch: u64) {

@@ -266,6 +266,11 @@ impl ShardInner {
         }
     }
 
+    /// Whether this instance holds the shard, or is likely to take it again.
+    pub(super) fn is_ours(&self) -> bool {
+        self.term.is_some() || self.elsewhere.is_none() && !self.succession.is_succeeded
+    }
+
     /// The lease term, if this generation is the current one.
     pub(super) fn current(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
         if generation == self.tracker.generation() { self.term.as_mut() } else { None }

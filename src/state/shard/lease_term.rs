@@ -175,6 +175,7 @@ impl LeaseTerm {
     /// Asks for this place to be stored instead of a position that is lost, and of each record read before.
     pub(crate) fn restart_at(&mut self, place: Checkpoint, tracker: &Tracker, settings: &Settings) {
         if settings.sink_decides() {
+            self.had_move = true;
             self.checkpointer.owe_move(self.move_to(place.clone(), tracker.generation()));
         }
         self.checkpointer.begin_at(place, self.read(tracker));
@@ -188,6 +189,11 @@ impl LeaseTerm {
     /// See [`Checkpointer::resume`].
     pub(crate) fn resume(&mut self, position: Option<&SinkPosition>, known: Marks) -> Option<Resumption> {
         self.checkpointer.resume(position, known).inspect(|resumed| self.sink_needs = resumed.needs)
+    }
+
+    /// See [`Checkpointer::sink_has`].
+    pub(crate) fn sink_has(&mut self, position: Order) {
+        self.checkpointer.sink_has(position);
     }
 
     /// See [`Checkpointer::outrank`].

@@ -6,6 +6,7 @@
 
 use tokio::time::{Duration, Instant};
 
+use crate::config::position_sink::PositionSink;
 use crate::state::{
     assignment::Assignment,
     events::{Nacked, Redelivery},
@@ -122,9 +123,9 @@ impl Shard {
     }
 
     /// Says that records were given up, and that nobody has them: with `resume_from`, the next holder begins behind the
-    /// position of the sink.
+    /// position of the sink. The sinks of the library pass no record before its dead letter is written.
     pub(crate) fn log_lost(&self, records: usize) {
-        if self.context.settings.sink_decides() {
+        if self.context.settings.position_sink == PositionSink::User {
             tracing::error!(
                 stream = %self.context.stream, shard = %self.id, records,
                 "records that were given up may be lost: the shard left before their dead letters were written, and the \

@@ -7,11 +7,7 @@ use tokio::{pin, select, time::Instant};
 use crate::{
     error::{KinesisError, service::StoreError},
     kinesis::ListedShard,
-    position::{
-        Checkpoint,
-        marks::{Marks, Quiet, Resumption},
-        resume::SinkKey,
-    },
+    position::Checkpoint,
     state::{
         page::Page,
         shard::{
@@ -19,7 +15,6 @@ use crate::{
             inner::{GenerationOver, Shard},
         },
     },
-    types::sink_position::SinkPosition,
 };
 
 impl Shard {
@@ -90,35 +85,6 @@ impl Shard {
     /// Notes whether the service says that the shard does not exist.
     pub(crate) fn set_not_found(&self, is_not_found: bool) {
         self.write(|inner| inner.service.is_not_found = is_not_found);
-    }
-
-    pub(crate) fn sink_key(&self) -> SinkKey {
-        let (consumer, stream) = (Arc::clone(&self.context.consumer), Arc::clone(&self.context.stream));
-        SinkKey { consumer, stream, shard: self.id.clone() }
-    }
-
-    /// Notes an epoch that the sink holds. The next take of the shard raises the epoch above it.
-    pub(crate) fn claimed_in_sink(&self, epoch: u64) {
-        self.write(|inner| inner.sink_epoch = inner.sink_epoch.max(epoch));
-    }
-
-    /// The same for an epoch that is not below that of this generation.
-    pub(crate) fn overtaken_in_sink(&self, generation: u64, epoch: u64) {
-        self.claimed_in_sink(epoch);
-        self.write(|inner| inner.current(generation).map(|term| term.outrank(epoch)));
-    }
-
-    /// Where the shard resumes if the sink has this position, and the row had this quiet stretch (Z1).
-    pub(crate) fn resume(
-        &self,
-        generation: u64,
-        position: Option<&SinkPosition>,
-        quiet: Option<Quiet>,
-    ) -> Option<Resumption> {
-        self.write_and_wake(|inner| {
-            let known = Marks { quiet, moved: inner.seek.clone() };
-            inner.current(generation)?.resume(position, known)
-        })
     }
 
     /// Notes that the position of the reader is lost, and that it continues at the oldest record. The row is to hold

@@ -9,6 +9,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{redelivery::Reason, settings::Settings},
+    state::shard::denial::Denial,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
     util::backoff::doubled,
 };
@@ -22,6 +23,8 @@ pub(super) struct SetRetries {
     streak: Option<FailedSets>,
     /// Records that are dead letters already, and that a retry reads again.
     letters: HashSet<ExtendedSequenceNumber>,
+    /// Whatever ends the streak ends this, too.
+    pub(super) denial: Option<Denial>,
 }
 
 /// A set that was nacked.

@@ -1,12 +1,9 @@
 //! The steps of sets: joining one, settling it, and reading its shard again (A10).
 
-use std::sync::Arc;
-
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::{
     config::redelivery::Reason,
-    error::KinesisError,
     state::{
         shard::{
             exit::Exit,
@@ -74,16 +71,9 @@ impl Shard {
         self.leave(Exit::Release { generation });
         context.events.finish(false);
         if let Some((failures, lasted, reason)) = lasting {
-            self.report_lasting_sink(lasted, failures, reason);
+            self.report_lasting(lasted, self.sink_error(failures, reason));
         }
         true
-    }
-
-    /// Yields that the sink has failed the records of this shard for this long.
-    pub(crate) fn report_lasting_sink(&self, lasted: Duration, failures: u32, reason: &Reason) {
-        let (stream, shard, reason) = (Arc::clone(&self.context.stream), self.id.clone(), reason.to_string().into());
-        let source = Arc::new(KinesisError::Sink { stream: Arc::clone(&stream), shard, failures, reason });
-        self.report(KinesisError::Lasting { stream, lasted, source });
     }
 
     /// Whether it was rewound. Once its lease is released, only the first call says so.
@@ -102,11 +92,10 @@ impl Shard {
     /// Set while its sets are nacked again and again.
     pub(crate) fn failing_sets(&self) -> Option<SinkFailure> {
         self.write(|inner| {
-            let is_ours = inner.term.is_some() || inner.elsewhere.is_none() && !inner.succession.is_succeeded;
             let term = inner.term.as_ref().filter(|_| inner.tracker.delivered() > 0);
             let oldest = inner.tracker.oldest().map(|(number, _)| number);
             let streak = inner.set_retries.repeated(term.map(|term| (term.held.epoch, oldest)));
-            streak.filter(|_| is_ours).map(|streak| SinkFailure {
+            streak.filter(|_| inner.is_ours()).map(|streak| SinkFailure {
                 reason: format!("shard {}: {}", self.id, streak.last.reason),
                 lasted: streak.since.elapsed(),
                 is_paused: false,

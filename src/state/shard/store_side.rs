@@ -140,6 +140,7 @@ impl Shard {
             inner.service.is_closed = listed.closed;
             inner.service.hash_keys = listed.hash_keys;
             inner.elsewhere = holder.filter(|(owner, _)| *owner != self.context.owner);
+            inner.set_retries.denial.take_if(|_| inner.elsewhere.is_some());
         });
     }
 

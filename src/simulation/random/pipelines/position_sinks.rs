@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError,
-    adapters::transactions::{Fault, Unit, write_all},
+    adapters::transactions::{BatchWrite, Fault, write_all},
     config::position_sink::OwnSink,
     simulation::model::harness::millis,
 };
@@ -76,12 +76,13 @@ pub(super) async fn transactions(
         world.oracle().note(&format!("a transaction fails: {fault:?}"));
         fault.because(failure)
     };
-    let transact = |unit: Unit<Payload>| {
+    let transact = |write: BatchWrite<Payload>| {
         async move {
-            let stream = STREAMS.iter().position(|name| **name == **unit.shard.stream()).unwrap();
-            let transaction = world.table.begin((stream, unit.to.shard().clone()), unit.to.epoch()).map_err(failed)?;
-            let rows = items(unit.rows(transaction.stored.as_ref())?);
-            if rows.is_empty() { Ok(()) } else { transaction.commit(world, rows, Some(unit.to)).await.map_err(failed) }
+            let stream = STREAMS.iter().position(|name| **name == **write.shard.stream()).unwrap();
+            let transaction =
+                world.table.begin((stream, write.to.shard().clone()), write.to.epoch()).map_err(failed)?;
+            let rows = items(write.rows(transaction.stored.as_ref())?);
+            if rows.is_empty() { Ok(()) } else { transaction.commit(world, rows, Some(write.to)).await.map_err(failed) }
         }
         .boxed()
     };

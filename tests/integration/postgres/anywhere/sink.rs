@@ -23,7 +23,8 @@ async fn a_bad_row_is_one_dead_letter_with_the_message_of_the_server() {
     let check = "ALTER TABLE {table} ADD CONSTRAINT not_seven CHECK (n <> 7)";
     let deferred = "CREATE TABLE {table}_known AS SELECT generate_series(0, 499)::bigint AS n EXCEPT SELECT 7;
                     ALTER TABLE {table}_known ADD PRIMARY KEY (n);
-                    ALTER TABLE {table} ADD CONSTRAINT not_seven FOREIGN KEY (n) REFERENCES {table}_known INITIALLY DEFERRED";
+                    ALTER TABLE {table} ADD CONSTRAINT not_seven FOREIGN KEY (n) REFERENCES {table}_known
+                    INITIALLY DEFERRED";
     for (constraint, code) in [(check, "23514"), (deferred, "23503")] {
         let job = Job::new(1, 0..500).await;
         job.kinesis.put(STREAM, "key", "no number").await;
@@ -86,6 +87,14 @@ async fn a_function_that_breaks_its_transaction_advances_no_position() {
         Ok(transaction.batch_execute("ROLLBACK").await?)
     });
     assert!(rolled_back.await.unwrap_err().to_string().contains("remove COMMIT and ROLLBACK"));
+    let committed = job.backfill(job.sink(), async |transaction, _| {
+        transaction.batch_execute("COMMIT").await?;
+        Err(anyhow!("a retry would repeat what was committed"))
+    });
+    assert!(committed.await.unwrap_err().to_string().contains("remove COMMIT and ROLLBACK"));
+    let lost_its_way =
+        job.backfill(job.sink(), async |to, _| Ok(to.batch_execute("SET LOCAL search_path = ''").await?));
+    assert!(lost_its_way.await.unwrap_err().to_string().contains("changed the role or search_path"));
     let ignored = job.backfill(job.sink(), async |transaction, rows| {
         insert(&job.table, transaction, rows).await?;
         drop(transaction.batch_execute("SELECT 1 / 0").await);
@@ -132,7 +141,45 @@ async fn a_wrong_statement_ends_the_write_and_costs_no_record() {
         let error = written.await.unwrap_err();
         assert!(matches!(error, KinesisError::Invalid { .. }) && error.to_string().contains(cause), "{error}");
     }
+    let narrow = job.backfill(job.sink(), async |transaction, _| {
+        let copy = transaction.copy_in(&format!("COPY {} FROM STDIN BINARY", job.table)).await?;
+        let mut copy = pin!(BinaryCopyInWriter::new(copy, &[Type::INT4]));
+        copy.as_mut().write(&[&1_i32]).await?;
+        Ok(copy.finish().await.map(drop)?)
+    });
+    assert!(matches!(narrow.await, Err(KinesisError::Invalid { .. })));
     assert_eq!(job.letters(), []);
+}
+
+// Z1
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_seek_that_was_written_does_not_outrank_a_sink_that_is_emptied_later() {
+    let job = Job::new(1, 0..20).await;
+    let running = job.start(job.sink(), job.stream(STREAM)).await;
+    job.reaches(0..20).await;
+    let record = job.kinesis.records(STREAM, "shardId-000000000000").await.remove(15).sequence_number;
+    running.seeker.seek(KinesisPosition::sequence("shardId-000000000000", &*record)).await.unwrap();
+    job.reaches((0..20).chain(15..20)).await;
+    running.close().await;
+    job.sql("TRUNCATE {table}, {table}_positions").await;
+    job.start(job.sink(), job.stream(STREAM).stop_at_tip()).await.ended().await.unwrap();
+    assert_eq!(job.rows().await, (0..20).collect::<Vec<_>>());
+}
+
+// B6
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_backfill_is_incomplete_if_any_of_its_subscriptions_is() {
+    let job = Job::new(1, 0..20).await;
+    let (sink, table) = (job.sink(), &job.table);
+    let subscribe = async |consumer| job.subscribe(&sink, job.stream(STREAM).consumer(consumer).stop_at_tip()).await;
+    let (closed, whole) = (subscribe("closed").await, subscribe("whole").await);
+    assert!(!closed.closer().close().await.is_complete());
+    let both = stream::select(numbers(closed), numbers(whole));
+    let written = sink.write(both, async |to, rows| insert(table, to, rows).await).await;
+    assert!(matches!(written, Err(KinesisError::Incomplete { .. })), "{written:?}");
+    sink.write(numbers(subscribe("later").await), async |to, rows| insert(table, to, rows).await).await.unwrap();
 }
 
 // Z6, X2
@@ -210,8 +257,11 @@ async fn transactions_that_the_database_has_lost_are_written_again() {
     job.sql("CREATE TABLE {table}_then AS TABLE {table}_positions").await;
     job.publish(STREAM, 10..20).await;
     job.reaches(0..20).await;
-    job.sql("DELETE FROM {table} WHERE n >= 10; UPDATE {table}_positions SET position = (SELECT position FROM {table}_then)")
-        .await;
+    job.sql(
+        "DELETE FROM {table} WHERE n >= 10;
+             UPDATE {table}_positions SET position = (SELECT position FROM {table}_then)",
+    )
+    .await;
     job.publish(STREAM, 20..30).await;
     job.reaches(0..30).await;
     running.close().await;
@@ -268,9 +318,10 @@ async fn a_row_of_format_1_resumes_and_any_other_is_left_alone() {
     let fourth = job.kinesis.records(STREAM, "shardId-000000000000").await.remove(3).sequence_number;
     job.sql(&format!(
         "CREATE TABLE {{table}}_positions (consumer text NOT NULL, stream text NOT NULL, shard text NOT NULL,
-             format integer NOT NULL, epoch bigint NOT NULL, writer text, position text, PRIMARY KEY (consumer, stream, shard));
+             format integer NOT NULL, epoch bigint NOT NULL, writer text, arn text, position text,
+             PRIMARY KEY (consumer, stream, shard));
          INSERT INTO {{table}}_positions
-             VALUES ('default', 'numbers', 'shardId-000000000000', 2, 7, 'gone', 'shardId-000000000000.7.3.{fourth}.0')"
+             VALUES ('default', 'numbers', 'shardId-000000000000', 2, 7, 'gone', NULL, 'shardId-000000000000.7.3.{fourth}.0')"
     ))
     .await;
     let impatient = job.stream(STREAM).patience(Duration::from_secs(1));
@@ -279,6 +330,11 @@ async fn a_row_of_format_1_resumes_and_any_other_is_left_alone() {
     job.sql("UPDATE {table}_positions SET format = 1 WHERE epoch = 7 AND writer = 'gone'").await;
     job.start(job.sink(), job.stream(STREAM).stop_at_tip()).await.ended().await.unwrap();
     job.reaches(4..10).await;
+
+    job.sql("UPDATE {table}_positions SET arn = replace(arn, 'us-east-1', 'eu-west-1')").await;
+    let impatient = job.stream(STREAM).patience(Duration::from_secs(1));
+    let refused = job.start(job.sink(), impatient).await.ended().await.unwrap_err();
+    assert!(chain(&refused).contains("a stream in another region or account"), "{refused:?}");
 }
 
 // Z6
