@@ -20,18 +20,27 @@
 //! Every object under `PREFIX/data/` is complete and committed. `docs/object-storage.md` describes the layout, the
 //! commit protocol and the permissions.
 
+mod commits;
 mod encoder;
 mod entry;
 mod error;
 mod files;
 mod json_lines;
 mod layout;
+mod logs;
+mod memory;
 mod open_files;
+#[cfg(feature = "parquet")]
+mod parquet;
+#[cfg(feature = "object-store-aws")]
+pub(crate) mod s3;
 mod shard_log;
 mod writer;
 
 pub use object_store;
 
+#[cfg(feature = "parquet")]
+pub use self::parquet::Parquet;
 pub use self::{
     encoder::{EncodeError, Encoder},
     files::Files,

@@ -9,6 +9,8 @@ use std::{
 use aws_config::SdkConfig;
 use uuid::Uuid;
 
+#[cfg(feature = "object-store-aws")]
+use crate::{archive::s3, util::mutex::lock};
 use crate::{
     aws::config::{self, Access},
     config::{fan_out::FanOut, limits::check_name, stream_arn::check_stream, wire_format::WireFormat},
@@ -234,6 +236,8 @@ impl KinesisBroker {
             };
             let of_environment = || WireFormat::of_environment(|name| env::var(name).ok());
             let format = self.wire_format.unwrap_or_else(of_environment);
+            #[cfg(feature = "object-store-aws")]
+            lock(&self.connection.s3_config).get_or_insert_with(|| s3::config(&config, &self.access));
             self.connection.open(Arc::new(SdkService::new(&config, format)));
         }
         let id = self.connection.join()?;
@@ -350,6 +354,30 @@ impl ConnectedKinesisBroker {
     #[must_use]
     pub fn publisher(&self) -> Publisher {
         Publisher::new(Arc::clone(&self.connection))
+    }
+
+    /// A bucket of Amazon S3 for an [`Archive`](crate::archive::Archive), with the credentials and the region of this
+    /// broker, be they from a profile, SSO or a role. It does no I/O. Needs the feature `object-store-aws`.
+    ///
+    /// An endpoint for S3 in the environment, the profile or the `SdkConfig` applies. That of
+    /// [`KinesisBroker::endpoint`] applies only with [`test_credentials`](KinesisBroker::test_credentials). For a bucket
+    /// in another region, connect a broker to that region.
+    ///
+    /// ```no_run
+    /// # use kinesis_stream::{ConnectedKinesisBroker, KinesisError, archive::Archive};
+    /// # fn example(broker: &ConnectedKinesisBroker) -> Result<(), KinesisError> {
+    /// let archive = Archive::new(broker.s3_store("shop-archive")?, "logs");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`] if `bucket` is not the name of a bucket, or the endpoint for S3 is no URL.
+    #[cfg(feature = "object-store-aws")]
+    pub fn s3_store(&self, bucket: &str) -> Result<Arc<dyn object_store::ObjectStore>, KinesisError> {
+        let config = lock(&self.connection.s3_config).clone().ok_or(KinesisError::NotConnected)?;
+        Ok(Arc::new(s3::store(&config, bucket)?))
     }
 
     /// Closes every subscription that this broker made, in parallel and as [`Closer::close`](crate::Closer::close)

@@ -30,6 +30,9 @@ pub(crate) struct Connection {
     pub(crate) describes: AssertUnwindSafe<Describes>,
     /// The warnings that were logged, by stream and topic.
     warned: Mutex<BTreeSet<(String, &'static str)>>,
+    /// The configuration of the first broker that connects, as far as it applies to S3.
+    #[cfg(feature = "object-store-aws")]
+    pub(crate) s3_config: Mutex<Option<aws_config::SdkConfig>>,
 }
 
 #[derive(Debug, Default)]

@@ -130,7 +130,8 @@
 //! - `postgres`: `PostgresLeaseStore`, the same in a PostgreSQL table, and `PostgresSink`, rows exactly once.
 //! - `json`: `Delivery::json`, `Batch::json`, `Outgoing::json`, and JSON Lines in the module `payload`.
 //! - `gzip`, `zstd`, `cloudwatch-logs`, `dynamodb-changes`: more decoders in the module `payload`. `zstd` compiles C.
-//! - `object-store`: the module `archive`, files in object storage. `object-store-aws` adds the client for Amazon S3.
+//! - `object-store`: the module `archive`, files in object storage. `object-store-aws` adds the client for Amazon S3,
+//!   and `parquet` Parquet files.
 //! - `metrics`: metrics of subscriptions and sinks through the facade of the crate `metrics`, such as to Prometheus.
 //! - `serde`: `Serialize` for statistics, health, reports, ids and positions, and `Deserialize` for ids and positions.
 //! - `kpl`: `PublishTo::aggregate`, which packs many small records of a key into one, in the format of the Kinesis

@@ -9,13 +9,15 @@ use serde_json::json;
 pub(crate) fn record(number: u64) -> (String, Vec<u8>) {
     let event = |id: u64| {
         let message = format!("{} request {id} took {} ms", if is_debug(id) { "DEBUG" } else { "INFO" }, id % 97);
-        json!({ "id": id.to_string(), "timestamp": 1_767_225_600_000 + id * 500, "message": message })
+        let (time, fields) = (1_767_225_600_000 + id * 500, json!({ "took": (id % 97).to_string() }));
+        json!({ "id": id.to_string(), "timestamp": time, "message": message, "extractedFields": fields })
     };
     let host = format!("host-{}", number % 41);
+    let log_group = ["/shop/checkout", "München", ""][(number % 3) as usize];
     let message = json!({
         "messageType": if is_control(number) { "CONTROL_MESSAGE" } else { "DATA_MESSAGE" },
         "owner": "123456789012",
-        "logGroup": if number.is_multiple_of(3) { "/shop/checkout" } else { "/shop/search" },
+        "logGroup": log_group,
         "logStream": host,
         "subscriptionFilters": ["archive"],
         "logEvents": ids(number).map(event).collect::<Vec<_>>(),

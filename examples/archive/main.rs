@@ -56,6 +56,9 @@ struct Options {
     /// Use the server that .ci/with-seaweedfs started
     #[arg(long)]
     s3: bool,
+    /// Write Parquet in place of JSON Lines; needs `--features parquet`
+    #[arg(long)]
+    parquet: bool,
     /// Copy the files and the expected ids to this folder, for count.py
     #[arg(long, value_name = "FOLDER")]
     download: Option<PathBuf>,
@@ -86,6 +89,9 @@ async fn run(options: Options) -> Result<(), Failure> {
     if let Some(Child::Worker(work)) = options.child {
         return worker::run(work).await;
     }
+    if options.parquet && !cfg!(feature = "parquet") {
+        return Err("--parquet needs a build with `--features parquet`".into());
+    }
     let temporary = env::temp_dir().join(unique("archive"));
     let store = if options.s3 {
         env::var("KINESIS_STREAM_S3_ENDPOINT").map_err(|_| "--s3 needs a server: run this under .ci/with-seaweedfs")?
@@ -94,7 +100,7 @@ async fn run(options: Options) -> Result<(), Failure> {
     };
     for round in 0..options.storms.map_or(1, NonZeroU64::get) {
         // Each round has a new stream, which needs its own prefix.
-        let place = Place { store: store.clone(), prefix: unique("logs") };
+        let place = Place { store: store.clone(), prefix: unique("logs"), parquet: options.parquet };
         let trial = Trial::new(&place).await?;
         let expected = match options.storms.map(|_| options.seed.wrapping_add(round)) {
             #[cfg(unix)]

@@ -12,6 +12,9 @@ pub(crate) struct Place {
     pub(crate) store: String,
     /// The prefix of the archive
     pub(crate) prefix: String,
+    /// Whether the files are Parquet
+    #[arg(long)]
+    pub(crate) parquet: bool,
 }
 
 impl Place {
@@ -24,7 +27,7 @@ impl Place {
     }
 }
 
-/// The bucket of `.ci/with-seaweedfs`. On AWS, use `AmazonS3Builder::from_env()`.
+/// The bucket of `.ci/with-seaweedfs`. On AWS, use `broker.s3_store(..)`.
 #[cfg(feature = "object-store-aws")]
 fn bucket(endpoint: &str) -> Result<Arc<dyn ObjectStore>, Failure> {
     use kinesis_stream::archive::object_store::{

@@ -20,6 +20,19 @@ struct Line {
     id: String,
 }
 
+fn ids(file: &Bytes) -> Result<Vec<String>, Failure> {
+    #[cfg(feature = "parquet")]
+    if file.starts_with(b"PAR1") {
+        use parquet::{
+            file::reader::{FileReader, SerializedFileReader},
+            record::RowAccessor,
+        };
+        let file = SerializedFileReader::new(file.clone())?;
+        return file.get_row_iter(None)?.map(|row| Ok(row?.get_string(3)?.clone())).collect();
+    }
+    Ok(payload::json_lines(&payload::decompress(file)?)?.into_iter().map(|Line { id }| id).collect())
+}
+
 pub(crate) struct Reader {
     store: Arc<dyn ObjectStore>,
     prefix: String,
@@ -39,7 +52,7 @@ impl Reader {
         new.retain(|path| !self.files.contains_key(path));
         for path in new {
             let content = self.store.get(&path).await?.bytes().await?;
-            for Line { id } in payload::json_lines(&payload::decompress(&content)?)? {
+            for id in ids(&content)? {
                 self.ids.push(id.parse()?);
             }
             self.files.insert(path, content);

@@ -22,8 +22,9 @@ impl Trial {
     pub(crate) async fn new(place: &Place) -> Result<Self, Failure> {
         let (reader, kinesis, dynamodb) = (Reader::new(place)?, Emulator::start(), DynamoDb::start());
         kinesis.create_stream(STREAM, 3).await;
-        let arguments =
+        let mut arguments =
             vec!["worker".into(), kinesis.endpoint(), dynamodb.endpoint(), place.store.clone(), place.prefix.clone()];
+        arguments.extend(place.parquet.then(|| "--parquet".into()));
         Ok(Self { kinesis, _dynamodb: dynamodb, reader, arguments })
     }
 

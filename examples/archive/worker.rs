@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kinesis_stream::{
     DynamoDbLeaseStore,
-    archive::{Archive, Files, JsonLines},
+    archive::{Archive, Encoder, Files, JsonLines},
     payload::{self, LogEvent},
     prelude::*,
 };
@@ -14,16 +14,34 @@ use crate::{Failure, lookup::looked_up, place::Place};
 /// The name of the stream.
 pub(crate) const STREAM: &str = "logs";
 
+#[cfg(feature = "parquet")]
+const SCHEMA: &str = "message event {
+    required binary owner (STRING);
+    required binary logGroup (STRING);
+    required binary logStream (STRING);
+    required binary id (STRING);
+    required int64 timestamp (TIMESTAMP(MILLIS, true));
+    required binary message (STRING);
+    optional group extractedFields (MAP) {
+        repeated group key_value { required binary key (STRING); optional binary value (STRING); }
+    }
+}";
+
 /// Writes all log events but those of level `DEBUG` to compressed files, by log group and hour.
-async fn archive(broker: &ConnectedKinesisBroker, logs: KinesisStream, archive: Archive) -> Result<(), KinesisError> {
+async fn archive(
+    broker: &ConnectedKinesisBroker,
+    logs: KinesisStream,
+    archive: Archive,
+    format: Files<LogEvent, impl Encoder<LogEvent>>,
+) -> Result<(), KinesisError> {
     let events = broker
         .subscribe(archive.resume(logs))
         .await?
         .tolerant()
         .split_each(payload::cloudwatch_logs)
         .filter_acking(|event| !event.payload().message.starts_with("DEBUG"));
-    let files = Files::new(JsonLines::gzip)
-        .partition_by("group", |event: &Delivery<LogEvent>| event.payload().log_group.to_string())
+    let files = format
+        .partition_by("log_group", |event| event.payload().log_group.to_string())
         .time_by(|event| event.payload().timestamp)
         // Small files, so that a short run has many commits. The defaults are 64 MiB and 60 s.
         .max_bytes(32 << 10)
@@ -59,7 +77,15 @@ pub(crate) async fn run(work: Work) -> Result<(), Failure> {
     let logs = logs.list_interval(second).renew_interval(second).lease_ttl(3 * second).drain_timeout(3 * second / 2);
     let logs = logs.retry_backoff(second / 10..=second);
     let logs = if stop_at_tip { logs.stop_at_tip() } else { logs };
-    let archived = archive(&broker, logs, Archive::new(place.open()?, place.prefix)).await;
+    let target = Archive::new(place.open()?, place.prefix);
+    let archived = match place.parquet {
+        #[cfg(feature = "parquet")]
+        true => {
+            let empty = kinesis_stream::archive::Parquet::new(SCHEMA)?;
+            archive(&broker, logs, target, Files::new(move || empty.clone())).await
+        }
+        _ => archive(&broker, logs, target, Files::new(JsonLines::gzip)).await,
+    };
     broker.shutdown().await;
     Ok(archived?)
 }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::layout::Names;
 use crate::types::sink_position::SinkPosition;
 
 /// The version of the entries and of the layout around them.
@@ -19,12 +20,20 @@ pub(super) struct Entry {
     pub(super) position: Option<SinkPosition>,
     /// The committed files, relative to `data/`. A claim has none.
     pub(super) files: Vec<String>,
+    /// Set if the folders have [`Names::Hive`]. Release a2508d8 ignores it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    hive_names: bool,
 }
 
 impl Entry {
-    pub(super) fn new(stream: &str, epoch: u64, position: Option<SinkPosition>) -> Self {
+    pub(super) fn new(stream: &str, epoch: u64, position: Option<SinkPosition>, names: Names) -> Self {
         let id = Uuid::new_v4().simple().to_string();
-        Self { version: VERSION, id, stream: stream.to_owned(), epoch, position, files: Vec::new() }
+        let hive_names = names == Names::Hive;
+        Self { version: VERSION, id, stream: stream.to_owned(), epoch, position, files: Vec::new(), hive_names }
+    }
+
+    pub(super) fn names(&self) -> Names {
+        if self.hive_names { Names::Hive } else { Names::Escaped }
     }
 
     pub(super) fn parse(json: &[u8]) -> Result<Self, String> {

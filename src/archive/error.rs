@@ -1,8 +1,19 @@
-//! Why a claim or a commit failed.
+//! Why a claim or a commit failed, and whether a person has to act.
+
+use std::{error::Error, io, iter};
 
 use object_store::path::Path;
 
 use super::encoder::EncodeError;
+use crate::error::service::{
+    StoreError,
+    StoreErrorKind::{self, Credentials, Temporary, Unusable},
+};
+
+/// The name that the errors of the broker's credentials have as their store.
+pub(super) const CREDENTIALS: &str = "AWS credentials";
+
+const DENIED: &str = "access is denied: check the permissions on the bucket or folder, and on its KMS key";
 
 /// Each message includes its cause, because it becomes the reason of a nack.
 #[derive(Debug, thiserror::Error)]
@@ -15,10 +26,107 @@ pub(super) enum ArchiveError {
     Encode(EncodeError),
     #[error("another owner has claimed the shard in the archive")]
     Fenced,
+    #[error("the store has accepted the copy to {0}, but the file is not there in full")]
+    NotCopied(Path),
     #[error("cannot read the log entry {path}: {problem}")]
     Unreadable { path: Path, problem: String },
     #[error("the archive belongs to the stream {0}; give each stream its own prefix")]
     OtherStream(String),
     #[error("the object store ignores conditional puts; use one that supports `If-None-Match: *`")]
     Unconditional,
+}
+
+impl From<ArchiveError> for StoreError {
+    fn from(error: ArchiveError) -> Self {
+        let (kind, what) = match &error {
+            ArchiveError::Store(error) => of_store(error).unwrap_or((Temporary, "the object store failed")),
+            ArchiveError::Fenced | ArchiveError::NotCopied(_) => return Self::new(error.to_string()),
+            _ => return Self::new(crate::util::cut::cut(&error.to_string())).with_kind(Unusable),
+        };
+        Self::new(what).with_kind(kind).caused_by(Flat(error.to_string()))
+    }
+}
+
+/// The text of an error of `object_store`, which repeats those of its sources.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Flat(String);
+
+/// The kind and the remedy, if waiting does not help.
+fn of_store(error: &object_store::Error) -> Option<(StoreErrorKind, &'static str)> {
+    use io::ErrorKind as Io;
+    use object_store::Error as Store;
+    let chain = iter::successors(Some(error as &dyn Error), |error| (*error).source());
+    let of_file = chain.filter_map(|error| error.downcast_ref::<io::Error>()).find_map(|error| match error.kind() {
+        Io::PermissionDenied | Io::ReadOnlyFilesystem => Some(DENIED),
+        Io::StorageFull | Io::QuotaExceeded => Some("the disk is full"),
+        Io::NotADirectory | Io::InvalidFilename => Some("the path cannot be used: check the prefix"),
+        _ => None,
+    });
+    of_response(&error.to_string()).or(match error {
+        Store::Generic { store: CREDENTIALS, .. } => Some((Credentials, "the credentials do not load")),
+        Store::Unauthenticated { .. } => Some((Credentials, "the credentials are not accepted")),
+        Store::PermissionDenied { .. } => Some((Unusable, DENIED)),
+        Store::NotImplemented { .. } | Store::NotSupported { .. } => {
+            Some((Unusable, "the object store lacks an operation: it needs conditional puts and copies"))
+        }
+        _ => of_file.map(|what| (Unusable, what)),
+    })
+}
+
+/// `object_store` shows the status and the code of most responses only in its text.
+fn of_response(text: &str) -> Option<(StoreErrorKind, &'static str)> {
+    let says = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    Some(if says(&["<Code>KMS.Throttling", "<Code>KMS.KMSInternal", "<Code>RequestTimeout<"]) {
+        return None;
+    } else if says(&["<Code>KMS."]) {
+        (Unusable, "the KMS key of the bucket cannot be used")
+    } else if says(&["<Code>NoSuchBucket<"]) {
+        (Unusable, "there is no such bucket")
+    } else if says(&["redirect without LOCATION", "<Code>AuthorizationHeaderMalformed<"]) {
+        (Unusable, "the bucket is in another region")
+    } else if says(&["Token</Code>", "<Code>InvalidAccessKeyId<", "<Code>SignatureDoesNotMatch<", "status code: 401"]) {
+        (Credentials, "the credentials are not accepted")
+    } else if says(&["status code: 403", "(code: AccessDenied)"]) {
+        (Unusable, DENIED)
+    } else if says(&["status code: 400", "status code: 405", "status code: 501"]) {
+        (Unusable, "the object store refuses the request")
+    } else {
+        return None;
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // X2
+    #[test]
+    fn an_outage_is_transient_and_all_else_names_its_remedy() {
+        let response = |status: &str, code: &str| {
+            let source = format!("Server returned non-2xx status code: {status}: <Error><Code>{code}</Code></Error>");
+            object_store::Error::Generic { store: "S3", source: source.into() }.into()
+        };
+        let file = |kind| object_store::Error::Generic { store: "local", source: io::Error::from(kind).into() }.into();
+        let table: [(ArchiveError, _, _); 14] = [
+            (response("403 Forbidden", "AccessDenied"), Unusable, "permissions"),
+            (response("403 Forbidden", "InvalidAccessKeyId"), Credentials, "credentials"),
+            (response("400 Bad Request", "ExpiredToken"), Credentials, "credentials"),
+            (response("400 Bad Request", "KMS.DisabledException"), Unusable, "KMS key"),
+            (response("400 Bad Request", "KMS.ThrottlingException"), Temporary, "failed"),
+            (response("400 Bad Request", "RequestTimeout"), Temporary, "failed"),
+            (response("404 Not Found", "NoSuchBucket"), Unusable, "no such bucket"),
+            (response("404 Not Found", "NoSuchKey"), Temporary, "failed"),
+            (response("503 Service Unavailable", "SlowDown"), Temporary, "failed"),
+            (file(io::ErrorKind::StorageFull), Unusable, "disk"),
+            (file(io::ErrorKind::TimedOut), Temporary, "failed"),
+            (ArchiveError::Fenced, Temporary, "another owner"),
+            (ArchiveError::Unconditional, Unusable, "conditional puts"),
+            (ArchiveError::Encode("no".into()), Unusable, "cannot encode"),
+        ];
+        for (error, kind, says) in table {
+            let error = StoreError::from(error);
+            assert!(error.kind() == kind && error.to_string().contains(says), "{error:?}");
+        }
+    }
 }

@@ -5,8 +5,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::encoder::Encoder;
-use crate::delivery::Delivery;
+use super::{
+    encoder::Encoder,
+    layout::{self, TimeFolders},
+};
+use crate::{delivery::Delivery, error::KinesisError};
 
 type Getter<T, V> = Box<dyn Fn(&Delivery<T>) -> V + Send + Sync>;
 
@@ -18,8 +21,9 @@ type Getter<T, V> = Box<dyn Fn(&Delivery<T>) -> V + Send + Sync>;
 /// use kinesis_stream::{Delivery, archive::{Files, JsonLines}, payload::LogEvent};
 ///
 /// let files = Files::new(JsonLines::zstd)
-///     .partition_by("group", |event: &Delivery<LogEvent>| event.payload().log_group.to_string())
+///     .partition_by("log_group", |event: &Delivery<LogEvent>| event.payload().log_group.to_string())
 ///     .time_by(|event| event.payload().timestamp)
+///     .daily("day")
 ///     .max_wait(Duration::from_secs(300));
 /// ```
 #[must_use = "pass it to `Archive::write`"]
@@ -27,7 +31,10 @@ pub struct Files<T, C> {
     pub(super) encoder: Box<dyn Fn() -> C + Send + Sync>,
     pub(super) partitions: Vec<(String, Getter<T, String>)>,
     pub(super) time: Option<Getter<T, SystemTime>>,
+    pub(super) time_folders: TimeFolders,
     pub(super) max_bytes: usize,
+    pub(super) max_open: usize,
+    max_total_bytes: Option<usize>,
     pub(super) max_wait: Duration,
 }
 
@@ -38,16 +45,33 @@ impl<T, C: Encoder<T>> Files<T, C> {
             encoder: Box::new(encoder),
             partitions: Vec::new(),
             time: None,
+            time_folders: TimeFolders::Hourly(["date".into(), "hour".into()]),
             max_bytes: 64 << 20,
+            max_open: 10_000,
+            max_total_bytes: None,
             max_wait: Duration::from_mins(1),
         }
     }
 
     /// Commits the open files of a shard once they hold this many bytes together, before compression: 64 MiB by
-    /// default. The last record may exceed it. Each file after the first also counts as 1/500 of the limit, which
-    /// bounds the number of open files.
+    /// default. The last record may exceed it.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
+    }
+
+    /// Commits the open files of a shard once there are this many: 10,000 by default. The last record may exceed it.
+    /// The archive logs a warning the first time, because the files are then small.
+    pub fn max_files(self, max_files: usize) -> Self {
+        Self { max_open: max_files, ..self }
+    }
+
+    /// Bounds the memory of the files of all shards, open or being committed: by default 512 MiB, or twice
+    /// [`max_bytes`](Self::max_bytes) if that is more. Each open file counts 1 to 17 KiB besides its items.
+    ///
+    /// Once the open files take half of it, the larger ones are committed early. At the bound, the archive applies
+    /// backpressure until a commit frees memory. See [`archive_bytes`](crate::SubscriptionStats::archive_bytes).
+    pub fn max_total_bytes(self, bytes: usize) -> Self {
+        Self { max_total_bytes: Some(bytes), ..self }
     }
 
     /// Commits the open files of a shard this long after their first item: 60 s by default.
@@ -55,8 +79,11 @@ impl<T, C: Encoder<T>> Files<T, C> {
         Self { max_wait, ..self }
     }
 
-    /// Adds a folder `name=value` above the date. Each call adds a level. All characters but ASCII letters, digits,
-    /// `-`, `_` and `.` are percent-encoded. A record is rejected if a level then exceeds 255 bytes, or all exceed 600.
+    /// Adds a folder `name=value` above the time folders. Each call adds a level, with a name of its own.
+    ///
+    /// ASCII characters other than letters, digits, `-`, `_` and `.` are percent-encoded, and an empty value becomes
+    /// `__HIVE_DEFAULT_PARTITION__`; for older prefixes see [`hive_names`](super::Archive::hive_names). A record is
+    /// rejected if a level then exceeds 255 bytes, or all exceed 600.
     pub fn partition_by(
         mut self,
         name: impl Into<String>,
@@ -66,10 +93,40 @@ impl<T, C: Encoder<T>> Files<T, C> {
         self
     }
 
-    /// The time that selects an item's hourly folder, in UTC. By default it is the
+    /// The time that selects an item's time folders, in UTC. By default it is the
     /// [arrival time](Delivery::arrived_at). A record is rejected if the time is outside the years 1 to 9999.
     pub fn time_by(self, time: impl Fn(&Delivery<T>) -> SystemTime + Send + Sync + 'static) -> Self {
         Self { time: Some(Box::new(time)), ..self }
+    }
+
+    /// Makes a folder for each day and in it one for each hour, with these names of 1 to 64 bytes. The default is
+    /// `hourly("date", "hour")`, as in `date=2026-01-31/hour=23`. A query engine shows a folder in place of a field
+    /// that has its name.
+    pub fn hourly(self, date: impl Into<String>, hour: impl Into<String>) -> Self {
+        Self { time_folders: TimeFolders::Hourly([date.into(), hour.into()]), ..self }
+    }
+
+    /// Makes a folder for each day, with this name of 1 to 64 bytes, and none for hours.
+    pub fn daily(self, date: impl Into<String>) -> Self {
+        Self { time_folders: TimeFolders::Daily([date.into()]), ..self }
+    }
+
+    /// Makes no folders but those of [`partition_by`](Self::partition_by).
+    pub fn no_time_folders(self) -> Self {
+        Self { time_folders: TimeFolders::None, ..self }
+    }
+
+    pub(super) fn total_bound(&self) -> usize {
+        self.max_total_bytes.unwrap_or_else(|| self.max_bytes.saturating_mul(2).max(512 << 20))
+    }
+
+    pub(super) fn partition_names(&self) -> impl Iterator<Item = &str> {
+        self.partitions.iter().map(|(name, _)| name.as_str())
+    }
+
+    pub(super) fn check(&self) -> Result<(), KinesisError> {
+        let checked = layout::check_names(self.partition_names(), &self.time_folders);
+        checked.map_err(|problem| KinesisError::invalid("files", problem))
     }
 }
 

@@ -1,60 +1,68 @@
-//! The built-in file format.
+//! Files with one line of JSON for each item.
 
-use std::{
-    fmt,
-    io::{self, Write},
-};
+use std::{collections::BTreeMap, fmt, io};
 
-use serde::Serialize;
+use serde::{Serialize, de::IgnoredAny};
 
 use super::encoder::{EncodeError, Encoder};
 use crate::delivery::Delivery;
 
-/// Lines are compressed in blocks of this many bytes. Until the first block is full, a file has no compressor, whose
-/// tables would outweigh a small file.
-const BLOCK: usize = 256 << 10;
+/// The capacity of the buffer for new lines. Once three quarters are used, they move to a block of their exact size.
+const BUFFER: usize = 16 << 10;
+
+/// Whole lines.
+type Blocks = Vec<Box<[u8]>>;
 
 /// Encodes each payload as one line of JSON. Pass a constructor to [`Files::new`](super::Files::new).
 ///
 /// To keep a payload's JSON as it is, decode it to `Box<serde_json::value::RawValue>`. Line breaks in it become spaces.
 pub struct JsonLines {
     extension: &'static str,
-    block: Vec<u8>,
-    open: fn() -> io::Result<Box<dyn Output>>,
-    /// A failure loses earlier lines too, so it is kept for `finish`.
-    output: Option<io::Result<Box<dyn Output>>>,
+    blocks: Blocks,
+    buffer: Vec<u8>,
+    /// Only `finish` has a compressor: its tables outweigh most files, and its work would stall the runtime.
+    compress: fn(Blocks) -> io::Result<Vec<u8>>,
 }
 
 impl JsonLines {
     /// An uncompressed `.jsonl` file.
     #[must_use]
     pub fn plain() -> Self {
-        Self::new("jsonl", || Ok(Box::new(Vec::new())))
+        Self::new("jsonl", |blocks| write_all(Vec::with_capacity(size(&blocks)), blocks))
     }
 
     /// A `.jsonl.gz` file, at level 6. Needs the feature `gzip`.
     #[cfg(feature = "gzip")]
     #[must_use]
     pub fn gzip() -> Self {
-        Self::new("jsonl.gz", || Ok(Box::new(flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(6)))))
+        use flate2::{Compression, write::GzEncoder};
+        Self::new("jsonl.gz", |blocks| write_all(GzEncoder::new(Vec::new(), Compression::new(6)), blocks)?.finish())
     }
 
     /// A `.jsonl.zst` file, at level 3. Needs the feature `zstd`.
     #[cfg(feature = "zstd")]
     #[must_use]
     pub fn zstd() -> Self {
-        Self::new("jsonl.zst", || Ok(Box::new(zstd::Encoder::new(Vec::new(), 3)?)))
+        Self::new("jsonl.zst", |blocks| {
+            let mut encoder = zstd::Encoder::new(Vec::new(), 3)?;
+            // A small file then gets small tables.
+            encoder.set_pledged_src_size(Some(size(&blocks) as u64))?;
+            write_all(encoder, blocks)?.finish()
+        })
     }
 
-    fn new(extension: &'static str, open: fn() -> io::Result<Box<dyn Output>>) -> Self {
-        Self { extension, block: Vec::new(), open, output: None }
+    fn new(extension: &'static str, compress: fn(Blocks) -> io::Result<Vec<u8>>) -> Self {
+        Self { extension, blocks: Vec::new(), buffer: Vec::new(), compress }
     }
+}
 
-    fn write_block(&mut self) -> io::Result<Box<dyn Output>> {
-        let mut output = self.output.take().unwrap_or_else(self.open)?;
-        output.write_all(&self.block)?;
-        Ok(output)
-    }
+fn size(blocks: &Blocks) -> usize {
+    blocks.iter().map(|block| block.len()).sum()
+}
+
+fn write_all<W: io::Write>(mut output: W, blocks: Blocks) -> io::Result<W> {
+    blocks.into_iter().try_for_each(|block| output.write_all(&block))?;
+    Ok(output)
 }
 
 impl<T: Serialize> Encoder<T> for JsonLines {
@@ -63,56 +71,41 @@ impl<T: Serialize> Encoder<T> for JsonLines {
     }
 
     fn add(&mut self, item: &Delivery<T>) -> Result<usize, EncodeError> {
-        let start = self.block.len();
-        if let Err(cause) = serde_json::to_writer(&mut self.block, item.payload()) {
-            self.block.truncate(start);
+        let start = self.buffer.len();
+        if let Err(cause) = serde_json::to_writer(&mut self.buffer, item.payload()) {
+            self.buffer.truncate(start);
+            self.buffer.shrink_to(BUFFER);
             return Err(format!("cannot encode the item as JSON: {cause}").into());
         }
         // Only a `RawValue` has line breaks, and only between tokens.
-        for byte in &mut self.block[start..] {
+        for byte in &mut self.buffer[start..] {
             *byte = if matches!(*byte, b'\n' | b'\r') { b' ' } else { *byte };
         }
-        self.block.push(b'\n');
-        let added = self.block.len() - start;
-        if self.block.len() >= BLOCK {
-            self.output = Some(self.write_block());
-            self.block.clear();
+        self.buffer.push(b'\n');
+        let added = self.buffer.len() - start;
+        if self.buffer.len() >= BUFFER / 4 * 3 {
+            self.blocks.push(self.buffer.as_slice().into());
+            self.buffer.clear();
+            self.buffer.shrink_to(BUFFER);
         }
         Ok(added)
     }
 
+    /// Those of the first line.
+    fn fields(&self) -> Vec<String> {
+        let lines = serde_json::Deserializer::from_slice(self.blocks.first().map_or(&self.buffer[..], |block| block));
+        let first: Option<BTreeMap<String, IgnoredAny>> = lines.into_iter().next().and_then(Result::ok);
+        first.unwrap_or_default().into_keys().collect()
+    }
+
     fn finish(mut self) -> Result<Vec<u8>, EncodeError> {
-        Ok(self.write_block()?.into_content()?)
+        self.blocks.push(self.buffer.into());
+        Ok((self.compress)(self.blocks)?)
     }
 }
 
 impl fmt::Debug for JsonLines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JsonLines").field("extension", &self.extension).finish_non_exhaustive()
-    }
-}
-
-/// A buffer, or a compressor that writes to one.
-trait Output: Write + Send {
-    fn into_content(self: Box<Self>) -> io::Result<Vec<u8>>;
-}
-
-impl Output for Vec<u8> {
-    fn into_content(self: Box<Self>) -> io::Result<Vec<u8>> {
-        Ok(*self)
-    }
-}
-
-#[cfg(feature = "gzip")]
-impl Output for flate2::write::GzEncoder<Vec<u8>> {
-    fn into_content(self: Box<Self>) -> io::Result<Vec<u8>> {
-        self.finish()
-    }
-}
-
-#[cfg(feature = "zstd")]
-impl Output for zstd::Encoder<'static, Vec<u8>> {
-    fn into_content(self: Box<Self>) -> io::Result<Vec<u8>> {
-        self.finish()
     }
 }

@@ -1,19 +1,26 @@
 //! The files that a shard has in memory until its next commit.
 
-use std::collections::{BTreeMap, btree_map::Entry};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use super::{
     encoder::{EncodeError, Encoder},
     files::Files,
-    layout,
+    layout::{self, Names},
+    memory::{Memory, Share},
 };
 use crate::{
     delivery::Delivery,
     util::clock::{millis_of, unix_millis},
 };
 
-/// This many files weigh as much as `max_bytes`, even if they are empty.
-const MOST_FILES: usize = 500;
+/// What an open file takes besides its items: its names, its encoder and its place in the map.
+const FILE_BYTES: usize = 1 << 10;
+
+/// A buffer may have twice the size of its content. So this many of the first bytes of a file count twice.
+const SPARE_BYTES: usize = 16 << 10;
 
 /// A file that is ready for upload.
 pub(super) struct File {
@@ -22,42 +29,98 @@ pub(super) struct File {
     pub(super) content: Vec<u8>,
 }
 
-/// A folder and an encoder, by hour and partition values.
-pub(super) struct OpenFiles<C>(BTreeMap<(i64, Vec<String>), (String, C)>);
+struct OpenFile<C> {
+    folder: String,
+    encoder: C,
+    bytes: usize,
+}
+
+/// Encoders whose files are due.
+pub(super) struct DueFiles<C>(BTreeMap<(i64, Vec<String>), OpenFile<C>>);
+
+/// By period and partition values.
+pub(super) struct OpenFiles<C> {
+    files: DueFiles<C>,
+    names: Names,
+    weight: usize,
+    /// The key of the last item, for its allocation.
+    key: (i64, Vec<String>),
+    pub(super) share: Share,
+}
 
 impl<C> OpenFiles<C> {
-    pub(super) fn new() -> Self {
-        Self(BTreeMap::new())
+    pub(super) fn new(names: Names, memory: &Arc<Memory>) -> Self {
+        Self { files: DueFiles(BTreeMap::new()), names, weight: 0, key: (0, Vec::new()), share: Share::new(memory) }
     }
 
-    /// Appends an item to its file, and returns the added weight. A rejected item opens no file.
+    pub(super) fn len(&self) -> usize {
+        self.files.0.len()
+    }
+
+    /// Appends an item to its file, and returns the added weight: all of `max_bytes` at any other limit. A rejected
+    /// item opens no file.
     pub(super) fn add<T>(&mut self, files: &Files<T, C>, item: &Delivery<T>) -> Result<usize, EncodeError>
     where
         C: Encoder<T>,
     {
-        let time = files.time.as_ref().map(|time| time(item)).or_else(|| item.arrived_at());
-        let hour = time.map_or_else(unix_millis, millis_of).div_euclid(3_600_000);
-        let values = files.partitions.iter().map(|(_, value)| value(item)).collect();
-        let overhead = if self.0.is_empty() { 0 } else { files.max_bytes / MOST_FILES };
-        match self.0.entry((hour, values)) {
-            Entry::Occupied(file) => file.into_mut().1.add(item),
-            Entry::Vacant(slot) => {
-                let names = files.partitions.iter().map(|(name, _)| name.as_str());
-                let folder = layout::folder(names.zip(slot.key().1.iter().map(String::as_str)), hour)?;
-                let mut encoder = (files.encoder)();
-                let added = encoder.add(item)?;
-                slot.insert((folder, encoder));
-                Ok(added.saturating_add(overhead))
+        let time = || files.time.as_ref().map(|time| time(item)).or_else(|| item.arrived_at());
+        self.key.0 = files.time_folders.period(|| time().map_or_else(unix_millis, millis_of));
+        self.key.1.clear();
+        self.key.1.extend(files.partitions.iter().map(|(_, value)| value(item)));
+        let (before, added, overhead) = match self.files.0.get_mut(&self.key) {
+            Some(file) => {
+                let (before, added) = (file.bytes, file.encoder.add(item)?);
+                file.bytes = before.saturating_add(added);
+                (before, added, 0)
             }
+            None => (0, self.open(files, item)?, FILE_BYTES),
+        };
+        let spare = added.min(SPARE_BYTES.saturating_sub(before));
+        let is_crowded = self.share.grow(added.saturating_add(spare + overhead));
+        self.weight = self.weight.saturating_add(added);
+        if is_crowded || self.weight >= files.max_bytes || self.len() >= files.max_open {
+            self.share.seal();
+            return Ok(files.max_bytes);
         }
+        Ok(added)
     }
 
-    pub(super) async fn finish<T>(self) -> Result<Vec<File>, EncodeError>
+    fn open<T>(&mut self, files: &Files<T, C>, item: &Delivery<T>) -> Result<usize, EncodeError>
     where
         C: Encoder<T>,
     {
-        let finish: fn((String, C)) -> Result<File, EncodeError> =
-            |(folder, encoder)| Ok(File { folder, extension: encoder.extension(), content: encoder.finish()? });
-        tokio::task::spawn_blocking(move || self.0.into_values().map(finish).collect()).await?
+        let (period, values) = &self.key;
+        let partitions = files.partition_names().zip(values.iter().map(String::as_str));
+        let folder = layout::folder(self.names, partitions, &files.time_folders, *period)?;
+        let mut encoder = (files.encoder)();
+        let bytes = encoder.add(item)?;
+        self.files.0.insert(self.key.clone(), OpenFile { folder, encoder, bytes });
+        Ok(bytes)
+    }
+
+    pub(super) fn into_due(self) -> (DueFiles<C>, Share) {
+        (self.files, self.share)
+    }
+}
+
+impl<C> DueFiles<C> {
+    /// Encodes the files on the blocking pool. Returns them, and the names of their fields in lower case.
+    pub(super) async fn finish<T>(self) -> Result<(Vec<File>, BTreeSet<String>), EncodeError>
+    where
+        C: Encoder<T>,
+    {
+        let finish: fn(OpenFile<C>, &mut BTreeSet<String>) -> Result<File, EncodeError> =
+            |OpenFile { folder, encoder, .. }, fields| {
+                fields.extend(encoder.fields().iter().map(|field| field.to_lowercase()));
+                let (extension, mut content) = (encoder.extension(), encoder.finish()?);
+                content.shrink_to_fit();
+                Ok(File { folder, extension, content })
+            };
+        let finish_all = move || {
+            let mut fields = BTreeSet::new();
+            let files: Result<_, _> = self.0.into_values().map(|file| finish(file, &mut fields)).collect();
+            files.map(|files| (files, fields))
+        };
+        tokio::task::spawn_blocking(finish_all).await?
     }
 }

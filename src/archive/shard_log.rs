@@ -3,10 +3,12 @@
 //! The log is a series of numbered entries, each written with `PutMode::Create`, so each number has one winner. An
 //! owner only ever tries the number after its own last entry. A claim takes that number, which fences the owner.
 //!
-//! A commit stages its files, appends an entry that names them, and publishes them by renaming. No entry is appended
-//! before the files of the previous one are published, so recovery needs only the last entry.
+//! A commit stages its files, appends an entry that names them, and publishes them. No entry is appended before the
+//! files of the previous one are published, so recovery needs only the last entry.
+//!
+//! **A staged file is deleted only once its copy is seen whole.** S3 can answer a failed copy with status 200.
 
-use std::{cmp::Reverse, collections::HashSet};
+use std::{cmp::Reverse, collections::HashMap, future::ready};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, path::Path};
@@ -14,13 +16,16 @@ use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, path::Path};
 use super::{
     entry::Entry,
     error::ArchiveError,
-    layout::{self, Layout},
+    layout::{self, Layout, Names},
     open_files::File,
 };
 use crate::types::{id::ShardId, sink_position::SinkPosition};
 
 /// Concurrent requests for the files of one commit.
-const REQUESTS: usize = 8;
+const REQUESTS: usize = 16;
+
+/// The sizes of staged files.
+type Staged = HashMap<Path, u64>;
 
 /// An entry and its number.
 #[derive(Debug)]
@@ -31,28 +36,30 @@ pub(super) struct Head {
 
 pub(super) struct ShardLog<'a> {
     store: &'a dyn ObjectStore,
+    prefix: &'a Path,
     layout: Layout,
 }
 
 impl<'a> ShardLog<'a> {
-    pub(super) fn new(store: &'a dyn ObjectStore, prefix: &Path, shard: &ShardId) -> Self {
-        Self { store, layout: Layout::new(prefix, shard) }
+    pub(super) fn new(store: &'a dyn ObjectStore, prefix: &'a Path, shard: &ShardId) -> Self {
+        Self { store, prefix, layout: Layout::new(prefix, shard) }
     }
 
     /// Completes the last commit and appends a claim, unless the log has a higher epoch. Returns the last entry.
-    pub(super) async fn claim(&self, stream: &str, epoch: u64) -> Result<Head, ArchiveError> {
+    /// Without `names`, the prefix keeps those that it has.
+    pub(super) async fn claim(&self, stream: &str, epoch: u64, names: Option<Names>) -> Result<Head, ArchiveError> {
         let mut last = self.last().await?;
         loop {
-            let (number, position) = match last {
-                None => (0, None),
+            let (number, kept, position) = match last {
+                None => (0, self.names_of_others().await?, None),
                 Some(last) if last.entry.stream != stream => return Err(ArchiveError::OtherStream(last.entry.stream)),
                 Some(last) if last.entry.epoch > epoch => return Ok(last),
                 Some(last) => {
                     self.publish(&last, &self.staged().await?).await?;
-                    (last.number.saturating_add(1), last.entry.position)
+                    (last.number.saturating_add(1), last.entry.names(), last.entry.position)
                 }
             };
-            let claim = Head { number, entry: Entry::new(stream, epoch, position) };
+            let claim = Head { number, entry: Entry::new(stream, epoch, position, names.unwrap_or(kept)) };
             last = self.append(&claim).await?;
             if last.is_none() {
                 // Some S3-compatible servers ignore the condition, and would fence nobody.
@@ -60,7 +67,7 @@ impl<'a> ShardLog<'a> {
                     return Err(ArchiveError::Unconditional);
                 }
                 let mut orphans = self.staged().await?;
-                orphans.retain(|file| layout::number(file).is_some_and(|staged_for| staged_for <= number));
+                orphans.retain(|file, _| layout::number(file).is_some_and(|staged_for| staged_for <= number));
                 self.discard(orphans).await;
                 return Ok(claim);
             }
@@ -73,12 +80,12 @@ impl<'a> ShardLog<'a> {
         if last.entry.epoch != to.epoch() {
             return Err(ArchiveError::Fenced);
         }
-        let (number, mut entry) = (last.number.saturating_add(1), Entry::new(&last.entry.stream, to.epoch(), Some(to)));
-        let (mut staged, mut uploads) = (HashSet::new(), Vec::new());
+        let mut entry = Entry::new(&last.entry.stream, to.epoch(), Some(to), last.entry.names());
+        let (number, mut staged, mut uploads) = (last.number.saturating_add(1), Staged::new(), Vec::new());
         for (index, File { folder, extension, content }) in files.into_iter().enumerate() {
             let path = self.layout.staged(number, &entry.id, index);
             entry.files.push(self.layout.file(&folder, &path, extension));
-            staged.insert(path.clone());
+            staged.insert(path.clone(), content.len() as u64);
             uploads.push(self.upload(path, content));
         }
         stream::iter(uploads).buffer_unordered(REQUESTS).try_collect::<()>().await?;
@@ -89,6 +96,19 @@ impl<'a> ShardLog<'a> {
         }
         self.publish(&commit, &staged).await?;
         Ok(commit)
+    }
+
+    /// The names of the newest other shard, so that the children of a split continue in the folders of their parent.
+    async fn names_of_others(&self) -> Result<Names, ArchiveError> {
+        let mut logs = self.store.list_with_delimiter(Some(&self.layout.logs)).await?.common_prefixes;
+        logs.sort_unstable();
+        let shards: Vec<ShardId> = logs.iter().rev().filter_map(|log| Some(log.filename()?.into())).collect();
+        for shard in shards {
+            if let Some(last) = Self::new(self.store, self.prefix, &shard).last().await? {
+                return Ok(last.entry.names());
+            }
+        }
+        Ok(Names::Hive)
     }
 
     /// Finds the last entry. Older ones may have expired, and listings need not be sorted.
@@ -142,37 +162,62 @@ impl<'a> ShardLog<'a> {
         }
     }
 
-    async fn staged(&self) -> Result<HashSet<Path>, Error> {
-        self.store.list(Some(&self.layout.staging)).map_ok(|file| file.location).try_collect().await
+    async fn staged(&self) -> Result<Staged, Error> {
+        self.store.list(Some(&self.layout.staging)).map_ok(|file| (file.location, file.size)).try_collect().await
     }
 
     /// Publishes those files of an entry that are still staged.
-    async fn publish(&self, head: &Head, staged: &HashSet<Path>) -> Result<(), ArchiveError> {
-        let mut renames = Vec::new();
+    async fn publish(&self, head: &Head, staged: &Staged) -> Result<(), ArchiveError> {
+        let mut copies = Vec::new();
         for (index, file) in head.entry.files.iter().enumerate() {
-            if let Some(from) = staged.get(&self.layout.staged(head.number, &head.entry.id, index)) {
-                renames.push(self.rename(from, self.layout.published(file)?));
+            if let Some((from, size)) = staged.get_key_value(&self.layout.staged(head.number, &head.entry.id, index)) {
+                copies.push(self.copy(from, self.layout.published(file)?, *size));
             }
         }
-        Ok(stream::iter(renames).buffer_unordered(REQUESTS).try_collect().await?)
+        let mut published = Vec::new();
+        let copies = stream::iter(copies).buffer_unordered(REQUESTS);
+        let outcome = copies.map_ok(|from| published.push(from)).try_collect::<()>().await;
+        let deleted = self.delete(published).await;
+        outcome.and(deleted.map_err(ArchiveError::from))
     }
 
-    async fn rename(&self, from: &Path, to: Path) -> Result<(), Error> {
-        let Err(error) = self.store.rename(from, &to).await else { return Ok(()) };
-        // The old and the new owner may both publish a file. Servers disagree on the error for a missing source.
-        match self.store.head(from).await {
-            Err(Error::NotFound { .. }) => self.store.head(&to).await.map(drop),
-            _ => Err(error),
+    /// Returns `from` once `to` is whole. The old and the new owner may both publish a file, and servers disagree on
+    /// the error for a missing source, so only the target counts.
+    async fn copy(&self, from: &Path, to: Path, size: u64) -> Result<Path, ArchiveError> {
+        // On a file system, a copy that may overwrite goes through a temporary file in `data/`, which readers would see.
+        let copied = match self.store.copy_if_not_exists(from, &to).await {
+            Err(Error::NotSupported { .. } | Error::NotImplemented { .. }) => self.store.copy(from, &to).await,
+            Err(Error::AlreadyExists { .. }) if !self.is_whole(&to, size).await? => self.store.copy(from, &to).await,
+            copied => copied,
+        };
+        match (copied, self.is_whole(&to, size).await) {
+            (_, Ok(true)) => Ok(from.clone()),
+            (Err(error), _) | (_, Err(error)) => Err(error.into()),
+            (Ok(()), Ok(false)) => Err(ArchiveError::NotCopied(to)),
         }
+    }
+
+    async fn is_whole(&self, path: &Path, size: u64) -> Result<bool, Error> {
+        match self.store.head(path).await {
+            Err(Error::NotFound { .. }) => Ok(false),
+            found => Ok(found?.size == size),
+        }
+    }
+
+    /// Tries every file, and returns the first error.
+    async fn delete(&self, files: Vec<Path>) -> Result<(), Error> {
+        let deletions = self.store.delete_stream(stream::iter(files).map(Ok).boxed());
+        let first = |outcome: Result<(), Error>, deletion| match deletion {
+            Ok(_) | Err(Error::NotFound { .. }) => ready(outcome),
+            Err(error) => ready(outcome.and(Err(error))),
+        };
+        deletions.fold(Ok(()), first).await
     }
 
     /// Deletes staged files that can no longer be committed. The next claim deletes what remains.
-    async fn discard(&self, files: HashSet<Path>) {
-        let mut deletions = self.store.delete_stream(stream::iter(files).map(Ok).boxed());
-        while let Some(deletion) = deletions.next().await {
-            if let Err(error) = deletion {
-                tracing::debug!(%error, "cannot delete an uncommitted file of the archive");
-            }
+    async fn discard(&self, files: Staged) {
+        if let Err(error) = self.delete(files.into_keys().collect()).await {
+            tracing::debug!(%error, "cannot delete an uncommitted file of the archive");
         }
     }
 }

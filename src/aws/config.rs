@@ -188,9 +188,13 @@ pub(crate) fn endpoint(config: &SdkConfig, service: &str) -> Option<String> {
     if config.get_origin("endpoint_url").is_client_config() {
         return configured();
     }
+    service_endpoint(config, service).or_else(configured)
+}
+
+/// The endpoint that the environment or the profile names for this service, or for all.
+pub(crate) fn service_endpoint(config: &SdkConfig, service: &str) -> Option<String> {
     let key = ServiceConfigKey::builder().service_id(service).env("AWS_ENDPOINT_URL").profile("endpoint_url").build();
-    let loaded = config.service_config().zip(key.ok()).and_then(|(service, key)| service.load_config(key));
-    loaded.or_else(configured)
+    config.service_config()?.load_config(key.ok()?)
 }
 
 pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), KinesisError> {

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::AtomicUsize},
 };
 
 use futures::future::BoxFuture;
@@ -32,11 +32,19 @@ pub(crate) type FinalReport = Box<dyn Fn() -> Option<BoxFuture<'static, Arc<Clos
 /// A consumer and a stream.
 pub(crate) type ReadKey = [Arc<str>; 2];
 
+/// The bytes that an archive holds, and their bound, for the statistics.
+#[derive(Debug, Default)]
+pub(crate) struct SinkMemory {
+    pub(crate) bytes: AtomicUsize,
+    pub(crate) bound: AtomicUsize,
+}
+
 /// How a sink of the library knows its subscriptions, even if no delivery reaches it. Clones are equal.
 #[derive(Clone, Default)]
 pub(crate) struct OwnSink {
     /// The bounded reads that no `write` has taken.
     reads: Arc<Mutex<BTreeMap<ReadKey, FinalReport>>>,
+    pub(crate) memory: Arc<SinkMemory>,
 }
 
 impl OwnSink {

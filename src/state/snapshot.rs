@@ -3,6 +3,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use crate::{
+    config::position_sink::PositionSink,
     state::{context::SubscriptionContext, shard::Shards},
     status::stats::{LeaseCounts, SubscriptionStats},
     types::record::system_time,
@@ -23,6 +24,10 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     let failing_sets = || known.iter().filter_map(|shard| shard.failing_sets()).max_by_key(|failure| failure.lasted);
     let sink_failure = context.sink.failure(shards.iter().any(|shard| shard.in_flight > 0));
     let denial = known.iter().filter_map(|shard| shard.denial()).max_by_key(|failure| failure.lasted);
+    let [archive_bytes, max_archive_bytes] = match &context.settings.position_sink {
+        PositionSink::Own(sink) => [&sink.memory.bytes, &sink.memory.bound].map(|bytes| bytes.load(Ordering::Relaxed)),
+        PositionSink::None | PositionSink::User => [0; 2],
+    };
     SubscriptionStats {
         stream: Arc::clone(&context.stream),
         consumer: Arc::clone(&context.consumer),
@@ -30,6 +35,8 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
         state: context.lifecycle.state(),
         bytes_held,
         bytes_kept: gauges.page_bytes.load(Ordering::Relaxed).saturating_sub(bytes_held),
+        archive_bytes,
+        max_archive_bytes,
         unowned: gauges.unowned.load(Ordering::Relaxed),
         awaited: gauges.awaited.load(Ordering::Relaxed),
         leases: LeaseCounts {

@@ -44,6 +44,11 @@ pub struct SubscriptionStats {
     /// them. A payload is a slice of its page: one small record holds up to 10 MiB. Copy what you keep for long, for
     /// example with `Bytes::copy_from_slice`.
     pub bytes_kept: usize,
+    /// The bytes of the files that an `Archive` has in memory for all shards: open, or being committed. Zero without
+    /// an archive.
+    pub archive_bytes: usize,
+    /// Their bound, `Files::max_total_bytes`. Zero until an archive writes.
+    pub max_archive_bytes: usize,
     /// Shards whose leases other instances held when the subscription started, and which may still become free.
     pub awaited: usize,
     /// Shards that are ready to be read and unowned, because this instance is at its

@@ -1,5 +1,7 @@
 //! Files in object storage, exactly once.
 
+mod limits;
+mod settings;
 mod store;
 
 use std::{
@@ -122,7 +124,7 @@ async fn a_failure_at_any_write_loses_and_repeats_nothing() {
         assert!(store.was_hit());
         job.assert_holds(0..20, &store.to_string()).await;
     };
-    let faults = [Fault::Fail, Fault::ApplyThenFail, Fault::ApplyTwice].into_iter();
+    let faults = [Fault::Fail, Fault::ApplyThenFail, Fault::ApplyTwice, Fault::DropCopy].into_iter();
     let cases = faults.flat_map(|fault| FIRST_CLAIM.chain(FIRST_COMMIT).map(move |nth| (fault, nth)));
     future::join_all(cases.map(case)).await;
 }
@@ -194,8 +196,8 @@ async fn files_roll_by_size_at_whole_records_and_by_time() {
 async fn the_open_files_of_a_shard_are_bounded() {
     let kinesis = Emulator::start();
     let job = Job::new(&kinesis, 1, 0..600).await;
-    job.run(job.archive(), Files::new(JsonLines::plain).partition_by("n", |n: &Delivery<u64>| n.payload().to_string()))
-        .await;
+    let files = Files::new(JsonLines::plain).partition_by("n", |n: &Delivery<u64>| n.payload().to_string());
+    job.run(job.archive(), files.max_files(501)).await;
     let files = |entry: Bytes| payload::json::<Value>(&entry).unwrap()["files"].as_array().unwrap().len();
     assert_eq!(job.objects(LOG).await.into_values().map(files).collect::<Vec<_>>(), [0, 502, 98]);
 }
@@ -217,10 +219,10 @@ async fn partitions_are_escaped_and_an_impossible_folder_rejects_its_record() {
     let folders: Vec<_> =
         objects.iter().map(|(path, file)| (path.rsplit_once('/').unwrap().0, numbers(file))).collect();
     let expected = [
-        ("data/a%2Fb=%C3%A4%20%3D%25%231%5C%0A/date=1970-01-01/hour=23", vec![6]),
         ("data/a%2Fb=..%2F..%2F_log/date=1970-01-01/hour=00", vec![0]),
-        ("data/a%2Fb=/date=1970-01-01/hour=01", vec![1]),
+        ("data/a%2Fb=__HIVE_DEFAULT_PARTITION__/date=1970-01-01/hour=01", vec![1]),
         ("data/a%2Fb=ok/date=1970-01-02/hour=00", vec![7]),
+        ("data/a%2Fb=ä%20%3D%25%231%5C%0A/date=1970-01-01/hour=23", vec![6]),
     ];
     assert_eq!(folders, expected);
     assert_eq!(kinesis.records("bad", "shardId-000000000000").await.len(), 2);

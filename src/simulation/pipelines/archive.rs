@@ -1,6 +1,10 @@
 //! Steps before the archive (Z5, A12).
 
+use std::sync::Arc;
+
 use futures::{StreamExt, TryStreamExt, future::join, stream::select};
+use object_store::memory::InMemory;
+use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::steps::{
@@ -8,15 +12,18 @@ use super::steps::{
     split, take_out, tally, to_end,
 };
 use crate::{
-    DeliveryStreamExt, FailureKind, KinesisError, KinesisPosition, KinesisStream, Subscription,
+    Delivery, DeliveryStreamExt, FailureKind, KinesisError, KinesisPosition, KinesisStream, Subscription,
+    archive::{Archive, Files, JsonLines},
+    payload,
     simulation::{
         model::{
-            harness::{Harness, horizon, millis, range, seconds},
+            harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
             script::Rule,
             scripted_service::ServiceOp,
         },
         sinks::database::{dead, during, produce},
     },
+    testing,
 };
 
 /// Items whose names begin with their stream, as in `t:a3`.
@@ -172,4 +179,17 @@ async fn no_commit_passes_a_rejected_record_before_its_dead_letter_is_written() 
     }
     assert_eq!(tally(&bucket.rows().await, &[range("a", 0..5), range("a", 6..10)].concat()), EACH_ONCE);
     assert_eq!(Vec::from_iter(dead(&harness)), ["a5"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_limit_of_files_and_a_hidden_field_get_one_warning_each() {
+    let by_id = |item: &Delivery<Value>| item.payload()["id"].to_string();
+    let files = || Files::new(JsonLines::plain).partition_by("n", by_id);
+    for (files, warnings) in [(files().max_files(2), 1), (files().daily("day"), 0)] {
+        let (archive, logs) = (Archive::new(Arc::new(InMemory::new()), ""), CapturedLogs::new());
+        let records = testing::subscription((0..9).map(|id| format!(r#"{{"id":{id},"Hour":3}}"#)));
+        let (records, _) = records.stream(archive.resume("events")).await;
+        archive.write(records.decode_each(payload::json), files).await.unwrap();
+        assert_eq!([logs.with("reached `max_files`").len(), logs.with("name=\"hour\"").len()], [warnings; 2]);
+    }
 }

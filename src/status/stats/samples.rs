@@ -50,6 +50,8 @@ pub(crate) fn stats() -> SubscriptionStats {
         state: SubscriptionState::Running,
         bytes_held: 0,
         bytes_kept: 0,
+        archive_bytes: 0,
+        max_archive_bytes: 0,
         awaited: 0,
         unowned: 0,
         leases: LeaseCounts::default(),

@@ -4,7 +4,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -28,8 +28,14 @@ pub(super) enum Fault {
     ApplyTwice,
     /// Until `resume` is notified.
     Pause,
+    /// A copy succeeds and does nothing.
+    DropCopy,
     /// Applies to every put.
     IgnoreConditions,
+    /// These apply to every later write, until the store is repaired.
+    Deny,
+    DenyUploads,
+    Outage,
 }
 
 #[derive(Debug)]
@@ -38,21 +44,39 @@ pub(super) struct FaultyStore {
     fault: Fault,
     nth: usize,
     writes: AtomicUsize,
+    is_repaired: AtomicBool,
     pub(super) resume: Notify,
 }
 
 impl FaultyStore {
     /// `nth` counts puts and copies, from 0.
     pub(super) fn new(inner: &Arc<InMemory>, fault: Fault, nth: usize) -> Arc<Self> {
-        Arc::new(Self { inner: Arc::clone(inner), fault, nth, writes: 0.into(), resume: Notify::new() })
+        let (writes, is_repaired, resume) = Default::default();
+        Arc::new(Self { inner: Arc::clone(inner), fault, nth, writes, is_repaired, resume })
+    }
+
+    pub(super) fn repair(&self) {
+        self.is_repaired.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn was_hit(&self) -> bool {
         self.writes.load(Ordering::Relaxed) > self.nth
     }
 
-    async fn write<T, F: Future<Output = Result<T>> + Send>(&self, apply: impl Fn() -> F + Send) -> Result<T> {
-        if self.writes.fetch_add(1, Ordering::Relaxed) == self.nth {
+    async fn write<T, F>(&self, path: &Path, apply: impl Fn() -> F + Send) -> Result<T>
+    where
+        F: Future<Output = Result<T>> + Send,
+    {
+        let number = self.writes.fetch_add(1, Ordering::Relaxed);
+        if number >= self.nth && !self.is_repaired.load(Ordering::Relaxed) {
+            let is_upload = path.as_ref().starts_with("_staging");
+            if self.fault == Fault::Deny || self.fault == Fault::DenyUploads && is_upload {
+                return Err(Error::PermissionDenied { path: path.to_string(), source: "injected".into() });
+            } else if self.fault == Fault::Outage {
+                return Err(Error::Generic { store: "faulty", source: "injected".into() });
+            }
+        }
+        if number == self.nth {
             if matches!(self.fault, Fault::ApplyThenFail | Fault::ApplyTwice) {
                 drop(apply().await);
             }
@@ -64,7 +88,7 @@ impl FaultyStore {
                     return Err(Error::Generic { store: "faulty", source: "injected".into() });
                 }
                 Fault::Pause => self.resume.notified().await,
-                Fault::ApplyTwice | Fault::IgnoreConditions => {}
+                _ => {}
             }
         }
         apply().await
@@ -81,11 +105,14 @@ impl fmt::Display for FaultyStore {
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, path: &Path, content: PutPayload, options: PutOptions) -> Result<PutResult> {
         let options = if self.fault == Fault::IgnoreConditions { PutOptions::default() } else { options };
-        self.write(|| self.inner.put_opts(path, content.clone(), options.clone())).await
+        self.write(path, || self.inner.put_opts(path, content.clone(), options.clone())).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.write(|| self.inner.copy_opts(from, to, options.clone())).await
+        if self.fault == Fault::DropCopy && self.writes.load(Ordering::Relaxed) == self.nth {
+            return self.write(to, || async { Ok(()) }).await;
+        }
+        self.write(to, || self.inner.copy_opts(from, to, options.clone())).await
     }
 
     async fn put_multipart_opts(&self, path: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {

@@ -56,6 +56,7 @@ pub(super) fn open(world: &Arc<World>) -> Archive {
 /// poll and does its work right after it, so that no race decides the order of events.
 pub(super) async fn write(archive: &Archive, flow: Flow, folding: Folding) -> Result<(), KinesisError> {
     let files = Files::new(Lines::default).max_bytes(folding.items).max_wait(millis(folding.wait));
+    let files = files.max_total_bytes(folding.memory);
     let mut write = archive.write(flow, files).boxed();
     poll_fn(|cx| {
         let ((polling, polled), (working, worked)) = (mpsc::channel::<()>(), mpsc::channel::<()>());

@@ -86,6 +86,8 @@ pub(super) enum GroupBy {
 pub(super) struct Folding {
     pub(super) items: usize,
     pub(super) wait: u64,
+    /// The bound of an archive, in which an open file counts 1 KiB.
+    pub(super) memory: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -320,7 +322,8 @@ impl Batching {
 impl Sink {
     fn draw(rng: &mut Rng, max_in_flight: usize) -> Self {
         let batching = Batching::draw(rng, max_in_flight);
-        let folding = Folding { items: *rng.pick(&[1, 4, 15, 1_000]), wait: *rng.pick(&[300, 2_000, 8_000]) };
+        let (items, wait) = (*rng.pick(&[1, 4, 15, 1_000]), *rng.pick(&[300, 2_000, 8_000]));
+        let folding = Folding { items, wait, memory: *rng.pick(&[2_060, 4_200, usize::MAX]) };
         match rng.below(21) {
             0 => Self::Acks(*rng.pick(&[1, 8])),
             1 => Self::Commits(batching),

@@ -1,0 +1,130 @@
+//! The commits of one `write`: those of a shard in their order, and shards side by side.
+//!
+//! **A shard that has a commit waiting is held back alone.** The others are stopped only by the bound of the memory.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    num::NonZero,
+    pin::Pin,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+};
+
+use futures::{Stream, TryStreamExt, channel::oneshot};
+use tokio::sync::Semaphore;
+
+use super::{encoder::Encoder, error::ArchiveError, files::Files, logs::Logs, open_files::OpenFiles};
+use crate::{
+    adapters::shard_folds::Folded,
+    delivery::holder::{Hold, ShardHandle},
+    error::{KinesisError, chain::Chain, service::StoreError},
+};
+
+/// The shards that upload at once. With the requests of each, they stay below the usual limit of open files.
+const UPLOADS: usize = 32;
+
+pub(super) struct Commits<'a, T, C> {
+    logs: &'a Logs,
+    files: &'a Files<T, C>,
+    /// One for each core, so that the runtime's threads keep getting their turns.
+    encodings: Semaphore,
+    uploads: Semaphore,
+    warned_of_files: AtomicBool,
+    warned_of_field: AtomicBool,
+}
+
+impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
+    pub(super) fn new(logs: &'a Logs, files: &'a Files<T, C>) -> Self {
+        let encodings = Semaphore::new(thread::available_parallelism().map_or(1, NonZero::get));
+        let (warned_of_files, warned_of_field) = Default::default();
+        Self { logs, files, encodings, uploads: Semaphore::new(UPLOADS), warned_of_files, warned_of_field }
+    }
+
+    pub(super) async fn commit_all(
+        &self,
+        folds: Pin<&mut (impl Stream<Item = Result<Folded<OpenFiles<C>>, KinesisError>> + Send)>,
+    ) -> Result<(), KinesisError> {
+        let mut latest = HashMap::new();
+        let commit_in_order = |mut fold: Folded<OpenFiles<C>>| {
+            fold.value.share.begin_commit();
+            let (running, ended) = oneshot::channel::<()>();
+            let previous = latest.insert(fold.position.shard().clone(), ended);
+            let shard = fold.acks.handle().map(|shard| {
+                let mut work = Hold::of_work(&shard);
+                work.apply_backpressure(&shard);
+                (shard, work)
+            });
+            async move {
+                if let Some(previous) = previous {
+                    _ = previous.await;
+                }
+                let Some((shard, mut work)) = shard else { return Ok(()) };
+                work.lift_backpressure();
+                self.commit(&shard, fold).await?;
+                drop((running, work));
+                Ok(())
+            }
+        };
+        folds.try_for_each_concurrent(None, commit_in_order).await
+    }
+
+    /// Commits a fold and settles its records.
+    async fn commit(&self, shard: &ShardHandle, fold: Folded<OpenFiles<C>>) -> Result<(), KinesisError> {
+        let Folded { value: open, acks, position, .. } = fold;
+        if acks.is_superseded() {
+            return Ok(());
+        }
+        let last = self.logs.head_for(shard, position.epoch()).await?;
+        self.warn_if_full(shard, open.len());
+        let (due, mut memory) = open.into_due();
+        let committed = async {
+            let encoding = self.encodings.acquire().await;
+            let (files, fields) = due.finish().await.map_err(ArchiveError::Encode)?;
+            drop(encoding);
+            memory.resize(files.iter().map(|file| file.content.len()).sum());
+            self.warn_if_hidden(shard, &fields);
+            let _upload = self.uploads.acquire().await;
+            self.logs.commit(&last, files, position.clone()).await
+        };
+        match committed.await.map_err(StoreError::from) {
+            Ok(()) => {
+                shard.committed(&position);
+                acks.ack();
+            }
+            Err(failure) => {
+                let (stream, error) = (shard.stream(), Chain(&failure));
+                tracing::warn!(
+                    %stream, shard = %shard.id(), %error, "a commit to the archive failed; its records are read again"
+                );
+                if failure.needs_person() {
+                    shard.sink_denied(&error);
+                }
+                acks.nack_because(error);
+            }
+        }
+        Ok(())
+    }
+
+    fn warn_if_full(&self, shard: &ShardHandle, files: usize) {
+        if files >= self.files.max_open && !self.warned_of_files.swap(true, Relaxed) {
+            tracing::warn!(
+                stream = %shard.stream(), shard = %shard.id(), files,
+                "a shard has reached `max_files`: it commits small files. Raise the limit, or use fewer partitions"
+            );
+        }
+    }
+
+    fn warn_if_hidden(&self, shard: &ShardHandle, fields: &BTreeSet<String>) {
+        let mut folders =
+            self.files.partition_names().chain(self.files.time_folders.names().iter().map(String::as_str));
+        if let Some(name) = folders.find(|name| fields.contains(&name.to_lowercase()))
+            && !self.warned_of_field.swap(true, Relaxed)
+        {
+            tracing::warn!(
+                stream = %shard.stream(), name,
+                "a field of the items has the name of a folder: query engines show the value of the folder in its \
+                 place. Rename the folder, with `hourly`, `daily` or `partition_by`"
+            );
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Parquet files. The crate `parquet` reads the schema and writes the file.
+//!
+//! **An item goes into its columns at once,** so all that [`Encoder::add`] accepts can be written. A check in `finish`
+//! would fail the whole file, and stall its shard.
+//!
+//! Read in this order: `schema`, `leaf` (which values a column takes), `column`, and `shredder`.
+
+use std::{fmt, sync::Arc};
+
+use parquet::{
+    basic::{Compression, ZstdLevel},
+    file::{properties::WriterProperties, writer::SerializedFileWriter},
+};
+use serde::Serialize;
+
+mod column;
+mod leaf;
+mod schema;
+mod shredder;
+
+use self::{column::Column, schema::Schema, shredder::Slot};
+use super::encoder::{EncodeError, Encoder};
+use crate::{delivery::Delivery, error::KinesisError, util::cut::cut};
+
+/// Encodes each payload as one row of a `.parquet` file, with zstd at level 3. Needs the feature `parquet`.
+///
+/// The schema is a Parquet message type. Its fields are matched by name with those that the payload serializes.
+///
+/// ```
+/// use kinesis_stream::{
+///     archive::{Files, Parquet},
+///     payload::LogEvent,
+/// };
+///
+/// let empty = Parquet::new(
+///     "message event {
+///         required binary logGroup (STRING);
+///         required int64 timestamp (TIMESTAMP(MILLIS, true));
+///         required binary message (STRING);
+///         optional group extractedFields (MAP) {
+///             repeated group key_value { required binary key (STRING); optional binary value (STRING); }
+///         }
+///     }",
+/// )?
+/// .ignore_unknown_fields();
+/// let files: Files<LogEvent, _> = Files::new(move || empty.clone());
+/// # Ok::<(), kinesis_stream::KinesisError>(())
+/// ```
+///
+/// | type | takes |
+/// |---|---|
+/// | `boolean` | a boolean |
+/// | `int32`, `int64`, also with `INTEGER(bits, signed)` | a whole number in its range |
+/// | `float`, `double` | a number |
+/// | `binary (STRING)`, `binary (ENUM)` | a string, or a variant without data |
+/// | `binary (JSON)` | any value, as JSON text |
+/// | `binary` | bytes, or a string |
+/// | `int64 (TIMESTAMP(unit, utc))` | a whole number in that unit, an RFC 3339 string, or a `SystemTime` |
+/// | `int32 (DATE)` | days since 1970, or `YYYY-MM-DD` |
+/// | `int32`, `int64` or `fixed_len_byte_array` with `DECIMAL(precision, scale)` | a number or a string that needs no rounding |
+/// | `group` | a struct or a map |
+/// | `group (LIST) { repeated group list { .. element; } }` | a sequence |
+/// | `group (MAP) { repeated group key_value { required .. key; .. value; } }` | a map or a struct |
+///
+/// An `optional` field may be null or missing. An item that does not fit rejects its record, with the name of the field.
+#[derive(Clone)]
+#[must_use = "pass a function that clones it to `Files::new`"]
+pub struct Parquet {
+    schema: Arc<Schema>,
+    ignores_unknown: bool,
+    columns: Vec<Column>,
+}
+
+impl Parquet {
+    /// An empty file with this schema. Clone it for each file.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`] if the schema is malformed, repeats a name, or has a type that is not listed above.
+    pub fn new(schema: &str) -> Result<Self, KinesisError> {
+        let schema = Schema::parse(schema).map_err(|problem| KinesisError::invalid("Parquet schema", cut(&problem)))?;
+        Ok(Self {
+            columns: vec![Column::default(); schema.root.columns.len()],
+            schema: schema.into(),
+            ignores_unknown: false,
+        })
+    }
+
+    /// Leaves out the fields that the schema lacks. By default such an item is rejected, so that no data is lost
+    /// unnoticed.
+    pub fn ignore_unknown_fields(self) -> Self {
+        Self { ignores_unknown: true, ..self }
+    }
+}
+
+impl<T: Serialize> Encoder<T> for Parquet {
+    fn extension(&self) -> &'static str {
+        "parquet"
+    }
+
+    fn add(&mut self, item: &Delivery<T>) -> Result<usize, EncodeError> {
+        match Slot::row(&self.schema.root, &mut self.columns, self.ignores_unknown).write(item.payload()) {
+            Ok(()) => Ok(self.columns.iter_mut().map(Column::end_row).sum()),
+            Err(misfit) => {
+                self.columns.iter_mut().for_each(Column::discard_row);
+                Err(format!("the item does not fit the Parquet schema: {misfit}").into())
+            }
+        }
+    }
+
+    fn fields(&self) -> Vec<String> {
+        self.schema.message.get_fields().iter().map(|field| field.name().to_owned()).collect()
+    }
+
+    fn finish(self) -> Result<Vec<u8>, EncodeError> {
+        let properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::try_new(3)?));
+        let mut file =
+            SerializedFileWriter::new(Vec::new(), Arc::clone(&self.schema.message), properties.build().into())?;
+        let mut rows = file.next_row_group()?;
+        for column in self.columns {
+            let mut writer = rows.next_column()?.ok_or("the schema has fewer columns than the rows")?;
+            column.write(writer.untyped())?;
+            writer.close()?;
+        }
+        rows.close()?;
+        Ok(file.into_inner()?)
+    }
+}
+
+impl fmt::Debug for Parquet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Parquet").field("columns", &self.columns.len()).finish_non_exhaustive()
+    }
+}

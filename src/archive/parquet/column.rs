@@ -1,0 +1,92 @@
+//! The values of one column and their levels, until the file is written.
+
+use bytes::Bytes;
+use parquet::{
+    column::writer::{ColumnWriter, ColumnWriterImpl},
+    data_type::{ByteArray, DataType},
+    errors::{ParquetError, Result},
+};
+
+use super::leaf::Stored;
+
+/// The definition level and the repetition level of a value or a null.
+pub(super) type Levels = (i16, i16);
+
+#[derive(Clone, Default)]
+pub(super) struct Column {
+    definitions: Vec<i16>,
+    repetitions: Vec<i16>,
+    /// For each value that is not null: the number, or the end of its bytes.
+    words: Vec<u64>,
+    bytes: Vec<u8>,
+    /// The lengths of levels, words and bytes after the last whole row.
+    lengths: [usize; 3],
+}
+
+/// Grows by a quarter, so that the capacity stays close to what counts towards the bound of the archive.
+#[inline]
+fn append<T: Copy>(values: &mut Vec<T>, more: &[T]) {
+    if values.capacity() - values.len() < more.len() {
+        values.reserve_exact(more.len().max(values.len() / 4).max(4));
+    }
+    values.extend_from_slice(more);
+}
+
+impl Column {
+    #[inline]
+    pub(super) fn push_null(&mut self, (definition, repetition): Levels) {
+        append(&mut self.definitions, &[definition]);
+        append(&mut self.repetitions, &[repetition]);
+    }
+
+    #[inline]
+    pub(super) fn push(&mut self, levels: Levels, value: Stored<'_>) {
+        self.push_null(levels);
+        match value {
+            Stored::Word(word) => return append(&mut self.words, &[word]),
+            Stored::Bytes(bytes) => append(&mut self.bytes, bytes),
+            Stored::BigEndian(number, bytes) => {
+                append(&mut self.bytes, &number.to_be_bytes()[size_of::<i128>() - bytes..]);
+            }
+        }
+        append(&mut self.words, &[self.bytes.len() as u64]);
+    }
+
+    /// Returns the bytes that the row has added.
+    pub(super) fn end_row(&mut self) -> usize {
+        let size = |[levels, words, bytes]: [usize; 3]| levels * size_of::<Levels>() + words * size_of::<u64>() + bytes;
+        let before = size(self.lengths);
+        self.lengths = [self.definitions.len(), self.words.len(), self.bytes.len()];
+        size(self.lengths) - before
+    }
+
+    pub(super) fn discard_row(&mut self) {
+        let [levels, words, bytes] = self.lengths;
+        self.definitions.truncate(levels);
+        self.repetitions.truncate(levels);
+        self.words.truncate(words);
+        self.bytes.truncate(bytes);
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "each word was made of such a value")]
+    pub(super) fn write(mut self, writer: &mut ColumnWriter<'_>) -> Result<()> {
+        let (bytes, mut start) = (Bytes::from(std::mem::take(&mut self.bytes)), 0);
+        let mut array =
+            |end: u64| ByteArray::from(bytes.slice(std::mem::replace(&mut start, end as usize)..end as usize));
+        match writer {
+            ColumnWriter::BoolColumnWriter(writer) => self.write_as(writer, |word| word != 0),
+            ColumnWriter::Int32ColumnWriter(writer) => self.write_as(writer, |word| word.cast_signed() as i32),
+            ColumnWriter::Int64ColumnWriter(writer) => self.write_as(writer, u64::cast_signed),
+            ColumnWriter::FloatColumnWriter(writer) => self.write_as(writer, |bits| f64::from_bits(bits) as f32),
+            ColumnWriter::DoubleColumnWriter(writer) => self.write_as(writer, f64::from_bits),
+            ColumnWriter::ByteArrayColumnWriter(writer) => self.write_as(writer, array),
+            ColumnWriter::FixedLenByteArrayColumnWriter(writer) => self.write_as(writer, |end| array(end).into()),
+            ColumnWriter::Int96ColumnWriter(_) => Err(ParquetError::NYI("INT96".into())),
+        }
+    }
+
+    fn write_as<T: DataType>(self, writer: &mut ColumnWriterImpl<'_, T>, value: impl FnMut(u64) -> T::T) -> Result<()> {
+        let values: Vec<_> = self.words.into_iter().map(value).collect();
+        writer.write_batch(&values, Some(&self.definitions), Some(&self.repetitions)).map(drop)
+    }
+}

@@ -1,0 +1,233 @@
+//! Which values a column takes, and what it stores of them: pure. Whole numbers and decimals are never rounded.
+
+use aws_smithy_types::{DateTime, date_time::Format};
+use parquet::{
+    basic::{ConvertedType, LogicalType, TimeUnit, Type as Physical},
+    schema::types::Type,
+};
+
+const NANOS_OF_A_DAY: i128 = 86_400_000_000_000;
+
+/// The type of a column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Leaf {
+    Boolean,
+    Integer {
+        bits: u32,
+        is_signed: bool,
+    },
+    Float,
+    Double,
+    Text,
+    Json,
+    Binary,
+    /// With the nanoseconds of its unit.
+    Timestamp(i128),
+    Date,
+    /// With its width, if it is stored as bytes.
+    Decimal {
+        precision: u32,
+        scale: usize,
+        bytes: Option<usize>,
+    },
+}
+
+/// A value as a payload serializes it.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Scalar<'a> {
+    Boolean(bool),
+    Whole(i128),
+    Real(f64),
+    Text(&'a str),
+    Bytes(&'a [u8]),
+    /// Nanoseconds since 1970.
+    Time(i128),
+}
+
+/// A value as a column keeps it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Stored<'a> {
+    /// A number, or the bits of a `f64`.
+    Word(u64),
+    Bytes(&'a [u8]),
+    /// So many of the last bytes of this number.
+    BigEndian(i128, usize),
+}
+
+impl Leaf {
+    /// None if the type is not supported.
+    pub(super) fn of(field: &Type) -> Option<Self> {
+        use ConvertedType as C;
+        let (info, physical) = (field.get_basic_info(), field.get_physical_type());
+        let integer = |bits, is_signed| Self::Integer { bits, is_signed };
+        Some(match (info.logical_type_ref(), info.converted_type(), physical) {
+            (Some(LogicalType::Timestamp(time)), ..) if time.unit == TimeUnit::NANOS => Self::Timestamp(1),
+            (_, C::TIMESTAMP_MICROS, _) => Self::Timestamp(1_000),
+            (_, C::TIMESTAMP_MILLIS, _) => Self::Timestamp(1_000_000),
+            (_, C::DATE, _) => Self::Date,
+            (_, C::UTF8 | C::ENUM, _) => Self::Text,
+            (_, C::JSON, _) => Self::Json,
+            (_, C::DECIMAL, _) => {
+                let bytes = match field {
+                    Type::PrimitiveType { physical_type: Physical::INT32 | Physical::INT64, .. } => None,
+                    Type::PrimitiveType { type_length: bytes @ 1..=16, .. } => Some(usize::try_from(*bytes).ok()?),
+                    _ => return None,
+                };
+                Self::Decimal {
+                    precision: field.get_precision().try_into().ok()?,
+                    scale: field.get_scale().try_into().ok()?,
+                    bytes,
+                }
+            }
+            (_, C::INT_8, _) => integer(8, true),
+            (_, C::INT_16, _) => integer(16, true),
+            (_, C::INT_32, _) | (None, C::NONE, Physical::INT32) => integer(32, true),
+            (_, C::INT_64, _) | (None, C::NONE, Physical::INT64) => integer(64, true),
+            (_, C::UINT_8, _) => integer(8, false),
+            (_, C::UINT_16, _) => integer(16, false),
+            (_, C::UINT_32, _) => integer(32, false),
+            (_, C::UINT_64, _) => integer(64, false),
+            (None, C::NONE, Physical::BOOLEAN) => Self::Boolean,
+            (None, C::NONE, Physical::FLOAT) => Self::Float,
+            (None, C::NONE, Physical::DOUBLE) => Self::Double,
+            (None, C::NONE, Physical::BYTE_ARRAY) => Self::Binary,
+            _ => return None,
+        })
+    }
+
+    /// What it takes, in the words of an error.
+    pub(super) fn expects(self) -> String {
+        match self {
+            Self::Boolean => "a boolean".into(),
+            Self::Integer { bits, is_signed } => {
+                format!("a whole number of {bits} bits{}", if is_signed { "" } else { " without a sign" })
+            }
+            Self::Float => "a number in the range of a float".into(),
+            Self::Double => "a number".into(),
+            Self::Text | Self::Json => "a string".into(),
+            Self::Binary => "bytes or a string".into(),
+            Self::Timestamp(_) => "a whole number or an RFC 3339 time".into(),
+            Self::Date => "a number of days or YYYY-MM-DD".into(),
+            Self::Decimal { precision, scale, .. } => {
+                format!("a number of {precision} digits, {scale} after the point")
+            }
+        }
+    }
+
+    /// None if the value does not fit.
+    #[inline]
+    pub(super) fn store(self, value: Scalar<'_>) -> Option<Stored<'_>> {
+        match (self, value) {
+            (Self::Text | Self::Json | Self::Binary, Scalar::Text(text)) => Some(Stored::Bytes(text.as_bytes())),
+            (Self::Binary, Scalar::Bytes(bytes)) => Some(Stored::Bytes(bytes)),
+            (Self::Boolean, Scalar::Boolean(is_true)) => Some(Stored::Word(is_true.into())),
+            (Self::Integer { bits, is_signed }, number) => within(whole(number)?, bits, is_signed),
+            (Self::Double, number) => Some(Stored::Word(real(number)?.to_bits())),
+            (Self::Float, number) => {
+                let fits = |number: &f64| !number.is_finite() || number.abs() <= f64::from(f32::MAX);
+                Some(Stored::Word(real(number).filter(fits)?.to_bits()))
+            }
+            (Self::Timestamp(unit), Scalar::Text(text)) => within(nanos(text)?.div_euclid(unit), 64, true),
+            (Self::Timestamp(unit), Scalar::Time(nanos)) => within(nanos.div_euclid(unit), 64, true),
+            (Self::Timestamp(_), number) => within(whole(number)?, 64, true),
+            (Self::Date, Scalar::Text(day)) => within(nanos(&format!("{day}T00:00:00Z"))? / NANOS_OF_A_DAY, 32, true),
+            (Self::Date, number) => within(whole(number)?, 32, true),
+            (Self::Decimal { precision, scale, bytes }, number) => {
+                let fits = |scaled: &i128| 10_u128.checked_pow(precision).is_none_or(|end| scaled.unsigned_abs() < end);
+                let scaled = scaled(number, scale).filter(fits)?;
+                bytes.map_or_else(|| within(scaled, 64, true), |bytes| Some(Stored::BigEndian(scaled, bytes)))
+            }
+            _ => None,
+        }
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the range is checked, and Parquet keeps the low bits")]
+fn within(number: i128, bits: u32, is_signed: bool) -> Option<Stored<'static>> {
+    let range = if is_signed { -(1 << (bits - 1))..1 << (bits - 1) } else { 0..1 << bits };
+    range.contains(&number).then_some(Stored::Word(number.cast_unsigned() as u64))
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "it has no fraction, and one beyond the range saturates")]
+fn whole(number: Scalar<'_>) -> Option<i128> {
+    match number {
+        Scalar::Whole(number) => Some(number),
+        Scalar::Real(number) if number.fract() == 0.0 => Some(number as i128),
+        _ => None,
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "the column is of floating point")]
+fn real(number: Scalar<'_>) -> Option<f64> {
+    match number {
+        Scalar::Whole(number) => Some(number as f64),
+        Scalar::Real(number) => Some(number),
+        _ => None,
+    }
+}
+
+fn nanos(time: &str) -> Option<i128> {
+    DateTime::from_str(time, Format::DateTimeWithOffset).ok().map(|time| time.as_nanos())
+}
+
+/// The number with its point moved right by `scale` digits.
+fn scaled(number: Scalar<'_>, scale: usize) -> Option<i128> {
+    let text = match number {
+        Scalar::Whole(number) => number.to_string(),
+        Scalar::Real(number) => number.to_string(),
+        Scalar::Text(text) => text.to_owned(),
+        _ => return None,
+    };
+    let (integer, fraction) = text.split_once('.').unwrap_or((&text, ""));
+    let fraction = Some(fraction.trim_end_matches('0')).filter(|fraction| fraction.len() <= scale)?;
+    integer
+        .ends_with(|last: char| last.is_ascii_digit())
+        .then(|| format!("{integer}{fraction:0<scale$}").parse().ok())?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_stored_exactly_or_not_at_all() {
+        use Scalar::{Real, Text, Whole};
+        let (byte, unsigned) =
+            (Leaf::Integer { bits: 8, is_signed: true }, Leaf::Integer { bits: 64, is_signed: false });
+        let (money, millis) = (Leaf::Decimal { precision: 5, scale: 2, bytes: None }, Leaf::Timestamp(1_000_000));
+        let table = [
+            (byte, Whole(-128), Some(-128)),
+            (byte, Whole(128), None),
+            (byte, Real(3.0), Some(3)),
+            (byte, Real(1.5), None),
+            (byte, Real(f64::NAN), None),
+            (byte, Text("1"), None),
+            (unsigned, Whole(u64::MAX.into()), Some(-1)),
+            (unsigned, Whole(-1), None),
+            (unsigned, Real(1e300), None),
+            (Leaf::Float, Real(1e39), None),
+            (Leaf::Text, Whole(1), None),
+            (money, Text("-999.990"), Some(-99_999)),
+            (money, Text("-0.5"), Some(-50)),
+            (money, Real(19.9), Some(1_990)),
+            (money, Whole(1_000), None),
+            (money, Real(0.001), None),
+            (money, Text(""), None),
+            (money, Text(".-5"), None),
+            (millis, Text("1970-01-01T01:00:01.5+01:00"), Some(1_500)),
+            (millis, Text("1969-12-31T23:59:59.9995Z"), Some(-1)),
+            (millis, Text("yesterday"), None),
+            (millis, Real(1.5), None),
+            (Leaf::Timestamp(1), Text("2300-01-01T00:00:00Z"), None),
+            (Leaf::Date, Text("1969-12-30"), Some(-2)),
+            (Leaf::Date, Text("2026-02-30"), None),
+        ];
+        for (leaf, value, stored) in table {
+            assert_eq!(
+                leaf.store(value),
+                stored.map(|word: i64| Stored::Word(word.cast_unsigned())),
+                "{leaf:?}, {value:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,388 @@
+//! A serializer that follows the schema, and puts each value into its column.
+
+use std::{
+    fmt::Display,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use foldhash::HashMap;
+use serde::{
+    Deserialize, Serialize, Serializer,
+    ser::{self, Impossible},
+};
+use serde_json::Value;
+
+use super::{
+    column::Column,
+    leaf::{Leaf, Scalar},
+    schema::{Node, Shape},
+};
+use crate::util::cut::cut_at;
+
+/// Why a value was not written. No text shows a value (X3).
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Misfit {
+    #[error("{0}")]
+    Problem(String),
+    /// Nothing was written, and the value may fit in the form that it has in JSON.
+    #[error("it has a form that is not supported")]
+    Indirect,
+}
+
+impl ser::Error for Misfit {
+    fn custom<T: Display>(problem: T) -> Self {
+        Self::Problem(problem.to_string())
+    }
+}
+
+type Written = Result<(), Misfit>;
+
+/// The place of one value in a row.
+pub(super) struct Slot<'a> {
+    node: &'a Node,
+    columns: &'a mut [Column],
+    repetition: i16,
+    ignores_unknown: bool,
+}
+
+impl<'a> Slot<'a> {
+    pub(super) fn row(root: &'a Node, columns: &'a mut [Column], ignores_unknown: bool) -> Self {
+        Self { node: root, columns, repetition: 0, ignores_unknown }
+    }
+
+    fn of<'b>(&'b mut self, node: &'b Node, repetition: i16) -> Slot<'b> {
+        Slot { node, columns: self.columns, repetition, ignores_unknown: self.ignores_unknown }
+    }
+
+    #[inline]
+    pub(super) fn write(mut self, value: &(impl Serialize + ?Sized)) -> Written {
+        if let Shape::Leaf(Leaf::Json) = self.node.shape {
+            let json = serde_json::to_string(value).map_err(|error| self.problem(error))?;
+            return if json == "null" { self.null() } else { self.scalar(Scalar::Text(&json)) };
+        }
+        match value.serialize(self.of(self.node, self.repetition)) {
+            Err(Misfit::Indirect) => {
+                let value = serde_json::to_value(value).map_err(|error| self.problem(error))?;
+                self.write_indirect(&value)
+            }
+            written => written,
+        }
+    }
+
+    #[cold]
+    fn write_indirect(mut self, value: &Value) -> Written {
+        match (&self.node.shape, value) {
+            // Under serde_json's `arbitrary_precision`, a number serializes as a struct.
+            (_, Value::Number(number)) => {
+                let scalar = number.as_i128().map(Scalar::Whole).or_else(|| number.as_f64().map(Scalar::Real));
+                self.scalar(scalar.ok_or_else(|| self.mismatch())?)
+            }
+            (Shape::Leaf(Leaf::Binary), Value::Array(_)) => {
+                self.scalar(Scalar::Bytes(&Vec::deserialize(value).map_err(|_| self.mismatch())?))
+            }
+            (Shape::Leaf(Leaf::Timestamp(_)), Value::Object(_)) => {
+                let time = SystemTime::deserialize(value).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+                self.scalar(Scalar::Time(time.ok_or_else(|| self.mismatch())?.as_nanos().cast_signed()))
+            }
+            _ => match value.serialize(self.of(self.node, self.repetition)) {
+                Err(Misfit::Indirect) => Err(self.mismatch()),
+                written => written,
+            },
+        }
+    }
+
+    #[inline]
+    fn scalar(&mut self, value: Scalar<'_>) -> Written {
+        let Shape::Leaf(leaf) = self.node.shape else { return Err(self.mismatch()) };
+        let stored = leaf.store(value).ok_or_else(|| self.mismatch())?;
+        self.columns[self.node.columns.start].push((self.node.definition, self.repetition), stored);
+        Ok(())
+    }
+
+    fn null(&mut self) -> Written {
+        if !self.node.is_optional {
+            return Err(self.problem("it is required, but null or missing"));
+        }
+        self.end_at(self.node.definition - 1);
+        Ok(())
+    }
+
+    /// Notes in every column below that nothing is defined beyond this level.
+    fn end_at(&mut self, definition: i16) {
+        for column in &mut self.columns[self.node.columns.clone()] {
+            column.push_null((definition, self.repetition));
+        }
+    }
+
+    fn compound(self, is_sequence: bool) -> Result<Compound<'a>, Misfit> {
+        match (&self.node.shape, is_sequence) {
+            (Shape::List(..), true) | (Shape::Group(..) | Shape::Map(..), false) => {
+                Ok(Compound { slot: self, count: 0, seen: Vec::new(), field: None })
+            }
+            _ => Err(Misfit::Indirect),
+        }
+    }
+
+    #[cold]
+    fn mismatch(&self) -> Misfit {
+        self.problem(match &self.node.shape {
+            Shape::Leaf(leaf) => format!("expected {}", leaf.expects()),
+            Shape::List(..) => "expected a sequence".into(),
+            Shape::Group(..) | Shape::Map(..) => "expected a struct or a map".into(),
+        })
+    }
+
+    #[cold]
+    fn problem(&self, problem: impl Display) -> Misfit {
+        Misfit::Problem(match &*self.node.path {
+            "" => problem.to_string(),
+            path => format!("field `{path}`: {problem}"),
+        })
+    }
+}
+
+/// A group, a list or a map that is being written.
+pub(super) struct Compound<'a> {
+    slot: Slot<'a>,
+    /// The entries so far. In a group: the fields that came in the order of the schema.
+    count: usize,
+    /// The fields of a group that came, once one has come out of order.
+    seen: Vec<bool>,
+    /// The field whose key came last. None if it is ignored.
+    field: Option<&'a Node>,
+}
+
+impl<'a> Compound<'a> {
+    /// The slot of a node in the current entry.
+    fn entry<'b>(&'b mut self, node: &'b Node, repeats_at: i16) -> Slot<'b> {
+        let repetition = if self.count == 0 { self.slot.repetition } else { repeats_at };
+        self.slot.of(node, repetition)
+    }
+
+    #[inline]
+    fn name(&mut self, name: &str, fields: &'a [Node], by_name: &HashMap<String, usize>) -> Written {
+        if let Some(next) = fields.get(self.count).filter(|next| self.seen.is_empty() && next.name == name) {
+            (self.field, self.count) = (Some(next), self.count + 1);
+            return Ok(());
+        }
+        self.field = by_name.get(name).map(|index| &fields[*index]);
+        let Some(index) = by_name.get(name) else {
+            let unknown =
+                || format!("the schema lacks `{}`; add it, or set ignore_unknown_fields()", cut_at(name, 100));
+            return if self.slot.ignores_unknown { Ok(()) } else { Err(self.slot.problem(unknown())) };
+        };
+        if self.seen.is_empty() {
+            self.seen = (0..fields.len()).map(|index| index < self.count).collect();
+        }
+        let is_repeated = std::mem::replace(&mut self.seen[*index], true);
+        if is_repeated { Err(self.slot.problem(format_args!("`{name}` appears twice"))) } else { Ok(()) }
+    }
+
+    fn key(&mut self, key: &(impl Serialize + ?Sized)) -> Written {
+        match &self.slot.node.shape {
+            Shape::Map(entry, repeats_at) => self.entry(&entry[0], *repeats_at).write(key),
+            Shape::Group(fields, by_name) => match serde_json::to_value(key) {
+                Ok(Value::String(name)) => self.name(&name, fields, by_name),
+                _ => Err(self.slot.problem("expected strings as keys")),
+            },
+            Shape::List(..) | Shape::Leaf(_) => Err(self.slot.mismatch()),
+        }
+    }
+
+    #[inline]
+    fn value(&mut self, value: &(impl Serialize + ?Sized)) -> Written {
+        let (node, repeats_at) = match &self.slot.node.shape {
+            Shape::Map(entry, repeats_at) => (&entry[1], *repeats_at),
+            Shape::List(element, repeats_at) => (&**element, *repeats_at),
+            Shape::Group(..) | Shape::Leaf(_) => {
+                return self.field.map_or(Ok(()), |field| self.slot.of(field, self.slot.repetition).write(value));
+            }
+        };
+        self.entry(node, repeats_at).write(value)?;
+        self.count += 1;
+        Ok(())
+    }
+
+    fn finish(mut self) -> Written {
+        let node = self.slot.node;
+        let Shape::Group(fields, _) = &node.shape else {
+            if self.count == 0 {
+                self.slot.end_at(node.definition);
+            }
+            return Ok(());
+        };
+        let rest = fields.iter().enumerate().skip(self.count);
+        let mut missing = rest.filter(|(index, _)| self.seen.get(*index) != Some(&true));
+        missing.try_for_each(|(_, field)| self.slot.of(field, self.slot.repetition).null())
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident($type:ty) => $variant:ident,)*) => {$(
+        #[inline]
+        fn $method(mut self, value: $type) -> Written {
+            self.scalar(Scalar::$variant(value.into()))
+        }
+    )*};
+}
+
+impl<'a> Serializer for Slot<'a> {
+    type Ok = ();
+    type Error = Misfit;
+    type SerializeSeq = Compound<'a>;
+    type SerializeMap = Compound<'a>;
+    type SerializeStruct = Compound<'a>;
+    type SerializeTuple = Impossible<(), Misfit>;
+    type SerializeTupleStruct = Impossible<(), Misfit>;
+    type SerializeTupleVariant = Impossible<(), Misfit>;
+    type SerializeStructVariant = Impossible<(), Misfit>;
+
+    scalars! {
+        serialize_bool(bool) => Boolean,
+        serialize_i8(i8) => Whole,
+        serialize_i16(i16) => Whole,
+        serialize_i32(i32) => Whole,
+        serialize_i64(i64) => Whole,
+        serialize_i128(i128) => Whole,
+        serialize_u8(u8) => Whole,
+        serialize_u16(u16) => Whole,
+        serialize_u32(u32) => Whole,
+        serialize_u64(u64) => Whole,
+        serialize_f32(f32) => Real,
+        serialize_f64(f64) => Real,
+        serialize_str(&str) => Text,
+        serialize_bytes(&[u8]) => Bytes,
+    }
+
+    fn serialize_u128(mut self, value: u128) -> Written {
+        self.scalar(Scalar::Whole(value.try_into().map_err(|_| self.mismatch())?))
+    }
+
+    fn serialize_char(self, value: char) -> Written {
+        self.serialize_str(value.encode_utf8(&mut [0; 4]))
+    }
+
+    fn serialize_none(mut self) -> Written {
+        self.null()
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Written {
+        self.write(value)
+    }
+
+    fn serialize_unit(mut self) -> Written {
+        self.null()
+    }
+
+    fn serialize_unit_struct(mut self, _: &'static str) -> Written {
+        self.null()
+    }
+
+    fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Written {
+        self.serialize_str(variant)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Written {
+        self.write(value)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        _: &T,
+    ) -> Written {
+        Err(Misfit::Indirect)
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Compound<'a>, Misfit> {
+        self.compound(true)
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Compound<'a>, Misfit> {
+        self.compound(false)
+    }
+
+    #[inline]
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Compound<'a>, Misfit> {
+        // A `RawValue` has such a name, and only serde_json knows what it holds.
+        if name.starts_with('$') { Err(Misfit::Indirect) } else { self.compound(false) }
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Self::SerializeTuple, Misfit> {
+        Err(Misfit::Indirect)
+    }
+
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self::SerializeTupleStruct, Misfit> {
+        Err(Misfit::Indirect)
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        _: usize,
+    ) -> Result<Self::SerializeTupleVariant, Misfit> {
+        Err(Misfit::Indirect)
+    }
+
+    fn serialize_struct_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        _: usize,
+    ) -> Result<Self::SerializeStructVariant, Misfit> {
+        Err(Misfit::Indirect)
+    }
+}
+
+impl ser::SerializeSeq for Compound<'_> {
+    type Ok = ();
+    type Error = Misfit;
+
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+        self.value(value)
+    }
+
+    fn end(self) -> Written {
+        self.finish()
+    }
+}
+
+impl ser::SerializeMap for Compound<'_> {
+    type Ok = ();
+    type Error = Misfit;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Written {
+        self.key(key)
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+        self.value(value)
+    }
+
+    fn end(self) -> Written {
+        self.finish()
+    }
+}
+
+impl ser::SerializeStruct for Compound<'_> {
+    type Ok = ();
+    type Error = Misfit;
+
+    #[inline]
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Written {
+        match &self.slot.node.shape {
+            Shape::Group(fields, by_name) => self.name(name, fields, by_name)?,
+            _ => self.key(name)?,
+        }
+        self.value(value)
+    }
+
+    fn end(self) -> Written {
+        self.finish()
+    }
+}

@@ -1,0 +1,76 @@
+//! A client for Amazon S3 with the settings of a broker. That of `object_store` knows neither profiles nor SSO.
+
+use std::{io, sync::Arc};
+
+use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider};
+use aws_types::SdkConfig;
+use object_store::{
+    CredentialProvider,
+    aws::{AmazonS3, AmazonS3Builder, AwsCredential},
+};
+
+use super::error::CREDENTIALS;
+use crate::{
+    aws::{
+        config::{self, Access},
+        credentials,
+    },
+    error::{KinesisError, chain::Chain},
+};
+
+/// The configuration of a broker without an endpoint that was given for Kinesis alone, such as that of a VPC. A local
+/// server that takes test credentials may serve both.
+pub(crate) fn config(of_kinesis: &SdkConfig, access: &Access) -> SdkConfig {
+    let mut config = of_kinesis.to_builder();
+    if access.endpoint.is_some() && !access.test_credentials {
+        config.set_endpoint_url(None);
+    }
+    config.build()
+}
+
+/// See [`ConnectedKinesisBroker::s3_store`](crate::ConnectedKinesisBroker::s3_store).
+pub(crate) fn store(sdk: &SdkConfig, bucket: &str) -> Result<AmazonS3, KinesisError> {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
+    if !(3..=255).contains(&bucket.len()) || !bucket.chars().all(is_allowed) {
+        let problem = "expected the name of a bucket, without `s3://`; the prefix goes to `Archive::new`";
+        return Err(KinesisError::invalid("bucket", problem));
+    }
+    let region = sdk.region().map(ToString::to_string).unwrap_or_default();
+    let provider = credentials::in_background(sdk).0.credentials_provider().ok_or(KinesisError::NotConnected)?;
+    let mut builder =
+        AmazonS3Builder::new().with_bucket_name(bucket).with_credentials(Arc::new(SdkCredentials(provider)));
+    if let Some(endpoint) = config::service_endpoint(sdk, "S3").or_else(|| sdk.endpoint_url().map(String::from)) {
+        config::check_endpoint(&endpoint)?;
+        builder = builder.with_allow_http(endpoint.starts_with("http:")).with_endpoint(endpoint);
+    } else if let Some(host) = special_host(&region, sdk.use_fips() == Some(true), sdk.use_dual_stack() == Some(true)) {
+        builder = builder.with_virtual_hosted_style_request(true).with_endpoint(format!("https://{bucket}.{host}"));
+    }
+    builder.with_region(region).build().map_err(|error| KinesisError::invalid("bucket", error.to_string()))
+}
+
+/// The host of S3, unless it is the one that `object_store` assumes.
+fn special_host(region: &str, is_fips: bool, is_dual_stack: bool) -> Option<String> {
+    let parts = [(is_fips, "-fips"), (is_dual_stack, ".dualstack"), (region.starts_with("cn-"), ".cn")];
+    let [fips, dual_stack, china] = parts.map(|(applies, part)| if applies { part } else { "" });
+    parts.iter().any(|(applies, _)| *applies).then(|| format!("s3{fips}{dual_stack}.{region}.amazonaws.com{china}"))
+}
+
+#[derive(Debug)]
+struct SdkCredentials(SharedCredentialsProvider);
+
+#[async_trait::async_trait]
+impl CredentialProvider for SdkCredentials {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let keys = self.0.provide_credentials().await.map_err(|error| object_store::Error::Generic {
+            store: CREDENTIALS,
+            source: io::Error::other(Chain(&error).to_string()).into(),
+        })?;
+        Ok(Arc::new(AwsCredential {
+            key_id: keys.access_key_id().into(),
+            secret_key: keys.secret_access_key().into(),
+            token: keys.session_token().map(String::from),
+        }))
+    }
+}

@@ -1,0 +1,145 @@
+//! Parquet files, read back row by row. `examples/archive/count.py` has readers that share no code with the writer.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use kinesis_stream::{
+    Bytes,
+    archive::{
+        Archive, Encoder, Files, Parquet,
+        object_store::{ObjectStore, ObjectStoreExt, memory::InMemory},
+    },
+    payload,
+    prelude::*,
+    testing,
+};
+use parquet::{
+    basic::Compression,
+    file::reader::{FileReader, SerializedFileReader},
+};
+use serde::Serialize;
+use serde_json::{Value, json, value::RawValue};
+
+const ORDER: &str = "message order {
+    required int64 id;
+    optional int64 at (TIMESTAMP(MILLIS, true));
+    optional group customer { required binary name (STRING); optional int32 born (DATE); }
+    optional group lines (LIST) {
+        repeated group list {
+            optional group element {
+                required int64 price (DECIMAL(10, 2));
+                optional group tags (LIST) { repeated group list { optional binary element (STRING); } }
+            }
+        }
+    }
+    optional group counts (MAP) { repeated group key_value { required binary key (STRING); optional int32 value; } }
+    optional binary rest (JSON);
+}";
+
+fn add<T: Serialize>(file: &mut Parquet, item: T) -> Result<usize, String> {
+    file.add(&testing::delivery("").build().0.map(|_| item)).map_err(|error| error.to_string())
+}
+
+fn rows(file: Bytes) -> Vec<String> {
+    let file = SerializedFileReader::new(file).unwrap();
+    assert!(matches!(file.metadata().row_group(0).column(0).compression(), Compression::ZSTD(_)));
+    file.get_row_iter(None).unwrap().map(|row| row.unwrap().to_string()).collect()
+}
+
+fn finish(file: Parquet) -> Vec<String> {
+    rows(Encoder::<u8>::finish(file).unwrap().into())
+}
+
+#[tokio::test]
+async fn nested_rows_come_back_and_an_item_that_does_not_fit_leaves_no_trace() {
+    let mut file = Parquet::new(ORDER).unwrap();
+    let lines = json!([{"price": 1.5, "tags": ["a", null]}, null, {"price": "-2", "tags": []}, {"price": 3}]);
+    let misfits = [
+        (json!({}), "field `id`: it is required"),
+        (json!({"id": 1.5}), "field `id`: expected a whole number"),
+        (json!({"id": 1, "at": "soon"}), "field `at`"),
+        (json!({"id": 1, "customer": {"born": 3}}), "field `customer.name`"),
+        (json!({"id": 1, "lines": [{"price": 1}, {"price": 0.001}]}), "field `lines.element.price`"),
+        (json!({"id": 1, "lines": {"price": 1}}), "field `lines`: expected a sequence"),
+        (json!({"id": 1, "counts": {"a": 1, "b": 1_u64 << 40}}), "field `counts.value`"),
+        (json!({"id": 1, "new": 1}), "the schema lacks `new`"),
+        (json!([1]), "expected a struct or a map"),
+    ];
+    let items = [
+        json!({"id": 1}),
+        json!({"id": 2, "at": "2026-01-01T01:00:00.5+01:00", "customer": {"name": "ä", "born": "1969-12-31"}}),
+        json!({"id": 3, "lines": lines, "counts": {"a": 1, "b": null}, "rest": {"x": [1]}}),
+        json!({"id": 4, "lines": [], "counts": {}, "customer": null}),
+    ];
+    for item in items {
+        add(&mut file, item).unwrap();
+        for (misfit, says) in &misfits {
+            let refused = add(&mut file, misfit).unwrap_err();
+            assert!(refused.contains(says), "{refused}");
+        }
+    }
+    let expected = [
+        "{id: 1, at: null, customer: null, lines: null, counts: null, rest: null}",
+        r#"{id: 2, at: 2026-01-01 00:00:00.500 +00:00, customer: {name: "ä", born: 1969-12-31}, lines: null, counts: null, rest: null}"#,
+        r#"{id: 3, at: null, customer: null, lines: [{price: 1.50, tags: ["a", null]}, null, {price: -2.00, tags: []}, {price: 3.00, tags: null}], counts: {"a" -> 1, "b" -> null}, rest: "{"x":[1]}"}"#,
+        "{id: 4, at: null, customer: null, lines: [], counts: {}, rest: null}",
+    ];
+    assert_eq!(finish(file), expected);
+}
+
+#[tokio::test]
+async fn a_struct_a_map_and_raw_json_make_the_same_row() {
+    #[derive(Serialize)]
+    struct Order {
+        unknown: (u8, u8),
+        counts: BTreeMap<char, u8>,
+        at: std::time::SystemTime,
+        id: u8,
+    }
+    let mut file = Parquet::new(ORDER).unwrap().ignore_unknown_fields();
+    let at = UNIX_EPOCH + Duration::from_millis(1_500);
+    add(&mut file, Order { unknown: (1, 2), counts: [('a', 1)].into(), at, id: 7 }).unwrap();
+    let text = r#"{"id": 7, "at": 1500, "counts": {"a": 1}, "unknown": {}}"#;
+    add(&mut file, serde_json::from_str::<Value>(text).unwrap()).unwrap();
+    add(&mut file, RawValue::from_string(text.into()).unwrap()).unwrap();
+    let row =
+        r#"{id: 7, at: 1970-01-01 00:00:01.500 +00:00, customer: null, lines: null, counts: {"a" -> 1}, rest: null}"#;
+    assert_eq!(finish(file), [row; 3]);
+}
+
+#[test]
+fn a_schema_that_cannot_be_written_is_refused_at_once() {
+    let schemas = [
+        ("", "expected `message NAME"),
+        ("message m { required int64 }", "expected `message NAME"),
+        ("message m { }", "no fields"),
+        ("message m { repeated int32 n; }", "`n` must be required or optional"),
+        ("message m { required int96 at; }", "the type of `at`"),
+        ("message m { required int32 a; required int32 A; }", "`A` appears twice"),
+        ("message m { required group l (LIST) { repeated int32 n; } }", "`l` must hold"),
+    ];
+    for (schema, says) in schemas {
+        let refused = Parquet::new(schema).unwrap_err().to_string();
+        assert!(refused.contains(says), "{schema}: {refused}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_item_that_does_not_fit_is_one_dead_letter() {
+    let bucket = Arc::new(InMemory::new());
+    let archive = Archive::new(Arc::clone(&bucket) as _, "");
+    let stream = archive.resume(KinesisStream::new("orders").dead_letter("bad-orders"));
+    let (records, verdicts) =
+        testing::subscription([r#"{"id":1}"#, r#"{"id":"2"}"#, r#"{"id":3}"#]).stream(stream).await;
+    let empty = Parquet::new("message order { required int32 id; }").unwrap();
+    let files = Files::new(move || empty.clone()).no_time_folders();
+    archive.write(records.decode_each(payload::json::<Value>), files).await.unwrap();
+    let files: Vec<_> = bucket.list(Some(&"data".into())).try_collect().await.unwrap();
+    let ([file], [letter]) = (&files[..], &verdicts.dead_letters()[..]) else { panic!("{files:?}") };
+    assert_eq!(file.location.extension(), Some("parquet"));
+    assert_eq!(rows(bucket.get(&file.location).await.unwrap().bytes().await.unwrap()), ["{id: 1}", "{id: 3}"]);
+    assert!(letter.reason().contains("field `id`"), "{letter:?}");
+}
