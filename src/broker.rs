@@ -360,8 +360,8 @@ impl ConnectedKinesisBroker {
     /// broker, be they from a profile, SSO or a role. It does no I/O. Needs the feature `object-store-aws`.
     ///
     /// An endpoint for S3 in the environment, the profile or the `SdkConfig` applies. That of
-    /// [`KinesisBroker::endpoint`] applies only with [`test_credentials`](KinesisBroker::test_credentials). For a bucket
-    /// in another region, connect a broker to that region.
+    /// [`KinesisBroker::endpoint`] applies only with [`test_credentials`](KinesisBroker::test_credentials). For a
+    /// bucket in another region, connect a broker to that region.
     ///
     /// ```no_run
     /// # use kinesis_stream::{ConnectedKinesisBroker, KinesisError, archive::Archive};

@@ -30,14 +30,23 @@ pub(super) struct Commits<'a, T, C> {
     encodings: Semaphore,
     uploads: Semaphore,
     warned_of_files: AtomicBool,
+    warned_of_memory: AtomicBool,
     warned_of_field: AtomicBool,
 }
 
 impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
     pub(super) fn new(logs: &'a Logs, files: &'a Files<T, C>) -> Self {
         let encodings = Semaphore::new(thread::available_parallelism().map_or(1, NonZero::get));
-        let (warned_of_files, warned_of_field) = Default::default();
-        Self { logs, files, encodings, uploads: Semaphore::new(UPLOADS), warned_of_files, warned_of_field }
+        let (warned_of_files, warned_of_memory, warned_of_field) = Default::default();
+        Self {
+            logs,
+            files,
+            encodings,
+            uploads: Semaphore::new(UPLOADS),
+            warned_of_files,
+            warned_of_memory,
+            warned_of_field,
+        }
     }
 
     pub(super) async fn commit_all(
@@ -75,7 +84,7 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             return Ok(());
         }
         let last = self.logs.head_for(shard, position.epoch()).await?;
-        self.warn_if_full(shard, open.len());
+        self.warn_if_early(shard, &open);
         let (due, mut memory) = open.into_due();
         let committed = async {
             let encoding = self.encodings.acquire().await;
@@ -105,7 +114,15 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
         Ok(())
     }
 
-    fn warn_if_full(&self, shard: &ShardHandle, files: usize) {
+    fn warn_if_early(&self, shard: &ShardHandle, open: &OpenFiles<C>) {
+        let files = open.len();
+        if open.is_crowded && !self.warned_of_memory.swap(true, Relaxed) {
+            tracing::warn!(
+                stream = %shard.stream(), shard = %shard.id(), files,
+                "a shard has reached its share of `max_total_bytes`: it commits smaller files. For larger ones, raise \
+                 the limit, or use fewer partitions"
+            );
+        }
         if files >= self.files.max_open && !self.warned_of_files.swap(true, Relaxed) {
             tracing::warn!(
                 stream = %shard.stream(), shard = %shard.id(), files,

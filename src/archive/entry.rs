@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::layout::Names;
+use super::layout::FolderNames;
 use crate::types::sink_position::SinkPosition;
 
 /// The version of the entries and of the layout around them.
@@ -20,20 +20,20 @@ pub(super) struct Entry {
     pub(super) position: Option<SinkPosition>,
     /// The committed files, relative to `data/`. A claim has none.
     pub(super) files: Vec<String>,
-    /// Set if the folders have [`Names::Hive`]. Release a2508d8 ignores it.
+    /// Set if the folders have [`FolderNames::Hive`]. Release a2508d8 ignores it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     hive_names: bool,
 }
 
 impl Entry {
-    pub(super) fn new(stream: &str, epoch: u64, position: Option<SinkPosition>, names: Names) -> Self {
+    pub(super) fn new(stream: &str, epoch: u64, position: Option<SinkPosition>, names: FolderNames) -> Self {
         let id = Uuid::new_v4().simple().to_string();
-        let hive_names = names == Names::Hive;
+        let hive_names = names == FolderNames::Hive;
         Self { version: VERSION, id, stream: stream.to_owned(), epoch, position, files: Vec::new(), hive_names }
     }
 
-    pub(super) fn names(&self) -> Names {
-        if self.hive_names { Names::Hive } else { Names::Escaped }
+    pub(super) fn names(&self) -> FolderNames {
+        if self.hive_names { FolderNames::Hive } else { FolderNames::Escaped }
     }
 
     pub(super) fn parse(json: &[u8]) -> Result<Self, String> {

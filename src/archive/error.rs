@@ -81,6 +81,8 @@ fn of_response(text: &str) -> Option<(StoreErrorKind, &'static str)> {
         return None;
     } else if says(&["<Code>KMS."]) {
         (Unusable, "the KMS key of the bucket cannot be used")
+    } else if says(&["<Code>RequestTimeTooSkewed<"]) {
+        (Unusable, "the clock of this host is wrong")
     } else if says(&["<Code>NoSuchBucket<"]) {
         (Unusable, "there is no such bucket")
     } else if says(&["redirect without LOCATION", "<Code>AuthorizationHeaderMalformed<"]) {
@@ -108,9 +110,10 @@ mod tests {
             object_store::Error::Generic { store: "S3", source: source.into() }.into()
         };
         let file = |kind| object_store::Error::Generic { store: "local", source: io::Error::from(kind).into() }.into();
-        let table: [(ArchiveError, _, _); 14] = [
+        let table: [(ArchiveError, _, _); 15] = [
             (response("403 Forbidden", "AccessDenied"), Unusable, "permissions"),
             (response("403 Forbidden", "InvalidAccessKeyId"), Credentials, "credentials"),
+            (response("403 Forbidden", "RequestTimeTooSkewed"), Unusable, "clock"),
             (response("400 Bad Request", "ExpiredToken"), Credentials, "credentials"),
             (response("400 Bad Request", "KMS.DisabledException"), Unusable, "KMS key"),
             (response("400 Bad Request", "KMS.ThrottlingException"), Temporary, "failed"),

@@ -68,8 +68,9 @@ impl<T, C: Encoder<T>> Files<T, C> {
     /// Bounds the memory of the files of all shards, open or being committed: by default 512 MiB, or twice
     /// [`max_bytes`](Self::max_bytes) if that is more. Each open file counts 1 to 17 KiB besides its items.
     ///
-    /// Once the open files take half of it, the larger ones are committed early. At the bound, the archive applies
-    /// backpressure until a commit frees memory. See [`archive_bytes`](crate::SubscriptionStats::archive_bytes).
+    /// Once the open files take half of what the commits leave, the larger shards commit early, with a warning the
+    /// first time. At the bound, the archive applies backpressure until a commit frees memory. See
+    /// [`archive_bytes`](crate::SubscriptionStats::archive_bytes).
     pub fn max_total_bytes(self, bytes: usize) -> Self {
         Self { max_total_bytes: Some(bytes), ..self }
     }

@@ -28,14 +28,14 @@ fn escaped(text: &str) -> impl Display {
 
 /// How a partition becomes the name of a folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Names {
+pub(super) enum FolderNames {
     /// As release a2508d8 does: all of UTF-8 is escaped, and an empty value stays empty.
     Escaped,
     /// Only ASCII is escaped, because Hive and Spark unescape each byte as a character of its own.
     Hive,
 }
 
-impl Names {
+impl FolderNames {
     fn partition(self, name: &str, value: &str) -> String {
         match self {
             Self::Escaped => format!("{}={}", escaped(name), escaped(value)),
@@ -78,7 +78,7 @@ impl TimeFolders {
 
 /// The folder of a file, relative to `data/`. It is empty, or ends with a slash.
 pub(super) fn folder<'a>(
-    names: Names,
+    names: FolderNames,
     partitions: impl Iterator<Item = (&'a str, &'a str)>,
     time_folders: &TimeFolders,
     period: i64,
@@ -173,10 +173,10 @@ mod tests {
     #[test]
     fn a_folder_has_the_names_of_its_prefix_and_the_chosen_time_folders() {
         let table = [
-            (Names::Escaped, "", hourly("date", "hour"), "k=/date=1969-12-31/hour=23/"),
-            (Names::Escaped, "Mü n", TimeFolders::None, "k=M%C3%BC%20n/"),
-            (Names::Hive, "", TimeFolders::Daily(["dt".into()]), "k=__HIVE_DEFAULT_PARTITION__/dt=1969-12-31/"),
-            (Names::Hive, "Mü n/東%", hourly("d/", "h"), "k=Mü%20n%2F東%25/d%2F=1969-12-31/h=23/"),
+            (FolderNames::Escaped, "", hourly("date", "hour"), "k=/date=1969-12-31/hour=23/"),
+            (FolderNames::Escaped, "Mü n", TimeFolders::None, "k=M%C3%BC%20n/"),
+            (FolderNames::Hive, "", TimeFolders::Daily(["dt".into()]), "k=__HIVE_DEFAULT_PARTITION__/dt=1969-12-31/"),
+            (FolderNames::Hive, "Mü n/東%", hourly("d/", "h"), "k=Mü%20n%2F東%25/d%2F=1969-12-31/h=23/"),
         ];
         for (names, value, time, expected) in table {
             assert_eq!(folder(names, [("k", value)].into_iter(), &time, time.period(|| -1)).unwrap(), expected);

@@ -9,7 +9,7 @@ use object_store::{ObjectStore, path::Path};
 
 use super::{
     error::ArchiveError,
-    layout::Names,
+    layout::FolderNames,
     open_files::File,
     shard_log::{Head, ShardLog},
 };
@@ -29,7 +29,7 @@ pub(super) struct Logs {
     pub(super) store: Arc<dyn ObjectStore>,
     pub(super) prefix: Path,
     /// The names for new claims, if they are not to be those of the prefix.
-    pub(super) forced_names: Option<Names>,
+    pub(super) forced_names: Option<FolderNames>,
     /// The first stream that was given to `resume`.
     pub(super) stream: Arc<OnceLock<Arc<str>>>,
     /// For each shard, the entry that the next commit must follow.
@@ -50,8 +50,8 @@ impl Logs {
     }
 
     /// How the folders of a shard are named.
-    pub(super) fn names(&self, shard: &ShardId) -> Names {
-        self.head(shard).map_or(Names::Hive, |head| head.entry.names())
+    pub(super) fn names(&self, shard: &ShardId) -> FolderNames {
+        self.head(shard).map_or(FolderNames::Hive, |head| head.entry.names())
     }
 
     pub(super) async fn claim(&self, stream: &str, shard: &ShardId, epoch: u64) -> Result<SinkClaim, ArchiveError> {

@@ -1,7 +1,8 @@
 //! One bound for the files of all shards.
 //!
-//! **Half of it is for open files.** Beyond that, a shard commits early once it has its share. The other half is for
-//! commits under way. At the whole bound, the archive takes no item until one of these frees memory.
+//! **Open files get half of what the commits under way leave.** Beyond that, a shard commits early once it has its
+//! share. So a shard whose commits hang never takes all. At the whole bound, the archive takes no item until a commit
+//! frees memory.
 
 use std::{
     sync::{
@@ -53,7 +54,7 @@ impl Memory {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ShareState {
+enum FoldPhase {
     Open,
     Sealed,
     Committing,
@@ -61,16 +62,16 @@ enum ShareState {
 
 /// The memory of one fold, until it is dropped.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(super) struct FoldMemory {
     memory: Arc<Memory>,
     bytes: usize,
-    state: ShareState,
+    state: FoldPhase,
 }
 
-impl Share {
+impl FoldMemory {
     pub(super) fn new(memory: &Arc<Memory>) -> Self {
         memory.open_folds.fetch_add(1, Relaxed);
-        Self { memory: Arc::clone(memory), bytes: 0, state: ShareState::Open }
+        Self { memory: Arc::clone(memory), bytes: 0, state: FoldPhase::Open }
     }
 
     /// Counts more bytes. Returns whether the fold has to be sealed for it.
@@ -82,17 +83,18 @@ impl Share {
         let total = memory.total.load(Relaxed) + bytes;
         memory.set_total(total);
         self.bytes += bytes;
-        if self.state != ShareState::Open {
+        if self.state != FoldPhase::Open {
             return false;
         }
-        let (open, half) = (memory.open.load(Relaxed) + bytes, memory.bound / 2);
+        let open = memory.open.load(Relaxed) + bytes;
         memory.open.store(open, Relaxed);
+        let half = memory.bound.saturating_sub(total - open) / 2;
         open >= half && (total >= memory.bound || self.bytes >= half / memory.open_folds.load(Relaxed))
     }
 
     pub(super) fn seal(&mut self) {
-        if self.state == ShareState::Open {
-            self.state = ShareState::Sealed;
+        if self.state == FoldPhase::Open {
+            self.state = FoldPhase::Sealed;
             self.memory.open.fetch_sub(self.bytes, Relaxed);
             self.memory.open_folds.fetch_sub(1, Relaxed);
         }
@@ -100,7 +102,7 @@ impl Share {
 
     pub(super) fn begin_commit(&mut self) {
         self.seal();
-        self.state = ShareState::Committing;
+        self.state = FoldPhase::Committing;
         self.memory.commits.fetch_add(1, Relaxed);
     }
 
@@ -112,10 +114,10 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for FoldMemory {
     fn drop(&mut self) {
         self.seal();
-        self.memory.commits.fetch_sub(usize::from(self.state == ShareState::Committing), Relaxed);
+        self.memory.commits.fetch_sub(usize::from(self.state == FoldPhase::Committing), Relaxed);
         self.resize(0);
     }
 }
@@ -127,13 +129,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fold_is_sealed_at_its_share_of_half_the_bound_and_intake_waits_only_for_a_commit() {
+    fn a_fold_is_sealed_at_its_share_of_half_the_rest_and_intake_waits_only_for_a_commit() {
         let memory = Memory::new(1_000, Arc::default());
         let has_room = || memory.poll_room(&Context::from_waker(Waker::noop())).is_ready();
-        let (mut large, mut small) = (Share::new(&memory), Share::new(&memory));
+        let (mut large, mut small) = (FoldMemory::new(&memory), FoldMemory::new(&memory));
         assert_eq!([large.grow(490), small.grow(20), large.grow(1)], [false, false, true]);
         large.seal();
-        assert_eq!([small.grow(400), large.grow(100), has_room()], [false, false, true]);
+        assert_eq!([small.grow(200), small.grow(200), large.grow(100), has_room()], [false, true, false, true]);
         large.begin_commit();
         assert_eq!((has_room(), memory.shown.bytes.load(Relaxed)), (false, 1_011));
         large.resize(50);

@@ -8,8 +8,8 @@ use std::{
 use super::{
     encoder::{EncodeError, Encoder},
     files::Files,
-    layout::{self, Names},
-    memory::{Memory, Share},
+    layout::{self, FolderNames},
+    memory::{FoldMemory, Memory},
 };
 use crate::{
     delivery::Delivery,
@@ -41,16 +41,25 @@ pub(super) struct DueFiles<C>(BTreeMap<(i64, Vec<String>), OpenFile<C>>);
 /// By period and partition values.
 pub(super) struct OpenFiles<C> {
     files: DueFiles<C>,
-    names: Names,
+    names: FolderNames,
     weight: usize,
+    /// The bound of the archive has sealed them.
+    pub(super) is_crowded: bool,
     /// The key of the last item, for its allocation.
     key: (i64, Vec<String>),
-    pub(super) share: Share,
+    pub(super) share: FoldMemory,
 }
 
 impl<C> OpenFiles<C> {
-    pub(super) fn new(names: Names, memory: &Arc<Memory>) -> Self {
-        Self { files: DueFiles(BTreeMap::new()), names, weight: 0, key: (0, Vec::new()), share: Share::new(memory) }
+    pub(super) fn new(names: FolderNames, memory: &Arc<Memory>) -> Self {
+        Self {
+            files: DueFiles(BTreeMap::new()),
+            names,
+            weight: 0,
+            is_crowded: false,
+            key: (0, Vec::new()),
+            share: FoldMemory::new(memory),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -76,9 +85,9 @@ impl<C> OpenFiles<C> {
             None => (0, self.open(files, item)?, FILE_BYTES),
         };
         let spare = added.min(SPARE_BYTES.saturating_sub(before));
-        let is_crowded = self.share.grow(added.saturating_add(spare + overhead));
+        self.is_crowded |= self.share.grow(added.saturating_add(spare + overhead));
         self.weight = self.weight.saturating_add(added);
-        if is_crowded || self.weight >= files.max_bytes || self.len() >= files.max_open {
+        if self.is_crowded || self.weight >= files.max_bytes || self.len() >= files.max_open {
             self.share.seal();
             return Ok(files.max_bytes);
         }
@@ -98,7 +107,7 @@ impl<C> OpenFiles<C> {
         Ok(bytes)
     }
 
-    pub(super) fn into_due(self) -> (DueFiles<C>, Share) {
+    pub(super) fn into_due(self) -> (DueFiles<C>, FoldMemory) {
         (self.files, self.share)
     }
 }

@@ -18,7 +18,7 @@ mod leaf;
 mod schema;
 mod shredder;
 
-use self::{column::Column, schema::Schema, shredder::Slot};
+use self::{column::Column, schema::Schema, shredder::RowSlot};
 use super::encoder::{EncodeError, Encoder};
 use crate::{delivery::Delivery, error::KinesisError, util::cut::cut};
 
@@ -57,12 +57,16 @@ use crate::{delivery::Delivery, error::KinesisError, util::cut::cut};
 /// | `binary` | bytes, or a string |
 /// | `int64 (TIMESTAMP(unit, utc))` | a whole number in that unit, an RFC 3339 string, or a `SystemTime` |
 /// | `int32 (DATE)` | days since 1970, or `YYYY-MM-DD` |
-/// | `int32`, `int64` or `fixed_len_byte_array` with `DECIMAL(precision, scale)` | a number or a string that needs no rounding |
+/// | `int32`, `int64` or `fixed_len_byte_array` with `DECIMAL(precision, scale)` | a number or a string |
 /// | `group` | a struct or a map |
 /// | `group (LIST) { repeated group list { .. element; } }` | a sequence |
 /// | `group (MAP) { repeated group key_value { required .. key; .. value; } }` | a map or a struct |
 ///
-/// An `optional` field may be null or missing. An item that does not fit rejects its record, with the name of the field.
+/// Whole numbers and decimals are never rounded, so they take a float only up to 15 digits. For longer ones, decode the
+/// payload to `Box<RawValue>` and not to `Value`. Times must be in the years 1 to 9999.
+///
+/// An `optional` field may be null or missing. An item that does not fit rejects its record, and the reason names the
+/// field.
 #[derive(Clone)]
 #[must_use = "pass a function that clones it to `Files::new`"]
 pub struct Parquet {
@@ -99,7 +103,7 @@ impl<T: Serialize> Encoder<T> for Parquet {
     }
 
     fn add(&mut self, item: &Delivery<T>) -> Result<usize, EncodeError> {
-        match Slot::row(&self.schema.root, &mut self.columns, self.ignores_unknown).write(item.payload()) {
+        match RowSlot::row(&self.schema.root, &mut self.columns, self.ignores_unknown).write(item.payload()) {
             Ok(()) => Ok(self.columns.iter_mut().map(Column::end_row).sum()),
             Err(misfit) => {
                 self.columns.iter_mut().for_each(Column::discard_row);

@@ -16,7 +16,7 @@ use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, path::Path};
 use super::{
     entry::Entry,
     error::ArchiveError,
-    layout::{self, Layout, Names},
+    layout::{self, FolderNames, Layout},
     open_files::File,
 };
 use crate::types::{id::ShardId, sink_position::SinkPosition};
@@ -47,7 +47,12 @@ impl<'a> ShardLog<'a> {
 
     /// Completes the last commit and appends a claim, unless the log has a higher epoch. Returns the last entry.
     /// Without `names`, the prefix keeps those that it has.
-    pub(super) async fn claim(&self, stream: &str, epoch: u64, names: Option<Names>) -> Result<Head, ArchiveError> {
+    pub(super) async fn claim(
+        &self,
+        stream: &str,
+        epoch: u64,
+        names: Option<FolderNames>,
+    ) -> Result<Head, ArchiveError> {
         let mut last = self.last().await?;
         loop {
             let (number, kept, position) = match last {
@@ -99,7 +104,7 @@ impl<'a> ShardLog<'a> {
     }
 
     /// The names of the newest other shard, so that the children of a split continue in the folders of their parent.
-    async fn names_of_others(&self) -> Result<Names, ArchiveError> {
+    async fn names_of_others(&self) -> Result<FolderNames, ArchiveError> {
         let mut logs = self.store.list_with_delimiter(Some(&self.layout.logs)).await?.common_prefixes;
         logs.sort_unstable();
         let shards: Vec<ShardId> = logs.iter().rev().filter_map(|log| Some(log.filename()?.into())).collect();
@@ -108,7 +113,7 @@ impl<'a> ShardLog<'a> {
                 return Ok(last.entry.names());
             }
         }
-        Ok(Names::Hive)
+        Ok(FolderNames::Hive)
     }
 
     /// Finds the last entry. Older ones may have expired, and listings need not be sorted.
@@ -184,7 +189,7 @@ impl<'a> ShardLog<'a> {
     /// Returns `from` once `to` is whole. The old and the new owner may both publish a file, and servers disagree on
     /// the error for a missing source, so only the target counts.
     async fn copy(&self, from: &Path, to: Path, size: u64) -> Result<Path, ArchiveError> {
-        // On a file system, a copy that may overwrite goes through a temporary file in `data/`, which readers would see.
+        // On a file system, a copy that may overwrite makes a temporary file in `data/`, which readers would see.
         let copied = match self.store.copy_if_not_exists(from, &to).await {
             Err(Error::NotSupported { .. } | Error::NotImplemented { .. }) => self.store.copy(from, &to).await,
             Err(Error::AlreadyExists { .. }) if !self.is_whole(&to, size).await? => self.store.copy(from, &to).await,

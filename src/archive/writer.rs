@@ -15,7 +15,7 @@ use super::{
     commits::Commits,
     encoder::Encoder,
     files::Files,
-    layout::Names,
+    layout::FolderNames,
     logs::{Logs, NOT_CLAIMED},
     memory::Memory,
     open_files::OpenFiles,
@@ -53,7 +53,7 @@ impl Archive {
     /// Existing files stay where they are, so such a value then has two folders.
     #[must_use]
     pub fn hive_names(mut self) -> Self {
-        self.logs.forced_names = Some(Names::Hive);
+        self.logs.forced_names = Some(FolderNames::Hive);
         self
     }
 

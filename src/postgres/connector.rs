@@ -38,14 +38,14 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_PORT: u16 = 5432;
 
 /// A client, and the task that drives its socket.
-pub(crate) struct Connection {
+pub(crate) struct OpenClient {
     pub(super) client: Client,
     _task: AbortOnDropHandle<Result<(), Error>>,
 }
 
 /// A TLS connector without its type.
 pub(crate) trait Transport: Send + Sync {
-    fn connect(&self, config: Config) -> BoxFuture<'static, Result<Connection, Error>>;
+    fn connect(&self, config: Config) -> BoxFuture<'static, Result<OpenClient, Error>>;
     fn cancel(&self, token: CancelToken) -> BoxFuture<'static, Result<(), Error>>;
 }
 
@@ -56,11 +56,11 @@ where
     T::TlsConnect: Send + Sync,
     <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
 {
-    fn connect(&self, config: Config) -> BoxFuture<'static, Result<Connection, Error>> {
+    fn connect(&self, config: Config) -> BoxFuture<'static, Result<OpenClient, Error>> {
         let tls = self.clone();
         Box::pin(async move {
             let (client, socket) = config.connect(tls).await?;
-            Ok(Connection { client, _task: AbortOnDropHandle::new(tokio::spawn(socket)) })
+            Ok(OpenClient { client, _task: AbortOnDropHandle::new(tokio::spawn(socket)) })
         })
     }
 
@@ -103,7 +103,7 @@ impl Login {
         Self { password: Some(Arc::new(move || password().map(bytes).boxed())), ..self }
     }
 
-    async fn connect(self) -> Result<Connection, Failure> {
+    async fn connect(self) -> Result<OpenClient, Failure> {
         let password = self.password().await?;
         let first = match self.hosts[0].get_load_balance_hosts() {
             LoadBalanceHosts::Random => usize::from(RandomState::new().hash_one(()).to_ne_bytes()[0]),
@@ -128,7 +128,7 @@ impl Login {
         timeout(LOGIN_TIMEOUT, password()).await.unwrap_or_else(late).map(Some).map_err(Failure::Password)
     }
 
-    async fn connect_to(&self, mut host: Config, password: Option<&[u8]>) -> Result<Connection, Failure> {
+    async fn connect_to(&self, mut host: Config, password: Option<&[u8]>) -> Result<OpenClient, Failure> {
         if let Some(password) = password {
             host.password(password);
         }
@@ -192,7 +192,7 @@ fn without_hosts(all: &Config) -> Config {
     copy
 }
 
-type AttemptTask = AbortOnDropHandle<Result<Connection, Failure>>;
+type AttemptTask = AbortOnDropHandle<Result<OpenClient, Failure>>;
 
 /// Opens the connections of a pool.
 pub(super) struct Connector {
@@ -208,30 +208,30 @@ impl Connector {
 }
 
 /// An attempt that is left to the next caller if it is dropped unfinished.
-struct Attempt<'a> {
+struct PendingConnect<'a> {
     task: Option<AttemptTask>,
     connector: &'a Connector,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for PendingConnect<'_> {
     fn drop(&mut self) {
         lock(&self.connector.abandoned).extend(self.task.take());
     }
 }
 
 impl Manager for Connector {
-    type Type = Connection;
+    type Type = OpenClient;
     type Error = Failure;
 
-    async fn create(&self) -> Result<Connection, Failure> {
-        let mut attempt = Attempt { task: lock(&self.abandoned).pop(), connector: self };
+    async fn create(&self) -> Result<OpenClient, Failure> {
+        let mut attempt = PendingConnect { task: lock(&self.abandoned).pop(), connector: self };
         let begin = || AbortOnDropHandle::new(tokio::spawn(self.login.clone().connect()));
         let connected = attempt.task.get_or_insert_with(begin).await;
         attempt.task = None;
         connected.unwrap_or_else(|ended| Err(Failure::Pool(ended.into())))
     }
 
-    async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<Failure> {
+    async fn recycle(&self, connection: &mut OpenClient, _: &Metrics) -> RecycleResult<Failure> {
         if connection.client.is_closed() { Err(RecycleError::message("closed")) } else { Ok(()) }
     }
 }

@@ -1,4 +1,4 @@
-//! The archive with the features `object-store-aws` and `parquet`: `cargo test --workspace --all-features --test archive`.
+//! The archive with the client for S3, and with Parquet: `cargo test --workspace --all-features --test archive`.
 
 #![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
 

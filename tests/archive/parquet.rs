@@ -110,6 +110,42 @@ async fn a_struct_a_map_and_raw_json_make_the_same_row() {
     assert_eq!(finish(file), [row; 3]);
 }
 
+#[tokio::test]
+async fn no_number_is_rounded_and_no_key_is_doubled() {
+    #[derive(Serialize)]
+    struct Twice {
+        #[serde(rename = "1")]
+        one: f64,
+        #[serde(flatten)]
+        rest: BTreeMap<String, f64>,
+    }
+    let schema = "message m {
+        optional fixed_len_byte_array(16) sum (DECIMAL(38, 2));
+        optional binary rest (JSON);
+        optional group point (LIST) { repeated group list { optional double element; } }
+        optional group by_id (MAP) { repeated group key_value { required int32 key; optional double value; } }
+        optional group by_name (MAP) { repeated group key_value { required binary key (STRING); optional double value; } }
+    }";
+    let mut file = Parquet::new(schema).unwrap();
+    let text = r#"{"sum": 1234567890123456.78, "rest": {"b":123456789012345678901234,"a":1}, "by_id": {"1": 2}}"#;
+    add(&mut file, RawValue::from_string(text.into()).unwrap()).unwrap();
+    assert!(add(&mut file, serde_json::from_str::<Value>(text).unwrap()).unwrap_err().contains("field `sum`"));
+    add(&mut file, BTreeMap::from([("sum", 19.99_f32)])).unwrap();
+    add(&mut file, BTreeMap::from([("point", [f64::NAN, 1.0])])).unwrap();
+    for field in ["by_id", "by_name"] {
+        let twice = Twice { one: 1.0, rest: [("0".into(), 0.0), ("1".into(), 2.0)].into() };
+        assert!(add(&mut file, BTreeMap::from([(field, twice)])).unwrap_err().contains("a key appears twice"));
+    }
+    let before_1970 = BTreeMap::from([("sum", UNIX_EPOCH - Duration::from_secs(1))]);
+    assert!(add(&mut file, before_1970).unwrap_err().contains("field `sum`"));
+    let expected = [
+        r#"{sum: 1234567890123456.78, rest: "{"b":123456789012345678901234,"a":1}", point: null, by_id: {1 -> 2.0}, by_name: null}"#,
+        "{sum: 19.99, rest: null, point: null, by_id: null, by_name: null}",
+        "{sum: null, rest: null, point: [NaN, 1.0], by_id: null, by_name: null}",
+    ];
+    assert_eq!(finish(file), expected);
+}
+
 #[test]
 fn a_schema_that_cannot_be_written_is_refused_at_once() {
     let schemas = [
@@ -119,6 +155,9 @@ fn a_schema_that_cannot_be_written_is_refused_at_once() {
         ("message m { repeated int32 n; }", "`n` must be required or optional"),
         ("message m { required int96 at; }", "the type of `at`"),
         ("message m { required int32 a; required int32 A; }", "`A` appears twice"),
+        ("message m { required int32 a; } required int32 b; }", "after the end"),
+        ("message m { required group g (JSON) { required int32 n; } }", "the group `g`"),
+        ("message m { required group l (LIST) { repeated group array { required int32 n; } } }", "`l` must hold"),
         ("message m { required group l (LIST) { repeated int32 n; } }", "`l` must hold"),
     ];
     for (schema, says) in schemas {

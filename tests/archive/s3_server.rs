@@ -117,7 +117,8 @@ impl Bucket {
             entries.insert(match key[prefix.len()..].split_once('/').filter(|_| query.contains_key("delimiter")) {
                 Some((folder, _)) => format!("<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>"),
                 None => format!(
-                    "<Contents><Key>{key}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>",
+                    "<Contents><Key>{key}</Key><Size>{}</Size>\
+                     <LastModified>2026-01-01T00:00:00Z</LastModified></Contents>",
                     content.len()
                 ),
             });

@@ -1,6 +1,7 @@
 //! The values of one column and their levels, until the file is written.
 
 use bytes::Bytes;
+use foldhash::HashSet;
 use parquet::{
     column::writer::{ColumnWriter, ColumnWriterImpl},
     data_type::{ByteArray, DataType},
@@ -50,6 +51,18 @@ impl Column {
             }
         }
         append(&mut self.words, &[self.bytes.len() as u64]);
+    }
+
+    /// Whether two of the last `count` values are equal.
+    pub(super) fn repeats_in_last(&self, count: usize) -> bool {
+        let (mut words, mut texts) = (HashSet::default(), HashSet::default());
+        let end_of = |index: Option<usize>| index.and_then(|index| self.words[index].try_into().ok()).unwrap_or(0);
+        // Without bytes, the words are numbers, or the equal ends of empty texts.
+        let mut is_new = |index: usize| match &self.bytes[..] {
+            [] => words.insert(self.words[index]),
+            bytes => texts.insert(&bytes[end_of(index.checked_sub(1))..end_of(Some(index))]),
+        };
+        count > 1 && !(self.words.len() - count..self.words.len()).all(&mut is_new)
     }
 
     /// Returns the bytes that the row has added.

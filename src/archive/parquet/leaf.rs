@@ -1,5 +1,7 @@
 //! Which values a column takes, and what it stores of them: pure. Whole numbers and decimals are never rounded.
 
+use std::ops::Range;
+
 use aws_smithy_types::{DateTime, date_time::Format};
 use parquet::{
     basic::{ConvertedType, LogicalType, TimeUnit, Type as Physical},
@@ -7,6 +9,12 @@ use parquet::{
 };
 
 const NANOS_OF_A_DAY: i128 = 86_400_000_000_000;
+
+/// The years 1 to 9999, in nanoseconds since 1970. Readers fail on a whole file for one time far beyond them.
+const YEARS: Range<i128> = -719_162 * NANOS_OF_A_DAY..2_932_897 * NANOS_OF_A_DAY;
+
+/// A `f64` keeps every decimal number with this many digits. One with more may have been rounded on its way here.
+const EXACT_DIGITS: usize = 15;
 
 /// The type of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +46,8 @@ pub(super) enum Scalar<'a> {
     Boolean(bool),
     Whole(i128),
     Real(f64),
+    /// A number as JSON writes it.
+    Number(&'a str),
     Text(&'a str),
     Bytes(&'a [u8]),
     /// Nanoseconds since 1970.
@@ -106,10 +116,10 @@ impl Leaf {
             Self::Double => "a number".into(),
             Self::Text | Self::Json => "a string".into(),
             Self::Binary => "bytes or a string".into(),
-            Self::Timestamp(_) => "a whole number or an RFC 3339 time".into(),
-            Self::Date => "a number of days or YYYY-MM-DD".into(),
+            Self::Timestamp(_) => "a time in the years 1 to 9999: in the unit of the column, or in RFC 3339".into(),
+            Self::Date => "a day in the years 1 to 9999: a number, or YYYY-MM-DD".into(),
             Self::Decimal { precision, scale, .. } => {
-                format!("a number of {precision} digits, {scale} after the point")
+                format!("a number of {precision} digits, {scale} after the point; beyond {EXACT_DIGITS} no float")
             }
         }
     }
@@ -127,11 +137,11 @@ impl Leaf {
                 let fits = |number: &f64| !number.is_finite() || number.abs() <= f64::from(f32::MAX);
                 Some(Stored::Word(real(number).filter(fits)?.to_bits()))
             }
-            (Self::Timestamp(unit), Scalar::Text(text)) => within(nanos(text)?.div_euclid(unit), 64, true),
-            (Self::Timestamp(unit), Scalar::Time(nanos)) => within(nanos.div_euclid(unit), 64, true),
-            (Self::Timestamp(_), number) => within(whole(number)?, 64, true),
-            (Self::Date, Scalar::Text(day)) => within(nanos(&format!("{day}T00:00:00Z"))? / NANOS_OF_A_DAY, 32, true),
-            (Self::Date, number) => within(whole(number)?, 32, true),
+            (Self::Timestamp(unit), Scalar::Text(text)) => time(nanos(text)?, unit),
+            (Self::Timestamp(unit), Scalar::Time(nanos)) => time(nanos, unit),
+            (Self::Timestamp(unit), number) => time(whole(number)?.checked_mul(unit)?, unit),
+            (Self::Date, Scalar::Text(day)) => time(nanos(&format!("{day}T00:00:00Z"))?, NANOS_OF_A_DAY),
+            (Self::Date, number) => time(whole(number)?.checked_mul(NANOS_OF_A_DAY)?, NANOS_OF_A_DAY),
             (Self::Decimal { precision, scale, bytes }, number) => {
                 let fits = |scaled: &i128| 10_u128.checked_pow(precision).is_none_or(|end| scaled.unsigned_abs() < end);
                 let scaled = scaled(number, scale).filter(fits)?;
@@ -148,11 +158,15 @@ fn within(number: i128, bits: u32, is_signed: bool) -> Option<Stored<'static>> {
     range.contains(&number).then_some(Stored::Word(number.cast_unsigned() as u64))
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "it has no fraction, and one beyond the range saturates")]
+fn time(nanos: i128, unit: i128) -> Option<Stored<'static>> {
+    within(YEARS.contains(&nanos).then(|| nanos.div_euclid(unit))?, 64, true)
+}
+
+#[inline]
 fn whole(number: Scalar<'_>) -> Option<i128> {
     match number {
         Scalar::Whole(number) => Some(number),
-        Scalar::Real(number) if number.fract() == 0.0 => Some(number as i128),
+        Scalar::Real(_) | Scalar::Number(_) => scaled(number, 0),
         _ => None,
     }
 }
@@ -162,6 +176,7 @@ fn real(number: Scalar<'_>) -> Option<f64> {
     match number {
         Scalar::Whole(number) => Some(number as f64),
         Scalar::Real(number) => Some(number),
+        Scalar::Number(text) => text.parse().ok().filter(|number: &f64| number.is_finite()),
         _ => None,
     }
 }
@@ -170,19 +185,29 @@ fn nanos(time: &str) -> Option<i128> {
     DateTime::from_str(time, Format::DateTimeWithOffset).ok().map(|time| time.as_nanos())
 }
 
-/// The number with its point moved right by `scale` digits.
+/// The number with its point moved right by `scale` digits. None unless that is a whole number.
 fn scaled(number: Scalar<'_>, scale: usize) -> Option<i128> {
-    let text = match number {
-        Scalar::Whole(number) => number.to_string(),
-        Scalar::Real(number) => number.to_string(),
-        Scalar::Text(text) => text.to_owned(),
+    let (text, most_digits) = match number {
+        Scalar::Whole(number) => (number.to_string(), usize::MAX),
+        Scalar::Real(number) => (number.to_string(), EXACT_DIGITS),
+        Scalar::Number(text) | Scalar::Text(text) => (text.to_owned(), usize::MAX),
         _ => return None,
     };
-    let (integer, fraction) = text.split_once('.').unwrap_or((&text, ""));
-    let fraction = Some(fraction.trim_end_matches('0')).filter(|fraction| fraction.len() <= scale)?;
-    integer
-        .ends_with(|last: char| last.is_ascii_digit())
-        .then(|| format!("{integer}{fraction:0<scale$}").parse().ok())?
+    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((&text, "0"));
+    let (sign, mantissa) = mantissa.strip_prefix('-').map_or((1, mantissa), |mantissa| (-1, mantissa));
+    let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let all = [integer, fraction].concat();
+    let (digits, exponent) = (all.trim_end_matches('0'), exponent.parse::<i32>().ok()?);
+    if integer.is_empty() || !all.bytes().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    } else if digits.is_empty() {
+        return Some(0);
+    }
+    let zeros = (integer.len() + scale).checked_add_signed(exponent.try_into().ok()?)?.checked_sub(digits.len())?;
+    // The shortest form of a large float ends with zeros that its source need not have had.
+    let is_exact = digits.trim_start_matches('0').len().max(integer.len()) <= most_digits;
+    let digits = digits.parse::<i128>().ok().filter(|_| is_exact)?;
+    (sign * digits).checked_mul(10_i128.checked_pow(zeros.try_into().ok()?)?)
 }
 
 #[cfg(test)]
@@ -191,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_value_is_stored_exactly_or_not_at_all() {
-        use Scalar::{Real, Text, Whole};
+        use Scalar::{Number, Real, Text, Whole};
         let (byte, unsigned) =
             (Leaf::Integer { bits: 8, is_signed: true }, Leaf::Integer { bits: 64, is_signed: false });
         let (money, millis) = (Leaf::Decimal { precision: 5, scale: 2, bytes: None }, Leaf::Timestamp(1_000_000));
@@ -205,7 +230,19 @@ mod tests {
             (unsigned, Whole(u64::MAX.into()), Some(-1)),
             (unsigned, Whole(-1), None),
             (unsigned, Real(1e300), None),
+            (unsigned, Real(9_007_199_254_740_994.0), None),
+            (unsigned, Number("9007199254740993.0"), Some(9_007_199_254_740_993)),
+            (unsigned, Number("1.5e3"), Some(1_500)),
+            (unsigned, Number("1e999999999"), None),
+            (unsigned, Number("-0.0"), Some(0)),
             (Leaf::Float, Real(1e39), None),
+            (Leaf::Double, Number("1e999"), None),
+            (money, Number("1200E-4"), Some(12)),
+            (money, Number("123e-4"), None),
+            (millis, Whole(1_767_225_600_000_000_000), None),
+            (Leaf::Date, Text("0001-01-01"), Some(-719_162)),
+            (Leaf::Date, Text("9999-12-31"), Some(2_932_896)),
+            (Leaf::Date, Whole(2_932_897), None),
             (Leaf::Text, Whole(1), None),
             (money, Text("-999.990"), Some(-99_999)),
             (money, Text("-0.5"), Some(-50)),

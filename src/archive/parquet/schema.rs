@@ -49,6 +49,17 @@ impl Schema {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let expected = "expected `message NAME { required int64 id; optional binary name (STRING); .. }`";
         let message = parse_message_type(text).map_err(|error| format!("{expected}: {error}"))?;
+        // The parser ignores what follows the message.
+        let depths = text.trim_end().trim_end_matches(';').chars().skip_while(|letter| *letter != '{').scan(
+            0_i64,
+            |depth, letter| {
+                *depth += i64::from(letter == '{') - i64::from(letter == '}');
+                Some(*depth)
+            },
+        );
+        if depths.skip_while(|depth| *depth > 0).count() > 1 {
+            return Err("there is text after the end of the message; check its braces".into());
+        }
         let mut columns = 0;
         let shape = group(&message, Above { path: "", definition: 0, repetition: 0 }, &mut columns)?;
         let (name, path) = Default::default();
@@ -72,28 +83,36 @@ fn node(field: &Type, above: Above<'_>, columns: &mut usize) -> Result<Node, Str
             let unknown = || format!("the type of `{path}` is not supported: see the documentation of `Parquet`");
             Shape::Leaf(Leaf::of(field).ok_or_else(unknown)?)
         }
-        ConvertedType::LIST => match repeated(field) {
+        ConvertedType::LIST => match repeated(field, "list") {
             [element] => Shape::List(Box::new(node(element, entries, columns)?), entries.repetition),
             _ => return Err(format!("`{path}` must hold `repeated group list {{ .. element; }}`")),
         },
-        ConvertedType::MAP => match repeated(field) {
+        ConvertedType::MAP => match repeated(field, "key_value") {
             [key, value] if key.is_primitive() && !key.is_optional() => {
                 Shape::Map(Box::new([node(key, entries, columns)?, node(value, entries, columns)?]), entries.repetition)
             }
             _ => return Err(format!("`{path}` must hold `repeated group key_value {{ required .. key; .. value; }}`")),
         },
-        _ => group(field, here, columns)?,
+        _ if is_plain(field) => group(field, here, columns)?,
+        _ => return Err(format!("the group `{path}` may only be a (LIST) or a (MAP)")),
     };
     Ok(Node { name, is_optional, definition: here.definition, columns: first..*columns, shape, path })
 }
 
-/// The fields of the one repeated group in a list or a map.
-fn repeated(field: &Type) -> &[Arc<Type>] {
+fn is_plain(field: &Type) -> bool {
+    let info = field.get_basic_info();
+    info.logical_type_ref().is_none() && info.converted_type() == ConvertedType::NONE
+}
+
+/// The fields of the one repeated group in a list or a map. Readers disagree on one with another name.
+fn repeated<'a>(field: &'a Type, name: &str) -> &'a [Arc<Type>] {
     let is_repeated = |inner: &Type| {
         inner.get_basic_info().has_repetition() && inner.get_basic_info().repetition() == Repetition::REPEATED
     };
     match field.get_fields() {
-        [inner] if inner.is_group() && is_repeated(inner) => inner.get_fields(),
+        [inner] if inner.is_group() && inner.name() == name && is_plain(inner) && is_repeated(inner) => {
+            inner.get_fields()
+        }
         _ => &[],
     }
 }

@@ -1,16 +1,18 @@
 //! A serializer that follows the schema, and puts each value into its column.
 
 use std::{
+    collections::BTreeMap,
     fmt::Display,
     time::{SystemTime, UNIX_EPOCH},
 };
 
 use foldhash::HashMap;
 use serde::{
-    Deserialize, Serialize, Serializer,
+    Serialize, Serializer,
+    de::Deserialize,
     ser::{self, Impossible},
 };
-use serde_json::Value;
+use serde_json::{Value, value::RawValue};
 
 use super::{
     column::Column,
@@ -24,6 +26,9 @@ use crate::util::cut::cut_at;
 pub(super) enum Misfit {
     #[error("{0}")]
     Problem(String),
+    /// An error of the value's `Serialize`, which lacks the name of the field.
+    #[error("{0}")]
+    Custom(String),
     /// Nothing was written, and the value may fit in the form that it has in JSON.
     #[error("it has a form that is not supported")]
     Indirect,
@@ -31,27 +36,27 @@ pub(super) enum Misfit {
 
 impl ser::Error for Misfit {
     fn custom<T: Display>(problem: T) -> Self {
-        Self::Problem(problem.to_string())
+        Self::Custom(problem.to_string())
     }
 }
 
 type Written = Result<(), Misfit>;
 
 /// The place of one value in a row.
-pub(super) struct Slot<'a> {
+pub(super) struct RowSlot<'a> {
     node: &'a Node,
     columns: &'a mut [Column],
     repetition: i16,
     ignores_unknown: bool,
 }
 
-impl<'a> Slot<'a> {
+impl<'a> RowSlot<'a> {
     pub(super) fn row(root: &'a Node, columns: &'a mut [Column], ignores_unknown: bool) -> Self {
         Self { node: root, columns, repetition: 0, ignores_unknown }
     }
 
-    fn of<'b>(&'b mut self, node: &'b Node, repetition: i16) -> Slot<'b> {
-        Slot { node, columns: self.columns, repetition, ignores_unknown: self.ignores_unknown }
+    fn of<'b>(&'b mut self, node: &'b Node, repetition: i16) -> RowSlot<'b> {
+        RowSlot { node, columns: self.columns, repetition, ignores_unknown: self.ignores_unknown }
     }
 
     #[inline]
@@ -62,33 +67,35 @@ impl<'a> Slot<'a> {
         }
         match value.serialize(self.of(self.node, self.repetition)) {
             Err(Misfit::Indirect) => {
-                let value = serde_json::to_value(value).map_err(|error| self.problem(error))?;
-                self.write_indirect(&value)
+                let json = serde_json::to_string(value).map_err(|error| self.problem(error))?;
+                self.write_json(&json)
             }
+            Err(Misfit::Custom(problem)) => Err(self.problem(problem)),
             written => written,
         }
     }
 
-    #[cold]
-    fn write_indirect(mut self, value: &Value) -> Written {
-        match (&self.node.shape, value) {
-            // Under serde_json's `arbitrary_precision`, a number serializes as a struct.
-            (_, Value::Number(number)) => {
-                let scalar = number.as_i128().map(Scalar::Whole).or_else(|| number.as_f64().map(Scalar::Real));
-                self.scalar(scalar.ok_or_else(|| self.mismatch())?)
+    /// Takes one level apart, so that a number and the value of a JSON column keep their text.
+    fn write_json(mut self, json: &str) -> Written {
+        let (shape, first) = (&self.node.shape, json.bytes().next().unwrap_or_default());
+        match (shape, first) {
+            (_, b'-' | b'0'..=b'9') => self.scalar(Scalar::Number(json)),
+            (Shape::Leaf(Leaf::Binary), b'[') => self.scalar(Scalar::Bytes(&self.parse::<Vec<u8>>(json)?)),
+            (Shape::Leaf(Leaf::Timestamp(_)), b'{') => {
+                let time = self.parse::<SystemTime>(json)?.duration_since(UNIX_EPOCH).map_err(|_| self.mismatch())?;
+                self.scalar(Scalar::Time(time.as_nanos().cast_signed()))
             }
-            (Shape::Leaf(Leaf::Binary), Value::Array(_)) => {
-                self.scalar(Scalar::Bytes(&Vec::deserialize(value).map_err(|_| self.mismatch())?))
+            (Shape::List(..), b'[') => self.parse::<Vec<&RawValue>>(json)?.serialize(self),
+            (Shape::Group(..) | Shape::Map(..), b'{') => {
+                self.parse::<BTreeMap<String, &RawValue>>(json)?.serialize(self)
             }
-            (Shape::Leaf(Leaf::Timestamp(_)), Value::Object(_)) => {
-                let time = SystemTime::deserialize(value).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-                self.scalar(Scalar::Time(time.ok_or_else(|| self.mismatch())?.as_nanos().cast_signed()))
-            }
-            _ => match value.serialize(self.of(self.node, self.repetition)) {
-                Err(Misfit::Indirect) => Err(self.mismatch()),
-                written => written,
-            },
+            (_, b'[' | b'{') => Err(self.mismatch()),
+            _ => self.parse::<Value>(json)?.serialize(self),
         }
+    }
+
+    fn parse<'j, T: Deserialize<'j>>(&self, json: &'j str) -> Result<T, Misfit> {
+        serde_json::from_str(json).map_err(|_| self.mismatch())
     }
 
     #[inline]
@@ -143,7 +150,7 @@ impl<'a> Slot<'a> {
 
 /// A group, a list or a map that is being written.
 pub(super) struct Compound<'a> {
-    slot: Slot<'a>,
+    slot: RowSlot<'a>,
     /// The entries so far. In a group: the fields that came in the order of the schema.
     count: usize,
     /// The fields of a group that came, once one has come out of order.
@@ -154,7 +161,7 @@ pub(super) struct Compound<'a> {
 
 impl<'a> Compound<'a> {
     /// The slot of a node in the current entry.
-    fn entry<'b>(&'b mut self, node: &'b Node, repeats_at: i16) -> Slot<'b> {
+    fn entry<'b>(&'b mut self, node: &'b Node, repeats_at: i16) -> RowSlot<'b> {
         let repetition = if self.count == 0 { self.slot.repetition } else { repeats_at };
         self.slot.of(node, repetition)
     }
@@ -180,7 +187,11 @@ impl<'a> Compound<'a> {
 
     fn key(&mut self, key: &(impl Serialize + ?Sized)) -> Written {
         match &self.slot.node.shape {
-            Shape::Map(entry, repeats_at) => self.entry(&entry[0], *repeats_at).write(key),
+            // JSON has a number as a string if it is a key.
+            Shape::Map(entry, repeats_at) => self.entry(&entry[0], *repeats_at).write(key).or_else(|misfit| {
+                let Ok(Value::String(text)) = serde_json::to_value(key) else { return Err(misfit) };
+                self.entry(&entry[0], *repeats_at).scalar(Scalar::Number(&text))
+            }),
             Shape::Group(fields, by_name) => match serde_json::to_value(key) {
                 Ok(Value::String(name)) => self.name(&name, fields, by_name),
                 _ => Err(self.slot.problem("expected strings as keys")),
@@ -208,6 +219,10 @@ impl<'a> Compound<'a> {
         let Shape::Group(fields, _) = &node.shape else {
             if self.count == 0 {
                 self.slot.end_at(node.definition);
+            } else if matches!(node.shape, Shape::Map(..))
+                && self.slot.columns[node.columns.start].repeats_in_last(self.count)
+            {
+                return Err(self.slot.problem("a key appears twice"));
             }
             return Ok(());
         };
@@ -226,14 +241,14 @@ macro_rules! scalars {
     )*};
 }
 
-impl<'a> Serializer for Slot<'a> {
+impl<'a> Serializer for RowSlot<'a> {
     type Ok = ();
     type Error = Misfit;
     type SerializeSeq = Compound<'a>;
     type SerializeMap = Compound<'a>;
     type SerializeStruct = Compound<'a>;
-    type SerializeTuple = Impossible<(), Misfit>;
-    type SerializeTupleStruct = Impossible<(), Misfit>;
+    type SerializeTuple = Compound<'a>;
+    type SerializeTupleStruct = Compound<'a>;
     type SerializeTupleVariant = Impossible<(), Misfit>;
     type SerializeStructVariant = Impossible<(), Misfit>;
 
@@ -248,10 +263,17 @@ impl<'a> Serializer for Slot<'a> {
         serialize_u16(u16) => Whole,
         serialize_u32(u32) => Whole,
         serialize_u64(u64) => Whole,
-        serialize_f32(f32) => Real,
         serialize_f64(f64) => Real,
         serialize_str(&str) => Text,
         serialize_bytes(&[u8]) => Bytes,
+    }
+
+    fn serialize_f32(mut self, value: f32) -> Written {
+        match self.node.shape {
+            // Widened, 19.99 would have many more digits.
+            Shape::Leaf(Leaf::Decimal { .. }) => self.scalar(Scalar::Number(&value.to_string())),
+            _ => self.scalar(Scalar::Real(value.into())),
+        }
     }
 
     fn serialize_u128(mut self, value: u128) -> Written {
@@ -311,11 +333,11 @@ impl<'a> Serializer for Slot<'a> {
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Self::SerializeTuple, Misfit> {
-        Err(Misfit::Indirect)
+        self.compound(true)
     }
 
     fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self::SerializeTupleStruct, Misfit> {
-        Err(Misfit::Indirect)
+        self.compound(true)
     }
 
     fn serialize_tuple_variant(
@@ -339,18 +361,24 @@ impl<'a> Serializer for Slot<'a> {
     }
 }
 
-impl ser::SerializeSeq for Compound<'_> {
-    type Ok = ();
-    type Error = Misfit;
+macro_rules! sequences {
+    ($($trait:ident::$method:ident),*) => {$(
+        impl ser::$trait for Compound<'_> {
+            type Ok = ();
+            type Error = Misfit;
 
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
-        self.value(value)
-    }
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+                self.value(value)
+            }
 
-    fn end(self) -> Written {
-        self.finish()
-    }
+            fn end(self) -> Written {
+                self.finish()
+            }
+        }
+    )*};
 }
+
+sequences!(SerializeSeq::serialize_element, SerializeTuple::serialize_element, SerializeTupleStruct::serialize_field);
 
 impl ser::SerializeMap for Compound<'_> {
     type Ok = ();

@@ -182,14 +182,20 @@ async fn no_commit_passes_a_rejected_record_before_its_dead_letter_is_written() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_limit_of_files_and_a_hidden_field_get_one_warning_each() {
+async fn each_limit_and_a_hidden_field_get_one_warning_each() {
     let by_id = |item: &Delivery<Value>| item.payload()["id"].to_string();
     let files = || Files::new(JsonLines::plain).partition_by("n", by_id);
-    for (files, warnings) in [(files().max_files(2), 1), (files().daily("day"), 0)] {
+    let table = [
+        (files().max_files(2), [1, 0, 1]),
+        (files().daily("day"), [0; 3]),
+        (files().max_total_bytes(5_000), [0, 1, 1]),
+    ];
+    for (files, warnings) in table {
         let (archive, logs) = (Archive::new(Arc::new(InMemory::new()), ""), CapturedLogs::new());
         let records = testing::subscription((0..9).map(|id| format!(r#"{{"id":{id},"Hour":3}}"#)));
         let (records, _) = records.stream(archive.resume("events")).await;
         archive.write(records.decode_each(payload::json), files).await.unwrap();
-        assert_eq!([logs.with("reached `max_files`").len(), logs.with("name=\"hour\"").len()], [warnings; 2]);
+        let texts = ["reached `max_files`", "share of `max_total_bytes`", "name=\"hour\""];
+        assert_eq!(texts.map(|text| logs.with(text).len()), warnings);
     }
 }

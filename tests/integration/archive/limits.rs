@@ -49,6 +49,14 @@ async fn thousands_of_partitions_get_one_file_each() {
 
 #[tokio::test(start_paused = true)]
 async fn only_the_shard_of_a_slow_upload_waits() {
+    assert_eq!(with_a_slow_upload(Files::new(JsonLines::plain).max_bytes(1)).await, 440);
+    // Two folds of the slow shard would fill this bound.
+    let by_number = Files::new(JsonLines::plain).partition_by("n", |n: &Delivery<u64>| n.payload().to_string());
+    assert_eq!(with_a_slow_upload(by_number.max_total_bytes(20 << 10).max_wait(Duration::from_secs(5))).await, 440);
+}
+
+/// Returns the number of files.
+async fn with_a_slow_upload(files: Files<u64, JsonLines>) -> usize {
     let bucket = Arc::<InMemory>::default();
     let store = FaultyStore::new(&bucket, Fault::Pause, FIRST_COMMIT.start);
     let archive = Archive::new(Arc::clone(&store) as _, "");
@@ -60,7 +68,7 @@ async fn only_the_shard_of_a_slow_upload_waits() {
     let other = "shardId-000000000001";
     let pauser = records.pauser();
     pauser.pause_shard(other);
-    let running = spawn(records, archive, Files::new(JsonLines::plain).max_bytes(1));
+    let running = spawn(records, archive, files);
     sleep(Duration::from_secs(1)).await;
     pauser.resume_shard(other);
     sleep(Duration::from_secs(20)).await;
@@ -68,7 +76,7 @@ async fn only_the_shard_of_a_slow_upload_waits() {
     assert_eq!((acked(&verdicts.all()[..40]), acked(&verdicts.all()[40..])), (0, 400));
     store.resume.notify_one();
     running.await.unwrap().unwrap();
-    assert_eq!(published(&bucket).await.len(), 440);
+    published(&bucket).await.len()
 }
 
 // X2

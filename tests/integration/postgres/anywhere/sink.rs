@@ -321,7 +321,8 @@ async fn a_row_of_format_1_resumes_and_any_other_is_left_alone() {
              format integer NOT NULL, epoch bigint NOT NULL, writer text, arn text, position text,
              PRIMARY KEY (consumer, stream, shard));
          INSERT INTO {{table}}_positions
-             VALUES ('default', 'numbers', 'shardId-000000000000', 2, 7, 'gone', NULL, 'shardId-000000000000.7.3.{fourth}.0')"
+             VALUES ('default', 'numbers', 'shardId-000000000000', 2, 7, 'gone', NULL,
+                     'shardId-000000000000.7.3.{fourth}.0')"
     ))
     .await;
     let impatient = job.stream(STREAM).patience(Duration::from_secs(1));
