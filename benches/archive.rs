@@ -66,6 +66,9 @@ struct Options {
     /// How many of them a record holds.
     #[arg(long, default_value_t = 100)]
     events_per_record: u32,
+    /// The formats of the files.
+    #[arg(long, num_args = 1.., default_values = ["gzip", "zstd", "parquet"])]
+    formats: Vec<Format>,
     /// `cargo bench` passes this. Without it, one small round only checks that the bench works.
     #[arg(long, hide = true)]
     bench: bool,
@@ -77,7 +80,7 @@ enum Way {
     Archive,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Format {
     Gzip,
     Zstd,
@@ -92,7 +95,7 @@ async fn main() -> Result<()> {
     }
     let (mut rng, each) = (Rng(1), options.events_per_record.max(1));
     let records = (0..options.events / each).map(|_| record(&mut rng, each)).collect::<io::Result<Arc<[_]>>>()?;
-    for format in [Format::Gzip, Format::Zstd, Format::Parquet] {
+    for format in options.formats {
         let (ways, mut costs, mut bytes) = ([Way::Bare, Way::Archive], [Vec::new(), Vec::new()], [0; 2]);
         for round in 0..=options.rounds {
             for ((way, costs), bytes) in iter::zip(ways, &mut costs).zip(&mut bytes) {
@@ -148,10 +151,14 @@ async fn archive(records: &[Bytes], files: Files<LogEvent, impl Encoder<LogEvent
     let archive = Archive::new(Arc::clone(&bucket) as _, "");
     let on_shard = |(n, record): (usize, &Bytes)| testing::delivery(record.clone()).shard(format!("{}", n % SHARDS));
     let records: Vec<_> = records.iter().enumerate().map(on_shard).collect();
-    let (records, _) = testing::subscription(records).stream(archive.resume("logs")).await;
+    let unpaced = KinesisStream::new("logs").reads_per_second(u32::MAX);
+    let (records, verdicts) = testing::subscription(records).stream(archive.resume(unpaced)).await;
     // The read itself would end only with its next listing.
     let events = records.split_each(payload::cloudwatch_logs).take(count);
     let (cost, ()) = Cost::of(async { Ok(archive.write(events, files).await?) }).await?;
+    if verdicts.all().iter().any(|verdict| *verdict != testing::Verdict::Acked) {
+        return Err("the archive has not committed every record".into());
+    }
     Ok((cost, bucket.list(Some(&"data".into())).try_fold(0, |sum, file| future::ok(sum + file.size)).await?))
 }
 

@@ -6,7 +6,7 @@
 //!
 //! - **bare**: a task and a connection for each shard. It calls GetRecords with the SDK and inserts the page in one
 //!   statement, which commits by itself. It stores no position and keeps no lease.
-//! - **sink**: a subscription into the sink, with its defaults and with leases in the same database.
+//! - **sink**: a subscription into the sink, with leases in the same database.
 //!
 //! The ways take turns, and each begins with an empty table and new connections. CPU time is that of this process.
 
@@ -26,8 +26,6 @@ use self::cost::{Cost, Result, STREAM, clients, config, print_table};
 
 mod cost;
 
-const PAGE: usize = 1_000;
-
 #[derive(Parser)]
 struct Options {
     /// How many rounds to measure. One more round runs before them, to warm up.
@@ -39,7 +37,10 @@ struct Options {
     /// The numbers of shards.
     #[arg(long, num_args = 1.., default_values_t = [1, 4])]
     shards: Vec<usize>,
-    /// How many pages of 1,000 records all shards have together.
+    /// How many records a page and an insert have. The default is the `batch_size` of the sink.
+    #[arg(long, default_value_t = 1_000)]
+    batch: usize,
+    /// How many pages all shards have together.
     #[arg(long, default_value_t = 400)]
     pages: usize,
     /// `cargo bench` passes this. Without it, one small round only checks that the bench works.
@@ -67,7 +68,7 @@ fn main() -> Result<()> {
     for &record_bytes in &options.record_bytes {
         for &shards in &options.shards {
             let pages = Some((options.pages / shards).max(1));
-            let canned = Canned { shards, record_bytes, records_per_page: PAGE, pages, ..Canned::default() };
+            let canned = Canned { shards, record_bytes, records_per_page: options.batch, pages, ..Canned::default() };
             runtime.block_on(compare(&url, canned, options.rounds))?;
         }
     }
@@ -77,7 +78,7 @@ fn main() -> Result<()> {
 async fn compare(url: &str, canned: Canned, rounds: usize) -> Result<()> {
     let (kinesis, admin) = (canned.spawn()?, connect(url).await?);
     let (client, _) = clients(kinesis.endpoint()).await?;
-    let records = canned.shards * canned.pages.unwrap_or_default() * PAGE;
+    let records = canned.shards * canned.pages.unwrap_or_default() * canned.records_per_page;
     let (ways, mut costs) = ([Way::Bare, Way::Sink], [Vec::new(), Vec::new()]);
     for round in 0..=rounds {
         for (way, costs) in iter::zip(ways, &mut costs) {
@@ -86,7 +87,7 @@ async fn compare(url: &str, canned: Canned, rounds: usize) -> Result<()> {
             admin.batch_execute("CHECKPOINT").await?;
             let (cost, ()) = match way {
                 Way::Bare => Cost::of(bare(url, &client, canned.shards)).await?,
-                Way::Sink => sink(url, kinesis.endpoint(), records).await?,
+                Way::Sink => sink(url, kinesis.endpoint(), records, canned.records_per_page).await?,
             };
             let rows: i64 = admin.query_one("SELECT count(*) FROM bench.events", &[]).await?.try_get(0)?;
             if usize::try_from(rows)? != records {
@@ -131,10 +132,10 @@ async fn bare(url: &str, client: &Client, shards: usize) -> Result<()> {
 }
 
 /// The time includes the start: the sink and the store create their tables, take the leases and claim the shards.
-async fn sink(url: &str, endpoint: &str, records: usize) -> Result<(Cost, ())> {
+async fn sink(url: &str, endpoint: &str, records: usize, batch: usize) -> Result<(Cost, ())> {
     let leases = PostgresLeaseStore::new(url, "bench.leases")?.create_if_missing();
     let broker = KinesisBroker::from_config(config(endpoint)).lease_store(leases).connect().await?;
-    let sink = PostgresSink::new(url, "bench.positions")?;
+    let sink = PostgresSink::new(url, "bench.positions")?.batch_size(batch)?;
     let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).reads_per_second(u32::MAX);
     let cost = Cost::of(async {
         let events = broker.subscribe(sink.resume(stream)).await?.tolerant().take(records);

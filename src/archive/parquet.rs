@@ -5,7 +5,7 @@
 //!
 //! Read in this order: `schema`, `leaf` (which values a column takes), `column`, and `shredder`.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, mem, sync::Arc};
 
 use parquet::{
     basic::{Compression, ZstdLevel},
@@ -18,7 +18,11 @@ mod leaf;
 mod schema;
 mod shredder;
 
-use self::{column::Column, schema::Schema, shredder::RowSlot};
+use self::{
+    column::{BLOCK, Column},
+    schema::Schema,
+    shredder::RowSlot,
+};
 use super::encoder::{EncodeError, Encoder};
 use crate::{delivery::Delivery, error::KinesisError, util::cut::cut};
 
@@ -72,7 +76,10 @@ use crate::{delivery::Delivery, error::KinesisError, util::cut::cut};
 pub struct Parquet {
     schema: Arc<Schema>,
     ignores_unknown: bool,
+    /// The newest rows, their bytes, and the columns of earlier blocks of rows.
     columns: Vec<Column>,
+    bytes: usize,
+    blocks: Vec<Vec<Column>>,
 }
 
 impl Parquet {
@@ -87,6 +94,8 @@ impl Parquet {
             columns: vec![Column::default(); schema.root.columns.len()],
             schema: schema.into(),
             ignores_unknown: false,
+            bytes: 0,
+            blocks: Vec::new(),
         })
     }
 
@@ -94,6 +103,18 @@ impl Parquet {
     /// unnoticed.
     pub fn ignore_unknown_fields(self) -> Self {
         Self { ignores_unknown: true, ..self }
+    }
+
+    /// Returns the bytes of the row.
+    fn end_row(&mut self) -> usize {
+        let added = self.columns.iter_mut().map(Column::end_row).sum();
+        self.bytes += added;
+        // The buffers of a column take room even if they are empty, so a wide schema has larger blocks.
+        if self.bytes >= BLOCK.max(self.columns.len() << 12) {
+            self.bytes = 0;
+            self.blocks.push(self.columns.iter_mut().map(Column::take_block).collect());
+        }
+        added
     }
 }
 
@@ -104,7 +125,7 @@ impl<T: Serialize> Encoder<T> for Parquet {
 
     fn add(&mut self, item: &Delivery<T>) -> Result<usize, EncodeError> {
         match RowSlot::row(&self.schema.root, &mut self.columns, self.ignores_unknown).write(item.payload()) {
-            Ok(()) => Ok(self.columns.iter_mut().map(Column::end_row).sum()),
+            Ok(()) => Ok(self.end_row()),
             Err(misfit) => {
                 self.columns.iter_mut().for_each(Column::discard_row);
                 Err(format!("the item does not fit the Parquet schema: {misfit}").into())
@@ -116,14 +137,15 @@ impl<T: Serialize> Encoder<T> for Parquet {
         self.schema.message.get_fields().iter().map(|field| field.name().to_owned()).collect()
     }
 
-    fn finish(self) -> Result<Vec<u8>, EncodeError> {
+    fn finish(mut self) -> Result<Vec<u8>, EncodeError> {
         let properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::try_new(3)?));
         let mut file =
             SerializedFileWriter::new(Vec::new(), Arc::clone(&self.schema.message), properties.build().into())?;
         let mut rows = file.next_row_group()?;
-        for column in self.columns {
+        for (index, newest) in self.columns.into_iter().enumerate() {
             let mut writer = rows.next_column()?.ok_or("the schema has fewer columns than the rows")?;
-            column.write(writer.untyped())?;
+            let blocks = self.blocks.iter_mut().map(|block| mem::take(&mut block[index]));
+            blocks.chain([newest]).try_for_each(|block| block.write(writer.untyped()))?;
             writer.close()?;
         }
         rows.close()?;

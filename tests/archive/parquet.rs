@@ -146,6 +146,21 @@ async fn no_number_is_rounded_and_no_key_is_doubled() {
     assert_eq!(finish(file), expected);
 }
 
+#[tokio::test]
+async fn a_file_of_many_blocks_keeps_its_rows_in_order() {
+    let mut file = Parquet::new(ORDER).unwrap();
+    for id in 0..5_000 {
+        add(&mut file, json!({"id": id, "counts": {format!("k{id}"): id, "x": null}})).unwrap();
+        add(&mut file, json!({"id": id, "counts": {"a": 1, "b": "two"}})).unwrap_err();
+    }
+    let row = |id| {
+        format!(
+            r#"{{id: {id}, at: null, customer: null, lines: null, counts: {{"k{id}" -> {id}, "x" -> null}}, rest: null}}"#
+        )
+    };
+    assert_eq!(finish(file), (0..5_000).map(row).collect::<Vec<_>>());
+}
+
 #[test]
 fn a_schema_that_cannot_be_written_is_refused_at_once() {
     let schemas = [

@@ -10,6 +10,9 @@ use parquet::{
 
 use super::leaf::Stored;
 
+/// Rows are moved to a block once they have this many bytes, so that no buffer grows beyond its first size.
+pub(super) const BLOCK: usize = 16 << 10;
+
 /// The definition level and the repetition level of a value or a null.
 pub(super) type Levels = (i16, i16);
 
@@ -24,33 +27,36 @@ pub(super) struct Column {
     lengths: [usize; 3],
 }
 
-/// Grows by a quarter, so that the capacity stays close to what counts towards the bound of the archive.
-#[inline]
-fn append<T: Copy>(values: &mut Vec<T>, more: &[T]) {
-    if values.capacity() - values.len() < more.len() {
-        values.reserve_exact(more.len().max(values.len() / 4).max(4));
-    }
-    values.extend_from_slice(more);
-}
-
 impl Column {
     #[inline]
     pub(super) fn push_null(&mut self, (definition, repetition): Levels) {
-        append(&mut self.definitions, &[definition]);
-        append(&mut self.repetitions, &[repetition]);
+        self.definitions.push(definition);
+        self.repetitions.push(repetition);
     }
 
     #[inline]
     pub(super) fn push(&mut self, levels: Levels, value: Stored<'_>) {
-        self.push_null(levels);
+        // A value at level 0 is in a column that has no levels.
+        if levels.0 > 0 {
+            self.push_null(levels);
+        }
         match value {
-            Stored::Word(word) => return append(&mut self.words, &[word]),
-            Stored::Bytes(bytes) => append(&mut self.bytes, bytes),
+            Stored::Word(word) => return self.words.push(word),
+            Stored::Bytes(bytes) => self.bytes.extend_from_slice(bytes),
             Stored::BigEndian(number, bytes) => {
-                append(&mut self.bytes, &number.to_be_bytes()[size_of::<i128>() - bytes..]);
+                self.bytes.extend_from_slice(&number.to_be_bytes()[size_of::<i128>() - bytes..]);
             }
         }
-        append(&mut self.words, &[self.bytes.len() as u64]);
+        self.words.push(self.bytes.len() as u64);
+    }
+
+    /// Moves its rows to a column without spare capacity.
+    pub(super) fn take_block(&mut self) -> Self {
+        let block = self.clone();
+        self.lengths = [0; 3];
+        self.discard_row();
+        self.bytes.shrink_to(BLOCK);
+        block
     }
 
     /// Whether two of the last `count` values are equal.
@@ -66,6 +72,7 @@ impl Column {
     }
 
     /// Returns the bytes that the row has added.
+    #[inline]
     pub(super) fn end_row(&mut self) -> usize {
         let size = |[levels, words, bytes]: [usize; 3]| levels * size_of::<Levels>() + words * size_of::<u64>() + bytes;
         let before = size(self.lengths);
@@ -100,6 +107,12 @@ impl Column {
 
     fn write_as<T: DataType>(self, writer: &mut ColumnWriterImpl<'_, T>, value: impl FnMut(u64) -> T::T) -> Result<()> {
         let values: Vec<_> = self.words.into_iter().map(value).collect();
-        writer.write_batch(&values, Some(&self.definitions), Some(&self.repetitions)).map(drop)
+        // The newest block has no rows if the last row has filled the one before.
+        if values.is_empty() && self.definitions.is_empty() {
+            return Ok(());
+        }
+        let [definitions, repetitions] =
+            [&self.definitions[..], &self.repetitions].map(|levels| (!levels.is_empty()).then_some(levels));
+        writer.write_batch(&values, definitions, repetitions).map(drop)
     }
 }
