@@ -150,6 +150,8 @@ pub(crate) struct Planner {
     has_new_shards: bool,
     /// The last pass asked for shards.
     has_asked: bool,
+    /// How many shards had ended here at the last input.
+    ended_here: usize,
     sharing: Sharing,
     rest: Rest,
     newer_stream: NewerStream,
@@ -171,6 +173,7 @@ impl Planner {
             notes: PassNotes::new(now, now),
             has_new_shards: false,
             has_asked: false,
+            ended_here: 0,
             sharing: Sharing::default(),
             rest: Rest::default(),
             newer_stream: NewerStream::default(),
@@ -226,6 +229,11 @@ impl Planner {
     pub(crate) fn handle(&mut self, input: Input, local: &Local, now: Instant) {
         self.known.stream.shards.add_children(&local.children, now);
         local.sightings.iter().for_each(|(shard, at)| self.known.stream.shards.saw(shard, *at));
+        // A pass under way may see an end before the request for a listing arrives.
+        let ended_here = local.count(ShardView::ended_here);
+        if ended_here > mem::replace(&mut self.ended_here, ended_here) {
+            self.listings.become_eager(now);
+        }
         let is_listing = matches!(input, Input::Listed(_));
         let is_wanted = match input {
             Input::Rows(rows) => return self.rows_came(rows, local, now),

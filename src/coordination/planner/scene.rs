@@ -73,7 +73,9 @@ impl Scene<'_> {
             row.wanted_by.as_ref() == Some(&table.me) && table.is_elsewhere(shard) && !table.is_overdue(shard)
         };
         let is_read = |(shard, verdict): (_, &ShardVerdict)| match verdict {
-            ShardVerdict::Done | ShardVerdict::PassedOver => true,
+            ShardVerdict::PassedOver => true,
+            // The rows can show an end before its write returns, and only then are the children looked for.
+            ShardVerdict::Done => !local.of(shard).is_held(),
             // Above it is a shard that is ready or unreadable, and that one decides. If that one stopped, nothing below
             // it is read. But another instance may have reopened the parent of a shard that is being read.
             ShardVerdict::Waits(_) => !local.of(shard).is_working(),

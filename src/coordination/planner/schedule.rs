@@ -79,11 +79,15 @@ impl ListingSchedule {
     /// A shard ended or was denied: lists at once, or again at once if a listing is in flight. Listings stay eager for
     /// one interval.
     pub(super) fn request(&mut self, now: Instant) {
-        self.eager_until = now + self.interval;
+        self.become_eager(now);
         self.state = match self.state {
             State::Waiting { .. } => State::Waiting { due: now },
             State::InFlight { .. } => State::InFlight { again: true },
         };
+    }
+
+    pub(super) fn become_eager(&mut self, now: Instant) {
+        self.eager_until = now + self.interval;
     }
 
     /// Enters whether a pass left out shards that no recent listing shows. Then a listing is due at once, unless one is

@@ -10,6 +10,8 @@ use crate::{
     simulation::model::{
         harness::{Harness, horizon, latest, name, names, seconds, take, within},
         kinesis::EPOCH,
+        script::{Fault, Rule},
+        scripted_table::TableOp,
     },
     subscription::descriptor::KinesisStream,
     types::close_report::CloseReport,
@@ -129,6 +131,29 @@ async fn a_replay_reads_the_children_of_a_split_that_no_listing_has_shown_by_the
     let ((names, upto), ()) = futures::future::join(reading, writing).await;
     assert_eq!(names, ["a0", "b0"]);
     assert_eq!(upto, ["a:a0!", "b:b0", "c:-"]);
+}
+
+// Z3, H2
+#[tokio::test(start_paused = true)]
+async fn a_replay_waits_for_the_children_of_a_shard_whose_end_the_rows_show_before_its_write_returns() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1);
+    harness.kinesis.split("a", ["b", "c"]);
+    harness.kinesis.put("b", 1);
+    harness.kinesis.hide("b");
+    harness.kinesis.hide("c");
+    let me = harness.instance("me");
+    me.table.script.plan(Rule::on(TableOp::Checkpoint).always(), Fault::DelayAnswer(seconds(3)));
+    let records = me.subscribe(horizon().list_interval(seconds(1)).stop_at(at(30))).await.tolerant();
+    let reading = records.map_ok(|record| (name(&record).to_owned(), record.ack()).0).try_collect::<Vec<_>>();
+    let listing = async {
+        while !harness.row("a").await.is_some_and(|row| row.is_ended()) {
+            sleep(seconds(1) / 10).await;
+        }
+        sleep(seconds(2)).await;
+        harness.kinesis.show_all();
+    };
+    assert_eq!(futures::future::join(reading, listing).await.0.unwrap(), ["a0", "b0"]);
 }
 
 // Z3, R11: an event may wait until the reader takes it, and then says nothing about the tip
