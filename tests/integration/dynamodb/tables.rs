@@ -8,7 +8,7 @@ use aws_sdk_dynamodb::types::{BillingMode, KeyType, ScalarAttributeType};
 use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker, KinesisError, LeaseStore, StoreError, StoreErrorKind, Write};
 use kinesis_stream_support::{AwsError, Faults, Op, chain};
 use serde_json::json;
-use tokio::time::Duration;
+use tokio::time::{Duration, Instant};
 
 use super::lease_table::{CONSUMER, LeaseTable, STREAM, held, lease, taken, taking};
 
@@ -214,9 +214,11 @@ async fn a_hanging_call_is_retried_after_a_second() {
         .http_client(faults.http_client())
         .build();
     let store = DynamoDbLeaseStore::from_config(table.name.as_str(), config).unwrap();
+    // The timeout starts before the first call is signed and logged.
+    let begun = Instant::now();
     assert_eq!(store.leases(CONSUMER, STREAM).await.unwrap(), []);
-    let calls = faults.calls(Op::Scan);
-    assert!(calls[1].at() - calls[0].at() >= Duration::from_secs(1));
+    let [_, second] = &faults.calls(Op::Scan)[..] else { panic!("two calls") };
+    assert!(second.at() - begun >= Duration::from_secs(1));
 }
 
 // E1
