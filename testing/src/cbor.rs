@@ -28,7 +28,7 @@ use minicbor::{
 };
 use serde_json::{Map, Value};
 
-use crate::wire::{BODY_LIMIT, JSON, RawBody};
+use crate::wire::{BODY_LIMIT, EVENT_STREAM, JSON, RawBody};
 
 /// The content type of both directions.
 pub const CONTENT_TYPE: &str = "application/x-amz-cbor-1.1";
@@ -39,6 +39,10 @@ const CBOR: HeaderValue = HeaderValue::from_static(CONTENT_TYPE);
 pub fn is_cbor(headers: &HeaderMap) -> bool {
     headers.get(header::CONTENT_TYPE) == Some(&CBOR)
 }
+
+/// Marks a request that came in CBOR.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Translated;
 
 /// The middleware.
 pub(crate) async fn layer(request: Request, next: Next) -> Response {
@@ -54,8 +58,13 @@ async fn translated(request: Request, next: Next) -> Result<Response, StatusCode
     let body = to_bytes(body, BODY_LIMIT).await.map_err(|_| StatusCode::PAYLOAD_TOO_LARGE)?;
     let json = to_json(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
     rename(&mut head.headers, JSON);
+    head.extensions.insert(Translated);
     let response = next.run(Request::from_parts(head, Body::from(json.to_string()))).await;
 
+    // Events come one by one, and are in CBOR already.
+    if response.headers().get(header::CONTENT_TYPE) == Some(&EVENT_STREAM) {
+        return Ok(response);
+    }
     let (mut head, body) = response.into_parts();
     if head.extensions.get::<RawBody>().is_some() {
         rename(&mut head.headers, CBOR);

@@ -2,20 +2,24 @@
 //!
 //! | operation | the emulator | here |
 //! |---|---|---|
-//! | `DescribeStreamSummary` | the creation time is a whole second, two seconds early | in the millisecond of `CreateStream` |
+//! | `CreateStream` | needs a number of shards, and ignores the mode | an on-demand stream has four shards |
+//! | `DescribeStream`, `DescribeStreamSummary` | the creation time is a whole second, two seconds early | in the millisecond of `CreateStream` |
 //! | `GetRecords` | `ApproximateArrivalTimestamp` in whole seconds | in milliseconds |
 //! | | `MillisBehindLatest` is 0 before the tip, and on a full page | the age of the last record, at least 1 |
 //! | | no `ChildShards` at the end of a shard | the shards that name it as a parent |
 //! | `GetShardIterator` | `AT_TIMESTAMP` by the second; past the newest record, the whole shard | by the millisecond; no old record |
 //! | `ListShards` | rejects `NextToken` | continues where the previous page ended |
 //! | | `AT_LATEST` lists closed shards | open ones only |
+//! | `ListStreams` | names only | summaries and tokens, too |
+//! | `UpdateShardCount` | the new shards have no parents | splits and merges: see `scaling` |
+//! | all with `DryRun` | ignores it | checks the request, and has no effect |
 //! | all with `StreamARN` | most reject it | finds the stream of any account, and checks where the ARN may be: see `accounts` |
 //! | `SubscribeToShard` | ignores the starting position, has no takeover, and shards never end | as in the service: see `subscription` |
 //!
 //! Not corrected (test these on another server, or with `edit`):
 //!
 //! - `GetRecords` responses above 10 MiB, and records above 1 MiB;
-//! - the parents of shards that `UpdateShardCount` made;
+//! - an on-demand stream that scales by itself, and the limits of `UpdateShardCount` on steps and calls;
 //! - the other shard filters;
 //! - enhanced fan-out on a stream of another account;
 //! - a last page of a shard that holds records (here the last page is always empty);
@@ -30,21 +34,28 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use ferrokinesis::{store::Store, util::current_time_ms};
-use serde_json::Value;
+use ferrokinesis::{store::Store, types::StreamMode, util::current_time_ms};
+use serde_json::{Value, json};
 
 mod accounts;
 mod memory;
 mod request;
 mod response;
+mod scaling;
 mod subscription;
 
 pub(crate) use self::subscription::SubscriptionTimes;
 use self::{accounts::Caller, memory::Memory, subscription::Subscriptions};
 use crate::{
     op::Op,
-    wire::{WireRequest, WireResponse},
+    wire::{self, WireRequest, WireResponse},
 };
+
+/// The shards of a new on-demand stream.
+const ON_DEMAND_SHARDS: u32 = 4;
+
+/// The name of no stream.
+const NO_STREAM: &str = "kinesis-stream-testing.no-such-stream";
 
 /// The data behind the corrections: the emulator's store, and the times that the emulator does not keep.
 #[derive(Clone)]
@@ -67,19 +78,52 @@ impl Faithful {
 
     async fn through(&self, request: Request, next: Next) -> Result<Response, StatusCode> {
         let mut asked = WireRequest::read(request).await?;
-        match asked.op {
-            Op::SubscribeToShard => self.subscribe(asked, next).await,
-            Op::DescribeStreamConsumer | Op::Other => Ok(next.run(asked.into_request()).await),
-            op => {
-                let mut request_json = asked.json();
-                match accounts::resolve(op, &Caller::of(&asked.head().headers), &mut request_json) {
-                    Ok(true) => asked.rewrite(&request_json),
-                    Ok(false) => {}
-                    Err((code, message)) => return Ok(response::refusal(code, message)),
-                }
-                self.corrected(asked, request_json, next).await.map(IntoResponse::into_response)
-            }
+        if asked.op == Op::SubscribeToShard {
+            return self.subscribe(asked, next).await;
         }
+        if accounts::keeps_its_arn(asked.operation()) {
+            return Ok(next.run(asked.into_request()).await);
+        }
+        let mut request_json = asked.json();
+        match accounts::resolve(asked.op, &Caller::of(&asked.head().headers), &mut request_json) {
+            Ok(true) => asked.rewrite(&request_json),
+            Ok(false) => {}
+            Err((code, message)) => return Ok(response::refusal(code, message)),
+        }
+        let is_dry_run = request_json["DryRun"] == true;
+        let is_dry_put = is_dry_run && matches!(asked.op, Op::PutRecord | Op::PutRecords);
+        if is_dry_put || asked.operation() == "UpdateShardCount" {
+            return self.in_place_of_the_emulator(asked, &request_json, next).await;
+        }
+        let answer = self.corrected(asked, request_json, next).await?;
+        Ok(if is_dry_run && answer.succeeded() { response::would_succeed() } else { answer.into_response() })
+    }
+
+    /// Answers a dry run of a put, or `UpdateShardCount`. The emulator checks the request before it looks for the
+    /// stream, so it gets the request with the name of no stream.
+    async fn in_place_of_the_emulator(
+        &self,
+        mut asked: WireRequest,
+        request_json: &Value,
+        next: Next,
+    ) -> Result<Response, StatusCode> {
+        let (op, name) = (asked.op, request_json["StreamName"].as_str().unwrap_or_default());
+        asked.rewrite(&request::with(request_json, "StreamName", NO_STREAM));
+        let checked = WireResponse::read(next.run(asked.into_request()).await).await?;
+        if checked.json()["__type"] != "ResourceNotFoundException" {
+            return Ok(checked.into_response());
+        }
+        let answered = if op == Op::Other {
+            let target = request_json["TargetShardCount"].as_u64().and_then(|target| target.try_into().ok());
+            let target = target.unwrap_or(1).max(1);
+            scaling::begin(&self.store, name, target).await.map(|current| {
+                let update = json!({ "StreamName": name, "CurrentShardCount": current, "TargetShardCount": target });
+                wire::answer(StatusCode::OK, update.to_string())
+            })
+        } else {
+            self.store.get_stream(name).await.map(|_| response::would_succeed())
+        };
+        Ok(answered.unwrap_or_else(|error| response::refused(&error)))
     }
 
     async fn corrected(
@@ -88,47 +132,65 @@ impl Faithful {
         mut request_json: Value,
         next: Next,
     ) -> Result<WireResponse, StatusCode> {
-        let op = asked.op;
-        if let Some(better) = self.better(op, &request_json) {
+        let operation = asked.operation().to_owned();
+        if let Some(better) = self.better(&operation, &request_json) {
             asked.rewrite(&better);
             request_json = better;
         }
         let mut answer = WireResponse::read(next.run(asked.into_request()).await).await?;
         if answer.succeeded() {
-            self.correct(op, &request_json, &mut answer).await;
+            self.correct(&operation, &request_json, &mut answer).await;
         }
         Ok(answer)
     }
 
     /// The request to send to the emulator instead, if it needs another one.
-    fn better(&self, op: Op, request_json: &Value) -> Option<Value> {
-        match op {
-            Op::GetShardIterator => request::place_by_number(request_json, &self.memory(), current_time_ms()),
-            Op::ListShards => Some(request::list_from_token(request_json, self.shards_per_page)),
+    fn better(&self, operation: &str, request_json: &Value) -> Option<Value> {
+        match operation {
+            "CreateStream" if request::is_on_demand(request_json) && request_json["ShardCount"].is_null() => {
+                let sized = request::with(request_json, "ShardCount", ON_DEMAND_SHARDS);
+                Some(request::with(&sized, "StreamModeDetails", json!({ "StreamMode": "ON_DEMAND" })))
+            }
+            "GetShardIterator" => request::place_by_number(request_json, &self.memory(), current_time_ms()),
+            "ListShards" => Some(request::list_from_token(request_json, self.shards_per_page)),
+            "ListStreams" => {
+                Some(request::with(request_json, "ExclusiveStartStreamName", request_json["NextToken"].as_str()?))
+            }
             _ => None,
         }
     }
 
-    async fn correct(&self, op: Op, request_json: &Value, answer: &mut WireResponse) {
+    async fn correct(&self, operation: &str, request_json: &Value, answer: &mut WireResponse) {
         let now = current_time_ms();
         let mut body = answer.json();
-        match op {
-            Op::CreateStream => {
-                return self.memory().create(request_json["StreamName"].as_str().unwrap_or_default(), now);
-            }
-            Op::PutRecord | Op::PutRecords => return response::remember(&mut self.memory(), request_json, &body, now),
-            Op::DescribeStreamSummary => {
-                response::date_stream(&self.memory(), request_json, &mut body);
-                accounts::restore(&mut body);
-            }
-            Op::ListShards => response::relist(request_json, &mut body),
-            Op::GetRecords => {
+        match operation {
+            "CreateStream" => return self.created(request_json, now).await,
+            "PutRecord" | "PutRecords" => return response::remember(&mut self.memory(), request_json, &body, now),
+            "DescribeStream" => response::describe(&self.memory(), &mut body["StreamDescription"]),
+            "DescribeStreamSummary" => response::describe(&self.memory(), &mut body["StreamDescriptionSummary"]),
+            "ListShards" => response::relist(request_json, &mut body),
+            "ListStreams" => response::summarize(&self.store, &mut body).await,
+            "GetRecords" => {
                 response::date(&self.memory(), request_json, &mut body, now);
                 response::name_children(&self.store, request_json, &mut body).await;
             }
             _ => return,
         }
         answer.rewrite(&body);
+    }
+
+    /// Notes the time and the mode of a new stream.
+    async fn created(&self, request_json: &Value, now: u64) {
+        let name = request_json["StreamName"].as_str().unwrap_or_default();
+        self.memory().create(name, now);
+        if request::is_on_demand(request_json) {
+            let updated = self.store.update_stream(name, |stream| {
+                stream.stream_mode_details.stream_mode = StreamMode::OnDemand;
+                Ok(())
+            });
+            // The stream may be gone.
+            drop(updated.await);
+        }
     }
 
     /// A panic leaves no half-done change here, so poison does not matter.

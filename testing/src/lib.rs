@@ -45,8 +45,8 @@
 //!
 //! Kinesis is [ferrokinesis](https://docs.rs/ferrokinesis), and DynamoDB is [dynoxide](https://docs.rs/dynoxide-rs). A
 //! layer corrects the responses of Kinesis in which the emulator differs from the service: times in milliseconds, the
-//! children of a shard that ended, tokens of listings. The emulators check no signatures and enforce no throughput
-//! limits: inject [`AwsError::THROTTLED`] to test those.
+//! children of a shard that ended, the parents of new shards, tokens of listings. The emulators check no signatures and
+//! enforce no throughput limits: inject [`AwsError::THROTTLED`] to test those.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -56,6 +56,7 @@ mod credentials;
 #[cfg(feature = "dynamodb")]
 mod dynamodb;
 mod emulator;
+mod events;
 mod faithful;
 pub mod faults;
 mod harness;

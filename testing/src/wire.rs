@@ -16,6 +16,7 @@ use crate::op::Op;
 pub(crate) const BODY_LIMIT: usize = 16 << 20;
 
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/x-amz-json-1.1");
+pub(crate) const EVENT_STREAM: HeaderValue = HeaderValue::from_static("application/vnd.amazon.eventstream");
 
 /// A request with its whole body.
 #[derive(Debug)]
@@ -43,6 +44,12 @@ impl WireRequest {
         head.headers.insert("x-amz-target", target);
         head.headers.remove(header::CONTENT_LENGTH);
         Self { op, body: body.to_string().into(), head }
+    }
+
+    /// The name of the operation, also of one that [`Op`] lacks.
+    pub(crate) fn operation(&self) -> &str {
+        let target = self.head.headers.get("x-amz-target").and_then(|target| target.to_str().ok());
+        target.and_then(|target| target.rsplit('.').next()).unwrap_or_default()
     }
 
     /// Everything but the body.

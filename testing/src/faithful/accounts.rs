@@ -36,6 +36,12 @@ impl Caller {
     }
 }
 
+/// Whether the emulator wants the ARN of this operation as it is.
+pub(super) fn keeps_its_arn(operation: &str) -> bool {
+    let by_arn = ["UpdateMaxRecordSize", "UpdateStreamMode", "UpdateStreamWarmThroughput"];
+    operation.contains("Consumer") || by_arn.contains(&operation)
+}
+
 /// Replaces the stream of a request by its name in the emulator. Returns whether the request changed.
 ///
 /// # Errors
@@ -70,9 +76,8 @@ fn may_read(iterator: &str, arn: Option<(&str, &str)>, caller: &Caller) -> bool 
     }
 }
 
-/// `DescribeStreamSummary`: names the stream as its account does.
-pub(super) fn restore(answer: &mut Value) {
-    let summary = &mut answer["StreamDescriptionSummary"];
+/// Names a described stream as its account does.
+pub(super) fn restore(summary: &mut Value) {
     let stream = summary["StreamName"].as_str().unwrap_or_default().to_owned();
     if let Some((account, name)) = stream.split_once('.').filter(|(account, _)| is_account(account)) {
         summary["StreamName"] = name.into();

@@ -39,6 +39,19 @@ pub(super) fn list_from_token(request_json: &Value, shards_per_page: u64) -> Val
     asked
 }
 
+/// `CreateStream`: whether the stream is on demand, as it is if the request has neither a mode nor a number of shards.
+pub(super) fn is_on_demand(request_json: &Value) -> bool {
+    let mode = &request_json["StreamModeDetails"]["StreamMode"];
+    mode == "ON_DEMAND" || mode.is_null() && request_json["ShardCount"].is_null()
+}
+
+/// The request with another value for one member.
+pub(super) fn with(request_json: &Value, name: &str, value: impl Into<Value>) -> Value {
+    let mut members = request_json.as_object().cloned().unwrap_or_default();
+    members.insert(name.to_owned(), value.into());
+    members.into()
+}
+
 /// The wire format has seconds with a fraction.
 fn millis(seconds: &Value) -> Option<Millis> {
     let time = std::time::Duration::try_from_secs_f64(seconds.as_f64()?).ok()?;

@@ -1,15 +1,28 @@
 //! Corrects responses of the emulator.
 
 use axum::{http::StatusCode, response::Response};
-use ferrokinesis::{shard_iterator::decode_shard_iterator, store::Store, types::Shard};
+use ferrokinesis::{error::KinesisErrorResponse, shard_iterator::decode_shard_iterator, store::Store, types::Shard};
 use serde_json::{Value, json};
 
-use super::memory::{Memory, Millis};
+use super::{
+    accounts,
+    memory::{Memory, Millis},
+};
 use crate::wire::answer;
 
 /// An error with which the service refuses a call.
 pub(super) fn refusal(code: &str, message: &str) -> Response {
     answer(StatusCode::BAD_REQUEST, json!({ "__type": code, "message": message }).to_string())
+}
+
+/// The answer to a dry run that passed its checks.
+pub(super) fn would_succeed() -> Response {
+    refusal("DryRunOperationException", "The request would have succeeded.")
+}
+
+/// An error of the emulator's store.
+pub(super) fn refused(error: &KinesisErrorResponse) -> Response {
+    refusal(&error.body.error_type, error.body.message.as_deref().unwrap_or_default())
 }
 
 /// `PutRecord`, `PutRecords`: remembers when the records arrived. Failed entries have no sequence number.
@@ -70,10 +83,30 @@ pub(super) fn relist(request_json: &Value, answer: &mut Value) {
     }
 }
 
-/// `DescribeStreamSummary`: sets the creation time, so that two streams of the same name differ.
-pub(super) fn date_stream(memory: &Memory, request_json: &Value, answer: &mut Value) {
-    if let Some(at) = request_json["StreamName"].as_str().and_then(|stream| memory.created(stream)) {
-        answer["StreamDescriptionSummary"]["StreamCreationTimestamp"] = seconds(at);
+/// Sets the creation time of a described stream, so that two streams of the same name differ, and its name.
+pub(super) fn describe(memory: &Memory, description: &mut Value) {
+    if let Some(at) = description["StreamName"].as_str().and_then(|stream| memory.created(stream)) {
+        description["StreamCreationTimestamp"] = seconds(at);
+    }
+    accounts::restore(description);
+}
+
+/// `ListStreams`: adds the summaries, and the token of the next page.
+pub(super) async fn summarize(store: &Store, answer: &mut Value) {
+    let names = answer["StreamNames"].as_array().cloned().unwrap_or_default();
+    let mut summaries = Vec::new();
+    for name in names.iter().filter_map(Value::as_str) {
+        if let Ok(stream) = store.get_stream(name).await {
+            summaries.push(json!({
+                "StreamName": name, "StreamARN": stream.stream_arn, "StreamStatus": stream.stream_status,
+                "StreamModeDetails": stream.stream_mode_details,
+                "StreamCreationTimestamp": stream.stream_creation_timestamp,
+            }));
+        }
+    }
+    answer["StreamSummaries"] = summaries.into();
+    if let Some(last) = names.last().filter(|_| answer["HasMoreStreams"] == true) {
+        answer["NextToken"] = last.clone();
     }
 }
 

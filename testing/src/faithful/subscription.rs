@@ -15,13 +15,19 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use ferrokinesis::event_stream::{encode_exception, encode_initial_response, encode_subscribe_event};
 use futures::stream;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant, sleep};
 
-use super::{Faithful, response::refusal};
-use crate::{op::Op, wire::WireRequest};
+use super::{
+    Faithful,
+    response::{refusal, would_succeed},
+};
+use crate::{
+    events::Frames,
+    op::Op,
+    wire::{EVENT_STREAM, WireRequest},
+};
 
 /// How often a subscription looks for records, and how often an idle one sends an event.
 const LOOK: Duration = Duration::from_millis(5);
@@ -67,6 +73,7 @@ struct Subscription {
     faithful: Faithful,
     next: Next,
     head: Parts,
+    frames: Frames,
     key: Key,
     number: u64,
     began: Instant,
@@ -88,7 +95,7 @@ impl Faithful {
             return Ok(checked);
         }
         if request_json["DryRun"] == true {
-            return Ok(refusal("DryRunOperationException", "The request would have succeeded."));
+            return Ok(would_succeed());
         }
         let stream = key.0.split('/').nth(1).unwrap_or_default().to_owned();
         let place = self.place(&stream, &key.1, &request_json["StartingPosition"]);
@@ -103,11 +110,12 @@ impl Faithful {
         // A record with this number was before the start, or there is none.
         let continuation =
             place["StartingSequenceNumber"].as_str().filter(|_| is_after(&place)).map_or(start, Into::into);
-        let now = Instant::now();
+        let (now, frames) = (Instant::now(), Frames::answering(&head));
         let subscription = Subscription {
             faithful: self.clone(),
             next,
             head,
+            frames,
             key,
             number,
             began: now,
@@ -115,9 +123,9 @@ impl Faithful {
             iterator: Some(iterator),
             continuation,
         };
-        let first = stream::iter([Ok::<_, Infallible>(Bytes::from(encode_initial_response()))]);
+        let first = stream::iter([Ok::<_, Infallible>(frames.event("initial-response", &json!({})))]);
         let events = futures::StreamExt::chain(first, stream::unfold(subscription, Subscription::next));
-        let content = [(header::CONTENT_TYPE, "application/vnd.amazon.eventstream")];
+        let content = [(header::CONTENT_TYPE, EVENT_STREAM)];
         Ok((StatusCode::OK, content, Body::from_stream(events)).into_response())
     }
 
@@ -138,7 +146,7 @@ impl Faithful {
             }
         }
         // A time becomes a number, too.
-        self.better(Op::GetShardIterator, &place).unwrap_or(place)
+        self.better("GetShardIterator", &place).unwrap_or(place)
     }
 
     /// The number at which a shard starts. No record has it.
@@ -166,13 +174,13 @@ impl Subscription {
         loop {
             let iterator = self.iterator.take().filter(|_| self.began.elapsed() < self.faithful.times.most)?;
             if !self.faithful.subscriptions.is_current(&self.key, self.number) {
-                return Some((Ok(encode_exception("ResourceInUseException", "Another one took over.").into()), self));
+                return Some((Ok(self.frames.exception("ResourceInUseException", "Another one took over.")), self));
             }
             let consumer = self.faithful.store.get_consumer(&self.key.0).await;
             let request = json!({ "ShardIterator": iterator, "Limit": 1_000 });
             let page = self.faithful.call(Op::GetRecords, &self.head, &self.next, &request).await.unwrap_or_default();
             if consumer.is_none() || page.is_null() {
-                return Some((Ok(encode_exception("ResourceNotFoundException", "It is gone.").into()), self));
+                return Some((Ok(self.frames.exception("ResourceNotFoundException", "It is gone.")), self));
             }
             self.iterator = page["NextShardIterator"].as_str().map(ToOwned::to_owned);
             let last = page["Records"].as_array().and_then(|records| records.last());
@@ -195,6 +203,6 @@ impl Subscription {
             Some(_) => event["ContinuationSequenceNumber"] = self.continuation.as_str().into(),
             None => event["ChildShards"] = page["ChildShards"].clone(),
         }
-        encode_subscribe_event(event.to_string().as_bytes(), "application/json").into()
+        self.frames.event("SubscribeToShardEvent", &event)
     }
 }

@@ -1,5 +1,6 @@
 //! The emulators, their faults and the harness.
 
+mod clients;
 #[cfg(feature = "dynamodb")]
 mod dynamodb;
 mod emulator;
