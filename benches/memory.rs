@@ -1,7 +1,7 @@
 //! The memory that reading needs: the bound, a page during parsing, an unsettled delivery.
 //!
 //! ```sh
-//! cargo bench --bench memory                          # all three
+//! cargo bench --bench memory                          # all four
 //! cargo bench --bench memory -- --only bound          # one of them
 //! ```
 //!
@@ -10,6 +10,7 @@
 //! - **bound**: 1,000 shards with pages of the maximum size. The consumer stops, then takes some hundred pages, then
 //!   stops again. The bench compares the held bytes that [`stats`](Subscription::stats) reports with the memory of the
 //!   process.
+//! - **events**: the same by enhanced fan-out, with 24 shards and events of 19 MB.
 //! - **page**: one shard, one page: how much memory parsing it and then holding it takes.
 //! - **delivery**: one shard, 10,000 unsettled deliveries of small records.
 //!
@@ -43,6 +44,8 @@ static HEAP: PeakAlloc = PeakAlloc;
 /// The size of a record, and how many of them make the largest page.
 const LARGE_RECORD: usize = 64 << 10;
 const OF_A_PAGE: usize = 160;
+/// So many make an event of 19 MB, the largest that has been reported.
+const OF_AN_EVENT: usize = 217;
 
 #[derive(Clone, Parser)]
 struct Options {
@@ -69,6 +72,7 @@ struct Options {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
     Bound,
+    Events,
     Page,
     Delivery,
 }
@@ -81,7 +85,10 @@ async fn main() -> Result<()> {
         options = Options { shards: 8, still: 1, pages: 16, deliveries: 2000, ..options };
     }
     match options.only {
-        Some(Part::Bound) => bound(&options).await,
+        Some(Part::Bound) => bound(&options, options.shards, OF_A_PAGE, None).await,
+        Some(Part::Events) => {
+            bound(&options, options.shards.min(24), OF_AN_EVENT, Some(FanOut::registered("bench"))).await
+        }
         Some(Part::Page) => page().await,
         Some(Part::Delivery) => delivery(&options).await,
         None => Part::value_variants().iter().try_for_each(|part| spawn(*part)),
@@ -107,13 +114,14 @@ async fn subscribed(
     Ok((process, subscription))
 }
 
-async fn bound(options: &Options) -> Result<()> {
-    let shards = options.shards;
-    println!("\n{shards} shards, pages of 10 MiB, at most 64 MiB held; MiB now and at most:");
+async fn bound(options: &Options, shards: usize, records_per_page: usize, fan_out: Option<FanOut>) -> Result<()> {
+    let pages = if fan_out.is_some() { "events of 19 MB" } else { "pages of 10 MiB" };
+    println!("\n{shards} shards, {pages}, at most 64 MiB held; MiB now and at most:");
     println!("                                        held, stats()        process           heap");
-    let canned = Canned { shards, records_per_page: OF_A_PAGE, record_bytes: LARGE_RECORD, ..Canned::default() };
+    let canned = Canned { shards, records_per_page, record_bytes: LARGE_RECORD, ..Canned::default() };
     let watch = Watch::start(None);
-    let (_process, mut subscription) = subscribed(canned, |stream| stream).await?;
+    let (_process, mut subscription) =
+        subscribed(canned, |stream| fan_out.into_iter().fold(stream, KinesisStream::fan_out)).await?;
     let stats = subscription.stats_handle();
     Watch { stats: Some(stats.clone()), ..watch }.print("subscribed");
     let still = Duration::from_secs(options.still);
@@ -121,7 +129,7 @@ async fn bound(options: &Options) -> Result<()> {
     sleep(still).await;
     watch.print(&format!("nothing taken for {} s", options.still));
     let watch = Watch::start(Some(stats.clone()));
-    for _ in 0..options.pages * OF_A_PAGE {
+    for _ in 0..options.pages * records_per_page {
         subscription.next().await.ok_or("the stream has ended")??.ack();
     }
     watch.print(&format!("{} pages taken", options.pages));

@@ -12,7 +12,7 @@
 //! `broker` loads configurations. `kinesis` and the DynamoDB lease store classify their errors here. The retry rules in
 //! the folders above see failure kinds only, never a type of the SDK. Read `config` first.
 
-#[cfg(test)]
+#[cfg(any(test, fuzzing))]
 pub(crate) mod canned;
 pub(crate) mod classify;
 pub(crate) mod config;

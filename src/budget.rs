@@ -22,7 +22,7 @@ mod returned;
 pub(crate) const RECORD_OVERHEAD: usize = 192;
 
 pub(crate) use self::{
-    admission::{Budget, Grant},
+    admission::{Budget, Grant, Turn},
     estimate::{Forecast, records_that_fit},
     returned::{CountedBytes, ReturnedBytes, ShardReturnedBytes},
 };

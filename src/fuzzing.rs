@@ -34,14 +34,49 @@ pub fn dead_letter(data: &[u8]) {
     dead_letters::fuzz(data);
 }
 
-/// R1: a response of GetRecords of any content, in CBOR or JSON, is an error or has records that can be read.
+/// R1: a response of GetRecords of any content, in CBOR, is an error or has records that can be read.
 ///
 /// # Panics
 ///
 /// If a record lies outside of the response.
 pub fn get_records(body: &[u8]) {
     kinesis::fuzz_get_records(body);
-    kinesis::fuzz_json_page(body);
+}
+
+/// R1, R11: the library reads a response or an event in JSON as the SDK does.
+///
+/// # Panics
+///
+/// If both accept it, and read different things.
+pub fn json_page(body: &[u8]) {
+    kinesis::compare_json_parsers(body);
+}
+
+/// Each decoder of [`payload`](crate::payload) returns values or an error, and they agree with each other.
+///
+/// # Panics
+///
+/// If one exceeds its limit or contradicts another, or if a change has no plain form.
+#[cfg(all(feature = "cloudwatch-logs", feature = "dynamodb-changes"))]
+pub fn payload(bytes: &[u8]) {
+    use serde_json::Value;
+
+    use crate::payload;
+
+    const LIMIT: usize = 1 << 16;
+    let Ok(plain) = payload::decompress_at_most(bytes, LIMIT) else { return };
+    assert!(plain.len() <= LIMIT || plain == bytes);
+    if let Ok(value) = payload::json::<Value>(&plain) {
+        assert_eq!(payload::json_lines(&plain), Ok(vec![value]));
+    }
+    drop(payload::cloudwatch_logs(bytes).map(|events| serde_json::to_vec(&events).expect("events serialize")));
+    if let Ok(change) = payload::table_change(&plain) {
+        change.clone().typed::<Value>().expect("any item is a value");
+        // RFC 3339 ends with the year 9999.
+        if change.changed_at < std::time::UNIX_EPOCH + std::time::Duration::from_secs(253_402_300_800) {
+            serde_json::to_vec(&change.plain()).expect("it has a plain form");
+        }
+    }
 }
 
 /// P3: a response of PutRecord or PutRecords in CBOR, of any content, is an error or has results.

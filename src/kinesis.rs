@@ -10,6 +10,7 @@
 //! - `json`: pages of records in JSON, read before the SDK sees them.
 //! - `body`: collects the body of a response. `spare_buffers`: into a buffer that was used before.
 //! - `fan_out`: the calls of enhanced fan-out, as a trait of their own. `sdk/fan_out` makes them.
+//! - `frames`: the frames of an event stream, each with its length first.
 //! - `listing_pages`: when a listing of the shards is complete.
 //! - `malformed`: records with a field that does not parse.
 //! - `describes`: how the subscriptions of a connection share the account's quota of DescribeStreamSummary.
@@ -29,6 +30,7 @@ mod cbor;
 mod date_header;
 pub(crate) mod describes;
 mod fan_out;
+mod frames;
 mod json;
 pub(crate) mod listing_pages;
 mod malformed;
@@ -42,7 +44,7 @@ mod spare_buffers;
 pub(crate) use self::fan_out::FanOutService;
 pub(crate) use self::{
     answers::{Call, Described, Fetched, ListedPage, ListedShard, Placed, Put, ServiceTime, StreamStatus},
-    fan_out::{ConsumerRef, ConsumerStatus, Pushed, PushedEvents, RegisteredConsumer, Subscribed},
+    fan_out::{ConsumerRef, ConsumerStatus, Incoming, Pushed, PushedEvents, RegisteredConsumer, Subscribed},
     records::{RawRecord, RecordView, Records},
     sdk::SdkService,
     service::{Listing, PutEntry, Service},
@@ -50,5 +52,5 @@ pub(crate) use self::{
 #[cfg(fuzzing)]
 pub(crate) use self::{
     cbor::{fuzz_get_records, fuzz_put_records},
-    json::fuzz_json_page,
+    sdk::agreement::compare as compare_json_parsers,
 };

@@ -6,10 +6,11 @@
 //! | `json_lines` | `json` | any number of values |
 //! | `decompress`, `decompress_at_most` | `gzip`, `zstd` | bytes |
 //! | `cloudwatch_logs` | `cloudwatch-logs` | the events of a subscription filter |
-//! | `dynamodb_change` | `dynamodb-changes` | one change of a table |
+//! | `table_change` | `dynamodb-changes` | one change of a table |
 //!
 //! Pass a decoder of many values to [`split_each`](crate::DeliveryStreamExt::split_each), and a decoder of one to
-//! [`try_map`](crate::Delivery::try_map). A payload decodes whole or not at all. `docs/payloads.md` has recipes.
+//! [`decode_each`](crate::DeliveryStreamExt::decode_each). A payload decodes whole or not at all. `docs/payloads.md`
+//! has recipes.
 
 #[cfg(feature = "cloudwatch-logs")]
 mod cloudwatch;
@@ -30,7 +31,10 @@ pub use self::cloudwatch::{LogEvent, cloudwatch_logs};
 #[cfg(any(feature = "gzip", feature = "zstd"))]
 pub use self::compressed::{DECOMPRESSION_LIMIT, decompress, decompress_at_most};
 #[cfg(feature = "dynamodb-changes")]
-pub use self::dynamodb::{ChangeKind, TableChange, dynamodb_change};
+#[expect(deprecated, reason = "programs use it")]
+pub use self::dynamodb::dynamodb_change;
+#[cfg(feature = "dynamodb-changes")]
+pub use self::dynamodb::{ChangeKind, PlainChange, TableChange, table_change};
 pub use self::error::PayloadError;
 #[cfg(feature = "json")]
 pub use self::json_text::{json, json_lines};

@@ -9,6 +9,7 @@
 //! - `mutex`: how this crate locks a mutex.
 //! - `redacted`: what `Debug` shows of payloads and keys.
 //! - `serialized`: how shared texts are serialized, with the feature `serde`.
+//! - `surrogates`: mends JSON that has half a surrogate pair.
 //! - `timer`: a timer for hand-written streams.
 //! - `watched`: a shared value. Tasks can wait for a change; the first to wait wakes first.
 //!
@@ -25,5 +26,6 @@ pub(crate) mod mutex;
 pub(crate) mod redacted;
 #[cfg(feature = "serde")]
 pub(crate) mod serialized;
+pub(crate) mod surrogates;
 pub(crate) mod timer;
 pub(crate) mod watched;

@@ -23,6 +23,7 @@ use aws_types::sdk_config;
 
 /// The `Date` header of every response, and the same time in Unix milliseconds.
 pub(crate) const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
+#[cfg(test)]
 pub(crate) const DATE_MILLIS: i64 = 784_111_777_000;
 
 /// The content type of the SDK's own format.
@@ -45,13 +46,20 @@ type Answer = (u16, &'static str, Vec<u8>);
 
 impl Canned {
     /// Serves these responses, as status and body. A request after the last one hangs.
+    #[cfg(test)]
     pub(crate) fn new<'a>(answers: impl IntoIterator<Item = (u16, &'a str)>) -> Self {
         Self::of(answers.into_iter().map(|(status, body)| (status, JSON, body.into())))
     }
 
     /// Serves these responses, as status, content type and body.
+    #[cfg(test)]
     pub(crate) fn of(answers: impl IntoIterator<Item = Answer>) -> Self {
         Self(Arc::new(Mutex::new(Tape { answers: answers.into_iter().collect(), ..Tape::default() })))
+    }
+
+    /// Serves this response next, and forgets the requests so far.
+    pub(crate) fn serve_only(&self, answer: Answer) {
+        *self.0.lock().unwrap() = Tape { answers: [answer].into(), ..Tape::default() };
     }
 
     /// A complete configuration that uses this client.
@@ -65,11 +73,13 @@ impl Canned {
     }
 
     /// Whether the SDK will not use the connection again.
+    #[cfg(test)]
     pub(crate) fn is_poisoned(&self) -> bool {
         self.0.lock().unwrap().is_poisoned.load(Ordering::Relaxed)
     }
 
     /// The requests so far, each as operation and body.
+    #[cfg(test)]
     pub(crate) fn requests(&self) -> Vec<String> {
         self.0.lock().unwrap().requests.clone()
     }

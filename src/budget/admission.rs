@@ -50,10 +50,13 @@ struct BudgetState {
     ready: usize,
     /// The sizes of recent responses.
     experience: Experience,
-    /// The waiters, by ticket.
-    waiting: BTreeMap<u64, Waiter>,
-    next_ticket: u64,
+    waiting: BTreeMap<Turn, Waiter>,
+    next_turn: u64,
 }
+
+/// A place in the order of admission.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Turn(u64);
 
 #[derive(Debug)]
 struct Waiter {
@@ -86,7 +89,7 @@ impl Budget {
             ready: 0,
             experience: Experience::new(limit),
             waiting: BTreeMap::new(),
-            next_ticket: 0,
+            next_turn: 0,
         })))
     }
 
@@ -97,10 +100,24 @@ impl Budget {
     ///
     /// A dropped future leaves the queue and gives back a grant that it got but did not return.
     pub(crate) async fn admit(&self, forecast: Forecast) -> Grant {
-        let (admitted, turn) = oneshot::channel();
-        let ticket = self.update(|state| state.queue(Waiter { forecast, admitted }));
-        let _place = QueuePlace { budget: self, ticket };
-        turn.await.expect("a waiter leaves the queue without a grant only when its place is dropped")
+        self.admit_in(self.turn(), forecast, None).await
+    }
+
+    /// The last place in the queue.
+    pub(crate) fn turn(&self) -> Turn {
+        let mut state = self.state();
+        state.next_turn += 1;
+        Turn(state.next_turn)
+    }
+
+    /// Like [`admit`](Self::admit), before all later turns. A turn may be used again once its wait is over. The grant
+    /// that it had goes back, and no later turn gets that room first.
+    pub(crate) async fn admit_in(&self, turn: Turn, forecast: Forecast, before: Option<Grant>) -> Grant {
+        let (admitted, grant) = oneshot::channel();
+        self.update(|state| state.waiting.insert(turn, Waiter { forecast, admitted }));
+        let _place = QueuePlace { budget: self, turn };
+        drop(before);
+        grant.await.expect("a waiter leaves the queue without a grant only when its place is dropped")
     }
 
     /// Records how many bytes a read with this forecast brought.
@@ -133,13 +150,6 @@ impl Budget {
 }
 
 impl BudgetState {
-    fn queue(&mut self, waiter: Waiter) -> u64 {
-        let ticket = self.next_ticket;
-        self.next_ticket += 1;
-        self.waiting.insert(ticket, waiter);
-        ticket
-    }
-
     fn admit_waiting(&mut self) -> Vec<(Waiter, GrantState, bool)> {
         let mut admitted = Vec::new();
         while let Some(first) = self.waiting.first_entry() {
@@ -201,12 +211,12 @@ impl BudgetState {
 /// A place in the queue. Dropping it leaves the queue.
 struct QueuePlace<'a> {
     budget: &'a Budget,
-    ticket: u64,
+    turn: Turn,
 }
 
 impl Drop for QueuePlace<'_> {
     fn drop(&mut self) {
-        self.budget.update(|state| state.waiting.remove(&self.ticket));
+        self.budget.update(|state| state.waiting.remove(&self.turn));
     }
 }
 
@@ -324,6 +334,20 @@ mod tests {
         assert!(waits(&mut large) && waits(&mut small));
         drop(page);
         let (_large, _small) = (take(&mut large), take(&mut small));
+    }
+
+    // A5, R11
+    #[test]
+    fn a_turn_that_is_used_again_comes_before_later_ones() {
+        let budget = Budget::new(10);
+        let turn = budget.turn();
+        let admit = |bytes, before| budget.admit_in(turn, Forecast::Exactly(bytes), before).now_or_never();
+        let small = admit(6, None);
+        let mut later = queue(&budget, 6);
+        let large = admit(9, small).expect("it takes the room that it gave back");
+        assert!(waits(&mut later));
+        drop(large);
+        drop(take(&mut later));
     }
 
     // A5

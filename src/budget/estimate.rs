@@ -42,7 +42,7 @@ const SURPRISE_LIFETIME: Duration = Duration::from_secs(5);
 /// How many bytes the next read may bring, from what is known about its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Forecast {
-    /// Exactly this number of bytes: they have arrived already.
+    /// Exactly this number of bytes: they have arrived already, or were announced.
     Exactly(usize),
     /// Nothing is known yet.
     Unknown,

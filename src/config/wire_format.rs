@@ -14,7 +14,8 @@
 #[non_exhaustive]
 pub enum WireFormat {
     /// CBOR, as the AWS SDK for Java and the Kinesis Client Library use it. Data travels as bytes. A connection changes
-    /// to JSON if its server does not understand CBOR.
+    /// to JSON if its server does not understand CBOR. After an error that leaves this open, such as a bare HTTP 500,
+    /// it tries CBOR again.
     #[default]
     Cbor,
     /// JSON, as the AWS SDK for Rust uses it. Data travels as base64, which takes a third more bytes and several times

@@ -26,7 +26,7 @@ mod put_records;
 
 pub(super) use self::{
     exchange::{Exchange, Operation},
-    format::{Format, refuses_cbor},
+    format::{Format, Refusal, refusal},
     get_records::GetRecords,
     put_records::{PutRecord, PutRecords},
 };

@@ -54,8 +54,19 @@ pub(crate) struct Pushed {
     pub(crate) children: Vec<ListedShard>,
 }
 
+/// The most bytes of an event that is received without an announcement. Heartbeats thus never wait for room.
+pub(crate) const UNANNOUNCED: usize = 16 << 10;
+
+/// What a subscription yields.
+#[derive(Debug)]
+pub(crate) enum Incoming {
+    /// The next event has so many bytes on the wire. It is received only when the stream is polled again.
+    Announced(usize),
+    Event(Pushed),
+}
+
 /// The events of one subscription in order, at most for five minutes. The first error ends it.
-pub(crate) type PushedEvents = BoxStream<'static, Result<Pushed, ServiceFailure>>;
+pub(crate) type PushedEvents = BoxStream<'static, Result<Incoming, ServiceFailure>>;
 
 /// The response to SubscribeToShard.
 pub(crate) struct Subscribed {

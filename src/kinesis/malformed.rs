@@ -16,7 +16,7 @@ use tokio::time::{Duration, Instant};
 use crate::{
     kinesis::{Fetched, ListedShard, Pushed, RawRecord, Records},
     types::id::ShardId,
-    util::mutex::lock,
+    util::{mutex::lock, surrogates::without_half_pairs},
     wire::hash_keys::HashKeys,
 };
 
@@ -71,7 +71,8 @@ pub(super) fn pushed(payload: &[u8]) -> Option<Pushed> {
 
 /// Records, and where to continue by the member of this name.
 fn page(json: &[u8], next: &str) -> Option<Fetched> {
-    let page: Value = serde_json::from_str(&without_half_pairs(&lossy(json))).ok()?;
+    let json = lossy(json).into_bytes();
+    let page: Value = serde_json::from_slice(&without_half_pairs(&json).unwrap_or(json)).ok()?;
     let records = list(&page["Records"], record).filter(|records| !records.is_empty())?;
     Some(Fetched {
         records: Records::copied(&records).ok()?,
@@ -113,25 +114,6 @@ fn child(shard: &Value) -> Option<ListedShard> {
     })
 }
 
-/// JSON in which each escape for half a surrogate pair is a replacement character. Parsers refuse those.
-fn without_half_pairs(json: &str) -> String {
-    let unit = |text: &str| u16::from_str_radix(text.strip_prefix("\\u")?.get(..4)?, 16).ok();
-    let (mut mended, mut rest) = (String::with_capacity(json.len()), json);
-    while let Some(at) = rest.find('\\') {
-        mended.push_str(&rest[..at]);
-        rest = &rest[at..];
-        let (escape, length) = match (unit(rest), rest.get(6..).and_then(unit)) {
-            (Some(0xd800..=0xdbff), Some(0xdc00..=0xdfff)) => (&rest[..12], 12),
-            (Some(0xd800..=0xdfff), _) => ("\u{fffd}", 6),
-            _ if rest.starts_with(r"\\") => (r"\\", 2),
-            _ => (r"\", 1),
-        };
-        mended.push_str(escape);
-        rest = &rest[length..];
-    }
-    mended + rest
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -140,16 +122,7 @@ mod tests {
 
     // R1
     #[test]
-    fn only_half_a_pair_is_replaced() {
-        let table = [
-            (r"a\ud83d", "a\u{fffd}"),
-            (r"\ude00\ud83db", "\u{fffd}\u{fffd}b"),
-            (r"\ud83d\ud83d\ude00", "\u{fffd}\\ud83d\\ude00"),
-            (r"\\ud83d\n\u00e4\", r"\\ud83d\n\u00e4\"),
-        ];
-        for (json, mended) in table {
-            assert_eq!(without_half_pairs(json), mended);
-        }
+    fn a_run_of_bytes_that_are_no_text_is_one_replacement_character() {
         assert_eq!(lossy(b"\xed\xa0\xbda\xff\xc3\xa4\xed\xa0\xbd"), "\u{fffd}a\u{fffd}\u{e4}\u{fffd}");
     }
 

@@ -38,6 +38,9 @@ use crate::{
     wire::hash_keys::HashKeys,
 };
 
+#[cfg(any(test, fuzzing))]
+pub(super) mod agreement;
+mod events;
 mod fan_out;
 mod records;
 

@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use super::{compressed::decompress, error::PayloadError, json_text::one_value};
+use super::{compressed::decompress, error::PayloadError, json_text::all_values, magic::Codec};
 
 const FORMAT: &str = "CloudWatch Logs data";
 
@@ -66,7 +66,8 @@ struct Event {
 }
 
 /// Decodes the events of a subscription filter, compressed or not. A control message, with which CloudWatch Logs
-/// probes the stream, has no events. Unknown fields are ignored.
+/// probes the stream, has no events. Unknown fields are ignored. A payload may hold several messages and be compressed
+/// twice, as a file of Firehose is.
 ///
 /// ```
 /// use kinesis_stream::{payload, prelude::*};
@@ -80,13 +81,25 @@ struct Event {
 ///
 /// Those of [`decompress`], and [`PayloadError::Malformed`] if the content has another format.
 pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogEvent>, PayloadError> {
-    let Message { kind, owner, log_group, log_stream, log_events } =
-        one_value(&decompress(payload)?).map_err(|cause| PayloadError::malformed(FORMAT, cause))?;
-    if matches!(kind, Kind::ControlMessage) {
-        return Ok(Vec::new());
+    let mut text = decompress(payload)?;
+    if Codec::of(&text).is_some() {
+        text = decompress(&text)?;
     }
+    let messages: Vec<Message> = all_values(&text).map_err(|cause| PayloadError::malformed(FORMAT, cause))?;
+    if messages.is_empty() {
+        return Err(PayloadError::malformed(FORMAT, "the payload holds no message"));
+    }
+    let mut events = Vec::with_capacity(messages.iter().map(|message| message.log_events.len()).sum());
+    for event in messages.into_iter().filter(|message| matches!(message.kind, Kind::DataMessage)).flat_map(events_of) {
+        events.push(event?);
+    }
+    Ok(events)
+}
+
+fn events_of(message: Message) -> impl Iterator<Item = Result<LogEvent, PayloadError>> {
+    let Message { owner, log_group, log_stream, log_events, .. } = message;
     let [owner, log_group, log_stream] = [owner, log_group, log_stream].map(Arc::<str>::from);
-    let with_origin = |Event { id, timestamp, message, extracted_fields }| {
+    let with_origin = move |Event { id, timestamp, message, extracted_fields }| {
         let out_of_range = || PayloadError::malformed(FORMAT, format_args!("timestamp {timestamp} is out of range"));
         Ok(LogEvent {
             owner: Arc::clone(&owner),
@@ -98,7 +111,7 @@ pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogE
             extracted_fields: extracted_fields.unwrap_or_default(),
         })
     };
-    log_events.into_iter().map(with_origin).collect()
+    log_events.into_iter().map(with_origin)
 }
 
 fn as_text<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {

@@ -9,8 +9,9 @@ use super::{error::PayloadError, magic::Codec};
 /// The most bytes to which [`decompress`] expands a payload: 32 MiB.
 pub const DECOMPRESSION_LIMIT: usize = 32 << 20;
 
-/// Decompresses gzip or zstd, recognized by the first bytes, including concatenated members or frames. Any other
-/// payload is returned unchanged, so producers can turn compression on one at a time.
+/// Decompresses gzip or zstd, recognized by the first bytes, including concatenated members or frames. Zeros and
+/// whitespace after each are skipped. Any other payload is returned unchanged, so producers can turn compression on one
+/// at a time.
 ///
 /// ```
 /// use kinesis_stream::payload;
@@ -34,23 +35,30 @@ pub fn decompress(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Bytes, Payloa
 ///
 /// The same as for [`decompress`].
 pub fn decompress_at_most(payload: &(impl AsRef<[u8]> + ?Sized), limit: usize) -> Result<Bytes, PayloadError> {
-    let payload = payload.as_ref();
-    let Some(codec) = Codec::of(payload) else { return Ok(Bytes::copy_from_slice(payload)) };
+    let mut rest = payload.as_ref();
+    let Some(codec) = Codec::of(rest) else { return Ok(Bytes::copy_from_slice(rest)) };
     let mut plain = Vec::new();
-    let most = (limit as u64).saturating_add(1);
-    let read: io::Result<usize> = match codec {
+    while !rest.is_empty() {
+        let most = ((limit - plain.len()) as u64).saturating_add(1);
+        member(codec, &mut rest, most, &mut plain).map_err(|cause| PayloadError::malformed(codec.name(), cause))?;
+        if plain.len() > limit {
+            return Err(PayloadError::TooLarge { limit });
+        }
+        rest = &rest[rest.iter().take_while(|byte| **byte == 0 || byte.is_ascii_whitespace()).count()..];
+    }
+    Ok(plain.into())
+}
+
+/// Takes one member or frame off the front, and appends at most so many bytes of its content.
+fn member(codec: Codec, rest: &mut &[u8], most: u64, plain: &mut Vec<u8>) -> io::Result<usize> {
+    match codec {
         #[cfg(feature = "gzip")]
-        Codec::Gzip => flate2::bufread::MultiGzDecoder::new(payload).take(most).read_to_end(&mut plain),
+        Codec::Gzip => flate2::bufread::GzDecoder::new(rest).take(most).read_to_end(plain),
         #[cfg(not(feature = "gzip"))]
         Codec::Gzip => Err(io::Error::other("enable the feature `gzip` of kinesis-stream")),
         #[cfg(feature = "zstd")]
-        Codec::Zstd => zstd::Decoder::with_buffer(payload).and_then(|frames| frames.take(most).read_to_end(&mut plain)),
+        Codec::Zstd => zstd::Decoder::with_buffer(rest)?.single_frame().take(most).read_to_end(plain),
         #[cfg(not(feature = "zstd"))]
         Codec::Zstd => Err(io::Error::other("enable the feature `zstd` of kinesis-stream")),
-    };
-    match read {
-        Ok(length) if length > limit => Err(PayloadError::TooLarge { limit }),
-        Ok(_) => Ok(plain.into()),
-        Err(cause) => Err(PayloadError::malformed(codec.name(), cause)),
     }
 }

@@ -1,13 +1,24 @@
 //! The records that DynamoDB writes to a Kinesis data stream.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    collections::HashMap,
+    fmt,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
+use aws_smithy_types::base64;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_dynamo::Item;
+use serde_dynamo::{AttributeValue, Item};
 
+mod number;
+mod plain;
+mod typed;
+
+use self::number::Decimal;
+pub use self::plain::PlainChange;
 use super::{error::PayloadError, json_text::one_value};
 
-/// A change of one item, whose images are of type `T`.
+/// A change of one item, whose images are of type `T`. [`table_change`] decodes one.
 ///
 /// DynamoDB may write a change twice or out of order. Each copy is a record of its own, so compare
 /// [`changed_at`](Self::changed_at) before you apply it.
@@ -83,33 +94,105 @@ enum Unit {
     Microsecond,
 }
 
-/// Decodes a change of a DynamoDB table. [`serde_dynamo`] converts the images to `T`. The time may be in milliseconds
-/// or microseconds. Binary attributes are decoded from Base64 once.
+/// Decodes a change of a DynamoDB table, exactly. The images are raw [`Item`]s: a number is its decimal text, and a
+/// binary attribute its bytes, without the second layer of Base64 that they have in Kinesis. Convert the images with
+/// [`typed`](TableChange::typed), or archive the change as [`plain`](TableChange::plain) JSON.
 ///
 /// ```
 /// use kinesis_stream::{payload, prelude::*};
 ///
 /// #[derive(serde::Deserialize)]
 /// struct Order {
-///     cents: u64,
+///     cents: u128,
+///     receipt: Vec<u8>,
 /// }
 ///
-/// fn decoded(record: Delivery) -> Option<Delivery<payload::TableChange<Order>>> {
-///     record.try_map(payload::dynamodb_change).map_err(TryMapError::reject).ok()
+/// fn orders(changes: Subscription) -> impl Stream<Item = Result<Delivery<payload::TableChange<Order>>, KinesisError>> {
+///     changes.tolerant().decode_each(|bytes| payload::table_change(bytes)?.typed())
 /// }
 /// ```
 ///
 /// # Errors
 ///
+/// [`PayloadError::Malformed`] if the payload has another format, or a binary attribute has one layer of Base64 only.
+pub fn table_change(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<TableChange<Item>, PayloadError> {
+    let mut change = parse(payload.as_ref())?;
+    let items = [
+        ("Keys", Some(&mut change.keys)),
+        ("OldImage", change.old_image.as_mut()),
+        ("NewImage", change.new_image.as_mut()),
+    ];
+    for (name, item) in items {
+        item.map_or(Ok(()), |item| restore_members(item))
+            .map_err(|cause| malformed(format_args!("{name}: {cause}")))?;
+    }
+    Ok(change)
+}
+
+/// Decodes a change of a DynamoDB table, and has [`serde_dynamo`] convert the images to `T`. Binary attributes keep one
+/// layer of Base64. A number that is no 64-bit integer is rounded to an `f64`.
+///
+/// # Errors
+///
 /// [`PayloadError::Malformed`] if the payload has another format, or an image does not fit `T`.
+#[deprecated(note = "it rounds numbers and leaves binary attributes in Base64; use `table_change(payload)?.typed()`, \
+                     and do not decode binary attributes again")]
 pub fn dynamodb_change<T: DeserializeOwned>(
     payload: &(impl AsRef<[u8]> + ?Sized),
 ) -> Result<TableChange<T>, PayloadError> {
-    let malformed = |cause: String| PayloadError::malformed("a DynamoDB change", cause);
-    let image = |name: &str, item: Option<Item>| {
-        item.map(serde_dynamo::from_item).transpose().map_err(|cause| malformed(format!("{name}: {cause}")))
-    };
-    let envelope: Envelope = one_value(payload.as_ref()).map_err(|cause| malformed(cause.to_string()))?;
+    parse(payload.as_ref())?.convert(serde_dynamo::from_item)
+}
+
+impl TableChange<Item> {
+    /// Converts the images to `T`.
+    ///
+    /// | attribute | converts to |
+    /// |---|---|
+    /// | number | an integer that it fits, up to `u128` and `i128`; a `String` with all digits; the nearest `f64` or `f32` |
+    /// | binary | `Vec<u8>`, `Bytes` or an array |
+    /// | set, list | any sequence |
+    ///
+    /// Nothing is rounded for a type that takes any value, such as `serde_json::Value` or one with `#[serde(flatten)]`:
+    /// a number with more digits than an `f64` keeps arrives as a string.
+    ///
+    /// # Errors
+    ///
+    /// [`PayloadError::Malformed`], with the name of the attribute that does not fit.
+    pub fn typed<T: DeserializeOwned>(self) -> Result<TableChange<T>, PayloadError> {
+        self.convert(|item| typed::typed(&item))
+    }
+
+    /// The change in a form that serializes as plain JSON, with exact numbers.
+    ///
+    /// ```
+    /// use kinesis_stream::{payload, prelude::*};
+    ///
+    /// fn rows(changes: Subscription) -> impl Stream<Item = Result<Delivery<payload::PlainChange>, KinesisError>> {
+    ///     changes.tolerant().decode_each(|bytes| payload::table_change(bytes).map(payload::TableChange::plain))
+    /// }
+    /// ```
+    #[must_use]
+    pub fn plain(self) -> PlainChange {
+        PlainChange(self)
+    }
+
+    fn convert<T, E: fmt::Display>(self, image: impl Fn(Item) -> Result<T, E>) -> Result<TableChange<T>, PayloadError> {
+        let Self { id, region, table, kind, is_expiry, changed_at, keys, old_image, new_image } = self;
+        let image = |name: &str, item: Option<Item>| {
+            item.map(&image).transpose().map_err(|cause| malformed(format_args!("{name}: {cause}")))
+        };
+        let (old_image, new_image) = (image("OldImage", old_image)?, image("NewImage", new_image)?);
+        Ok(TableChange { id, region, table, kind, is_expiry, changed_at, keys, old_image, new_image })
+    }
+}
+
+fn malformed(cause: impl fmt::Display) -> PayloadError {
+    PayloadError::malformed("a DynamoDB change", cause)
+}
+
+/// The change with its attributes as they are written.
+fn parse(payload: &[u8]) -> Result<TableChange<Item>, PayloadError> {
+    let envelope: Envelope = one_value(payload).map_err(malformed)?;
     let Body { time, unit, keys, old_image, new_image } = envelope.dynamodb;
     let is_by_service = envelope.user_identity.is_some_and(|user| user.principal == "dynamodb.amazonaws.com");
     Ok(TableChange {
@@ -121,9 +204,33 @@ pub fn dynamodb_change<T: DeserializeOwned>(
         changed_at: changed_at(time, unit)
             .ok_or_else(|| malformed(format!("the time {time} is in neither milliseconds nor microseconds")))?,
         keys,
-        old_image: image("OldImage", old_image)?,
-        new_image: image("NewImage", new_image)?,
+        old_image,
+        new_image,
     })
+}
+
+fn restore_members(members: &mut HashMap<String, AttributeValue>) -> Result<(), String> {
+    members.iter_mut().try_for_each(|(name, value)| restore(value).map_err(|cause| format!("{name:?}: {cause}")))
+}
+
+/// Removes the second layer of Base64 from each binary, and checks each number.
+fn restore(value: &mut AttributeValue) -> Result<(), String> {
+    let decode = |bytes: &mut Vec<u8>| {
+        let decoded = str::from_utf8(bytes).ok().and_then(|text| base64::decode(text).ok());
+        *bytes = decoded
+            .ok_or("it has one layer of Base64 where DynamoDB writes two (does an emulator write the stream?)")?;
+        Ok(())
+    };
+    let check = |text: &String| Decimal::parse(text).map(drop).ok_or_else(|| format!("{text:?} is not a number"));
+    match value {
+        AttributeValue::B(bytes) => decode(bytes),
+        AttributeValue::Bs(binaries) => binaries.iter_mut().try_for_each(decode),
+        AttributeValue::N(number) => check(number),
+        AttributeValue::Ns(numbers) => numbers.iter().try_for_each(check),
+        AttributeValue::M(members) => restore_members(members),
+        AttributeValue::L(items) => items.iter_mut().try_for_each(restore),
+        AttributeValue::S(_) | AttributeValue::Ss(_) | AttributeValue::Bool(_) | AttributeValue::Null(_) => Ok(()),
+    }
 }
 
 /// Without a unit the number of digits decides, which is unambiguous from 1973 to 5138.

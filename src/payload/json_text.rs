@@ -4,8 +4,9 @@ use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 use serde_json::{Deserializer, Error};
 
 use super::{error::PayloadError, magic::Codec};
+use crate::util::surrogates::tolerating_half_pairs;
 
-/// Decodes one JSON value in UTF-8. Skips a byte order mark.
+/// Decodes one JSON value in UTF-8. Skips a byte order mark. An escape for half a surrogate pair becomes U+FFFD.
 ///
 /// ```
 /// assert_eq!(kinesis_stream::payload::json("[4, 2]"), Ok([4, 2]));
@@ -19,7 +20,8 @@ pub fn json<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Resul
 }
 
 /// Decodes any number of JSON values in UTF-8. Accepts LF and CRLF, blank lines, a missing final line end, values that
-/// span lines or have no separator, and a leading byte order mark. An empty payload has no values.
+/// span lines or have no separator, and a leading byte order mark. An empty payload has no values. Strings are read as
+/// by [`json`].
 ///
 /// ```
 /// assert_eq!(kinesis_stream::payload::json_lines("[1]\r\n\r\n[2][3]"), Ok(vec![[1], [2], [3]]));
@@ -29,20 +31,20 @@ pub fn json<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Resul
 ///
 /// [`PayloadError::Malformed`], with the line and column of the first malformed value.
 pub fn json_lines<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<T>, PayloadError> {
-    let text = without_bom(payload.as_ref());
-    let values: Result<_, _> = Deserializer::from_slice(text).into_iter().collect();
-    values.map_err(|error| {
-        PayloadError::malformed(
-            "JSON Lines",
-            explained(error, |error| wrong_encoding(text).or_else(|| foreign_token(text, error))),
-        )
-    })
+    all_values(payload.as_ref()).map_err(|cause| PayloadError::malformed("JSON Lines", cause))
+}
+
+/// [`json_lines`], with the error type of `serde_json`.
+pub(super) fn all_values<T: DeserializeOwned>(payload: &[u8]) -> Result<Vec<T>, Error> {
+    let text = without_bom(payload);
+    tolerating_half_pairs(text, |text| Deserializer::from_slice(text).into_iter().collect())
+        .map_err(|error| explained(error, |error| wrong_encoding(text).or_else(|| foreign_token(text, error))))
 }
 
 /// [`json`], with the error type of `serde_json`.
 pub(crate) fn one_value<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Error> {
     let text = without_bom(payload);
-    serde_json::from_slice(text)
+    tolerating_half_pairs(text, |text| serde_json::from_slice(text))
         .map_err(|error| explained(error, |_| wrong_encoding(text).or_else(|| several_values(text))))
 }
 

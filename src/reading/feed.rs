@@ -1,8 +1,8 @@
 //! One subscription to a shard, as a reader takes its events.
 //!
-//! **A task receives, and holds one event at most.** Events follow each other as fast as the reader takes them; the
-//! connection holds the service back. The reader accounts for an event when it takes it. So besides the budget a shard
-//! holds this event, the one for which the reader waits for room, and what its connection buffers.
+//! **A large event is received only when the reader asks for it.** The task announces its size, and waits; the reader
+//! reserves room meanwhile, and the connection holds the service back. A small event is received at once. So besides
+//! the budget a shard holds two small events at most, and what its connection buffers.
 //!
 //! **A subscription that cannot be drained is dropped.** A connection that nobody reads costs memory on both sides, and
 //! the service may end it in the middle. After [`STALLED`] the task ends, and the reader subscribes again after the
@@ -16,14 +16,14 @@
 
 use futures::StreamExt;
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, oneshot},
     time::{Duration, Instant, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
-    kinesis::{Pushed, PushedEvents},
+    kinesis::{Incoming, Pushed, PushedEvents},
 };
 
 /// How long an event waits for the reader before the subscription is dropped.
@@ -32,10 +32,23 @@ pub(crate) const STALLED: Duration = Duration::from_secs(10);
 /// How long a subscription may be silent at first: some heartbeats.
 pub(crate) const SILENT: Duration = Duration::from_secs(20);
 
+/// What the task hands to the reader.
+#[derive(Debug)]
+enum Handed {
+    /// The task receives the event once the reader sends. It may have ended by then.
+    Announced {
+        bytes: usize,
+        accept: oneshot::Sender<()>,
+    },
+    Event(Result<Pushed, ServiceFailure>),
+}
+
 /// A live subscription to one shard. Dropping it ends the subscription.
 #[derive(Debug)]
 pub(crate) struct Feed {
-    events: mpsc::Receiver<Result<Pushed, ServiceFailure>>,
+    events: mpsc::Receiver<Handed>,
+    /// What was taken from the task, and not returned yet.
+    peeked: Option<Handed>,
     began: Instant,
     had_events: bool,
     _task: AbortOnDropHandle<()>,
@@ -46,7 +59,7 @@ impl Feed {
     pub(crate) fn new(events: PushedEvents, patience: Duration) -> Self {
         let (buffer, received) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(tokio::spawn(receive(events, buffer, patience)));
-        Self { events: received, began: Instant::now(), had_events: false, _task: task }
+        Self { events: received, peeked: None, began: Instant::now(), had_events: false, _task: task }
     }
 
     /// When the service accepted the subscription.
@@ -59,31 +72,62 @@ impl Feed {
         self.had_events
     }
 
+    /// Waits until there is a next event. Returns its bytes on the wire if it is large, and not received yet.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe, and it returns the same until [`next`](Self::next) is called.
+    pub(crate) async fn announced(&mut self) -> Option<usize> {
+        if self.peeked.is_none() {
+            self.peeked = self.events.recv().await;
+        }
+        if let Some(Handed::Announced { bytes, .. }) = self.peeked { Some(bytes) } else { None }
+    }
+
+    /// Whether the subscription was dropped while its announced event waited.
+    pub(crate) fn has_stalled(&self) -> bool {
+        matches!(&self.peeked, Some(Handed::Announced { accept, .. }) if accept.is_closed())
+    }
+
     /// The next event. None once the subscription is over: after its five minutes, or because it was not drained.
     ///
     /// # Cancel safety
     ///
     /// Cancel safe: an event leaves the buffer only when this returns it.
     pub(crate) async fn next(&mut self) -> Option<Result<Pushed, ServiceFailure>> {
-        let event = self.events.recv().await;
-        self.had_events |= matches!(event, Some(Ok(_)));
-        event
+        loop {
+            self.announced().await;
+            match self.peeked.take()? {
+                Handed::Announced { accept, .. } => accept.send(()).ok()?,
+                Handed::Event(event) => {
+                    self.had_events |= event.is_ok();
+                    return Some(event);
+                }
+            }
+        }
     }
 }
 
 /// Moves events into the buffer until the subscription ends, fails, is silent or is not drained.
-async fn receive(mut events: PushedEvents, buffer: mpsc::Sender<Result<Pushed, ServiceFailure>>, patience: Duration) {
+async fn receive(mut events: PushedEvents, buffer: mpsc::Sender<Handed>, patience: Duration) {
     let mut had_events = false;
     while let Ok(Ok(room)) = timeout(STALLED, buffer.reserve()).await {
         let event = match timeout(patience, events.next()).await {
-            Ok(Some(event)) => event,
+            Ok(Some(Ok(Incoming::Announced(bytes)))) => {
+                let (accept, accepted) = oneshot::channel();
+                room.send(Handed::Announced { bytes, accept });
+                let Ok(Ok(())) = timeout(STALLED, accepted).await else { return };
+                continue;
+            }
+            Ok(Some(Ok(Incoming::Event(event)))) => Ok(event),
+            Ok(Some(Err(failure))) => Err(failure),
             Ok(None) if had_events => return,
             Ok(None) => Err(lost("the subscription ended before its first event".to_owned())),
             Err(_) => Err(lost(format!("the subscription was silent for {patience:?}"))),
         };
         had_events = true;
         let is_last = event.is_err();
-        room.send(event);
+        room.send(Handed::Event(event));
         if is_last {
             return;
         }
@@ -102,9 +146,9 @@ mod tests {
     use super::*;
     use crate::kinesis::Records;
 
-    fn event(number: usize) -> Pushed {
+    fn event(number: usize) -> Incoming {
         let continuation = Some(number.to_string().as_str().into());
-        Pushed { records: Records::default(), continuation, behind: 0, children: Vec::new() }
+        Incoming::Event(Pushed { records: Records::default(), continuation, behind: 0, children: Vec::new() })
     }
 
     async fn next(feed: &mut Feed) -> String {
@@ -124,6 +168,18 @@ mod tests {
         assert_eq!((next(&mut feed).await, next(&mut feed).await), ("1".to_owned(), "2".to_owned()));
         tokio::time::sleep(STALLED + Duration::from_millis(2)).await;
         assert_eq!((next(&mut feed).await, next(&mut feed).await), ("3".to_owned(), "over".to_owned()));
+    }
+
+    // R11
+    #[tokio::test(start_paused = true)]
+    async fn an_announced_event_is_received_when_it_is_asked_for_unless_it_has_waited_too_long() {
+        let events = (0..).flat_map(|number| [Incoming::Announced(7), event(number)]);
+        let mut feed = Feed::new(stream::iter(events.map(Ok)).boxed(), SILENT);
+        assert_eq!((feed.announced().await, feed.has_stalled()), (Some(7), false));
+        assert_eq!(next(&mut feed).await, "0");
+        tokio::time::sleep(STALLED + Duration::from_millis(2)).await;
+        assert_eq!((feed.announced().await, feed.has_stalled()), (Some(7), true));
+        assert_eq!(next(&mut feed).await, "over");
     }
 
     // R11

@@ -2,7 +2,8 @@
 //!
 //! **A stored end is final,** so a wrong one loses all later records. Kinesis names the children in the last response,
 //! and most emulators do not. Without children, a listing must show the shard as closed, and the page must be at the
-//! tip. Until then the reader opens the shard again.
+//! tip, or be empty and repeat an earlier end: the last page of a shard that closed long ago may report a lag. Until
+//! then the reader opens the shard again.
 //!
 //! Source: <https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetRecords.html>.
 
@@ -39,6 +40,8 @@ pub(crate) struct PageFacts {
     pub(crate) behind: Option<Duration>,
     /// A listing shows the shard as closed.
     pub(crate) is_closed: bool,
+    /// An earlier page has ended the closed shard without children, and no record has followed.
+    pub(crate) has_ended: bool,
     /// The service's time of the tip that the page shows: when its read was sent, or its subscription began.
     pub(crate) shows: Option<i64>,
     /// The same for the page after it. It is no later for the events of one subscription.
@@ -73,13 +76,22 @@ impl PageFacts {
         self.is_at_tip() && is_open && !may_have_more
     }
 
+    /// What [`has_ended`](Self::has_ended) is for the next page.
+    pub(crate) fn has_ended_now(&self) -> bool {
+        self.link == Link::Missing && self.is_closed || self.is_after_the_end()
+    }
+
+    fn is_after_the_end(&self) -> bool {
+        self.has_ended && self.fill == Fill::Empty
+    }
+
     /// See the module.
     pub(crate) fn next(&self, stop: Option<&StopPoint>) -> Next {
         let stops_at = |time| stop.is_some_and(|stop| stop.is_at_tip(time));
         match self.link {
             _ if self.fill == Fill::Cut => Next::Stop,
             Link::Children => Next::End,
-            Link::Missing if self.is_closed && self.is_at_tip() => Next::End,
+            Link::Missing if self.is_closed && (self.is_at_tip() || self.is_after_the_end()) => Next::End,
             Link::Place if self.has_read_all(stop) && stops_at(self.shows) => Next::Stop,
             Link::Place if stops_at(self.next_shows) || !stops_at(self.now) => Next::Continue,
             Link::Place | Link::Missing => Next::Reopen,
@@ -121,8 +133,35 @@ mod tests {
         for (link, fill, behind, is_closed, stop, shows, expected) in table {
             let [shows, next_shows] = shows.map(|seconds| Some(seconds * 1_000));
             let behind = behind.map(Duration::from_secs);
-            let page = PageFacts { link, fill, behind, is_closed, shows, next_shows, now: Some(9_000) };
+            let page =
+                PageFacts { link, fill, behind, is_closed, has_ended: false, shows, next_shows, now: Some(9_000) };
             assert_eq!(page.next(stop.as_ref()), expected, "{page:?}, {stop:?}");
+        }
+    }
+
+    // H2
+    #[test]
+    fn an_end_that_lags_counts_when_it_repeats_without_a_record_between() {
+        use {Fill::*, Link::*};
+        let (end, false_end_while_open) = ((Missing, Empty, true), (Missing, Empty, false));
+        let table: [(&[_], _); 7] = [
+            (&[end], false),
+            (&[end, end], true),
+            (&[(Missing, Partial, true), end], true),
+            (&[end, (Place, Empty, true), end], true),
+            (&[end, (Place, Partial, true), end], false),
+            (&[end, (Missing, Full, true)], false),
+            (&[false_end_while_open, false_end_while_open, end], false),
+        ];
+        for (pages, ends) in table {
+            let (mut has_ended, mut last) = (false, Next::Continue);
+            for &(link, fill, is_closed) in pages {
+                let behind = Some(Duration::from_hours(1));
+                let page =
+                    PageFacts { link, fill, behind, is_closed, has_ended, shows: None, next_shows: None, now: None };
+                (has_ended, last) = (page.has_ended_now(), page.next(None));
+            }
+            assert_eq!(last == Next::End, ends, "{pages:?}");
         }
     }
 }

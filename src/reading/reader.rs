@@ -15,13 +15,13 @@
 //! expired iterator make the next listing check the stream's creation time as well (see
 //! `coordination/coordinator/listing.rs`).
 
-use std::{mem, sync::Arc};
+use std::{mem, pin::pin, sync::Arc};
 
-use tokio::time::{Duration, Instant, sleep_until};
+use tokio::time::{Duration, Instant, sleep_until, timeout};
 use tracing::{Instrument, Span};
 
 use crate::{
-    budget::Forecast,
+    budget::{Forecast, Grant},
     error::service::ServiceFailure,
     kinesis::ListedShard,
     position::{Origin, start::tip_at},
@@ -63,6 +63,18 @@ const LATE_AFTER: Duration = Duration::from_secs(5);
 /// Source: <https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetShardIterator.html>.
 const ITERATOR_LIFE: Duration = Duration::from_secs(290);
 
+/// Waits for the service while it holds room, which becomes late meanwhile.
+async fn holding<T>(grant: Option<&mut Grant>, call: impl Future<Output = T>) -> T {
+    let mut call = pin!(call);
+    if let Some(grant) = grant {
+        if let Ok(answer) = timeout(LATE_AFTER, &mut call).await {
+            return answer;
+        }
+        grant.late();
+    }
+    call.await
+}
+
 /// Where the next read starts.
 #[derive(Debug)]
 enum Cursor {
@@ -97,6 +109,8 @@ pub(crate) struct Reader {
     expired: u32,
     /// Empty responses in a row that ended the shard although it is listed as open.
     unconfirmed_ends: UnconfirmedEnds,
+    /// A response has ended the closed shard without children, and no record has followed.
+    has_ended: bool,
     /// How many bytes the next read may bring.
     forecast: Forecast,
     /// A record was read in this generation.
@@ -151,6 +165,7 @@ impl Reader {
             last_subscription: LastSubscription::default(),
             expired: 0,
             unconfirmed_ends: UnconfirmedEnds::default(),
+            has_ended: false,
             forecast,
             has_read: false,
             placed_at: Instant::now(),

@@ -197,3 +197,28 @@ async fn an_item_that_does_not_fit_is_one_dead_letter() {
     assert_eq!(rows(bucket.get(&file.location).await.unwrap().bytes().await.unwrap()), ["{id: 1}", "{id: 3}"]);
     assert!(letter.reason().contains("field `id`"), "{letter:?}");
 }
+
+#[tokio::test]
+async fn a_change_of_a_table_keeps_its_digits_and_bytes_and_half_a_surrogate_pair_is_mended() {
+    let schema = "message m {
+        optional int64 changed_at (TIMESTAMP(MILLIS, true));
+        optional group new_image {
+            optional fixed_len_byte_array(16) price (DECIMAL(38, 9)); optional binary hash; optional binary note (STRING);
+        }
+    }";
+    let mut file = Parquet::new(schema).unwrap().ignore_unknown_fields();
+    let change = json!({
+        "awsRegion": "eu-west-1", "eventID": "e1", "eventName": "INSERT", "tableName": "orders",
+        "dynamodb": {
+            "ApproximateCreationDateTime": 1_700_000_000_120_u64, "Keys": {},
+            "NewImage": {"price": {"N": "1234567890.123456789"}, "hash": {"B": "QVFJRA=="}, "note": {"NULL": true}},
+        },
+    });
+    add(&mut file, kinesis_stream::payload::table_change(&change.to_string()).unwrap().plain()).unwrap();
+    add(&mut file, RawValue::from_string(r#"{"new_image": {"note": "cut \ud83d"}}"#.into()).unwrap()).unwrap();
+    let expected = [
+        "{changed_at: 2023-11-14 22:13:20.120 +00:00, new_image: {price: 1234567890.123456789, hash: [1, 2, 3], note: null}}",
+        "{changed_at: null, new_image: {price: null, hash: null, note: \"cut \u{fffd}\"}}",
+    ];
+    assert_eq!(finish(file), expected);
+}

@@ -13,6 +13,7 @@ use std::{
 use futures::TryStreamExt;
 use jiff::Timestamp;
 use kinesis_stream::KinesisPosition;
+use kinesis_stream_support::Op;
 use tokio::time::{Duration, sleep};
 
 mod handled;
@@ -54,6 +55,7 @@ with_each_version! {
     several_streams: from_kcl_3_with_several_streams, from_kcl_2_with_several_streams;
     both_at_once: kcl_3_and_this_library_at_once, kcl_2_and_this_library_at_once;
     aggregates_across_keys: kcl_3_reads_aggregates_across_keys, kcl_2_reads_aggregates_across_keys;
+    by_fan_out: kcl_3_reads_by_fan_out, kcl_2_reads_by_fan_out;
 }
 
 // S4, R12, H1, H3: in the middle of an aggregated record, across a split and a merge, and after the end of a shard.
@@ -88,6 +90,27 @@ async fn from_the_kcl_and_back(kcl: Kcl) {
     worker.handled(site.progress.open()).await;
     site.take_over_from(worker).await;
     assert_eq!(site.progress.open(), 0);
+}
+
+// S4, R11: events in CBOR over HTTP/2, live and across a split.
+async fn by_fan_out(kcl: Kcl) {
+    let mut site = Site::new("fan-out", 1).await;
+    site.put(3).await;
+    site.put_aggregated(4).await;
+    site.handle_from(KinesisPosition::horizon(), 5).await;
+
+    let mut worker = Worker::start(kcl, &site, &[HORIZON, ("--retrieval", "fan-out"), ("--stop-after", "11")]);
+    worker.handled(2).await;
+    site.put(3).await;
+    worker.handled(5).await;
+    let [parent] = &site.shards().await[..] else { panic!("one shard") };
+    site.kinesis.split(&site.name, parent).await;
+    site.put(6).await;
+    worker.handled(11).await;
+    assert_eq!(site.take_over_from(worker).await.ended, std::slice::from_ref(parent));
+    assert!(site.kinesis.faults().count(Op::SubscribeToShard) >= 2);
+    site.put(3).await;
+    site.handle(3).await;
 }
 
 // S4: rows that only this library wrote.

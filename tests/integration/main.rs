@@ -22,6 +22,7 @@ mod payloads;
 mod postgres;
 mod publishing;
 mod recipes;
+mod recorded;
 mod refusals;
 mod releases;
 mod resharding;

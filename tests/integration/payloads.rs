@@ -1,6 +1,8 @@
 //! The decoders of the module `payload`.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::CString,
     io::Write,
     time::{Duration, UNIX_EPOCH},
 };
@@ -41,6 +43,40 @@ fn a_payload_decompresses_whole_or_not_at_all() {
     }
     assert_eq!(payload::decompress(&[b"\x50\x2a\x4d\x18\0\0\0\0".to_vec(), zstd(b"one")].concat()).unwrap(), "one");
     assert_eq!(payload::decompress("plain").unwrap(), "plain");
+}
+
+#[test]
+fn padding_after_a_member_or_a_frame_is_skipped() {
+    for compress in [gzip, zstd] {
+        for padding in [&[0; 512][..], b"\n", b"\r\n"] {
+            let padded = [&compress(b"one "), padding, &compress(b"two"), padding].concat();
+            assert_eq!(payload::decompress(&padded).unwrap(), "one two", "{padding:?}");
+            assert_refused(payload::decompress(&[&padded, &b"garbage"[..]].concat()), "cannot decode");
+        }
+    }
+}
+
+#[tokio::test]
+async fn half_a_surrogate_pair_becomes_a_replacement_character() {
+    let (text, mended) = (r#"{"\ude00":"a\ud83d \ud83d\ude00 \\ud83d"}"#, json!({"\u{fffd}": "a\u{fffd} 😀 \\ud83d"}));
+    assert_eq!(payload::json(text), Ok(mended.clone()));
+    assert_eq!(payload::json_lines(&format!("1\n{text}")), Ok(vec![json!(1), mended.clone()]));
+    assert_eq!(testing::delivery(text).build().0.json::<Value>().unwrap().payload(), &mended);
+    assert_refused(payload::json_lines::<Value>(r#""\ud83d" oops"#), "expected value at line 1 column 10");
+    let logs = String::from_utf8(payload::decompress(&logs("DATA_MESSAGE")).unwrap().into()).unwrap();
+    assert_eq!(payload::cloudwatch_logs(&logs.replace("done", r"cut \ud83d")).unwrap()[1].message, "cut \u{fffd}");
+}
+
+#[test]
+fn a_record_may_hold_several_messages_of_cloudwatch_logs() {
+    let members = ["DATA_MESSAGE", "CONTROL_MESSAGE", "DATA_MESSAGE"].map(logs).concat();
+    let plain = payload::decompress(&members).unwrap();
+    // Firehose may compress its file again.
+    for record in [gzip(&plain), plain.to_vec(), gzip(&members), members] {
+        let events = payload::cloudwatch_logs(&record).unwrap();
+        assert_eq!(events.iter().map(|event| &*event.id).collect::<Vec<_>>(), ["1", "2", "1", "2"]);
+    }
+    assert_refused(payload::cloudwatch_logs(" "), "as CloudWatch Logs data");
 }
 
 #[test]
@@ -177,16 +213,19 @@ fn a_table_change_has_its_time_in_either_unit() {
         (1_700_000_000_123, Some("MICROSECOND"), 1_700_000_000_123),
     ];
     for (time, unit, micros) in table {
-        let change = payload::dynamodb_change::<Value>(&removal(time, unit, &Value::Null)).unwrap();
+        let change = payload::table_change(&removal(time, unit, &Value::Null)).unwrap();
         assert_eq!((change.changed_at, change.is_expiry), (UNIX_EPOCH + Duration::from_micros(micros), false));
     }
     for time in [0, 1_700_000_000, u64::MAX] {
-        assert_refused(payload::dynamodb_change::<Value>(&removal(time, None, &Value::Null)), "neither milliseconds");
+        assert_refused(payload::table_change(&removal(time, None, &Value::Null)), "neither milliseconds");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_table_change_has_typed_images() {
+#[expect(deprecated, reason = "programs use it")]
+async fn the_deprecated_decoder_has_typed_images_and_removes_one_layer_of_base64() {
+    let change = payload::dynamodb_change::<BTreeMap<String, CString>>(&insertion(&json!({"b": {"B": "QVFJRA=="}})));
+    assert_eq!(change.unwrap().new_image.unwrap()["b"].as_bytes(), b"AQID");
     let text = removal(1_700_000_000_123, None, &json!({"type": "Service", "principalId": "dynamodb.amazonaws.com"}));
     assert_refused(payload::dynamodb_change::<u8>(&text), "as a DynamoDB change: OldImage: ");
     let delivery = testing::delivery(text).build().0.try_map(payload::dynamodb_change).unwrap();
@@ -195,4 +234,82 @@ async fn a_table_change_has_typed_images() {
     assert_eq!((change.kind, change.is_expiry), (ChangeKind::Remove, true));
     assert_eq!(change.keys.inner()["id"], AttributeValue::S("a".into()));
     assert_eq!((&change.old_image, &change.new_image), (&Some(json!({"id": "a", "cents": 7})), &None));
+}
+
+/// The insertion of an item whose key is the bytes 1, 2, 3.
+fn insertion(image: &Value) -> String {
+    let change = json!({
+        "awsRegion": "eu-west-1", "eventID": "e1", "eventName": "INSERT", "userIdentity": null, "tableName": "orders",
+        "dynamodb": {"ApproximateCreationDateTime": 1_700_000_000_120_u64, "Keys": {"id": {"B": "QVFJRA=="}}, "NewImage": image},
+    });
+    change.to_string()
+}
+
+const DIGITS_38: &str = "12345678901234567890123456789012345678";
+
+fn every_attribute() -> TableChange<payload::serde_dynamo::Item> {
+    let image = json!({
+        "price": {"N": "1234567890.123456789"}, "serial": {"N": DIGITS_38}, "rate": {"N": "0.25"},
+        "sizes": {"NS": ["1E+2", "-7"]}, "tags": {"SS": ["a"]}, "note": {"NULL": true}, "state": {"S": "Paid"},
+        "hash": {"B": "QVFJRA=="}, "hashes": {"BS": ["QVFJRA==", ""]},
+        "nested": {"M": {"7": {"L": [{"B": "QVFJRA=="}]}}}, "gift": {"M": {"Wrapped": {"BOOL": true}}},
+    });
+    payload::table_change(&insertion(&image)).unwrap()
+}
+
+#[test]
+fn a_table_change_has_exact_numbers_and_bytes_raw_and_typed() {
+    #[derive(Debug, PartialEq, serde::Deserialize)]
+    enum State {
+        Paid,
+        Wrapped(bool),
+    }
+    #[derive(serde::Deserialize)]
+    struct Order {
+        price: String,
+        serial: u128,
+        rate: f32,
+        sizes: BTreeSet<i8>,
+        note: Option<String>,
+        state: State,
+        gift: State,
+        hash: Vec<u8>,
+        hashes: Vec<CString>,
+        nested: BTreeMap<u8, [[u8; 3]; 1]>,
+    }
+    let raw = every_attribute();
+    assert_eq!(raw.keys["id"], AttributeValue::B(vec![1, 2, 3]));
+    assert_eq!(raw.new_image.as_ref().unwrap()["serial"], AttributeValue::N(DIGITS_38.into()));
+    let Order { price, serial, rate, sizes, note, state, gift, hash, hashes, nested } =
+        raw.typed().unwrap().new_image.unwrap();
+    assert_eq!((&*price, &*serial.to_string(), rate, note), ("1234567890.123456789", DIGITS_38, 0.25, None));
+    assert_eq!((sizes, state, gift), ([-7, 100].into(), State::Paid, State::Wrapped(true)));
+    assert_eq!((hash, nested), (vec![1, 2, 3], [(7, [[1, 2, 3]])].into()));
+    assert_eq!(hashes, [c"\x01\x02\x03".to_owned(), CString::default()]);
+}
+
+#[test]
+fn a_table_change_loses_nothing_as_a_value_or_as_plain_json() {
+    let value = every_attribute().typed::<Value>().unwrap().new_image.unwrap();
+    let exact = json!(["1234567890.123456789", DIGITS_38, 0.25, [100, -7], [1, 2, 3]]);
+    assert_eq!(json!(["price", "serial", "rate", "sizes", "hash"].map(|name| &value[name])), exact);
+    let plain = [
+        r#"{"id":"e1","region":"eu-west-1","table":"orders","kind":"INSERT","is_expiry":false,"#,
+        r#""changed_at":"2023-11-14T22:13:20.120000Z","keys":{"id":[1,2,3]},"old_image":null,"new_image":{"#,
+        r#""gift":{"Wrapped":true},"hash":[1,2,3],"hashes":[[1,2,3],[]],"nested":{"7":[[1,2,3]]},"note":null,"#,
+        r#""price":1234567890.123456789,"rate":0.25,"serial":12345678901234567890123456789012345678,"#,
+        r#""sizes":[100,-7],"state":"Paid","tags":["a"]}}"#,
+    ];
+    assert_eq!(serde_json::to_string(&every_attribute().plain()).unwrap(), plain.concat());
+}
+
+#[test]
+fn an_attribute_that_does_not_fit_is_named() {
+    let change = |attribute: Value| payload::table_change(&insertion(&json!({"a": {"M": {"b": attribute}}})));
+    let typed = |attribute| change(attribute).unwrap().typed::<BTreeMap<String, BTreeMap<String, u64>>>();
+    assert_refused(typed(json!({"N": "1.5"})), r#"NewImage: "a": "b": 1.5 does not fit u64"#);
+    assert_refused(typed(json!({"N": DIGITS_38})), "does not fit u64");
+    assert_refused(typed(json!({"S": "1"})), "invalid type: string");
+    assert_refused(change(json!({"B": "AQID"})), r#"NewImage: "a": "b": it has one layer of Base64"#);
+    assert_refused(change(json!({"NS": ["NaN"]})), r#""NaN" is not a number"#);
 }

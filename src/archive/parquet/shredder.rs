@@ -20,6 +20,7 @@ use super::{
     schema::{Node, Shape},
 };
 use crate::util::cut::cut_at;
+use crate::util::surrogates::without_half_pairs;
 
 /// Why a value was not written. No text shows a value (X3).
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +69,9 @@ impl<'a> RowSlot<'a> {
         match value.serialize(self.of(self.node, self.repetition)) {
             Err(Misfit::Indirect) => {
                 let json = serde_json::to_string(value).map_err(|error| self.problem(error))?;
-                self.write_json(&json)
+                // A `RawValue` may hold half a surrogate pair, which `payload::json` tolerates.
+                let mended = without_half_pairs(json.as_bytes()).and_then(|mended| String::from_utf8(mended).ok());
+                self.write_json(&mended.unwrap_or(json))
             }
             Err(Misfit::Custom(problem)) => Err(self.problem(problem)),
             written => written,

@@ -1,47 +1,103 @@
-//! Which format a connection speaks. The first answer decides it for good.
+//! Which format a connection speaks.
+//!
+//! An answer in CBOR decides it for good, and so does a plain refusal. An error that any server may give on a bad day
+//! decides nothing: CBOR is tried again, after pauses that grow.
 
-use std::sync::{Once, OnceLock};
+use std::sync::{Mutex, Once};
 
 use aws_sdk_kinesis::{config::http::HttpResponse, error::ProvideErrorMetadata, error::SdkError};
+use tokio::time::{Duration, Instant};
 
 use super::CONTENT_TYPE;
-use crate::config::wire_format::WireFormat;
+use crate::{
+    config::wire_format::WireFormat,
+    util::{backoff::doubled, mutex::lock},
+};
+
+/// How long CBOR is not tried after the second doubtful refusal, and at most.
+const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_mins(5)];
+
+/// How a server refused a call in CBOR.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::kinesis) enum Refusal {
+    /// It does not understand CBOR.
+    Plain,
+    /// It may have failed for another reason.
+    Doubtful,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Knowledge {
+    Decided(WireFormat),
+    /// After so many doubtful refusals, calls are in JSON until this time.
+    Open {
+        refusals: u32,
+        json_until: Option<Instant>,
+    },
+}
 
 /// The format of one connection.
 #[derive(Debug)]
 pub(in crate::kinesis) struct Format {
-    /// Empty until the server has shown whether it understands CBOR.
-    decided: OnceLock<WireFormat>,
+    knowledge: Mutex<Knowledge>,
     /// Logs once that times are in seconds.
     has_seconds: Once,
 }
 
+impl Knowledge {
+    fn is_cbor(self, now: Instant) -> bool {
+        match self {
+            Self::Decided(format) => format == WireFormat::Cbor,
+            Self::Open { json_until, .. } => json_until.is_none_or(|until| until <= now),
+        }
+    }
+
+    /// After a call that was refused in CBOR, and succeeded in JSON.
+    fn refused(self, refusal: Refusal, now: Instant) -> Self {
+        match (self, refusal) {
+            (Self::Open { .. }, Refusal::Plain) => Self::Decided(WireFormat::Json),
+            // Calls that fail together count as one, or two.
+            (Self::Open { refusals, .. }, Refusal::Doubtful) if self.is_cbor(now) => {
+                let json_until = (refusals > 0).then(|| now + doubled(PAUSES[0], PAUSES[1], refusals));
+                Self::Open { refusals: refusals.saturating_add(1), json_until }
+            }
+            _ => self,
+        }
+    }
+}
+
 impl Format {
     pub(in crate::kinesis) fn new(wanted: WireFormat) -> Self {
-        let decided = if wanted == WireFormat::Json { wanted.into() } else { OnceLock::new() };
-        Self { decided, has_seconds: Once::new() }
+        let open = Knowledge::Open { refusals: 0, json_until: None };
+        let knowledge = if wanted == WireFormat::Json { Knowledge::Decided(wanted) } else { open };
+        Self { knowledge: knowledge.into(), has_seconds: Once::new() }
     }
 
     /// Whether to send the next call in CBOR.
     pub(in crate::kinesis) fn is_cbor(&self) -> bool {
-        self.decided.get() != Some(&WireFormat::Json)
+        lock(&self.knowledge).is_cbor(Instant::now())
     }
 
     /// Whether the server may refuse CBOR. This stays true once it has refused it: other calls may be under way.
     pub(in crate::kinesis) fn may_be_refused(&self) -> bool {
-        self.decided.get() != Some(&WireFormat::Cbor)
+        !matches!(*lock(&self.knowledge), Knowledge::Decided(WireFormat::Cbor))
     }
 
     /// The server answered in CBOR.
     pub(in crate::kinesis) fn answered_in_cbor(&self) {
-        self.decided.get_or_init(|| WireFormat::Cbor);
+        if let open @ Knowledge::Open { .. } = &mut *lock(&self.knowledge) {
+            *open = Knowledge::Decided(WireFormat::Cbor);
+        }
     }
 
-    /// The server answered in JSON, or refused CBOR and then took JSON.
-    pub(in crate::kinesis) fn answered_in_json(&self) {
-        if self.decided.set(WireFormat::Json).is_ok() {
+    /// The server answered in JSON, after this refusal if the call was first made in CBOR.
+    pub(in crate::kinesis) fn answered_in_json(&self, refusal: Option<Refusal>) {
+        let Some(refusal) = refusal else { return };
+        let mut knowledge = lock(&self.knowledge);
+        if let (Knowledge::Open { .. }, Refusal::Plain) = (*knowledge, refusal) {
             tracing::info!("the server does not understand CBOR, so this connection speaks JSON from now on");
         }
+        *knowledge = knowledge.refused(refusal, Instant::now());
     }
 
     /// The server wrote times in seconds.
@@ -62,12 +118,15 @@ pub(super) fn is_cbor(response: &HttpResponse) -> bool {
 /// request, does not find its operation, or fails over it. A gateway that answers for a server (502 to 504) says
 /// nothing about it. The call is repeated in JSON. If the server failed for another reason, a record may be stored
 /// twice, as after any such failure.
-pub(in crate::kinesis) fn refuses_cbor<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
-    let Some(response) = error.raw_response().filter(|response| !is_cbor(response)) else { return false };
+pub(in crate::kinesis) fn refusal<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Option<Refusal> {
+    let response = error.raw_response().filter(|response| !is_cbor(response))?;
     let code = error.as_service_error().and_then(|error| error.meta().code());
-    match code {
-        Some(code) => matches!(code, "SerializationException" | "UnknownOperationException" | "InternalFailure"),
-        None => matches!(response.status().as_u16(), 400 | 404 | 406 | 415 | 500 | 501),
+    match (code, response.status().as_u16()) {
+        (Some("SerializationException" | "UnknownOperationException"), _) | (None, 406 | 415 | 501) => {
+            Some(Refusal::Plain)
+        }
+        (Some("InternalFailure"), _) | (None, 400 | 404 | 500) => Some(Refusal::Doubtful),
+        _ => None,
     }
 }
 
@@ -85,14 +144,28 @@ mod tests {
 
         let open = Format::new(WireFormat::Cbor);
         assert!(open.is_cbor() && open.may_be_refused());
-        open.answered_in_json();
+        open.answered_in_json(Some(Refusal::Plain));
         open.answered_in_cbor();
         assert!(!open.is_cbor() && open.may_be_refused());
 
         let cbor = Format::new(WireFormat::Cbor);
         cbor.answered_in_cbor();
-        cbor.answered_in_json();
+        cbor.answered_in_json(Some(Refusal::Plain));
         assert!(cbor.is_cbor() && !cbor.may_be_refused());
+    }
+
+    #[test]
+    fn cbor_is_tried_ever_less_often_while_the_refusals_are_doubtful() {
+        let (start, mut knowledge, mut tried) =
+            (Instant::now(), Knowledge::Open { refusals: 0, json_until: None }, vec![]);
+        for second in 0..1_200 {
+            let now = start + Duration::from_secs(second);
+            if knowledge.is_cbor(now) {
+                tried.push(second);
+                knowledge = (0..20).fold(knowledge, |knowledge, _| knowledge.refused(Refusal::Doubtful, now));
+            }
+        }
+        assert_eq!(tried, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 811, 1_111]);
     }
 
     #[test]
@@ -104,25 +177,22 @@ mod tests {
             if let Some(code) = code {
                 meta = meta.code(code);
             }
-            refuses_cbor(&SdkError::service_error(GetRecordsError::generic(meta.build()), response))
+            refusal(&SdkError::service_error(GetRecordsError::generic(meta.build()), response))
         };
         let json = "application/x-amz-json-1.1";
-        for (status, content, code) in [
-            (400, json, Some("SerializationException")),
-            (404, "text/xml", None),
-            (415, "text/plain", None),
-            (500, "text/html", None),
+        for (status, content, code, expected) in [
+            (400, json, Some("SerializationException"), Some(Refusal::Plain)),
+            (415, "text/plain", None, Some(Refusal::Plain)),
+            (404, "text/xml", None, Some(Refusal::Doubtful)),
+            (500, "text/html", None, Some(Refusal::Doubtful)),
+            (500, json, Some("InternalFailure"), Some(Refusal::Doubtful)),
+            (400, CONTENT_TYPE, Some("SerializationException"), None),
+            (400, json, Some("ExpiredIteratorException"), None),
+            (429, json, None, None),
+            (503, "text/html", None, None),
         ] {
-            assert!(refuses(status, content, code), "{status} {content} {code:?}");
+            assert_eq!(refuses(status, content, code), expected, "{status} {content} {code:?}");
         }
-        for (status, content, code) in [
-            (400, CONTENT_TYPE, Some("SerializationException")),
-            (400, json, Some("ExpiredIteratorException")),
-            (429, json, None),
-            (503, "text/html", None),
-        ] {
-            assert!(!refuses(status, content, code), "{status} {content} {code:?}");
-        }
-        assert!(!refuses_cbor(&SdkError::<GetRecordsError, _>::timeout_error("late")));
+        assert_eq!(refusal(&SdkError::<GetRecordsError, _>::timeout_error("late")), None);
     }
 }

@@ -11,14 +11,14 @@ use crate::kinesis::{
 };
 
 /// A response of GetRecords. None if it is not ordinary.
-pub(super) fn fetched(body: &[u8]) -> Option<Fetched> {
+pub(in crate::kinesis) fn fetched(body: &[u8]) -> Option<Fetched> {
     let page = JsonPage::parse(body)?;
     let (records, next) = (page.records()?, page.iterator.map(|next| next.0.into_owned()));
     Some(Fetched { records, next, behind: page.behind.map(|behind| behind.max(0)), children: Vec::new() })
 }
 
 /// An event of a subscription. None if it is not ordinary.
-pub(super) fn pushed(payload: &[u8]) -> Option<Pushed> {
+pub(in crate::kinesis) fn pushed(payload: &[u8]) -> Option<Pushed> {
     let page = JsonPage::parse(payload)?;
     Some(Pushed {
         records: page.records()?,
@@ -102,14 +102,6 @@ impl JsonRecord<'_> {
         let key = self.partition_key.as_ref().map_or(0, |key| key.0.len());
         self.base64.len() / 4 * 3 + key + self.sequence_number.map_or(0, str::len)
     }
-}
-
-/// Reads a body of any content, and each record of it.
-#[cfg(fuzzing)]
-pub(crate) fn fuzz(body: &[u8]) {
-    let Some(Fetched { records, .. }) = fetched(body) else { return };
-    assert!(records.bytes() <= body.len(), "decoding makes nothing longer");
-    assert!((0..records.len()).all(|index| records.get(index).is_some() && records.sequence_number(index).is_some()));
 }
 
 #[cfg(test)]

@@ -8,11 +8,14 @@ use aws_sdk_kinesis::{
 };
 use bytes::Bytes;
 
-use super::{EMPTY_PAGE, page};
+use super::page;
 use crate::{
     kinesis::{Fetched, body, spare_buffers::SpareBuffers},
     util::mutex::lock,
 };
+
+/// What the SDK gets in place of a page that was read.
+const EMPTY_PAGE: &[u8] = br#"{"Records":[]}"#;
 
 /// One call. Clones share the page.
 #[derive(Clone, Debug)]

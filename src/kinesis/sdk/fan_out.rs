@@ -8,31 +8,23 @@
 //! **Timeouts.** Those of the SDK end with the head of the response, and its stalled-stream protection does not watch
 //! this call. The wait for the first frame has a timeout here; [`feed`](crate::reading::feed) watches the rest.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use aws_sdk_kinesis::{
     config::Builder,
-    error::{ProvideErrorMetadata, SdkError},
-    operation::subscribe_to_shard::SubscribeToShardOutput,
-    types::{
-        self, ShardIteratorType, StartingPosition, SubscribeToShardEvent, SubscribeToShardEventStream,
-        error::SubscribeToShardEventStreamError,
-    },
+    error::ProvideErrorMetadata,
+    types::{self, ShardIteratorType, StartingPosition},
 };
-use aws_smithy_types::event_stream::RawMessage;
-use futures::{StreamExt, stream};
 use tokio::time::timeout;
 
-use super::{SdkService, child, records::records};
+use super::{SdkService, events::BodyTaker};
 use crate::{
-    aws::classify::{incomplete, of_answer},
+    aws::classify::incomplete,
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
         Call,
         date_header::ResponseTime,
-        fan_out::{ConsumerRef, ConsumerStatus, FanOutService, Pushed, PushedEvents, RegisteredConsumer, Subscribed},
-        json::EventReader,
-        malformed::{self, MalformedLog},
+        fan_out::{ConsumerRef, ConsumerStatus, FanOutService, RegisteredConsumer, Subscribed},
     },
     position::Origin,
     types::id::ShardId,
@@ -88,16 +80,19 @@ impl FanOutService for SdkService {
     fn subscribe<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId, origin: &'a Origin) -> Call<'a, Subscribed> {
         Box::pin(async move {
             self.ready(Action::SubscribeToShard).await?;
-            let (time, reader) = (ResponseTime::default(), EventReader::default());
+            let (time, body) = (ResponseTime::default(), BodyTaker::default());
             let call = self.client.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
             let call = call.starting_position(starting_position(origin)?).customize().interceptor(time.clone());
-            let call = call.interceptor(reader.clone()).config_override(self.subscription_overrides());
-            let Ok(answer) = timeout(FIRST_FRAME, call.send()).await else {
+            let call = call.interceptor(body.clone()).config_override(self.subscription_overrides());
+            let events = async {
+                let output = call.send().await.map_err(|error| self.failed(Action::SubscribeToShard, error))?;
+                body.events(output, self.malformed.clone()).await
+            };
+            let Ok(events) = timeout(FIRST_FRAME, events).await else {
                 let detail = format!("no answer within {FIRST_FRAME:?}");
                 return Err(ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, detail));
             };
-            let output = answer.map_err(|error| self.failed(Action::SubscribeToShard, error))?;
-            Ok(Subscribed { events: events(output, reader, self.malformed.clone()), now: time.get() })
+            Ok(Subscribed { events: events?, now: time.get() })
         })
     }
 
@@ -148,126 +143,31 @@ fn starting_position(origin: &Origin) -> Result<StartingPosition, ServiceFailure
     position.build().map_err(invalid)
 }
 
-/// The events of a subscription. Kinds of events that this version does not know are passed over. The SDK reads nothing
-/// after an error, so the subscription also ends after an event with a malformed record.
-fn events(output: SubscribeToShardOutput, reader: EventReader, log: MalformedLog) -> PushedEvents {
-    let next = async |open: Option<(SubscribeToShardOutput, EventReader, MalformedLog)>| {
-        let (mut output, reader, log) = open?;
-        loop {
-            return match output.event_stream.recv().await {
-                Ok(None) => None,
-                Ok(Some(SubscribeToShardEventStream::SubscribeToShardEvent(event))) => {
-                    Some((reader.event().map_or_else(|| pushed(event), Ok), Some((output, reader, log))))
-                }
-                Ok(Some(_)) => continue,
-                Err(error) => {
-                    let mended = mended(&error).inspect(|event| log.note(&event.records));
-                    Some((mended.ok_or_else(|| broken(error)), None))
-                }
-            };
-        }
-    };
-    stream::unfold(Some((output, reader, log)), next).boxed()
-}
-
-/// The event that the SDK refused, if nothing but fields of its records is wrong with it.
-fn mended(error: &SdkError<SubscribeToShardEventStreamError, RawMessage>) -> Option<Pushed> {
-    let RawMessage::Decoded(message) = error.raw_response()? else { return None };
-    malformed::pushed(message.payload())
-}
-
-fn pushed(event: SubscribeToShardEvent) -> Result<Pushed, ServiceFailure> {
-    // The SDK turns a missing number into an empty one.
-    let continuation = Some(event.continuation_sequence_number).filter(|number| !number.is_empty());
-    Ok(Pushed {
-        records: records(Action::SubscribeToShard, event.records)?,
-        continuation: continuation.map(Into::into),
-        behind: event.millis_behind_latest.max(0),
-        children: event.child_shards.unwrap_or_default().into_iter().map(child).collect(),
-    })
-}
-
-/// The failure that an error in the event stream stands for: the service sent it, or the connection broke.
-fn broken<R>(error: SdkError<SubscribeToShardEventStreamError, R>) -> ServiceFailure
-where
-    R: fmt::Debug + Send + Sync + 'static,
-{
-    let action = Action::SubscribeToShard;
-    let Some(answer) = error.as_service_error() else {
-        let broke = ServiceFailure::new(action, FailureKind::Unreachable, "the connection broke");
-        return broke.caused_by(error).on_a_lost_connection();
-    };
-    let (code, message) = (code(answer), answer.message());
-    let kind = of_answer(code, message).unwrap_or(FailureKind::Other);
-    let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
-    ServiceFailure::new(action, kind, detail).summing_up(error)
-}
-
-/// The code of an error in the event stream. There it is in a header, from which the SDK makes the variant alone.
-fn code(error: &SubscribeToShardEventStreamError) -> &str {
-    use SubscribeToShardEventStreamError as Sent;
-    match error {
-        Sent::ResourceNotFoundException(_) => "ResourceNotFoundException",
-        Sent::ResourceInUseException(_) => "ResourceInUseException",
-        Sent::KmsDisabledException(_) => "KMSDisabledException",
-        Sent::KmsInvalidStateException(_) => "KMSInvalidStateException",
-        Sent::KmsAccessDeniedException(_) => "KMSAccessDeniedException",
-        Sent::KmsNotFoundException(_) => "KMSNotFoundException",
-        Sent::KmsOptInRequired(_) => "KMSOptInRequired",
-        Sent::KmsThrottlingException(_) => "KMSThrottlingException",
-        Sent::InternalFailureException(_) => "InternalFailureException",
-        other => other.code().unwrap_or("an error without a code"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use aws_sdk_kinesis::types::error as sent;
     use aws_smithy_eventstream::frame::write_message_to;
     use aws_smithy_types::event_stream::{Header, HeaderValue, Message};
+    use futures::StreamExt;
 
     use super::*;
-    use crate::{aws::canned::Canned, config::wire_format::WireFormat, types::id::SequenceNumber};
+    use crate::{
+        aws::canned::Canned,
+        config::wire_format::WireFormat,
+        kinesis::{Incoming, Pushed},
+        types::id::SequenceNumber,
+    };
 
     /// The SDK refuses an ARN that is none before it sends anything.
     const ARN: &str = "arn:aws:kinesis:us-east-1:123456789012:stream/orders/consumer/alerts:1700000000";
-
-    // R11
-    #[test]
-    fn an_error_in_the_event_stream_has_the_kind_of_its_type() {
-        use SubscribeToShardEventStreamError as Sent;
-        let table = [
-            (
-                Sent::ResourceNotFoundException(sent::ResourceNotFoundException::builder().build()),
-                FailureKind::NotFound,
-            ),
-            (Sent::ResourceInUseException(sent::ResourceInUseException::builder().build()), FailureKind::NotReady),
-            (Sent::KmsDisabledException(sent::KmsDisabledException::builder().build()), FailureKind::KeyUnusable),
-            (
-                Sent::KmsInvalidStateException(sent::KmsInvalidStateException::builder().build()),
-                FailureKind::KeyUnusable,
-            ),
-            (Sent::KmsAccessDeniedException(sent::KmsAccessDeniedException::builder().build()), FailureKind::Denied),
-            (Sent::KmsNotFoundException(sent::KmsNotFoundException::builder().build()), FailureKind::KeyUnusable),
-            (Sent::KmsOptInRequired(sent::KmsOptInRequired::builder().build()), FailureKind::Denied),
-            (Sent::KmsThrottlingException(sent::KmsThrottlingException::builder().build()), FailureKind::Throttled),
-            (
-                Sent::InternalFailureException(sent::InternalFailureException::builder().build()),
-                FailureKind::Unavailable,
-            ),
-        ];
-        for (error, kind) in table {
-            assert_eq!(broken(SdkError::service_error(error, ())).kind(), kind);
-        }
-    }
 
     /// What a subscription yields for this body: the payloads and children of each event, or the kind of its failure.
     async fn yielded(frames: &[Vec<u8>]) -> Vec<String> {
         let canned = Canned::of([(200, "application/vnd.amazon.eventstream", frames.concat())]);
         let service = SdkService::new(&canned.config().build(), WireFormat::Json);
         let subscribed = service.subscribe(ARN, &"shard".into(), &Origin::Latest).await.unwrap();
-        let told = |event: Result<Pushed, ServiceFailure>| match event {
-            Ok(Pushed { records, children, .. }) => {
+        let told = |event: Result<Incoming, ServiceFailure>| match event {
+            Ok(Incoming::Announced(bytes)) => format!("{bytes} bytes"),
+            Ok(Incoming::Event(Pushed { records, children, .. })) => {
                 let data = (0..records.len()).map(|index| str::from_utf8(records.data(index).unwrap()).unwrap());
                 data.chain(children.iter().map(|child| child.id.as_str())).collect::<Vec<_>>().join(" ")
             }
@@ -301,6 +201,14 @@ mod tests {
             page("ZA==", ""),
         ];
         assert_eq!(yielded(&frames).await, ["a", "b child", "c", "Throttled"]);
+    }
+
+    // R1, R11
+    #[tokio::test]
+    async fn a_large_event_is_announced_and_a_malformed_one_is_the_last() {
+        let large = page("Yg==", &" ".repeat(20_000));
+        let frames = [page("YQ==", ""), large.clone(), page("no base64", ""), page("ZA==", "")];
+        assert_eq!(yielded(&frames).await, ["a", &format!("{} bytes", large.len()), "b", "no base64"]);
     }
 
     // R11

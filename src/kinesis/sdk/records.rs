@@ -23,7 +23,7 @@ use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
         Fetched, Put, PutEntry, RawRecord, Records,
-        cbor::{self, Exchange, Operation, refuses_cbor},
+        cbor::{self, Exchange, Operation, Refusal},
         json::ResponseReader,
         malformed,
         put_result::PutResult,
@@ -37,7 +37,7 @@ enum Exchanged<C, J> {
     /// The server read the request and answered in JSON.
     Json(J),
     /// The server seems not to understand CBOR.
-    Refused,
+    Refused(Refusal),
 }
 
 impl SdkService {
@@ -61,11 +61,12 @@ impl SdkService {
         // This call takes no name. For the stream of another account, the ARN is what leads it to that account.
         let arn = Named::new(stream).arn;
         let call = self.client.get_records().set_stream_arn(arn).shard_iterator(iterator).limit(saturated(limit));
+        let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::GetRecords).with_buffers(&self.buffers);
             let call = call.clone().customize().config_override(self.once.clone()).interceptor(exchange.clone());
             let sent = call.send().await;
-            if let Some(fetched) = self.mended(&sent) {
+            if let Some(fetched) = self.mended(&sent, Some(Refusal::Plain)) {
                 return Ok(fetched);
             }
             match self.exchanged(Action::GetRecords, sent, &exchange)? {
@@ -79,24 +80,28 @@ impl SdkService {
                     return Ok(answer.fetched);
                 }
                 Exchanged::Json(output) => return fetched(output),
-                Exchanged::Refused => {}
+                Exchanged::Refused(how) => refusal = Some(how),
             }
         }
         let reader = ResponseReader::new(&self.buffers);
         let sent = call.customize().config_override(self.once.clone()).interceptor(reader.clone()).send().await;
-        if let Some(fetched) = self.mended(&sent) {
+        if let Some(fetched) = self.mended(&sent, refusal) {
             return Ok(fetched);
         }
         let output = sent.map_err(|error| self.failed(Action::GetRecords, error))?;
-        self.format.answered_in_json();
+        self.format.answered_in_json(refusal);
         reader.page().map_or_else(|| fetched(output), Ok)
     }
 
     /// The response in JSON that the SDK refused, if nothing but fields of its records is wrong with it.
-    fn mended(&self, sent: &Result<GetRecordsOutput, SdkError<GetRecordsError, HttpResponse>>) -> Option<Fetched> {
+    fn mended(
+        &self,
+        sent: &Result<GetRecordsOutput, SdkError<GetRecordsError, HttpResponse>>,
+        refusal: Option<Refusal>,
+    ) -> Option<Fetched> {
         let response = sent.as_ref().err()?.raw_response().filter(|response| response.status().is_success())?;
         let fetched = malformed::fetched(response.body().bytes()?)?;
-        self.format.answered_in_json();
+        self.format.answered_in_json(refusal);
         self.malformed.note(&fetched.records);
         Some(fetched)
     }
@@ -111,13 +116,14 @@ impl SdkService {
         let Named { name, arn } = Named::new(stream);
         let call = self.client.put_record().set_stream_name(name).set_stream_arn(arn);
         let call = call.set_sequence_number_for_ordering(previous.map(ToString::to_string));
+        let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::PutRecord(entry.clone()));
             let call = call.clone().customize().config_override(self.once.clone()).interceptor(exchange.clone());
             match self.exchanged(Action::PutRecord, call.send().await, &exchange)? {
                 Exchanged::Cbor(put) => return Ok(put),
                 Exchanged::Json(output) => return self.put_in_json(output),
-                Exchanged::Refused => {}
+                Exchanged::Refused(how) => refusal = Some(how),
             }
         }
         let PutEntry { partition_key, explicit_hash_key, data } = entry;
@@ -125,7 +131,7 @@ impl SdkService {
         let call = call.set_explicit_hash_key(explicit_hash_key.map(|hash| hash.to_string()));
         let call = call.customize().config_override(self.once.clone());
         let output = call.send().await.map_err(|error| self.failed(Action::PutRecord, error))?;
-        self.format.answered_in_json();
+        self.format.answered_in_json(refusal);
         self.put_in_json(output)
     }
 
@@ -158,20 +164,21 @@ impl SdkService {
     ) -> Result<Vec<Result<Put, ServiceFailure>>, ServiceFailure> {
         let Named { name, arn } = Named::new(stream);
         let call = self.client.put_records().set_stream_name(name).set_stream_arn(arn);
+        let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::PutRecords(Arc::clone(&entries)));
             let call = call.clone().customize().config_override(self.once.clone()).interceptor(exchange.clone());
             match self.exchanged(Action::PutRecords, call.send().await, &exchange)? {
                 Exchanged::Cbor(results) => return Ok(results),
                 Exchanged::Json(output) => return Ok(results(output)),
-                Exchanged::Refused => {}
+                Exchanged::Refused(how) => refusal = Some(how),
             }
         }
         let entries = Arc::unwrap_or_clone(entries).into_iter().map(request_entry).collect::<Result<Vec<_>, _>>();
         let entries = entries.map_err(|error| failure(Action::PutRecords, invalid_request(error)))?;
         let call = call.set_records(Some(entries)).customize().config_override(self.once.clone());
         let output = call.send().await.map_err(|error| self.failed(Action::PutRecords, error))?;
-        self.format.answered_in_json();
+        self.format.answered_in_json(refusal);
         Ok(results(output))
     }
 
@@ -191,17 +198,19 @@ impl SdkService {
                 Ok(Exchanged::Cbor(answer))
             }
             (Ok(output), None) => {
-                self.format.answered_in_json();
+                self.format.answered_in_json(Some(Refusal::Plain));
                 Ok(Exchanged::Json(output))
             }
-            (Err(error), _) if self.format.may_be_refused() && refuses_cbor(&error) => Ok(Exchanged::Refused),
-            (Err(error), _) => Err(self.failed(action, error)),
+            (Err(error), _) => {
+                let refusal = cbor::refusal(&error).filter(|_| self.format.may_be_refused());
+                refusal.map(Exchanged::Refused).ok_or_else(|| self.failed(action, error))
+            }
         }
     }
 }
 
 /// The response in JSON.
-fn fetched(output: GetRecordsOutput) -> Result<Fetched, ServiceFailure> {
+pub(super) fn fetched(output: GetRecordsOutput) -> Result<Fetched, ServiceFailure> {
     Ok(Fetched {
         records: records(Action::GetRecords, output.records)?,
         next: output.next_shard_iterator,

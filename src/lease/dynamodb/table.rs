@@ -162,9 +162,14 @@ impl Table {
         let (kind, detail) = classify::kind_and_detail(&error);
         let may_be_new = kind == FailureKind::NotFound && self.may_be_new();
         let region = client.config().region().map_or("none", AsRef::as_ref);
-        let has_another_key = is_about_the_key(error.code(), error.message());
+        let flaw = Flaw::of(error.code(), error.message());
         let remedy = match kind {
-            _ if has_another_key => format!(
+            _ if flaw == Some(Flaw::KmsKey) => {
+                "; the table's KMS key is unusable: enable it, or cancel its deletion. Keep the table, since it holds \
+                 the checkpoints"
+                    .to_owned()
+            }
+            _ if flaw == Some(Flaw::PrimaryKey) => format!(
                 "; the table has another key: give the leases a table whose only key is {KEY:?}, a string (HASH), as the \
                  documentation of DynamoDbLeaseStore shows"
             ),
@@ -195,7 +200,7 @@ impl Table {
         let table = &self.name;
         let is_denied = matches!(error.code(), Some("AccessDeniedException" | "AccessDenied" | "NotAuthorized"));
         let store_kind = match kind {
-            _ if has_another_key || is_denied => StoreErrorKind::Unusable,
+            _ if flaw.is_some() || is_denied => StoreErrorKind::Unusable,
             FailureKind::NotFound if !may_be_new => StoreErrorKind::Unusable,
             // A key that does not exist, or a wrong signature: new credentials may come.
             FailureKind::Denied | FailureKind::Credentials => StoreErrorKind::Credentials,
@@ -224,9 +229,28 @@ fn is_about_encryption(message: Option<&str>) -> bool {
     message.is_some_and(|message| message.contains("KMS key") || message.contains("kms:Decrypt"))
 }
 
-/// Whether the service rejects the key of a row: every call names it in the same form, so the table has another key.
-fn is_about_the_key(code: Option<&str>, message: Option<&str>) -> bool {
-    code == Some("ValidationException") && message.is_some_and(|message| message.to_lowercase().contains("key"))
+/// What is wrong with a table whose calls are refused as invalid.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Flaw {
+    /// The key with which it is encrypted is disabled, or is being deleted.
+    KmsKey,
+    /// Every call names the key of a row in the same form, so the table has another one.
+    PrimaryKey,
+}
+
+impl Flaw {
+    fn of(code: Option<&str>, message: Option<&str>) -> Option<Self> {
+        let message = message.filter(|_| code == Some("ValidationException"))?.to_lowercase();
+        let says = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
+        // Only these phrases: the advice for another primary key abandons the checkpoints.
+        let mismatches =
+            ["key element does not match", "conditions on the keys", "missing the key", "type mismatch for key"];
+        if says(&["kms ", ".kms.", ":kms:"]) {
+            Some(Self::KmsKey)
+        } else {
+            says(&mismatches).then_some(Self::PrimaryKey)
+        }
+    }
 }
 
 /// The definition of a table as the KCL makes it: the key of the lease and nothing else.
@@ -295,9 +319,13 @@ mod tests {
             ("ResourceNotFoundException", "no key", false),
         ];
         for (code, message, is_about_the_key) in table {
-            assert_eq!(super::is_about_the_key(Some(code), Some(message)), is_about_the_key, "{message}");
+            assert_eq!(
+                super::Flaw::of(Some(code), Some(message)) == Some(super::Flaw::PrimaryKey),
+                is_about_the_key,
+                "{message}"
+            );
         }
-        assert!(!super::is_about_the_key(Some("ValidationException"), None));
+        assert!(super::Flaw::of(Some("ValidationException"), None).is_none());
     }
 
     #[test]

@@ -1,20 +1,16 @@
 //! One GetRecords call: how many records it asks for, and how long it may take.
 
-use std::{pin::pin, sync::atomic::Ordering};
+use std::sync::atomic::Ordering;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::{
-    Cursor, ITERATOR_LIFE, LATE_AFTER, ReadStep, Reader,
+    Cursor, ITERATOR_LIFE, LATE_AFTER, ReadStep, Reader, holding,
     response::{Arrival, behind},
 };
 use crate::{
-    budget::Grant,
-    config::limits::RECORDS_OF_A_READ,
-    error::service::{FailureKind, ServiceFailure},
-    kinesis::Fetched,
-    reading::place::Place,
+    config::limits::RECORDS_OF_A_READ, error::service::FailureKind, kinesis::Fetched, reading::place::Place,
     state::traces,
 };
 
@@ -33,7 +29,7 @@ impl Reader {
             // It expired while the read waited for room. A new one keeps the turn.
             self.cursor = Cursor::Lost;
             self.context.wakeups.check_stream();
-            let step = self.find_place_with(&mut grant).await;
+            let step = holding(Some(&mut grant), self.find_place()).await;
             let Cursor::At(Place::Iterator(new)) = &self.cursor else { return step };
             iterator.clone_from(new);
         }
@@ -42,7 +38,8 @@ impl Reader {
         self.told = self.context.service_clock.told();
         self.shard.count(|counts| counts.asked(sent_at, true));
         let span = traces::receive(&self.shard, self.opening.epoch);
-        let response = self.fetch(&iterator, limit, &mut grant).instrument(span.clone()).await;
+        let call = self.context.service.read(&self.context.stream, &iterator, limit);
+        let response = holding(Some(&mut grant), call).instrument(span.clone()).await;
         traces::received(&span, &response);
         self.context.meter.read(sent_at.elapsed(), response.is_ok());
         match response {
@@ -62,25 +59,6 @@ impl Reader {
                 self.handle_failure(failure, sent_at)
             }
         }
-    }
-
-    /// Opens a new place while it holds room for the read that follows.
-    async fn find_place_with(&mut self, grant: &mut Grant) -> ReadStep {
-        let mut placing = pin!(self.find_place());
-        if let Ok(step) = timeout(LATE_AFTER, &mut placing).await {
-            return step;
-        }
-        grant.late();
-        placing.await
-    }
-
-    async fn fetch(&self, iterator: &str, limit: u32, grant: &mut Grant) -> Result<Fetched, ServiceFailure> {
-        let mut call = self.context.service.read(&self.context.stream, iterator, limit);
-        if let Ok(response) = timeout(LATE_AFTER, &mut call).await {
-            return response;
-        }
-        grant.late();
-        call.await
     }
 
     /// Changes how many records the next reads ask for. Only the reader of a shard does.

@@ -81,7 +81,7 @@ impl Reader {
         self.context.wakeups.check_stream_now();
         self.pace.read_done(Instant::now(), ReadOutcome::Failed(self.unconfirmed_ends.count()));
         if let Some(failures) = self.unconfirmed_ends.failures() {
-            let problem = "the response ends the shard without children, but it lags or the shard is listed as open";
+            let problem = "the response ends the shard without children, but the shard is listed as open";
             self.report(ServiceFailure::new(action, FailureKind::Unreadable, problem), failures, false);
         }
         ReadStep::Again

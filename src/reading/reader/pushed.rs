@@ -1,15 +1,18 @@
 //! How a reader takes pushed events, and how it continues when a subscription ends, fails or is refused.
 
-use std::mem;
+use std::{
+    mem,
+    ops::ControlFlow::{self, Break, Continue},
+};
 
 use tokio::time::{Duration, Instant, sleep_until};
 
 use super::{
-    Cursor, ReadStep, Reader,
+    Cursor, ReadStep, Reader, holding,
     response::{Arrival, held_bytes},
 };
 use crate::{
-    budget::Forecast,
+    budget::{Forecast, Grant, Turn},
     error::{
         chain::Chain,
         service::{Action, FailureKind, ServiceFailure},
@@ -43,6 +46,8 @@ pub(super) struct LastSubscription {
     pub(super) refusals: Refusals,
     /// Subscriptions in a row that were silent until they were dropped.
     silences: u32,
+    /// Its place in the queue for room, until an event has brought records.
+    turn: Option<Turn>,
 }
 
 impl Reader {
@@ -62,17 +67,22 @@ impl Reader {
     /// Takes the next event of the subscription.
     pub(super) async fn next_event(&mut self) -> ReadStep {
         let sent_at = Instant::now();
-        self.shard.count(|counts| counts.asked(sent_at, true));
+        let mut grant = match self.room_for_event().await {
+            Continue(grant) => grant,
+            Break(step) => return step,
+        };
+        self.shard.count(|counts| counts.asked(Instant::now(), true));
         let Cursor::At(Place::Feed(feed)) = &mut self.cursor else { return ReadStep::Again };
-        let event = feed.next().await;
+        let event = holding(grant.as_mut(), feed.next()).await;
         let (began, had_events) = (feed.began(), feed.had_events());
         match event {
             Some(Ok(pushed)) => {
                 self.shard.count(ShardCounts::pushed);
                 self.note_heartbeat(&pushed, sent_at);
-                self.pushed(pushed, began).await
+                self.pushed(pushed, began, grant).await
             }
             ended => {
+                drop(grant);
                 self.cursor = Cursor::Lost;
                 self.last_subscription.began = Some(began);
                 if !had_events && began.elapsed() >= SILENT {
@@ -88,6 +98,38 @@ impl Reader {
         }
     }
 
+    /// Waits for the next event, and for room if it is large (A5). A subscription may be dropped during that wait. The
+    /// reader then keeps the room while it subscribes again, or else it might never get a turn that it can use.
+    async fn room_for_event(&mut self) -> ControlFlow<ReadStep, Option<Grant>> {
+        let mut held = None;
+        loop {
+            let Cursor::At(Place::Feed(feed)) = &mut self.cursor else { return Break(ReadStep::Again) };
+            self.shard.count(|counts| counts.asked(Instant::now(), true));
+            let Some(bytes) = holding(held.as_mut(), feed.announced()).await else { return Continue(held) };
+            self.shard.count(ShardCounts::pushed);
+            let mut grant = self.admit(bytes, held).await;
+            if self.shard.try_room(self.opening.generation, Instant::now()) != Ok(true) {
+                // The shard reached a bound while the event waited.
+                return Break(ReadStep::Again);
+            }
+            if !matches!(&self.cursor, Cursor::At(Place::Feed(feed)) if feed.has_stalled()) {
+                return Continue(Some(grant));
+            }
+            self.cursor = Cursor::Lost;
+            match holding(Some(&mut grant), self.find_place()).await {
+                ReadStep::Again => held = Some(grant),
+                step => return Break(step),
+            }
+        }
+    }
+
+    /// Waits for room for so many bytes, in place of the room that it holds.
+    async fn admit(&mut self, bytes: usize, held: Option<Grant>) -> Grant {
+        let budget = &self.context.budget;
+        let turn = *self.last_subscription.turn.get_or_insert_with(|| budget.turn());
+        budget.admit_in(turn, Forecast::Exactly(bytes), held).await
+    }
+
     /// An empty event for which the reader had to wait lay in no buffer. It shows the tip of the time at which the wait
     /// began (B8).
     fn note_heartbeat(&self, pushed: &Pushed, waited_since: Instant) {
@@ -101,7 +143,7 @@ impl Reader {
 
     /// Takes up an event of a subscription that began at this time. The event may have waited here since any time
     /// after that, so it shows the tip of that time.
-    async fn pushed(&mut self, pushed: Pushed, began: Instant) -> ReadStep {
+    async fn pushed(&mut self, pushed: Pushed, began: Instant, grant: Option<Grant>) -> ReadStep {
         let Pushed { records, continuation, behind, children } = pushed;
         let behind = u64::try_from(behind).ok().map(Duration::from_millis);
         self.last_subscription.refusals.over();
@@ -114,12 +156,14 @@ impl Reader {
             Cursor::End(children)
         };
         self.last_subscription.continuation = continuation;
-        // The bytes are here whether there is room for them or not, so the reader waits for room with them in hand.
-        let grant = if records.is_empty() {
-            None
-        } else {
-            Some(self.context.budget.admit(Forecast::Exactly(held_bytes(&records))).await)
-        };
+        let mut grant = grant.filter(|_| !records.is_empty());
+        if grant.is_none() && !records.is_empty() {
+            // A small event is here whether there is room for it or not.
+            grant = Some(self.admit(held_bytes(&records), None).await);
+        }
+        if !records.is_empty() || behind.is_some_and(|behind| behind.is_zero()) {
+            self.last_subscription.turn = None;
+        }
         self.received(Arrival { records, next, behind, limit: None, asked_at: began }, grant).await
     }
 

@@ -55,6 +55,7 @@ impl Reader {
         let (facts, Arrival { mut records, next, behind, limit, asked_at }) = self.cut_at_stop(arrival);
         let stop = self.context.stop.get();
         let (is_at_tip, has_read_all) = (facts.is_at_tip(), facts.has_read_all(stop));
+        self.has_ended = facts.has_ended_now();
         self.cursor = match facts.next(stop) {
             Next::Continue | Next::End => next,
             Next::Stop => Cursor::Tip,
@@ -155,7 +156,10 @@ impl Reader {
         let clock = &self.context.service_clock;
         let (shows, now) = (clock.at_least(*asked_at), clock.at_least(Instant::now()));
         let (next_shows, is_closed) = (if limit.is_some() { now } else { shows }, self.shard.view().is_closed());
-        (PageFacts { link, fill, behind: *behind, is_closed, shows, next_shows, now }, arrival)
+        (
+            PageFacts { link, fill, behind: *behind, is_closed, has_ended: self.has_ended, shows, next_shows, now },
+            arrival,
+        )
     }
 
     /// The page as the settings want aggregated records, without the settled user records of its first record (R12).

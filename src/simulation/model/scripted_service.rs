@@ -14,8 +14,8 @@ use super::{
 use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
-        Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, Listing, Placed, PushedEvents, Put, PutEntry,
-        RegisteredConsumer, Service, Subscribed,
+        Call, ConsumerRef, Described, FanOutService, Fetched, Incoming, ListedPage, Listing, Placed, PushedEvents, Put,
+        PutEntry, RegisteredConsumer, Service, Subscribed,
     },
     position::Origin,
     types::id::ShardId,
@@ -103,6 +103,9 @@ impl FanOutService for ScriptedService {
             let Subscribed { events, now } = self.kinesis.subscribe(consumer_arn, shard, origin)?;
             let next = async |(mut events, script, shard): (PushedEvents, Arc<Script<_, _>>, ShardId)| {
                 let event = events.next().await?;
+                if let Ok(Incoming::Announced(_)) = event {
+                    return Some((event, (events, script, shard)));
+                }
                 let call = (ServiceOp::GetRecords, Some(shard.clone()), "event".to_owned());
                 let event = match script.play(call, async { Ok(event) }).await {
                     Ok(event) => event,

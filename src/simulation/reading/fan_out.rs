@@ -137,6 +137,47 @@ async fn a_slow_user_gets_every_record_once_although_the_subscription_was_droppe
     assert!(starts(&instance, "a").len() > 2, "{:?}", starts(&instance, "a"));
 }
 
+// R11, A5
+#[tokio::test(start_paused = true)]
+async fn shards_take_turns_although_each_waits_for_room_until_its_subscription_is_dropped() {
+    let shards = ["a", "b", "c", "d", "e"];
+    let harness = Harness::new(&shards);
+    for shard in shards {
+        (0..400).for_each(|_| harness.kinesis.put_bytes(shard, 1 << 10));
+    }
+    let instance = harness.instance("i");
+    // The others subscribe faster, and would always be first in the queue.
+    instance.service.script.plan(Rule::on(ServiceOp::SubscribeToShard).of("e").always(), Fault::Delay(millis(900)));
+    let mut subscription = instance.subscribe(pushed(horizon()).max_buffered_bytes(200 << 10)).await;
+    let mut turns = Vec::new();
+    for _ in 0..15 {
+        sleep(seconds(40)).await;
+        let stats = subscription.stats();
+        assert!(stats.bytes_held <= 200 << 10, "{stats:?}");
+        assert!(stats.shards.iter().all(|shard| shard.unanswered.is_none()), "waiting for room is no silence");
+        let event = take(&mut subscription, 100).await;
+        turns.push(event[0].shard().to_string());
+        event.into_iter().for_each(crate::Delivery::ack);
+    }
+    for shard in shards {
+        assert_eq!(turns.iter().filter(|turn| *turn == shard).count(), 3, "{turns:?}");
+        assert!(starts(&instance, shard).len() <= 5, "{:?}", starts(&instance, shard));
+    }
+}
+
+// R11, A5
+#[tokio::test(start_paused = true)]
+async fn an_event_that_hangs_after_its_announcement_does_not_stall_the_other_shards() {
+    let harness = Harness::new(&["a", "b"]);
+    harness.kinesis.put_bytes("a", 1 << 20);
+    let instance = harness.instance("i");
+    instance.service.script.plan(Rule::on(ServiceOp::GetRecords).of("a").always(), Fault::Hang);
+    let mut subscription = instance.subscribe(pushed(horizon()).max_buffered_bytes(1 << 20)).await;
+    harness.until(2_000).await;
+    harness.kinesis.put("b", 2);
+    assert_eq!(acked(&mut subscription, seconds(6)).await, range("b", 0..2));
+}
+
 // R11
 #[tokio::test(start_paused = true)]
 async fn a_silent_subscription_is_replaced() {

@@ -6,11 +6,12 @@ use serde_json::Value;
 pub(crate) const PREFIX: &str = "kinesis-stream-test-";
 
 /// The actions that the policy in `docs/on-aws.md` allows.
-pub(crate) const ALLOWED: [&str; 21] = [
+pub(crate) const ALLOWED: [&str; 22] = [
     "dynamodb:CreateTable",
     "dynamodb:DeleteItem",
     "dynamodb:DeleteTable",
     "dynamodb:DescribeTable",
+    "dynamodb:EnableKinesisStreamingDestination",
     "dynamodb:GetItem",
     "dynamodb:PutItem",
     "dynamodb:Scan",
@@ -72,7 +73,7 @@ pub(crate) fn refusal(action: &str, request: &Value) -> Option<String> {
     if !ALLOWED.contains(&action) {
         return Some(format!("the policy of these tests does not have {action}"));
     }
-    let named = ["StreamName", "StreamARN", "ConsumerARN", "TableName"];
+    let named = ["StreamName", "StreamARN", "StreamArn", "ConsumerARN", "TableName"];
     let named = named.into_iter().filter_map(|field| request[field].as_str());
     let foreign = named.map(resource).find(|name| !name.starts_with(PREFIX))?;
     Some(format!("the tests may touch only what begins with {PREFIX}, not {foreign}"))
@@ -129,6 +130,10 @@ mod tests {
             ("kinesis:DeleteStream", json!({ "StreamName": "orders" })),
             ("kinesis:DeleteStream", json!({ "StreamName": ours, "StreamARN": arn.replace(PREFIX, "") })),
             ("dynamodb:DeleteTable", json!({ "TableName": "arn:aws:dynamodb:eu-west-1:123456789012:table/orders" })),
+            (
+                "dynamodb:EnableKinesisStreamingDestination",
+                json!({ "TableName": ours, "StreamArn": arn.replace(PREFIX, "") }),
+            ),
             ("kinesis:UpdateShardCount", json!({ "StreamName": ours })),
         ];
         for (action, request) in refused {

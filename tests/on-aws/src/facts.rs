@@ -13,6 +13,7 @@ use kinesis_stream_testing::{Harness, unique};
 
 use crate::{action::PREFIX, options::Servers};
 
+mod bytes;
 mod direct;
 mod fan_out;
 mod iterators;
@@ -31,7 +32,7 @@ pub(crate) struct Fact {
 }
 
 /// The slowest first, so that the others run beside it.
-pub(crate) const FACTS: [Fact; 15] = [
+pub(crate) const FACTS: [Fact; 19] = [
     Fact {
         name: "the lag at the last record of a quiet shard",
         expected: "the age of the record, at least with limit 1",
@@ -61,6 +62,26 @@ pub(crate) const FACTS: [Fact; 15] = [
         name: "without the gateway: the protocol of the endpoint",
         expected: "not documented; HTTP/1.1, or HTTP/2 with 5 streams a connection",
         measure: |site| direct::protocol(site).boxed(),
+    },
+    Fact {
+        name: "the bytes of a DynamoDB change with the binary 1, 2, 3",
+        expected: "two layers of Base64: QVFJRA==",
+        measure: |site| bytes::table_change(site).boxed(),
+    },
+    Fact {
+        name: "the bytes of the last page of a shard, in CBOR",
+        expected: "no NextShardIterator, and ChildShards; the lag is not documented",
+        measure: |site| bytes::last_page(site).boxed(),
+    },
+    Fact {
+        name: "the bytes of a page, in CBOR",
+        expected: "not documented; data as a byte string, and the time in milliseconds under tag 1",
+        measure: |site| bytes::page(site).boxed(),
+    },
+    Fact {
+        name: "the bytes of an error, in CBOR",
+        expected: "not documented; a map with __type and message",
+        measure: |site| bytes::error(site).boxed(),
     },
     Fact {
         name: "ListShards after a split",

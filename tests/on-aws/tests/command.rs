@@ -4,8 +4,10 @@
 
 use std::{env, fs, path::PathBuf, process::Stdio};
 
+use axum::{Router, body::Bytes, http::HeaderMap};
 use kinesis_stream_support::tls::{Certificate, Protocol, TlsFront};
-use kinesis_stream_testing::{AwsError, DynamoDb, Emulator, Op, unique};
+use kinesis_stream_testing::{AwsError, DynamoDb, Emulator, Op, Server, cbor, unique};
+use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
 /// A test that publishes one record and reads it.
@@ -36,9 +38,13 @@ impl Run {
     }
 
     fn command(&self, kinesis_url: &str, arguments: &[&str]) -> Command {
+        self.command_on([kinesis_url, &self.dynamodb.endpoint()], arguments)
+    }
+
+    fn command_on(&self, [kinesis_url, dynamodb_url]: [&str; 2], arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_on-aws"));
         command.args(["--region", "eu-central-1", "--kinesis-url", kinesis_url]);
-        command.args(["--dynamodb-url", &self.dynamodb.endpoint()]).arg("--report").arg(&self.report).args(arguments);
+        command.args(["--dynamodb-url", dynamodb_url]).arg("--report").arg(&self.report).args(arguments);
         let keys = [("AWS_ACCESS_KEY_ID", "AKIAIOSFODNN7EXAMPLE"), ("AWS_SECRET_ACCESS_KEY", "secret")];
         command.envs(keys).stdout(Stdio::piped()).kill_on_drop(true);
         command
@@ -111,6 +117,44 @@ async fn the_part_without_the_gateway_uses_tls_and_the_report_names_the_protocol
             assert!(ended.report.contains(text), "no {text:?} in {}", ended.report);
         }
     }
+}
+
+/// A DynamoDB whose tables are active at once, and which writes each item that is put to the enabled stream.
+fn streaming_dynamodb(kinesis: &Emulator) -> Server {
+    let (kinesis, stream) = (kinesis.clone(), std::sync::Arc::new(std::sync::OnceLock::new()));
+    let answer = async move |head: HeaderMap, body: Bytes| {
+        let request: Value = serde_json::from_slice(&body).unwrap();
+        if let Some(arn) = request["StreamArn"].as_str() {
+            stream.set(arn.rsplit('/').next().unwrap().to_owned()).unwrap();
+        }
+        if head["x-amz-target"] == "DynamoDB_20120810.PutItem" {
+            kinesis.put(stream.get().unwrap(), "key", request["Item"].to_string()).await;
+        }
+        json!({ "Table": { "TableStatus": "ACTIVE" } }).to_string()
+    };
+    Server::start("streaming-dynamodb", Router::new().fallback(answer)).unwrap()
+}
+
+#[tokio::test]
+async fn the_report_has_the_bytes_of_responses() {
+    let run = Run::new();
+    let dynamodb = streaming_dynamodb(&run.kinesis);
+    let mut command =
+        run.command_on([&run.kinesis.endpoint(), &dynamodb.endpoint()], &["--yes", "--only", "the bytes of"]);
+    let ended = run.end(command.spawn().unwrap()).await;
+    assert!(ended.succeeded, "{ended:?}");
+    let quoted = |name: &str| ended.report.lines().find(|line| line.contains(name)).unwrap().split('`').nth(1).unwrap();
+    let decoded = |name: &str| {
+        let byte = |digits| u8::from_str_radix(str::from_utf8(digits).unwrap(), 16).unwrap();
+        cbor::to_json(&quoted(name).as_bytes().chunks(2).map(byte).collect::<Vec<_>>()).unwrap()
+    };
+    assert_eq!(decoded("of a page")["Records"][0]["Data"], "cGF5bG9hZA==");
+    assert_eq!(decoded("of the last page")["ChildShards"].as_array().map(Vec::len), Some(2));
+    assert_eq!(decoded("of an error")["__type"], "ResourceNotFoundException");
+    assert!(quoted("DynamoDB change").contains(r#""id":{"B":"AQID"}"#), "{}", ended.report);
+
+    let ended = run.end(run.start(&["--yes", "--only", "DynamoDB change"])).await;
+    assert!(ended.succeeded && ended.report.contains("this server streams no changes"), "{ended:?}");
 }
 
 #[tokio::test]

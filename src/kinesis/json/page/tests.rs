@@ -1,9 +1,8 @@
-use aws_sdk_kinesis::Client;
 use proptest::{collection::vec, option, prelude::*};
 use serde_json::json;
 
 use super::*;
-use crate::aws::canned::Canned;
+use crate::kinesis::sdk::agreement::compare;
 
 /// What a record came to: data, key, number, time.
 type Read = (Vec<u8>, Option<String>, String, Option<i64>);
@@ -23,21 +22,14 @@ const ORDINARY: &str = r#"{"ContinuationSequenceNumber":"9","MillisBehindLatest"
     {"ApproximateArrivalTimestamp":null,"Data":"","SequenceNumber":"3"}],"ChildShards":null}"#;
 
 // R1
-#[tokio::test]
-async fn an_ordinary_page_is_read_as_the_sdk_reads_it() {
-    let client = Client::new(&Canned::new([(200, ORDINARY)]).config().build());
-    let output = client.get_records().shard_iterator("i").send().await.unwrap();
-    let expected = output.records.into_iter().map(|record| {
-        let arrived_at = record.approximate_arrival_timestamp.as_ref().and_then(millis);
-        (record.data.into_inner(), record.partition_key, record.sequence_number, arrived_at)
-    });
-    let expected: Vec<Read> = expected.collect();
-    assert_eq!(expected[0], (b"abc".to_vec(), Some("\"ä".to_owned()), "1".to_owned(), Some(1_700_000_000_123)));
-
+#[test]
+fn an_ordinary_page_is_read_as_the_sdk_reads_it() {
+    assert_eq!(compare(ORDINARY.as_bytes()), 2);
+    let first = (b"abc".to_vec(), Some("\"ä".to_owned()), "1".to_owned(), Some(1_700_000_000_123));
     let Fetched { records, next, behind, .. } = fetched(ORDINARY.as_bytes()).unwrap();
-    assert_eq!((&all(&records), next, behind), (&expected, output.next_shard_iterator, Some(7)));
+    assert_eq!((&all(&records)[0], next.as_deref(), behind), (&first, Some("a/b"), Some(7)));
     let Pushed { records, continuation, behind, .. } = pushed(ORDINARY.as_bytes()).unwrap();
-    assert_eq!((all(&records), continuation, behind), (expected, Some("9".into()), 7));
+    assert_eq!((&all(&records)[0], continuation, behind), (&first, Some("9".into()), 7));
 }
 
 // R11

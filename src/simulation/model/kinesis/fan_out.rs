@@ -14,8 +14,9 @@ use tokio::{
 
 use super::{Answer, Kinesis, parse};
 use crate::{
+    budget::RECORD_OVERHEAD,
     error::service::{Action, FailureKind, ServiceFailure},
-    kinesis::{ConsumerRef, ConsumerStatus, Fetched, Pushed, RegisteredConsumer, Subscribed},
+    kinesis::{ConsumerRef, ConsumerStatus, Fetched, Incoming, Pushed, RegisteredConsumer, Subscribed},
     position::Origin,
     types::id::{SequenceNumber, ShardId},
     util::mutex::lock,
@@ -145,7 +146,8 @@ impl Kinesis {
             last_event: now,
             iterator: Some(placed.iterator),
         };
-        Ok(Subscribed { events: stream::unfold(subscription, Subscription::next).boxed(), now: placed.now })
+        let events = stream::unfold(subscription, Subscription::next).flat_map(|event| stream::iter(incoming(event)));
+        Ok(Subscribed { events: events.boxed(), now: placed.now })
     }
 }
 
@@ -198,6 +200,14 @@ impl Subscription {
         (self.iterator, self.last_event) = (next, now);
         Ok(Some(Pushed { records, continuation, behind: behind.unwrap_or_default(), children }))
     }
+}
+
+/// An event, after its announcement unless it is small. The records of most tests are tiny, so two count as large.
+fn incoming(event: Result<Pushed, ServiceFailure>) -> impl Iterator<Item = Result<Incoming, ServiceFailure>> {
+    let records = event.as_ref().ok().map(|event| &event.records);
+    let large = records.filter(|records| records.len() > 1 || records.bytes() > 1 << 10);
+    let announced = large.map(|records| Incoming::Announced(records.bytes() * 4 / 3 + records.len() * RECORD_OVERHEAD));
+    announced.map(Ok).into_iter().chain([event.map(Incoming::Event)])
 }
 
 /// The continuation for an iterator. It is the number of no record.

@@ -1,5 +1,6 @@
 package interop;
 
+import java.net.URI;
 import java.util.Date;
 import java.util.List;
 import java.util.concurrent.TimeUnit;
@@ -57,9 +58,11 @@ public final class Worker {
 
     /** A scheduler with short intervals, or with {@code --intervals default} those of the KCL for leases. */
     static Scheduler scheduler(Options options, ShardRecordProcessorFactory processors) {
-        var kinesis = client(KinesisAsyncClient.builder(), options, "--kinesis");
-        var dynamoDb = client(DynamoDbAsyncClient.builder(), options, "--dynamodb");
-        var cloudWatch = client(CloudWatchAsyncClient.builder(), options, "--dynamodb");
+        boolean polls = !"fan-out".equals(options.values().get("--retrieval"));
+        var protocol = polls ? Protocol.HTTP1_1 : Protocol.HTTP2;
+        var kinesis = client(KinesisAsyncClient.builder(), options.uri("--kinesis"), protocol);
+        var dynamoDb = client(DynamoDbAsyncClient.builder(), options.uri("--dynamodb"), Protocol.HTTP1_1);
+        var cloudWatch = client(CloudWatchAsyncClient.builder(), options.uri("--dynamodb"), Protocol.HTTP1_1);
         var configs = new ConfigsBuilder(
                 tracker(options),
                 options.text("--application"),
@@ -78,8 +81,11 @@ public final class Worker {
                 .parentShardPollIntervalMillis(200)
                 .shardConsumerDispatchPollIntervalMillis(100)
                 .workerStateChangeListener(state -> Journal.write("state", state));
-        var retrieval = configs.retrievalConfig()
-                .retrievalSpecificConfig(new PollingConfig(kinesis).idleTimeBetweenReadsInMillis(200));
+        // Enhanced fan-out is the KCL's default.
+        var retrieval = configs.retrievalConfig();
+        if (polls) {
+            retrieval.retrievalSpecificConfig(new PollingConfig(kinesis).idleTimeBetweenReadsInMillis(200));
+        }
         return new Scheduler(
                 configs.checkpointConfig(),
                 coordinator,
@@ -119,11 +125,11 @@ public final class Worker {
     }
 
     private static <B extends AwsClientBuilder<B, C> & AwsAsyncClientBuilder<B, C>, C> C client(
-            B builder, Options options, String endpoint) {
-        return builder.endpointOverride(options.uri(endpoint))
+            B builder, URI endpoint, Protocol protocol) {
+        return builder.endpointOverride(endpoint)
                 .region(Region.US_EAST_1)
                 .credentialsProvider(StaticCredentialsProvider.create(AwsBasicCredentials.create("test", "test")))
-                .httpClientBuilder(NettyNioAsyncHttpClient.builder().protocol(Protocol.HTTP1_1))
+                .httpClientBuilder(NettyNioAsyncHttpClient.builder().protocol(protocol))
                 .build();
     }
 }

@@ -1,0 +1,84 @@
+//! Compares the library's parser of pages in JSON with the SDK's, for tests and for fuzzing.
+
+use aws_sdk_kinesis::{
+    Client,
+    types::{ShardIteratorType, StartingPosition, SubscribeToShardEventStream},
+};
+use bytes::Bytes;
+use tokio::runtime::{Builder, Runtime};
+
+use super::{events, records};
+use crate::{
+    aws::canned::{Canned, JSON},
+    kinesis::{Fetched, Pushed, Records, json},
+};
+
+const CONSUMER: &str = "arn:aws:kinesis:us-east-1:123456789012:stream/s/consumer/c:1700000000";
+
+/// The SDK's parser, which only a call reaches.
+struct Sdk {
+    canned: Canned,
+    client: Client,
+    runtime: Runtime,
+}
+
+thread_local! {
+    static SDK: Sdk = {
+        let canned = Canned::default();
+        let runtime = Builder::new_current_thread().enable_time().build().expect("a runtime needs no thread");
+        Sdk { client: Client::new(&canned.config().build()), canned, runtime }
+    };
+}
+
+impl Sdk {
+    async fn fetched(&self, body: &[u8]) -> Option<Fetched> {
+        self.canned.serve_only((200, JSON, body.into()));
+        records::fetched(self.client.get_records().shard_iterator("i").send().await.ok()?).ok()
+    }
+
+    async fn pushed(&self, payload: &[u8]) -> Option<Pushed> {
+        let frame = events::frame(&events::event(events::PAGE, Bytes::copy_from_slice(payload))).ok()?;
+        self.canned.serve_only((200, "application/vnd.amazon.eventstream", frame.into()));
+        let position = StartingPosition::builder().r#type(ShardIteratorType::Latest).build().ok()?;
+        let call = self.client.subscribe_to_shard().consumer_arn(CONSUMER).shard_id("s").starting_position(position);
+        match call.send().await.ok()?.event_stream.recv().await.ok()?? {
+            SubscribeToShardEventStream::SubscribeToShardEvent(event) => events::pushed(event).ok(),
+            _ => None,
+        }
+    }
+}
+
+/// Reads a body as a response and as an event, with both parsers. Returns how many of the two both have accepted.
+///
+/// The library leaves to the SDK what it does not accept. What only the SDK refuses would be mended (R1).
+///
+/// # Panics
+///
+/// If both accept it, and read different things.
+pub(crate) fn compare(body: &[u8]) -> usize {
+    SDK.with(|sdk| {
+        let response = json::fetched(body).and_then(|ours| {
+            let theirs = sdk.runtime.block_on(sdk.fetched(body))?;
+            let [ours, theirs] = [ours, theirs].map(|page| (all(&page.records), page.next, page.behind, page.children));
+            assert_eq!(ours, theirs);
+            Some(())
+        });
+        let event = json::pushed(body).and_then(|ours| {
+            let theirs = sdk.runtime.block_on(sdk.pushed(body))?;
+            let [ours, theirs] =
+                [ours, theirs].map(|page| (all(&page.records), page.continuation, page.behind, page.children));
+            assert_eq!(ours, theirs);
+            Some(())
+        });
+        [response, event].iter().flatten().count()
+    })
+}
+
+/// The data, the key, the number and the time of each record.
+fn all(records: &Records) -> Vec<(Bytes, Option<Bytes>, String, Option<i64>)> {
+    let record = |(index, (number, _)): (usize, (&str, _))| {
+        let record = records.get(index).expect("each position has its record");
+        (record.data, record.partition_key, number.to_owned(), record.arrived_at)
+    };
+    records.positions().enumerate().map(record).collect()
+}

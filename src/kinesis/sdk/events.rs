@@ -1,0 +1,255 @@
+//! The events of one subscription.
+//!
+//! **The library receives the frames, and the SDK only interprets some.** A frame begins with its length, so a large
+//! event is announced before it is received, and the reader can wait for room first. An ordinary event is read by
+//! [`json`](crate::kinesis::json). Any other frame goes to the SDK, which gets a body of its own for that.
+
+use std::{
+    convert::Infallible,
+    fmt, io, mem,
+    sync::{Arc, Mutex},
+};
+
+use aws_sdk_kinesis::{
+    config::{ConfigBag, Intercept, RuntimeComponents, interceptors::BeforeDeserializationInterceptorContextMut},
+    error::{BoxError, ProvideErrorMetadata, SdkError},
+    operation::subscribe_to_shard::SubscribeToShardOutput,
+    types::{SubscribeToShardEvent, SubscribeToShardEventStream, error::SubscribeToShardEventStreamError},
+};
+use aws_smithy_eventstream::{frame::write_message_to, smithy::parse_response_headers};
+use aws_smithy_types::{
+    body::SdkBody,
+    event_stream::{Header, HeaderValue, Message},
+};
+use bytes::Bytes;
+use futures::{StreamExt, channel::mpsc, stream};
+use http_body::Frame;
+use http_body_util::StreamBody;
+
+use super::{child, records::records};
+use crate::{
+    aws::classify::of_answer,
+    error::service::{Action, FailureKind, ServiceFailure},
+    kinesis::{
+        fan_out::{Incoming, Pushed, PushedEvents, UNANNOUNCED},
+        frames::Frames,
+        json,
+        malformed::{self, MalformedLog},
+    },
+    util::mutex::lock,
+};
+
+/// The body that the SDK reads.
+type ToSdk = mpsc::UnboundedSender<Bytes>;
+
+/// The interceptor that takes the body of a response from the SDK. Clones share the body.
+#[derive(Clone, Default)]
+pub(super) struct BodyTaker(Arc<Mutex<Option<(Frames, ToSdk)>>>);
+
+impl BodyTaker {
+    /// The events of the call with this output, once the service has begun to send.
+    pub(super) async fn events(
+        self,
+        output: SubscribeToShardOutput,
+        log: MalformedLog,
+    ) -> Result<PushedEvents, ServiceFailure> {
+        let taken = lock(&self.0).take();
+        let (mut frames, to_sdk) = taken.ok_or_else(|| broke("the response has no body".into()))?;
+        frames.length().await.map_err(broke)?;
+        let next = async |events: Option<Events>| {
+            let mut events = events?;
+            let incoming = events.next().await.transpose()?;
+            let goes_on = incoming.is_ok();
+            Some((incoming, goes_on.then_some(events)))
+        };
+        let events = Events { frames, to_sdk, output, log, state: State::Between };
+        Ok(stream::unfold(Some(events), next).boxed())
+    }
+}
+
+impl Intercept for BodyTaker {
+    fn name(&self) -> &'static str {
+        "BodyTaker"
+    }
+
+    fn modify_before_deserialization(
+        &self,
+        context: &mut BeforeDeserializationInterceptorContextMut<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        let response = context.response_mut();
+        if response.status().is_success() {
+            let (to_sdk, frames) = mpsc::unbounded();
+            // The call returns only after its first frame.
+            to_sdk.unbounded_send(frame(&event(INITIAL_RESPONSE, Bytes::new()))?)?;
+            let frames = StreamBody::new(frames.map(|frame| Ok::<_, Infallible>(Frame::data(frame))));
+            let sent = mem::replace(response.body_mut(), SdkBody::from_body_1_x(frames));
+            *lock(&self.0) = Some((Frames::new(sent), to_sdk));
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for BodyTaker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BodyTaker").finish_non_exhaustive()
+    }
+}
+
+const INITIAL_RESPONSE: &str = "initial-response";
+pub(super) const PAGE: &str = "SubscribeToShardEvent";
+
+struct Events {
+    frames: Frames,
+    to_sdk: ToSdk,
+    output: SubscribeToShardOutput,
+    log: MalformedLog,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Between,
+    /// The next frame was announced.
+    Announced,
+    /// The SDK has refused a frame, and reads no more.
+    Over,
+}
+
+impl Events {
+    /// None at the end. Kinds of events that this version does not know are passed over.
+    async fn next(&mut self) -> Result<Option<Incoming>, ServiceFailure> {
+        while self.state != State::Over {
+            let length = self.frames.length().await.map_err(broke)?;
+            if let Some(bytes) = length.filter(|bytes| *bytes > UNANNOUNCED && self.state == State::Between) {
+                self.state = State::Announced;
+                return Ok(Some(Incoming::Announced(bytes)));
+            }
+            self.state = State::Between;
+            let Some(message) = self.frames.next().await.map_err(broke)? else { break };
+            if let Some(event) = self.read(&message).await? {
+                return Ok(Some(Incoming::Event(event)));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read(&mut self, message: &Message) -> Result<Option<Pushed>, ServiceFailure> {
+        if let Ok(headers) = parse_response_headers(message)
+            && headers.message_type.as_str() == "event"
+        {
+            if headers.smithy_type.as_str() != PAGE {
+                return Ok(None);
+            }
+            if let Some(event) = json::pushed(message.payload()) {
+                return Ok(Some(event));
+            }
+        }
+        self.to_sdk.unbounded_send(frame(message).map_err(broke)?).map_err(|error| broke(error.into()))?;
+        match self.output.event_stream.recv().await {
+            Ok(Some(SubscribeToShardEventStream::SubscribeToShardEvent(event))) => pushed(event).map(Some),
+            Ok(_) => Ok(None),
+            Err(error) => {
+                self.state = State::Over;
+                let mended = malformed::pushed(message.payload()).ok_or_else(|| refused(error))?;
+                self.log.note(&mended.records);
+                Ok(Some(mended))
+            }
+        }
+    }
+}
+
+pub(super) fn event(name: &'static str, payload: Bytes) -> Message {
+    let header = |(name, value): (&'static str, &'static str)| Header::new(name, HeaderValue::String(value.into()));
+    Message::new_from_parts([(":message-type", "event"), (":event-type", name)].map(header).into(), payload)
+}
+
+pub(super) fn frame(message: &Message) -> Result<Bytes, BoxError> {
+    let mut frame = Vec::new();
+    write_message_to(message, &mut frame)?;
+    Ok(frame.into())
+}
+
+pub(super) fn pushed(event: SubscribeToShardEvent) -> Result<Pushed, ServiceFailure> {
+    // The SDK turns a missing number into an empty one.
+    let continuation = Some(event.continuation_sequence_number).filter(|number| !number.is_empty());
+    Ok(Pushed {
+        records: records(Action::SubscribeToShard, event.records)?,
+        continuation: continuation.map(Into::into),
+        behind: event.millis_behind_latest.max(0),
+        children: event.child_shards.unwrap_or_default().into_iter().map(child).collect(),
+    })
+}
+
+fn broke(cause: BoxError) -> ServiceFailure {
+    let failure = ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, "the connection broke");
+    failure.caused_by(io::Error::other(cause)).on_a_lost_connection()
+}
+
+/// The failure for a frame that is an error of the service, or that the SDK cannot read.
+fn refused<R>(error: SdkError<SubscribeToShardEventStreamError, R>) -> ServiceFailure
+where
+    R: fmt::Debug + Send + Sync + 'static,
+{
+    let Some(answer) = error.as_service_error() else { return broke(error.into()) };
+    let (code, message) = (code(answer), answer.message());
+    let kind = of_answer(code, message).unwrap_or(FailureKind::Other);
+    let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
+    let failure = ServiceFailure::new(Action::SubscribeToShard, kind, detail).summing_up(error);
+    // The service routinely ends healthy subscriptions with an internal failure.
+    if kind == FailureKind::Unavailable { failure.on_a_lost_connection() } else { failure }
+}
+
+/// The code of an error in the event stream. There it is in a header, from which the SDK makes the variant alone.
+fn code(error: &SubscribeToShardEventStreamError) -> &str {
+    use SubscribeToShardEventStreamError as Sent;
+    match error {
+        Sent::ResourceNotFoundException(_) => "ResourceNotFoundException",
+        Sent::ResourceInUseException(_) => "ResourceInUseException",
+        Sent::KmsDisabledException(_) => "KMSDisabledException",
+        Sent::KmsInvalidStateException(_) => "KMSInvalidStateException",
+        Sent::KmsAccessDeniedException(_) => "KMSAccessDeniedException",
+        Sent::KmsNotFoundException(_) => "KMSNotFoundException",
+        Sent::KmsOptInRequired(_) => "KMSOptInRequired",
+        Sent::KmsThrottlingException(_) => "KMSThrottlingException",
+        Sent::InternalFailureException(_) => "InternalFailureException",
+        other => other.code().unwrap_or("an error without a code"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aws_sdk_kinesis::types::error as sent;
+
+    use super::*;
+
+    // R11
+    #[test]
+    fn an_error_in_the_event_stream_has_the_kind_of_its_type() {
+        use SubscribeToShardEventStreamError as Sent;
+        let table = [
+            (
+                Sent::ResourceNotFoundException(sent::ResourceNotFoundException::builder().build()),
+                FailureKind::NotFound,
+            ),
+            (Sent::ResourceInUseException(sent::ResourceInUseException::builder().build()), FailureKind::NotReady),
+            (Sent::KmsDisabledException(sent::KmsDisabledException::builder().build()), FailureKind::KeyUnusable),
+            (
+                Sent::KmsInvalidStateException(sent::KmsInvalidStateException::builder().build()),
+                FailureKind::KeyUnusable,
+            ),
+            (Sent::KmsAccessDeniedException(sent::KmsAccessDeniedException::builder().build()), FailureKind::Denied),
+            (Sent::KmsNotFoundException(sent::KmsNotFoundException::builder().build()), FailureKind::KeyUnusable),
+            (Sent::KmsOptInRequired(sent::KmsOptInRequired::builder().build()), FailureKind::Denied),
+            (Sent::KmsThrottlingException(sent::KmsThrottlingException::builder().build()), FailureKind::Throttled),
+            (
+                Sent::InternalFailureException(sent::InternalFailureException::builder().build()),
+                FailureKind::Unavailable,
+            ),
+        ];
+        for (error, kind) in table {
+            assert_eq!(refused(SdkError::service_error(error, ())).kind(), kind);
+        }
+    }
+}

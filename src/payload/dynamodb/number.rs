@@ -1,0 +1,92 @@
+//! The numbers of DynamoDB: decimals of up to 38 digits, which no primitive type holds.
+
+use std::fmt;
+
+/// Beyond the 10^±130 of DynamoDB. It bounds the length of a number without an exponent.
+const LARGEST_EXPONENT: i64 = 400;
+
+/// `digits` × 10^`exponent`. Equal numbers have equal fields.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Decimal {
+    is_negative: bool,
+    /// Without leading and trailing zeros.
+    digits: String,
+    exponent: i64,
+}
+
+/// The primitive that holds a number without loss.
+#[derive(Debug, PartialEq)]
+pub(super) enum Primitive {
+    Unsigned(u64),
+    Signed(i64),
+    /// It prints as the same number.
+    Float(f64),
+}
+
+impl Decimal {
+    /// None if the text is no number.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+        let unsigned = mantissa.strip_prefix(['-', '+']).unwrap_or(mantissa);
+        let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+        let all = [whole, fraction].concat();
+        if all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
+            return None;
+        }
+        let exponent = i64::from(exponent.parse::<i32>().ok()?);
+        let digits = all.trim_matches('0').to_owned();
+        if digits.is_empty() {
+            return Some(Self { is_negative: false, digits, exponent: 0 });
+        }
+        let zeros = all.len() - all.trim_end_matches('0').len();
+        let exponent = exponent + i64::try_from(zeros).ok()? - i64::try_from(fraction.len()).ok()?;
+        (exponent.abs() <= LARGEST_EXPONENT).then(|| Self { is_negative: text.starts_with('-'), digits, exponent })
+    }
+
+    pub(super) fn primitive(&self) -> Option<Primitive> {
+        let text = self.to_string();
+        let whole = text.parse().map(Primitive::Unsigned).or_else(|_| text.parse().map(Primitive::Signed));
+        let is_same = |float: &f64| Self::parse(&format!("{float:e}")).as_ref() == Some(self);
+        whole.ok().or_else(|| text.parse().ok().filter(is_same).map(Primitive::Float))
+    }
+}
+
+/// A number of JSON, without an exponent.
+impl fmt::Display for Decimal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (sign, digits) = (if self.is_negative { "-" } else { "" }, &self.digits);
+        let places = usize::try_from(self.exponent.unsigned_abs()).map_err(|_| fmt::Error)?;
+        if self.exponent >= 0 {
+            return write!(f, "{sign}{digits:0>1}{:0<places$}", "");
+        }
+        let (whole, fraction) = digits.split_at(digits.len().saturating_sub(places));
+        write!(f, "{sign}{whole:0>1}.{fraction:0>places$}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Primitive::*, *};
+
+    #[test]
+    fn a_number_keeps_its_digits_and_has_a_primitive_only_if_that_loses_none() {
+        let table = [
+            ("-0.00", "0", Some(Unsigned(0))),
+            ("+007", "7", Some(Unsigned(7))),
+            ("1.5E+3", "1500", Some(Unsigned(1_500))),
+            ("-9223372036854775808", "-9223372036854775808", Some(Signed(i64::MIN))),
+            ("19.990", "19.99", Some(Float(19.99))),
+            ("-.5e-2", "-0.005", Some(Float(-0.005))),
+            ("1e20", "100000000000000000000", Some(Float(1e20))),
+            ("18446744073709551617", "18446744073709551617", None),
+            ("1234567890.123456789", "1234567890.123456789", None),
+        ];
+        for (text, plain, primitive) in table {
+            let number = Decimal::parse(text).unwrap();
+            assert_eq!((number.to_string().as_str(), number.primitive()), (plain, primitive), "{text}");
+        }
+        for text in ["", "-", ".", "1e", "--1", "1.2.3", "NaN", "inf", " 1", "1e999999999"] {
+            assert_eq!(Decimal::parse(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! A change as plain JSON, without the type tags of DynamoDB.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    ops::Deref,
+};
+
+use aws_smithy_types::{DateTime, date_time::Format};
+use serde::{
+    Serialize, Serializer,
+    ser::{Error as _, SerializeStruct},
+};
+use serde_dynamo::{AttributeValue, Item};
+use serde_json::value::RawValue;
+
+use super::{TableChange, number::Decimal};
+
+/// A change that serializes as plain JSON, for an archive. [`TableChange::plain`] makes one, and it derefs to its
+/// change.
+///
+/// It has the fields of a [`TableChange`]. `changed_at` is in RFC 3339 with microseconds, and attributes have no type
+/// tags:
+///
+/// | attribute | JSON | column of Parquet |
+/// |---|---|---|
+/// | number | a number with all its digits | any number that it fits; `DECIMAL` for fractions |
+/// | binary | an array of bytes | `binary` |
+/// | set | an array | `LIST` |
+///
+/// It is meant for `serde_json` and for the archive's encoders. Other formats show how `serde_json` wraps a number.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlainChange(pub(super) TableChange<Item>);
+
+impl Deref for PlainChange {
+    type Target = TableChange<Item>;
+
+    fn deref(&self) -> &TableChange<Item> {
+        &self.0
+    }
+}
+
+impl Serialize for PlainChange {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let TableChange { id, region, table, kind, is_expiry, changed_at, keys, old_image, new_image } = &self.0;
+        let time = DateTime::from(*changed_at);
+        let second = DateTime::from_secs(time.secs()).fmt(Format::DateTime).map_err(S::Error::custom)?;
+        let time = format!("{}.{:06}Z", second.trim_end_matches('Z'), time.subsec_nanos() / 1_000);
+        let mut change = serializer.serialize_struct("PlainChange", 9)?;
+        change.serialize_field("id", id)?;
+        change.serialize_field("region", region)?;
+        change.serialize_field("table", table)?;
+        change.serialize_field("kind", kind)?;
+        change.serialize_field("is_expiry", is_expiry)?;
+        change.serialize_field("changed_at", &time)?;
+        change.serialize_field("keys", &by_name(keys))?;
+        change.serialize_field("old_image", &old_image.as_deref().map(by_name))?;
+        change.serialize_field("new_image", &new_image.as_deref().map(by_name))?;
+        change.end()
+    }
+}
+
+fn by_name(members: &HashMap<String, AttributeValue>) -> BTreeMap<&str, Plain<'_>> {
+    members.iter().map(|(name, value)| (name.as_str(), Plain(value))).collect()
+}
+
+struct Plain<'a>(&'a AttributeValue);
+
+impl Serialize for Plain<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            AttributeValue::S(text) => serializer.serialize_str(text),
+            AttributeValue::N(number) => Number(number).serialize(serializer),
+            AttributeValue::B(bytes) => bytes.serialize(serializer),
+            AttributeValue::Bool(value) => serializer.serialize_bool(*value),
+            AttributeValue::Null(_) => serializer.serialize_none(),
+            AttributeValue::M(members) => by_name(members).serialize(serializer),
+            AttributeValue::L(items) => serializer.collect_seq(items.iter().map(Plain)),
+            AttributeValue::Ss(texts) => texts.serialize(serializer),
+            AttributeValue::Ns(numbers) => serializer.collect_seq(numbers.iter().map(|number| Number(number))),
+            AttributeValue::Bs(binaries) => binaries.serialize(serializer),
+        }
+    }
+}
+
+struct Number<'a>(&'a str);
+
+impl Serialize for Number<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let number =
+            Decimal::parse(self.0).ok_or_else(|| S::Error::custom(format_args!("{:?} is not a number", self.0)))?;
+        RawValue::from_string(number.to_string()).map_err(S::Error::custom)?.serialize(serializer)
+    }
+}
