@@ -47,6 +47,8 @@ const OF_A_PAGE: usize = 160;
 /// So many make an event of 19 MB, the largest that has been reported.
 const OF_AN_EVENT: usize = 217;
 
+const CONSUMER: &str = "arn:aws:kinesis:us-east-1:000000000000:stream/bench/consumer/bench:1517363000";
+
 #[derive(Clone, Parser)]
 struct Options {
     /// One part alone, in this process
@@ -86,9 +88,7 @@ async fn main() -> Result<()> {
     }
     match options.only {
         Some(Part::Bound) => bound(&options, options.shards, OF_A_PAGE, None).await,
-        Some(Part::Events) => {
-            bound(&options, options.shards.min(24), OF_AN_EVENT, Some(FanOut::registered("bench"))).await
-        }
+        Some(Part::Events) => bound(&options, options.shards.min(24), OF_AN_EVENT, Some(FanOut::arn(CONSUMER))).await,
         Some(Part::Page) => page().await,
         Some(Part::Delivery) => delivery(&options).await,
         None => Part::value_variants().iter().try_for_each(|part| spawn(*part)),

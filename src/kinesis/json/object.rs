@@ -6,11 +6,11 @@ use serde_core::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 
 /// A value that the members of an object fill in.
 pub(super) trait Members<'j>: Default {
-    /// Reads or skips the value of the member with this name.
-    fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<(), A::Error>;
+    /// Reads or skips the value of the member with this name. Returns a bit of its own for a member that it knows.
+    fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error>;
 }
 
-/// An object whose names have no escapes.
+/// An object whose names have no escapes, and which has no known member twice: parsers differ on which one counts.
 pub(super) struct Object<T>(pub(super) T);
 
 impl<'j, T: Members<'j>> Deserialize<'j> for Object<T> {
@@ -27,8 +27,13 @@ impl<'j, T: Members<'j>> Visitor<'j> for Object<T> {
     }
 
     fn visit_map<A: MapAccess<'j>>(mut self, mut members: A) -> Result<Self, A::Error> {
+        let mut seen = 0;
         while let Some(name) = members.next_key()? {
-            self.0.read(name, &mut members)?;
+            let member = self.0.read(name, &mut members)?;
+            if seen & member != 0 {
+                return Err(Error::custom("a member appears twice"));
+            }
+            seen |= member;
         }
         Ok(self)
     }

@@ -38,16 +38,17 @@ struct JsonPage<'j> {
 }
 
 impl<'j> Members<'j> for JsonPage<'j> {
-    fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<(), A::Error> {
+    fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error> {
+        let bit;
         match name {
-            b"Records" => self.records = value.next_value()?,
-            b"NextShardIterator" => self.iterator = value.next_value()?,
-            b"ContinuationSequenceNumber" => self.continuation = value.next_value()?,
-            b"MillisBehindLatest" => self.behind = value.next_value()?,
-            b"ChildShards" => self.children = value.next_value()?,
-            _ => _ = value.next_value::<IgnoredAny>()?,
+            b"Records" => (self.records, bit) = (value.next_value()?, 1),
+            b"NextShardIterator" => (self.iterator, bit) = (value.next_value()?, 2),
+            b"ContinuationSequenceNumber" => (self.continuation, bit) = (value.next_value()?, 4),
+            b"MillisBehindLatest" => (self.behind, bit) = (value.next_value()?, 8),
+            b"ChildShards" => (self.children, bit) = (value.next_value()?, 16),
+            _ => (IgnoredAny, bit) = (value.next_value()?, 0),
         }
-        Ok(())
+        Ok(bit)
     }
 }
 
@@ -84,15 +85,16 @@ struct JsonRecord<'j> {
 }
 
 impl<'j> Members<'j> for JsonRecord<'j> {
-    fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<(), A::Error> {
+    fn read<A: MapAccess<'j>>(&mut self, name: &[u8], value: &mut A) -> Result<u8, A::Error> {
+        let bit;
         match name {
-            b"Data" => self.base64 = value.next_value()?,
-            b"PartitionKey" => self.partition_key = value.next_value()?,
-            b"SequenceNumber" => self.sequence_number = Some(value.next_value()?),
-            b"ApproximateArrivalTimestamp" => self.seconds = value.next_value()?,
-            _ => _ = value.next_value::<IgnoredAny>()?,
+            b"Data" => (self.base64, bit) = (value.next_value()?, 1),
+            b"PartitionKey" => (self.partition_key, bit) = (value.next_value()?, 2),
+            b"SequenceNumber" => (self.sequence_number, bit) = (Some(value.next_value()?), 4),
+            b"ApproximateArrivalTimestamp" => (self.seconds, bit) = (value.next_value()?, 8),
+            _ => (IgnoredAny, bit) = (value.next_value()?, 0),
         }
-        Ok(())
+        Ok(bit)
     }
 }
 

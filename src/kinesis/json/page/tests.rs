@@ -54,6 +54,7 @@ fn all_other_pages_are_left_to_the_sdk() {
         r#"{"SequenceNumber":"1","PartitionKey":"\ud83d"}"#,
         r#"{"SequenceNumber":"1","ApproximateArrivalTimestamp":"1"}"#,
         r#"{"SequenceNumber":"1","D\u0061ta":"YQ=="}"#,
+        r#"{"SequenceNumber":"1","PartitionKey":"k","PartitionKey":null}"#,
         "null",
     ];
     let pages = [r#"{"Records":[],"ChildShards":[{"ShardId":"c"}]}"#, r#"{"MillisBehindLatest":"x"}"#, "{} {}", "[]"];
