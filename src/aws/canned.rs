@@ -21,6 +21,8 @@ use aws_smithy_runtime_api::client::{
 use aws_smithy_types::body::SdkBody;
 use aws_types::sdk_config;
 
+use crate::util::mutex::lock;
+
 /// The `Date` header of every response, and the same time in Unix milliseconds.
 pub(crate) const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 #[cfg(test)]
@@ -59,7 +61,7 @@ impl Canned {
 
     /// Serves this response next, and forgets the requests so far.
     pub(crate) fn serve_only(&self, answer: Answer) {
-        *self.0.lock().unwrap() = Tape { answers: [answer].into(), ..Tape::default() };
+        *lock(&self.0) = Tape { answers: [answer].into(), ..Tape::default() };
     }
 
     /// A complete configuration that uses this client.
@@ -75,13 +77,13 @@ impl Canned {
     /// Whether the SDK will not use the connection again.
     #[cfg(test)]
     pub(crate) fn is_poisoned(&self) -> bool {
-        self.0.lock().unwrap().is_poisoned.load(Ordering::Relaxed)
+        lock(&self.0).is_poisoned.load(Ordering::Relaxed)
     }
 
     /// The requests so far, each as operation and body.
     #[cfg(test)]
     pub(crate) fn requests(&self) -> Vec<String> {
-        self.0.lock().unwrap().requests.clone()
+        lock(&self.0).requests.clone()
     }
 }
 
@@ -90,7 +92,7 @@ impl HttpConnector for Canned {
         let target = request.headers().get("x-amz-target").unwrap_or_default();
         let operation = target.rsplit('.').next().unwrap_or_default();
         let body = String::from_utf8_lossy(request.body().bytes().unwrap_or_default()).into_owned();
-        let mut tape = self.0.lock().unwrap();
+        let mut tape = lock(&self.0);
         if let Some(connection) = request.extension::<CaptureSmithyConnection>() {
             let is_poisoned = Arc::clone(&tape.is_poisoned);
             connection.set_connection_retriever(move || {
@@ -103,7 +105,7 @@ impl HttpConnector for Canned {
         let Some((status, content_type, body)) = tape.answers.pop_front() else {
             return HttpConnectorFuture::new(future::pending());
         };
-        let mut response = HttpResponse::new(status.try_into().unwrap(), SdkBody::from(body));
+        let mut response = HttpResponse::new(status.try_into().expect("it is a status"), SdkBody::from(body));
         response.headers_mut().insert("date", DATE);
         response.headers_mut().insert("content-type", content_type);
         HttpConnectorFuture::ready(Ok(response))

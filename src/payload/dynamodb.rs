@@ -149,15 +149,17 @@ impl TableChange<Item> {
     /// | attribute | converts to |
     /// |---|---|
     /// | number | an integer that it fits, up to `u128` and `i128`; a `String` with all digits; the nearest `f64` or `f32` |
-    /// | binary | `Vec<u8>`, `Bytes` or an array |
+    /// | binary | `Vec<u8>`, an array, or a type that deserializes from bytes |
     /// | set, list | any sequence |
     ///
-    /// Nothing is rounded for a type that takes any value, such as `serde_json::Value` or one with `#[serde(flatten)]`:
-    /// a number with more digits than an `f64` keeps arrives as a string.
+    /// Nothing is rounded for a type that takes any value, such as `serde_json::Value`: a number with more digits than
+    /// an `f64` keeps arrives as a string, and any other as a number. Serde reads the fields of a tagged or untagged
+    /// enum, and flattened ones, in this way too, so no single type fits all fractions there. For items of several
+    /// kinds, look at the raw image, and convert to the struct of its kind.
     ///
     /// # Errors
     ///
-    /// [`PayloadError::Malformed`], with the name of the attribute that does not fit.
+    /// [`PayloadError::Malformed`], with the name of the attribute that does not fit, unless serde has buffered it.
     pub fn typed<T: DeserializeOwned>(self) -> Result<TableChange<T>, PayloadError> {
         self.convert(|item| typed::typed(&item))
     }

@@ -10,7 +10,7 @@
 //! | `GetShardIterator` | `AT_TIMESTAMP` by the second; past the newest record, the whole shard | by the millisecond; no old record |
 //! | `ListShards` | rejects `NextToken` | continues where the previous page ended |
 //! | | `AT_LATEST` lists closed shards | open ones only |
-//! | `ListStreams` | names only | summaries and tokens, too |
+//! | `ListStreams` | names only | the caller's streams, with summaries and tokens |
 //! | `UpdateShardCount` | the new shards have no parents | splits and merges: see `scaling` |
 //! | all with `DryRun` | ignores it | checks the request, and has no effect |
 //! | all with `StreamARN` | most reject it | finds the stream of any account, and checks where the ARN may be: see `accounts` |
@@ -21,7 +21,7 @@
 //! - `GetRecords` responses above 10 MiB, and records above 1 MiB;
 //! - an on-demand stream that scales by itself, and the limits of `UpdateShardCount` on steps and calls;
 //! - the other shard filters;
-//! - enhanced fan-out on a stream of another account;
+//! - enhanced fan-out on a stream of another account, and a `ResourceARN` of one;
 //! - a last page of a shard that holds records (here the last page is always empty);
 //! - a stream that is deleted and created again within one second: the emulator accepts the old stream's sequence
 //!   numbers for the new one.
@@ -34,7 +34,11 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use ferrokinesis::{store::Store, types::StreamMode, util::current_time_ms};
+use ferrokinesis::{
+    store::Store,
+    types::{StreamMode, StreamStatus},
+    util::current_time_ms,
+};
 use serde_json::{Value, json};
 
 mod accounts;
@@ -81,7 +85,7 @@ impl Faithful {
         if asked.op == Op::SubscribeToShard {
             return self.subscribe(asked, next).await;
         }
-        if accounts::keeps_its_arn(asked.operation()) {
+        if asked.operation().contains("Consumer") {
             return Ok(next.run(asked.into_request()).await);
         }
         let mut request_json = asked.json();
@@ -89,6 +93,9 @@ impl Faithful {
             Ok(true) => asked.rewrite(&request_json),
             Ok(false) => {}
             Err((code, message)) => return Ok(response::refusal(code, message)),
+        }
+        if let Some(name) = request_json["StreamName"].as_str().filter(|_| accounts::takes_an_arn(asked.operation())) {
+            asked.rewrite(&request::with(&request_json, "StreamARN", accounts::inner_arn(name)));
         }
         let is_dry_run = request_json["DryRun"] == true;
         let is_dry_put = is_dry_run && matches!(asked.op, Op::PutRecord | Op::PutRecords);
@@ -100,7 +107,7 @@ impl Faithful {
     }
 
     /// Answers a dry run of a put, or `UpdateShardCount`. The emulator checks the request before it looks for the
-    /// stream, so it gets the request with the name of no stream.
+    /// stream, so it gets the request with the name of no stream, unless the name itself is invalid.
     async fn in_place_of_the_emulator(
         &self,
         mut asked: WireRequest,
@@ -108,7 +115,10 @@ impl Faithful {
         next: Next,
     ) -> Result<Response, StatusCode> {
         let (op, name) = (asked.op, request_json["StreamName"].as_str().unwrap_or_default());
-        asked.rewrite(&request::with(request_json, "StreamName", NO_STREAM));
+        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
+        if (1..=128).contains(&name.len()) && name.chars().all(is_allowed) {
+            asked.rewrite(&request::with(request_json, "StreamName", NO_STREAM));
+        }
         let checked = WireResponse::read(next.run(asked.into_request()).await).await?;
         if checked.json()["__type"] != "ResourceNotFoundException" {
             return Ok(checked.into_response());
@@ -117,11 +127,18 @@ impl Faithful {
             let target = request_json["TargetShardCount"].as_u64().and_then(|target| target.try_into().ok());
             let target = target.unwrap_or(1).max(1);
             scaling::begin(&self.store, name, target).await.map(|current| {
-                let update = json!({ "StreamName": name, "CurrentShardCount": current, "TargetShardCount": target });
+                let mut update = json!({
+                    "StreamName": name, "StreamARN": accounts::inner_arn(name),
+                    "CurrentShardCount": current, "TargetShardCount": target,
+                });
+                accounts::restore(&mut update);
                 wire::answer(StatusCode::OK, update.to_string())
             })
         } else {
-            self.store.get_stream(name).await.map(|_| response::would_succeed())
+            self.store.get_stream(name).await.map(|stream| match stream.stream_status {
+                StreamStatus::Active | StreamStatus::Updating => response::would_succeed(),
+                _ => response::refusal("ResourceNotFoundException", "The stream takes no records now."),
+            })
         };
         Ok(answered.unwrap_or_else(|error| response::refused(&error)))
     }
@@ -132,14 +149,14 @@ impl Faithful {
         mut request_json: Value,
         next: Next,
     ) -> Result<WireResponse, StatusCode> {
-        let operation = asked.operation().to_owned();
+        let (operation, caller) = (asked.operation().to_owned(), Caller::of(&asked.head().headers));
         if let Some(better) = self.better(&operation, &request_json) {
             asked.rewrite(&better);
             request_json = better;
         }
         let mut answer = WireResponse::read(next.run(asked.into_request()).await).await?;
         if answer.succeeded() {
-            self.correct(&operation, &request_json, &mut answer).await;
+            self.correct(&operation, &caller, &request_json, &mut answer).await;
         }
         Ok(answer)
     }
@@ -160,7 +177,7 @@ impl Faithful {
         }
     }
 
-    async fn correct(&self, operation: &str, request_json: &Value, answer: &mut WireResponse) {
+    async fn correct(&self, operation: &str, caller: &Caller, request_json: &Value, answer: &mut WireResponse) {
         let now = current_time_ms();
         let mut body = answer.json();
         match operation {
@@ -169,7 +186,7 @@ impl Faithful {
             "DescribeStream" => response::describe(&self.memory(), &mut body["StreamDescription"]),
             "DescribeStreamSummary" => response::describe(&self.memory(), &mut body["StreamDescriptionSummary"]),
             "ListShards" => response::relist(request_json, &mut body),
-            "ListStreams" => response::summarize(&self.store, &mut body).await,
+            "ListStreams" => response::summarize(&self.store, caller, &mut body).await,
             "GetRecords" => {
                 response::date(&self.memory(), request_json, &mut body, now);
                 response::name_children(&self.store, request_json, &mut body).await;

@@ -293,6 +293,7 @@ fn a_table_change_loses_nothing_as_a_value_or_as_plain_json() {
     let value = every_attribute().typed::<Value>().unwrap().new_image.unwrap();
     let exact = json!(["1234567890.123456789", DIGITS_38, 0.25, [100, -7], [1, 2, 3]]);
     assert_eq!(json!(["price", "serial", "rate", "sizes", "hash"].map(|name| &value[name])), exact);
+    assert_eq!(json!({ "change": every_attribute().plain() })["change"]["new_image"], value);
     let plain = [
         r#"{"id":"e1","region":"eu-west-1","table":"orders","kind":"INSERT","is_expiry":false,"#,
         r#""changed_at":"2023-11-14T22:13:20.120000Z","keys":{"id":[1,2,3]},"old_image":null,"new_image":{"#,

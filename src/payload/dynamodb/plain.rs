@@ -1,6 +1,7 @@
 //! A change as plain JSON, without the type tags of DynamoDB.
 
 use std::{
+    any::type_name,
     collections::{BTreeMap, HashMap},
     ops::Deref,
 };
@@ -13,7 +14,10 @@ use serde::{
 use serde_dynamo::{AttributeValue, Item};
 use serde_json::value::RawValue;
 
-use super::{TableChange, number::Decimal};
+use super::{
+    TableChange,
+    number::{Decimal, Primitive},
+};
 
 /// A change that serializes as plain JSON, for an archive. [`TableChange::plain`] makes one, and it derefs to its
 /// change.
@@ -23,11 +27,12 @@ use super::{TableChange, number::Decimal};
 ///
 /// | attribute | JSON | column of Parquet |
 /// |---|---|---|
-/// | number | a number with all its digits | any number that it fits; `DECIMAL` for fractions |
+/// | number | a number with all its digits | an integer or a `DECIMAL` that it fits; `float` and `double` round |
 /// | binary | an array of bytes | `binary` |
 /// | set | an array | `LIST` |
 ///
-/// It is meant for `serde_json` and for the archive's encoders. Other formats show how `serde_json` wraps a number.
+/// In a `serde_json::Value`, as `json!` makes one, a number with more digits than an `f64` keeps is a string. Formats
+/// other than JSON and the archive's encoders show how `serde_json` wraps a number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlainChange(pub(super) TableChange<Item>);
 
@@ -88,6 +93,15 @@ impl Serialize for Number<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let number =
             Decimal::parse(self.0).ok_or_else(|| S::Error::custom(format_args!("{:?} is not a number", self.0)))?;
+        // A `Value` would parse the text of a `RawValue` again, into an `f64`.
+        if type_name::<S>() == type_name::<serde_json::value::Serializer>() {
+            return match number.primitive() {
+                Some(Primitive::Unsigned(number)) => serializer.serialize_u64(number),
+                Some(Primitive::Signed(number)) => serializer.serialize_i64(number),
+                Some(Primitive::Float(number)) => serializer.serialize_f64(number),
+                None => serializer.serialize_str(self.0),
+            };
+        }
         RawValue::from_string(number.to_string()).map_err(S::Error::custom)?.serialize(serializer)
     }
 }

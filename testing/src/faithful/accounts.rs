@@ -34,12 +34,21 @@ impl Caller {
             signature.split_once("Credential=").map_or("", |(_, rest)| rest.split('/').next().unwrap_or_default());
         Self(if is_account(key) { key } else { OWN }.to_owned())
     }
+
+    /// Whether the stream with this name in the emulator is of the caller's account.
+    pub(super) fn owns(&self, stream: &str) -> bool {
+        account_of(stream) == self.0
+    }
 }
 
-/// Whether the emulator wants the ARN of this operation as it is.
-pub(super) fn keeps_its_arn(operation: &str) -> bool {
-    let by_arn = ["UpdateMaxRecordSize", "UpdateStreamMode", "UpdateStreamWarmThroughput"];
-    operation.contains("Consumer") || by_arn.contains(&operation)
+/// Whether the emulator takes the stream of this operation by its ARN only.
+pub(super) fn takes_an_arn(operation: &str) -> bool {
+    matches!(operation, "UpdateMaxRecordSize" | "UpdateStreamMode" | "UpdateStreamWarmThroughput")
+}
+
+/// The ARN of the stream with this name in the emulator.
+pub(super) fn inner_arn(name: &str) -> String {
+    format!("arn:aws:kinesis:{REGION}:{OWN}:stream/{name}")
 }
 
 /// Replaces the stream of a request by its name in the emulator. Returns whether the request changed.

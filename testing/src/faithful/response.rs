@@ -5,7 +5,7 @@ use ferrokinesis::{error::KinesisErrorResponse, shard_iterator::decode_shard_ite
 use serde_json::{Value, json};
 
 use super::{
-    accounts,
+    accounts::{self, Caller},
     memory::{Memory, Millis},
 };
 use crate::wire::answer;
@@ -91,11 +91,11 @@ pub(super) fn describe(memory: &Memory, description: &mut Value) {
     accounts::restore(description);
 }
 
-/// `ListStreams`: adds the summaries, and the token of the next page.
-pub(super) async fn summarize(store: &Store, answer: &mut Value) {
+/// `ListStreams`: leaves out the streams of other accounts, and adds the summaries and the token of the next page.
+pub(super) async fn summarize(store: &Store, caller: &Caller, answer: &mut Value) {
     let names = answer["StreamNames"].as_array().cloned().unwrap_or_default();
     let mut summaries = Vec::new();
-    for name in names.iter().filter_map(Value::as_str) {
+    for name in names.iter().filter_map(Value::as_str).filter(|name| caller.owns(name)) {
         if let Ok(stream) = store.get_stream(name).await {
             summaries.push(json!({
                 "StreamName": name, "StreamARN": stream.stream_arn, "StreamStatus": stream.stream_status,
@@ -104,6 +104,8 @@ pub(super) async fn summarize(store: &Store, answer: &mut Value) {
             }));
         }
     }
+    summaries.iter_mut().for_each(accounts::restore);
+    answer["StreamNames"] = summaries.iter().map(|summary| summary["StreamName"].clone()).collect();
     answer["StreamSummaries"] = summaries.into();
     if let Some(last) = names.last().filter(|_| answer["HasMoreStreams"] == true) {
         answer["NextToken"] = last.clone();

@@ -118,10 +118,10 @@ fn plan(open: &[(usize, RangeInclusive<u128>)], known: usize, target: u32) -> Ve
     let existing = |near: u128| open.iter().map(|(_, keys)| *keys.start()).find(|at| at.abs_diff(near) < ROUNDING);
     let uniform = (1..target).map(|place| u128::from(place) * (width + 1));
     let boundaries: Vec<u128> = uniform.map(|at| existing(at).unwrap_or(at)).collect();
-    let mut made = Vec::new();
+    let mut shards = Vec::new();
     let mut make = |keys: RangeInclusive<u128>, parents| {
-        made.push(NewShard { keys: keys.clone(), parents });
-        (known + made.len() - 1, keys)
+        shards.push(NewShard { keys: keys.clone(), parents });
+        (known + shards.len() - 1, keys)
     };
     let mut pieces = Vec::new();
     for (mut index, mut keys) in open.iter().cloned() {
@@ -131,11 +131,11 @@ fn plan(open: &[(usize, RangeInclusive<u128>)], known: usize, target: u32) -> Ve
         }
         pieces.push((index, keys));
     }
-    pieces.into_iter().reduce(|lower, upper| match boundaries.contains(upper.1.start()) {
-        true => upper,
-        false => make(*lower.1.start()..=*upper.1.end(), (lower.0, Some(upper.0))),
+    pieces.into_iter().reduce(|lower, upper| {
+        let is_apart = boundaries.contains(upper.1.start());
+        if is_apart { upper } else { make(*lower.1.start()..=*upper.1.end(), (lower.0, Some(upper.0))) }
     });
-    made
+    shards
 }
 
 #[cfg(test)]

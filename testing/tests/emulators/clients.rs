@@ -105,7 +105,16 @@ async fn every_operation_on_a_stream_takes_its_arn() {
     kinesis.account("210987654321").create_stream("s", 1).await;
     let theirs = ARN.replace("000000000000", "210987654321");
     let described = client.describe_stream().stream_arn(&theirs).send().await.unwrap().stream_description.unwrap();
-    assert_eq!((described.shards.len(), described.stream_arn), (1, theirs));
+    assert_eq!((described.shards.len(), &described.stream_arn), (1, &theirs));
+    let on_demand = StreamModeDetails::builder().stream_mode(StreamMode::OnDemand).build().unwrap();
+    client.update_stream_mode().stream_arn(&theirs).stream_mode_details(on_demand).send().await.unwrap();
+    let other = kinesis.account("210987654321");
+    for (client, arn, mode) in [(client, ARN, StreamMode::Provisioned), (other.client(), &theirs, StreamMode::OnDemand)]
+    {
+        let listed = client.list_streams().send().await.unwrap();
+        let [summary] = listed.stream_summaries() else { panic!("{listed:?}") };
+        assert_eq!((&*summary.stream_arn, &summary.stream_mode_details().unwrap().stream_mode), (arn, &mode));
+    }
 }
 
 #[tokio::test]
@@ -116,6 +125,7 @@ async fn a_dry_run_is_checked_and_has_no_effect() {
     let put = client.put_record().stream_name("s").partition_key("key").data(Blob::new("a")).dry_run(true);
     assert_eq!(put.clone().send().await.unwrap_err().code(), WOULD_SUCCEED);
     assert_eq!(put.clone().stream_name("other").send().await.unwrap_err().code(), Some("ResourceNotFoundException"));
+    assert_eq!(put.clone().stream_name("a b").send().await.unwrap_err().code(), Some("ValidationException"));
     assert_eq!(put.partition_key("").send().await.unwrap_err().code(), Some("ValidationException"));
     let entry = PutRecordsRequestEntry::builder().partition_key("key").data(Blob::new("a")).build().unwrap();
     assert_eq!(
