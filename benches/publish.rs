@@ -5,11 +5,12 @@
 //! cargo bench --bench publish -- --only sink --record-bytes 100 --rounds 30   # one row, for a profiler
 //! ```
 //!
-//! A canned Kinesis answers from another process, as fast as it can count. A round puts all records in each of five
-//! ways:
+//! A canned Kinesis answers from another process, as fast as it can count. A round puts all records in each of
+//! these ways:
 //!
 //! - **bare**: the SDK's PutRecords with 500 records a call, eight calls at a time, retries off. It keeps no order
 //!   within a key, makes no second attempt, and has no result per record;
+//! - **floor**: the same loop, which writes its requests in CBOR in place and only counts the results;
 //! - **sink**: `forward` into a sink with default settings, with ten thousand keys in turn;
 //! - **relaxed**: the same, with the order relaxed;
 //! - **each**: [`PublishSink::publish`] for every record, with ten thousand calls in flight;
@@ -24,17 +25,22 @@ use bytes::Bytes;
 use clap::{Parser, ValueEnum};
 use kinesis_stream::{ConnectedKinesisBroker, prelude::*};
 use kinesis_stream_support::canned::{self, Canned, Process};
+use minicbor::{Decoder, Encoder};
 use tokio::runtime;
 
-use self::cost::{Cost, Result, STREAM, clients, print_table};
+use self::{
+    cost::{Cost, Result, STREAM, clients, print_table},
+    floor::{InCbor, members},
+};
 
 mod cost;
+mod floor;
 
 /// The defaults of the sink, for the bare loop.
 const RECORDS_A_CALL: usize = 500;
 const CALLS: usize = 8;
 
-/// Enough keys that no record waits for another of its key.
+/// A sink holds about 26,000 records, so most of them wait behind another one of their key.
 const KEYS: usize = 10_000;
 
 #[derive(Clone, Parser)]
@@ -63,6 +69,7 @@ struct Options {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Way {
     Bare,
+    Floor,
     Sink,
     Relaxed,
     Each,
@@ -86,8 +93,7 @@ fn main() -> Result<()> {
 async fn compare(options: &Options, record_bytes: usize) -> Result<()> {
     let &Options { records, rounds, .. } = options;
     let setup = Setup::start(records, record_bytes).await?;
-    let all = || vec![Way::Bare, Way::Sink, Way::Relaxed, Way::Each, Way::Packed];
-    let ways = options.only.clone().unwrap_or_else(all);
+    let ways = options.only.clone().unwrap_or_else(|| Way::value_variants().to_vec());
     let mut costs = vec![Vec::new(); ways.len()];
     for round in 0..=rounds {
         for (way, costs) in iter::zip(&ways, &mut costs) {
@@ -139,6 +145,7 @@ impl Setup {
         let run = async {
             match way {
                 Way::Bare => self.bare().await,
+                Way::Floor => self.floor().await,
                 Way::Sink => self.sink(PublishTo::new(STREAM)).await,
                 Way::Relaxed => self.sink(PublishTo::new(STREAM).order(PublishOrder::Relaxed)).await,
                 Way::Each => self.each().await,
@@ -164,6 +171,31 @@ impl Setup {
                 let entries = entries.into_iter().collect::<Result<Vec<_>, _>>()?;
                 let put = self.client.put_records().stream_name(STREAM).set_records(Some(entries)).send().await?;
                 Ok(put.records.iter().filter(|entry| entry.sequence_number.is_some()).count() as u64)
+            })
+            .buffer_unordered(CALLS)
+            .try_fold(0, async |sum, put| Ok(sum + put))
+            .await
+    }
+
+    async fn floor(&self) -> Result<u64> {
+        stream::iter(self.keys().map(|key| (key, self.payload.clone())))
+            .chunks(RECORDS_A_CALL)
+            .map(|records| async move {
+                let mut e = Encoder::new(Vec::with_capacity(records.len() * (self.payload.len() + 64)));
+                e.map(2)?.str("StreamName")?.str(STREAM)?.str("Records")?.array(records.len() as u64)?;
+                for (key, data) in &records {
+                    e.map(2)?.str("Data")?.bytes(data)?.str("PartitionKey")?.str(key)?;
+                }
+                let call = InCbor::new(e.into_writer());
+                self.client.put_records().stream_name(STREAM).customize().interceptor(call.clone()).send().await?;
+                let (response, mut put) = (call.response().await?, 0);
+                members(&mut Decoder::new(&response), |d, name| {
+                    if name == "Records" {
+                        put = d.probe().array()?.unwrap_or_default();
+                    }
+                    Ok(d.skip()?)
+                })?;
+                Ok(put)
             })
             .buffer_unordered(CALLS)
             .try_fold(0, async |sum, put| Ok(sum + put))

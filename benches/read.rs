@@ -10,8 +10,10 @@
 //! these ways:
 //!
 //! - **bare**: a task for each shard that calls GetRecords with the iterator of the previous response, retries off;
+//! - **floor**: the same loop in CBOR, which looks at each record where it lies in the response;
 //! - **ack**: a subscription whose consumer, one task, calls [`Delivery::ack`] on every record;
 //! - **commit**: the same with [`Delivery::commit`], 64 at a time, on a store in memory;
+//! - **readme**: the README's program: `map`, `buffer_unordered(64)`, `chunks_timeout(500)` and `commit_all`;
 //! - **batches**: the same with [`batches`](Subscription::batches) of a page each, with one commit per batch;
 //! - **json**: as **ack**, in JSON instead of CBOR;
 //! - **pushed**: as **ack**, with enhanced fan-out: the endpoint pushes the pages as events;
@@ -35,18 +37,22 @@
 
 use std::{io, iter, process};
 
-use aws_sdk_kinesis::Client;
+use aws_sdk_kinesis::{Client, types::ShardIteratorType};
 use clap::{Parser, ValueEnum};
+use futures::future::try_join_all;
 use kinesis_stream::{ConnectedKinesisBroker, KinesisBroker, WireFormat, prelude::*};
 use kinesis_stream_support::canned::{self, Canned, Process};
+use minicbor::{Decoder, Encoder, data::Type};
 use tokio::{runtime, time::Duration};
 
 use self::{
     cost::{Cost, Result, STREAM, clients, config, print_table},
+    floor::{InCbor, members},
     reading::{ack, bare, ending, look, records, subscribed, title},
 };
 
 mod cost;
+mod floor;
 mod reading;
 
 /// Commits that wait for the store at the same time.
@@ -90,8 +96,10 @@ struct Options {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Way {
     Bare,
+    Floor,
     Ack,
     Commit,
+    Readme,
     Batches,
     Json,
     Pushed,
@@ -172,6 +180,8 @@ impl Setup {
         let run = async {
             match way {
                 Way::Bare => bare(client, STREAM, canned, Duration::ZERO).await,
+                Way::Floor => floor(client, canned).await,
+                Way::Readme => subscribed(broker, stream(), canned, |subscription| readme(subscription, all)).await,
                 Way::Ack => subscribed(broker, stream(), canned, |subscription| ack(subscription, all)).await,
                 Way::Commit => subscribed(broker, stream(), canned, |subscription| commit(subscription, all)).await,
                 Way::Batches => {
@@ -203,6 +213,57 @@ fn in_aggregates(canned: Canned) -> Canned {
     let most = (AGGREGATE_BYTES / canned.record_bytes.max(1)).max(1);
     let records_per_page = canned.records_per_page.div_ceil(most);
     Canned { records_per_page, user_records: canned.records_per_page / records_per_page, ..canned }
+}
+
+async fn floor(client: &Client, canned: &Canned) -> Result<u32> {
+    let shards = (0..canned.shards).map(|shard| tokio::spawn(floor_of(client.clone(), shard, canned.records_per_page)));
+    try_join_all(shards).await?.into_iter().sum()
+}
+
+async fn floor_of(client: Client, shard: usize, limit: usize) -> Result<u32> {
+    let place = client.get_shard_iterator().stream_name(STREAM).shard_id(format!("shardId-{shard:012}"));
+    let mut next = place.shard_iterator_type(ShardIteratorType::TrimHorizon).send().await?.shard_iterator;
+    let mut read = 0;
+    while let Some(iterator) = next.take() {
+        let mut e = Encoder::new(Vec::new());
+        e.map(2)?.str("ShardIterator")?.str(&iterator)?.str("Limit")?.u64(limit as u64)?;
+        let call = InCbor::new(e.into_writer());
+        client.get_records().shard_iterator(iterator).customize().interceptor(call.clone()).send().await?;
+        members(&mut Decoder::new(&call.response().await?), |d, name| {
+            match name {
+                "NextShardIterator" if d.datatype()? == Type::String => next = Some(d.str()?.to_owned()),
+                "Records" => floor::each(d.array()?, d, |d| {
+                    members(d, |d, name| {
+                        if name == "Data" {
+                            read += look(d.bytes()?);
+                        } else {
+                            d.skip()?;
+                        }
+                        Ok(())
+                    })
+                })?,
+                _ => d.skip()?,
+            }
+            Ok(())
+        })?;
+    }
+    Ok(read)
+}
+
+async fn readme(subscription: Subscription, records: u32) -> Result<u32> {
+    let mut chunks = subscription
+        .tolerant()
+        .take(usize::try_from(records)?)
+        .map(async |delivery| delivery.map(|delivery| delivery.map(|bytes| look(&bytes))))
+        .buffer_unordered(COMMITS)
+        .chunks_timeout(500, Duration::from_millis(50));
+    let mut read = 0;
+    while let Some(chunk) = chunks.next().await {
+        let rows = chunk.into_iter().collect::<Result<Vec<_>, KinesisError>>()?;
+        read += rows.iter().map(Delivery::payload).sum::<u32>();
+        commit_all(rows).await?;
+    }
+    Ok(read)
 }
 
 async fn commit(subscription: Subscription, records: u32) -> Result<u32> {

@@ -7,7 +7,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
     panic::AssertUnwindSafe,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use futures::future::join_all;
@@ -25,6 +28,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Connection {
     state: Mutex<ConnectionState>,
+    /// The state is `Closed`. A sink asks for each record.
+    is_closed: AtomicBool,
     /// `Publisher` is `UnwindSafe`, which tokio's mutexes are not. These guard a turn and whole answers, so a panic
     /// leaves nothing half written.
     pub(crate) describes: AssertUnwindSafe<Describes>,
@@ -91,6 +96,11 @@ impl Connection {
         };
         service.region().map_or(Ok(()), |region| check_region(stream, region))?;
         Ok(service)
+    }
+
+    /// Whether it is closed. Until then, [`service`](Self::service) keeps returning what it has returned once.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
     }
 
     /// Whether nobody has warned of this topic for this stream. The caller then does.
@@ -198,6 +208,7 @@ impl Connection {
         if open.brokers.is_empty() {
             // Dropped outside of the lock.
             let closed = mem::replace(&mut *state, ConnectionState::Closed);
+            self.is_closed.store(true, Ordering::Release);
             drop(state);
             drop(closed);
         }

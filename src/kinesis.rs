@@ -3,7 +3,7 @@
 //! - `service`: the trait [`Service`] and the values that its calls take.
 //! - `answers`: the values that its calls return.
 //! - `records`: the records of one response, in one buffer.
-//! - `put_result`: what a response says about one published record.
+//! - `put_result`: what a response says about the published records.
 //! - `sdk`: [`SdkService`], which makes the calls with the AWS SDK. Besides `aws`, `cbor` and `json`, no other code
 //!   knows the SDK's types for Kinesis.
 //! - `cbor`: the bodies of the calls that carry records, in CBOR instead of the SDK's JSON.
@@ -44,7 +44,9 @@ mod spare_buffers;
 pub(crate) use self::fan_out::FanOutService;
 pub(crate) use self::{
     answers::{Call, Described, Fetched, ListedPage, ListedShard, Placed, Put, ServiceTime, StreamStatus},
+    cbor::{BatchWriter, PutBatch},
     fan_out::{ConsumerRef, ConsumerStatus, Incoming, Pushed, PushedEvents, RegisteredConsumer, Subscribed},
+    put_result::{PutResults, Stored},
     records::{RawRecord, RecordView, Records},
     sdk::SdkService,
     service::{Listing, PutEntry, Service},

@@ -12,6 +12,7 @@
 //! - [`publisher`]: the public API, `Publisher`.
 //! - [`sink`]: `PublishSink`, the handle that a pipeline feeds.
 //! - [`shared`]: the state that all handles of a sink share with its sender.
+//! - [`held`]: a record in a sink, in memory that is reused. `prepared`: its bytes.
 //! - [`admission`]: the pure rules of room in bytes. No key and no shard takes the room of the others.
 //! - [`accumulator`]: the pure rules. They choose the entries of the next request and decide what each response means
 //!   for each record: settle, retry, back off or split. They pace the shards that throttle.
@@ -27,6 +28,7 @@ pub(crate) mod accumulator;
 mod admission;
 mod completion;
 pub(crate) mod error;
+mod held;
 mod meter;
 mod missing_stream;
 pub(crate) mod options;

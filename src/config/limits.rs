@@ -63,7 +63,8 @@ pub(crate) fn check_stream_name(name: &str) -> Result<(), KinesisError> {
 
 /// Whether a record can have this partition key.
 pub(crate) fn check_partition_key(key: &str) -> Result<(), KinesisError> {
-    match key.chars().count() {
+    // A key has no more characters than bytes.
+    match if key.len() <= PARTITION_KEY { key.len() } else { key.chars().count() } {
         1..=PARTITION_KEY => Ok(()),
         length => Err(KinesisError::invalid(
             "partition key",
@@ -78,6 +79,7 @@ pub(crate) fn most_data(key: &str) -> usize {
 }
 
 /// Whether a record can have this key and this much data, the envelope of its headers included.
+#[inline]
 pub(crate) fn check_record(key: &str, data: usize) -> Result<(), KinesisError> {
     check_partition_key(key)?;
     match data.saturating_add(key.len()) {

@@ -22,8 +22,10 @@ mod format;
 mod get_records;
 mod items;
 mod ordinary;
+mod put_batch;
 mod put_records;
 
+pub(crate) use self::put_batch::{BatchWriter, PutBatch};
 pub(super) use self::{
     exchange::{Exchange, Operation},
     format::{Format, Refusal, refusal},

@@ -11,7 +11,7 @@ use std::{env, error::Error, sync::Arc, time::Duration};
 use aws_config::SdkConfig;
 use aws_sdk_kinesis::{
     Client,
-    config::{Builder, Config, http::HttpResponse, retry::RetryConfig},
+    config::{Builder, http::HttpResponse, retry::RetryConfig},
     error::{ProvideErrorMetadata, SdkError},
     operation::get_shard_iterator::builders::GetShardIteratorFluentBuilder,
     primitives::DateTime,
@@ -30,8 +30,9 @@ use crate::{
     config::{stream_arn::is_arn, wire_format::WireFormat},
     error::service::{Action, CallTarget, FailureKind, ServiceFailure},
     kinesis::{
-        Call, Described, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutEntry, Service, StreamStatus,
-        cbor::Format, date_header::ResponseTime, malformed::MalformedLog, spare_buffers::SpareBuffers,
+        Call, Described, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch, PutEntry, PutResults,
+        Service, StreamStatus, cbor::Format, date_header::ResponseTime, malformed::MalformedLog,
+        spare_buffers::SpareBuffers,
     },
     position::Origin,
     types::id::{SequenceNumber, ShardId},
@@ -55,12 +56,12 @@ const CREDENTIALS_WAIT: Duration = Duration::from_secs(30);
 /// The most shards that `ListShards` puts on a page.
 const LIST_LIMIT: i32 = 1_000;
 
-/// The service by the SDK. All calls share one client, and with it the connections and the credentials.
+/// The service by the SDK. All calls share the connections and the credentials.
 #[derive(Debug)]
 pub(crate) struct SdkService {
     client: Client,
-    /// Overrides for the calls that carry records: no retries.
-    once: Builder,
+    /// The same without retries, for the calls that carry records. An override would be resolved for each call.
+    once: Client,
     /// HTTP clients for subscriptions to shards.
     own_clients: OwnClients,
     /// Loaded in a task of their own; none if the configuration has no provider.
@@ -94,8 +95,8 @@ impl SdkService {
         if let Some(pool) = own_clients.pool() {
             builder = builder.http_client(pool);
         }
-        let client = Client::from_conf(builder.build());
-        let once = Config::builder().retry_config(RetryConfig::disabled());
+        let client = Client::from_conf(builder.clone().build());
+        let once = Client::from_conf(builder.retry_config(RetryConfig::disabled()).build());
         let (format, malformed) = (Format::new(format), MalformedLog::default());
         Self {
             client,
@@ -227,8 +228,8 @@ impl Service for SdkService {
         Box::pin(self.put_record(stream, entry, Some(previous)))
     }
 
-    fn put_all<'a>(&'a self, stream: &'a str, entries: Vec<PutEntry>) -> Call<'a, Vec<Result<Put, ServiceFailure>>> {
-        Box::pin(self.put_records(stream, entries))
+    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> Call<'a, PutResults> {
+        Box::pin(self.put_records(stream, batch))
     }
 }
 

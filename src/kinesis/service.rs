@@ -5,10 +5,11 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::{
-    error::service::ServiceFailure,
     kinesis::{
         answers::{Call, Described, Fetched, ListedPage, Placed, Put},
+        cbor::PutBatch,
         fan_out::FanOutService,
+        put_result::PutResults,
     },
     position::Origin,
     types::id::{SequenceNumber, ShardId},
@@ -71,6 +72,6 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
         self.put(stream, entry)
     }
 
-    /// PutRecords, one attempt as for [`read`](Self::read). Returns one result for each entry, in their order.
-    fn put_all<'a>(&'a self, stream: &'a str, entries: Vec<PutEntry>) -> Call<'a, Vec<Result<Put, ServiceFailure>>>;
+    /// PutRecords, one attempt as for [`read`](Self::read). The batch was written for this stream.
+    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> Call<'a, PutResults>;
 }

@@ -12,8 +12,8 @@
 //!
 //! `request` builds the next request from the `ready` entries: `packed` says what fits, and a `bundle` is one of its
 //! Kinesis records. `response` decides which entries are sent again. `backoff` says how long an entry waits, and
-//! `entry` is what waits. `pacer` holds ready entries back while their shard throttles, with a `window` and a `backlog`
-//! for each such shard. `busy_key` notices that order limits the rate.
+//! `entry` is what waits. `keys` has a `queue` of the records behind it. `pacer` holds ready entries back while their shard
+//! throttles, with a `window` and a `backlog` for each such shard. `busy_key` notices that order limits the rate.
 //!
 //! It does no I/O and has no clock: the caller passes the time. An *entry* is a record, or several aggregated records
 //! of one key. It becomes one Kinesis record, unless records are aggregated across keys. With ordering, a key has one
@@ -31,7 +31,7 @@
 //! resend all of them.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque, hash_map},
+    collections::{BTreeMap, VecDeque},
     hash::{BuildHasher, RandomState},
     mem,
     sync::Arc,
@@ -42,17 +42,14 @@ use tokio::time::Instant;
 
 use crate::{
     error::KinesisError,
-    kinesis::Put,
+    kinesis::{Put, PutBatch},
     publishing::{
         accumulator::{
-            backlog::Backlog,
-            bundle::Bundle,
-            busy_key::BusyKey,
-            entry::{AcceptedRecord, QueuedEntry},
-            pacer::Pacer,
+            backlog::Backlog, bundle::Bundle, busy_key::BusyKey, entry::QueuedEntry, keys::Keys, pacer::Pacer,
             ready::Ready,
         },
         error::PublishError,
+        held::HeldRecord,
         missing_stream::MissingStream,
         prepared::Prepared,
         record::{PublishOrder, Published},
@@ -68,8 +65,10 @@ mod backoff;
 mod bundle;
 mod busy_key;
 mod entry;
+mod keys;
 mod pacer;
 mod packed;
+mod queue;
 mod ready;
 mod request;
 mod response;
@@ -77,7 +76,10 @@ mod response;
 mod tests;
 mod window;
 
-use self::{backoff::Backoff, response::FreedKey};
+use self::{
+    backoff::Backoff,
+    response::{FreedKey, Turn},
+};
 pub(crate) use crate::publishing::accumulator::{request::Request, response::Answer};
 
 /// How records are sent. The setters of [`PublishTo`](crate::PublishTo) document each.
@@ -96,11 +98,14 @@ pub(crate) struct PublishRules {
     pub(crate) across_keys: bool,
 }
 
-/// The result of a record. `T` is the value that was accepted with it.
+/// A record with its result. `T` is the value that was accepted with it.
 #[derive(Debug)]
-pub(crate) struct SettledRecord<T> {
-    pub(crate) completion: T,
-    pub(crate) outcome: Result<Published, PublishError>,
+pub(super) struct SettledRecord<T> {
+    pub(super) held: Box<HeldRecord<T>>,
+    /// The shard that has stored it.
+    pub(super) shard: Option<ShardKey>,
+    /// A receipt only if the record wants one.
+    pub(super) outcome: Result<Option<Published>, PublishError>,
 }
 
 /// Counters since the start. [`PublishStats`] explains them.
@@ -122,6 +127,7 @@ struct Flight<T> {
     sent_at: Instant,
     bytes: usize,
     bundles: Vec<Bundle<T>>,
+    batch: PutBatch,
     /// The [age](QueuedEntry::age) of its oldest entry.
     oldest: Option<(u64, Instant)>,
 }
@@ -140,8 +146,7 @@ pub(crate) struct Accumulator<T> {
     next_ticket: u64,
     /// Records before this ticket do not linger.
     skip_linger: u64,
-    /// Records that wait behind another record of their key, by the hash of the key.
-    queues: HashMap<u64, VecDeque<Box<AcceptedRecord<T>>>, foldhash::fast::RandomState>,
+    keys: Keys<T>,
     /// Empty, except while a response is taken.
     freed: Vec<FreedKey>,
     ready: Ready<T>,
@@ -157,6 +162,8 @@ pub(crate) struct Accumulator<T> {
     unconfirmed: Vec<(Bundle<T>, Put)>,
     flights: BTreeMap<u64, Flight<T>>,
     next_flight: u64,
+    /// The buffer of the last request that was answered.
+    spare: Vec<u8>,
     /// The most bytes that may be in flight. On a slow network, more of them would make all requests time out.
     window: usize,
     circuit: Circuit,
@@ -178,7 +185,7 @@ impl<T> Accumulator<T> {
             rules,
             next_ticket: 0,
             skip_linger: 0,
-            queues: HashMap::default(),
+            keys: Keys::new(),
             freed: Vec::new(),
             ready: Ready::new(),
             pacer: Pacer::new(),
@@ -186,6 +193,7 @@ impl<T> Accumulator<T> {
             suspects: VecDeque::new(),
             flights: BTreeMap::new(),
             next_flight: 0,
+            spare: Vec::new(),
             window: usize::MAX,
             circuit: Circuit::default(),
             missing_stream: MissingStream::default(),
@@ -201,26 +209,25 @@ impl<T> Accumulator<T> {
         Arc::clone(&self.stream)
     }
 
+    /// Where a record goes, and the [room](Self::room_of) of its key.
+    #[inline]
+    pub(super) fn route(&self, record: &Prepared) -> (Route, usize) {
+        self.keys.route(record, self.map.is_some())
+    }
+
+    /// The bytes of room that the open records of a key take.
+    pub(super) fn room_of(&self, key: u64) -> usize {
+        self.keys.room_of(key)
+    }
+
     /// Accepts a record. Returns whether the sender should check.
-    pub(super) fn accept(&mut self, record: Prepared, route: Route, completion: T, now: Instant) -> bool {
-        let ticket = self.next_ticket;
+    #[inline]
+    pub(super) fn accept(&mut self, mut item: Box<HeldRecord<T>>, now: Instant) -> bool {
+        (item.ticket, item.accepted, item.since) = (self.next_ticket, now, now);
         self.next_ticket += 1;
-        let item = Box::new(AcceptedRecord { ticket, record, route, accepted: now, since: now, completion });
-        let queue_id = match self.rules.order {
-            PublishOrder::ByKey => Some(route.key),
-            PublishOrder::Relaxed => None,
-        };
-        if let Some(queue_id) = queue_id {
-            match self.queues.entry(queue_id) {
-                hash_map::Entry::Occupied(mut queue) => {
-                    queue.get_mut().push_back(item);
-                    return false;
-                }
-                hash_map::Entry::Vacant(place) => drop(place.insert(VecDeque::new())),
-            }
-        }
+        let Some(item) = self.keys.enter(item, self.rules.order == PublishOrder::ByKey) else { return false };
         let (was_idle, was_full) = (self.ready.is_empty(), self.is_full());
-        self.ready.push(QueuedEntry::new(queue_id, item));
+        self.ready.push(QueuedEntry::new(item));
         was_idle || self.is_full() && !was_full
     }
 
@@ -232,7 +239,7 @@ impl<T> Accumulator<T> {
 
     /// Whether the oldest ready record lingers.
     pub(crate) fn lingers(&self) -> bool {
-        self.ready.oldest().is_some_and(|oldest| oldest.first.ticket >= self.skip_linger)
+        self.ready.oldest().is_some_and(|oldest| oldest.ticket >= self.skip_linger)
     }
 
     /// Expires records that are too old, and makes entries ready whose backoff is over.
@@ -254,10 +261,13 @@ impl<T> Accumulator<T> {
         while let Some(entry) = self.ready.pop_if(|oldest| oldest.first.since + self.rules.timeout <= now) {
             self.expire(entry, now);
         }
+        if self.is_empty() {
+            self.spare = Vec::new();
+        }
     }
 
     /// The records that settled since the last call, in no order.
-    pub(crate) fn settled(&mut self) -> Vec<SettledRecord<T>> {
+    pub(super) fn settled(&mut self) -> Vec<SettledRecord<T>> {
         mem::take(&mut self.settled)
     }
 
@@ -312,10 +322,10 @@ impl<T> Accumulator<T> {
         let sent = flights.chain(suspects).chain(unconfirmed).flat_map(Bundle::into_entries);
         let entries: Vec<_> = resting.chain(self.pacer.drain()).chain(sent).collect();
         for entry in entries {
-            self.settle(entry, None, |_| Err(error.clone()));
+            self.fail(entry, Turn::Unanswered, |_| error.clone());
         }
         while let Some(entry) = self.ready.pop() {
-            self.settle(entry, None, |_| Err(error.clone()));
+            self.fail(entry, Turn::Unanswered, |_| error.clone());
         }
     }
 
@@ -357,7 +367,7 @@ impl<T> Accumulator<T> {
             self.retry(rest, now);
         }
         if let Some(old) = old {
-            self.give_up(old, now, is_whole);
+            self.give_up(old, if is_whole { Turn::Unanswered } else { Turn::NotYet }, now);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! try_enter ─► room ──────────────► release (the record is settled)
 //!     │ none     ▲                      │
-//!     └► wait ───┴──── admit_waiting ◄──┘
+//!     └► wait ───┴────── admit_next ◄───┘
 //! ```
 //!
 //! **No caller has to be polled for a waiting record to get its room.** The record itself waits here, not a future that
@@ -28,8 +28,8 @@ use foldhash::fast::RandomState;
 mod shares;
 
 use self::shares::{Room, Shares};
-use super::shard_map::ShardKey;
-pub(super) use crate::publishing::admission::shares::{Destination, Reservation};
+use super::shard_map::{Route, ShardKey};
+pub(super) use crate::publishing::admission::shares::Reservation;
 
 /// The records of a sink that wait, and the bytes of those that have room.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(super) struct Admission<T> {
 /// What a record needs.
 #[derive(Clone, Copy, Debug)]
 struct RoomRequest {
-    destination: Destination,
+    route: Route,
     bytes: usize,
 }
 
@@ -78,13 +78,14 @@ impl<T> Admission<T> {
         }
     }
 
-    /// Room for a record, if there is room now and no earlier record has to come first.
-    pub(super) fn try_enter(&mut self, destination: Destination, bytes: usize) -> Option<Reservation> {
-        if self.is_full || self.queues.contains_key(&destination.key) {
+    /// Room for a record, if there is room now and no earlier record has to come first. `of_key` is the room that the
+    /// records of its key have.
+    pub(super) fn try_enter(&mut self, route: Route, of_key: usize, bytes: usize) -> Option<Reservation> {
+        if self.is_full || self.queues.contains_key(&route.key) {
             return None;
         }
-        match self.shares.room(destination, bytes) {
-            Room::Free => Some(self.shares.enter(destination, bytes)),
+        match self.shares.room(route, of_key, bytes) {
+            Room::Free => Some(self.shares.enter(route, bytes)),
             Room::OverShare => None,
             Room::Full => {
                 self.is_full = true;
@@ -94,8 +95,8 @@ impl<T> Admission<T> {
     }
 
     /// Queues a record that found no room.
-    pub(super) fn wait(&mut self, destination: Destination, bytes: usize, record: T) -> WaitingTicket {
-        let (key, ticket, need) = (destination.key, self.next_ticket, RoomRequest { destination, bytes });
+    pub(super) fn wait(&mut self, route: Route, bytes: usize, record: T) -> WaitingTicket {
+        let (key, ticket, need) = (route.key, self.next_ticket, RoomRequest { route, bytes });
         self.next_ticket += 1;
         self.waiting += 1;
         let queue = self.queues.entry(key).or_default();
@@ -112,8 +113,8 @@ impl<T> Admission<T> {
     }
 
     /// Notes which shard stored a record.
-    pub(super) fn learn(&mut self, held: Reservation, shard: &str) {
-        self.shares.learn(held, shard);
+    pub(super) fn learn(&mut self, route: Route, shard: ShardKey) {
+        self.shares.learn(route, shard);
     }
 
     /// Limits the room of these shards to these bytes, and lifts the limits of all others.
@@ -121,28 +122,16 @@ impl<T> Admission<T> {
         self.shares.limit_shards(capacities);
     }
 
-    /// The waiting records that have room now, the oldest first.
-    pub(super) fn admit_waiting(&mut self) -> Vec<(T, Reservation)> {
-        let (mut admitted, mut from) = (Vec::new(), 0);
-        self.is_full = false;
-        while let Some((ticket, RoomRequest { destination, bytes }, room)) = self.next_within_share(from) {
-            if room == Room::Full {
-                self.is_full = true;
-                break;
-            }
-            from = ticket + 1;
-            if let Some(record) = self.remove(destination.key, 0) {
-                admitted.push((record, self.shares.enter(destination, bytes)));
-            }
-        }
-        admitted
-    }
-
-    /// The first head from this ticket on whose key and shard are within their share, and whether there is room for it.
-    fn next_within_share(&self, from: u64) -> Option<(u64, RoomRequest, Room)> {
-        let heads = self.heads.range(from..);
-        let mut heads = heads.map(|(ticket, need)| (*ticket, *need, self.shares.room(need.destination, need.bytes)));
-        heads.find(|(.., room)| *room != Room::OverShare)
+    /// The oldest waiting record that has room now. `from` is 0 at first, and notes how far the calls have looked.
+    /// `of_key` tells the room that the records of a key have.
+    pub(super) fn admit_next(&mut self, from: &mut u64, of_key: impl Fn(u64) -> usize) -> Option<(T, Reservation)> {
+        let room = |need: &RoomRequest| self.shares.room(need.route, of_key(need.route.key), need.bytes);
+        let mut heads = self.heads.range(*from..).map(|(ticket, need)| (*ticket, *need, room(need)));
+        let next = heads.find(|(.., room)| *room != Room::OverShare);
+        self.is_full = matches!(next, Some((.., Room::Full)));
+        let (ticket, RoomRequest { route, bytes }, _) = next.filter(|_| !self.is_full)?;
+        *from = ticket + 1;
+        Some((self.remove(route.key, 0)?, self.shares.enter(route, bytes)))
     }
 
     /// Removes a record that still waits. Also returns whether another one may have room now: the record held none, but
@@ -160,10 +149,7 @@ impl<T> Admission<T> {
         self.waiting = 0;
         let mut waiting: Vec<_> = mem::take(&mut self.queues).into_values().flatten().collect();
         waiting.sort_unstable_by_key(|waiting| waiting.ticket);
-        waiting
-            .into_iter()
-            .map(|each| (each.record, self.shares.enter(each.need.destination, each.need.bytes)))
-            .collect()
+        waiting.into_iter().map(|each| (each.record, self.shares.enter(each.need.route, each.need.bytes))).collect()
     }
 
     pub(super) fn is_waiting(&self, WaitingTicket { key, ticket }: WaitingTicket) -> bool {
@@ -207,132 +193,4 @@ impl<T> Admission<T> {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::{collection::vec, prelude::*};
-
-    use super::*;
-
-    /// A sink with a limit of 1,200 bytes and two shards, which it knows already.
-    fn admission() -> Admission<usize> {
-        let mut admission = Admission::new(1_200);
-        for range in 0..4_096 {
-            let held = admission.shares.enter(key(0, range), 0);
-            admission.learn(held, if range < 2_048 { "a" } else { "b" });
-            admission.release(held);
-        }
-        admission
-    }
-
-    fn key(key: u64, range: u16) -> Destination {
-        Destination { key, hash_key: (u128::from(range) << 116).into() }
-    }
-
-    /// Submits records of this size until one has to wait. Returns the room of the others.
-    fn fill(admission: &mut Admission<usize>, bytes: usize, next: impl Fn(u16) -> Destination) -> Vec<Reservation> {
-        let mut held = Vec::new();
-        for number in 0.. {
-            let destination = next(number);
-            let Some(room) = admission.try_enter(destination, bytes) else {
-                admission.wait(destination, bytes, usize::from(number));
-                break;
-            };
-            held.push(room);
-        }
-        held
-    }
-
-    // P4
-    #[test]
-    fn a_key_holds_a_third_a_shard_half_and_the_others_go_on() {
-        let mut one_key = admission();
-        assert_eq!(fill(&mut one_key, 10, |_| key(1, 0)).len() * 10, 410);
-        let mut one_shard = admission();
-        assert_eq!(fill(&mut one_shard, 10, |number| key(number.into(), number)).len() * 10, 610);
-        for full in [&mut one_key, &mut one_shard] {
-            // A quarter of the limit is the most that a record needs.
-            let others = [key(1_000, 4_000), key(1_001, 3_000)];
-            assert!(others.iter().all(|other| full.try_enter(*other, 100).is_some()));
-            assert!(full.admit_waiting().is_empty());
-        }
-    }
-
-    // P3
-    #[test]
-    fn a_record_never_overtakes_an_earlier_one_of_its_key() {
-        let mut admission = admission();
-        let mut held = fill(&mut admission, 100, |_| key(1, 0));
-        assert!(admission.try_enter(key(1, 0), 1).is_none());
-        admission.wait(key(1, 0), 1, 98);
-        admission.release(held.pop().unwrap());
-        let admitted: Vec<_> = admission.admit_waiting().into_iter().map(|(record, _)| record).collect();
-        assert_eq!(admitted[0], held.len() + 1);
-        assert_eq!(admitted.get(1).copied().unwrap_or(98), 98);
-    }
-
-    // P3
-    #[test]
-    fn small_records_do_not_starve_a_large_one() {
-        let mut admission = admission();
-        // The first shard has 700 bytes, the other one 250.
-        let small = [(0, 700), (4_000, 250)].map(|(at, bytes)| admission.try_enter(key(at.into(), at), bytes).unwrap());
-        assert!(admission.try_enter(key(2, 4_000), 5_000).is_none());
-        admission.wait(key(2, 4_000), 5_000, 2);
-        assert!(admission.try_enter(key(3, 4_000), 1).is_none(), "the large record comes first");
-        for held in small {
-            admission.release(held);
-        }
-        assert_eq!(admission.admit_waiting().len(), 1);
-        assert_eq!(admission.held(), 5_000);
-    }
-
-    // P3
-    #[test]
-    fn a_withdrawn_record_leaves_the_queue() {
-        let mut admission = admission();
-        let _held = admission.try_enter(key(1, 0), 1_200).unwrap();
-        let tickets = [7, 8, 9].map(|record| admission.wait(key(1, 0), 10, record));
-        assert_eq!(admission.withdraw(tickets[0]), Some((7, true)));
-        assert_eq!(admission.withdraw(tickets[0]), None);
-        assert_eq!(tickets.map(|ticket| admission.is_waiting(ticket)), [false, true, true]);
-        assert_eq!((admission.waiting(), admission.waiting_from()), (2, 1));
-        assert_eq!(admission.admit_all().into_iter().map(|(record, _)| record).collect::<Vec<_>>(), [8, 9]);
-        assert_eq!((admission.waiting(), admission.waiting_from()), (0, 3));
-    }
-
-    proptest! {
-        // P3, P4
-        #[test]
-        fn every_record_gets_room_in_the_order_of_its_key(
-            records in vec((0..6_u64, 1..2_000_usize), 0..80),
-            settles in vec(any::<prop::sample::Index>(), 0..200),
-        ) {
-            let mut admission = admission();
-            let (mut open, mut entered) = (Vec::new(), Vec::new());
-            for (number, (of, bytes)) in records.iter().enumerate() {
-                let destination = key(*of, [0, 700, 1_400, 2_100, 2_800, 3_500][usize::try_from(*of).unwrap()]);
-                match admission.try_enter(destination, *bytes) {
-                    Some(held) => {
-                        open.push(held);
-                        entered.push(number);
-                    }
-                    None => drop(admission.wait(destination, *bytes, number)),
-                }
-                // One record may exceed the limit by its own size.
-                prop_assert!(admission.held() <= 1_200 + 2_000);
-            }
-            let mut settles = settles.into_iter();
-            while !open.is_empty() {
-                let place = settles.next().map_or(0, |index| index.index(open.len()));
-                admission.release(open.swap_remove(place));
-                for (number, held) in admission.admit_waiting() {
-                    open.push(held);
-                    entered.push(number);
-                }
-            }
-            prop_assert_eq!((entered.len(), admission.waiting(), admission.held()), (records.len(), 0, 0));
-            for key in 0..6 {
-                prop_assert!(entered.iter().filter(|number| records[**number].0 == key).is_sorted());
-            }
-        }
-    }
-}
+mod tests;

@@ -10,9 +10,10 @@ use crate::{
 };
 
 /// See the module.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) enum Completion {
     /// To the sink, failures only.
+    #[default]
     Sink,
     /// To the delivery that the record was made from. A failure goes to the sink as well, unless it makes a dead
     /// letter.
@@ -23,6 +24,7 @@ pub(super) enum Completion {
 
 impl Completion {
     /// A delivery that waits for its result lets go of the page that it was read in.
+    #[inline]
     pub(super) fn detach(&mut self) {
         if let Self::Acker(acker) = self {
             acker.detach();
@@ -49,7 +51,7 @@ impl Completion {
     }
 
     /// Delivers the result. Returns the failure that the sink has to report, if any.
-    pub(super) fn resolve(self, outcome: Result<Published, PublishError>) -> Option<PublishError> {
+    pub(super) fn resolve(self, outcome: Result<Option<Published>, PublishError>) -> Option<PublishError> {
         match (self, outcome) {
             (Self::Sink, outcome) => outcome.err(),
             (Self::Acker(acker), Ok(_)) => {
@@ -59,7 +61,7 @@ impl Completion {
             (acker @ Self::Acker(_), Err(error)) => acker.fail(error).err(),
             // The caller dropped its future.
             (Self::Caller(caller), outcome) => {
-                let _ = caller.send(outcome);
+                let _ = caller.send(outcome.map(|receipt| receipt.expect("a caller's record wants a receipt")));
                 None
             }
         }

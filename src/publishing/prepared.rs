@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 
-use super::error::PublishError;
-use crate::{kinesis::PutEntry, publishing::record::Outgoing, wire::envelope};
+use crate::{error::KinesisError, kinesis::BatchWriter, publishing::record::Outgoing, wire::envelope};
 
 /// The memory that a record takes in addition to its data and key, roughly.
 const OVERHEAD: usize = 256;
@@ -13,15 +12,12 @@ const OVERHEAD: usize = 256;
 pub(super) const LEAST_COST: usize = 1 << 10;
 
 /// A record that is within its limits, in the form in which it waits.
-///
-/// A sink holds tens of thousands of them, so they do not fit into a cache, and each allocation costs a miss at every
-/// step. Hence data and key share one.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Prepared {
-    /// The payload in the envelope of its headers, and then the key. It is a copy: the payload may be a slice of a page
+    /// The key, and then the payload in the envelope of its headers. It is a copy: the payload may be a slice of a page
     /// that was read, and would hold all of it in memory for as long as the target stream is away.
-    bytes: Bytes,
-    key_at: usize,
+    bytes: Vec<u8>,
+    data_at: usize,
     extras: Option<Box<Extras>>,
 }
 
@@ -35,32 +31,49 @@ struct Extras {
 }
 
 impl Prepared {
-    pub(super) fn new(record: Outgoing) -> Result<Self, PublishError> {
-        let data = envelope::encode(&record.headers, record.payload.clone());
-        let data = match data.and_then(|data| record.check(&data).map(|()| data)) {
-            Ok(data) => data,
-            Err(cause) => return Err(PublishError::new(record, 0, cause)),
+    pub(super) fn new(record: &Outgoing) -> Result<Self, KinesisError> {
+        let mut prepared = Self::default();
+        prepared.replace(record).map(|()| prepared)
+    }
+
+    /// Checks a record, and copies it into the buffer of this one.
+    #[inline]
+    pub(super) fn replace(&mut self, record: &Outgoing) -> Result<(), KinesisError> {
+        let Outgoing { partition_key, payload, headers, explicit_hash_key, .. } = record;
+        let wrapped = if envelope::is_needed(headers, payload) {
+            Some(envelope::encode(headers, payload.clone())?)
+        } else {
+            None
         };
-        let Outgoing { partition_key, payload, mut headers, explicit_hash_key, .. } = record;
-        for (_, value) in &mut headers {
-            *value = Bytes::copy_from_slice(value);
-        }
+        let data = wrapped.as_ref().unwrap_or(payload);
+        record.check(data)?;
+        self.bytes.clear();
+        self.bytes.reserve_exact(partition_key.len() + data.len());
+        self.bytes.extend_from_slice(partition_key.as_bytes());
+        self.bytes.extend_from_slice(data);
+        self.data_at = partition_key.len();
         let payload_at = data.len() - payload.len();
-        let has_extras = payload_at > 0 || explicit_hash_key.is_some();
-        Ok(Self {
-            bytes: [&data[..], partition_key.as_bytes()].concat().into(),
-            key_at: data.len(),
-            extras: has_extras.then(|| Box::new(Extras { headers, payload_at, explicit_hash_key })),
-        })
+        self.extras = (payload_at > 0 || explicit_hash_key.is_some()).then(|| {
+            let headers = headers.iter().map(|(name, value)| (name.clone(), Bytes::copy_from_slice(value))).collect();
+            Box::new(Extras { headers, payload_at, explicit_hash_key: *explicit_hash_key })
+        });
+        Ok(())
+    }
+
+    /// Frees what the next record must not inherit: all but a buffer that the room of any record covers.
+    pub(super) fn shrink(&mut self) {
+        if self.bytes.capacity() > LEAST_COST + OVERHEAD / 4 || self.extras.is_some() {
+            *self = Self::default();
+        }
     }
 
     /// The payload in the envelope of its headers.
     pub(super) fn data(&self) -> &[u8] {
-        &self.bytes[..self.key_at]
+        &self.bytes[self.data_at..]
     }
 
     pub(super) fn partition_key(&self) -> &[u8] {
-        &self.bytes[self.key_at..]
+        &self.bytes[..self.data_at]
     }
 
     pub(super) fn explicit_hash_key(&self) -> Option<u128> {
@@ -77,22 +90,19 @@ impl Prepared {
         self.size().max(LEAST_COST) + OVERHEAD
     }
 
-    /// An entry of a request with its keys, and with this aggregate or else its own data.
-    pub(super) fn put_entry(&self, aggregate: Option<Bytes>) -> PutEntry {
-        let data = aggregate.unwrap_or_else(|| self.bytes.slice(..self.key_at));
-        PutEntry { partition_key: self.key_text(), explicit_hash_key: self.explicit_hash_key(), data }
+    /// Writes an entry with its keys, and with this aggregate or else its own data.
+    #[inline]
+    pub(super) fn write(&self, request: &mut BatchWriter, aggregate: Option<&[u8]>) {
+        request.push(self.partition_key(), self.explicit_hash_key(), aggregate.unwrap_or_else(|| self.data()));
     }
 
     /// The record as the caller gave it.
     pub(super) fn into_outgoing(mut self) -> Outgoing {
         let Extras { headers, payload_at, explicit_hash_key } = *self.extras.take().unwrap_or_default();
-        let mut record = Outgoing::new(self.key_text(), self.bytes.slice(payload_at..self.key_at));
+        let key = String::from_utf8(self.partition_key().to_vec()).expect("it was copied from a string");
+        let mut record = Outgoing::new(key, Bytes::from(self.bytes).slice(self.data_at + payload_at..));
         (record.headers, record.explicit_hash_key) = (headers, explicit_hash_key);
         record
-    }
-
-    fn key_text(&self) -> String {
-        String::from_utf8(self.partition_key().to_vec()).expect("it was copied from a string")
     }
 }
 
@@ -110,8 +120,10 @@ mod tests {
             Outgoing::new("key", "payload").header("b", "1").header("a", ""),
             Outgoing::new("key", &b"RSK2\0\0\0\0looks like an envelope"[..]),
         ];
-        for record in records {
-            assert_eq!(Prepared::new(record.clone()).unwrap().into_outgoing(), record);
+        for (before, record) in records.iter().flat_map(|before| records.iter().map(move |record| (before, record))) {
+            let mut prepared = Prepared::new(before).unwrap();
+            prepared.replace(record).unwrap();
+            assert_eq!(&prepared.into_outgoing(), record);
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::{
         options::PublishTo,
         record::{Outgoing, Published},
         sender,
-        shared::SinkShared,
+        shared::{SinkShared, Spare},
         single,
         sink::PublishSink,
     },
@@ -103,10 +103,11 @@ impl Publisher {
             Err(cause) => return records.map(|record| Err(PublishError::new(record, 0, cause.clone()))).collect(),
         };
         let submitting = async {
-            let mut answers = Vec::new();
+            let (mut answers, mut spare) = (Vec::new(), Spare::default());
             for record in records {
                 let (caller, answer) = oneshot::channel();
-                let submitted = shared.submit(record, Completion::Caller(caller));
+                let submitted =
+                    shared.submit(record, Completion::Caller(caller), &mut spare).map(|submitted| submitted.waiting);
                 if let Ok(Some(waiting)) = submitted {
                     shared.admitted(waiting).await;
                 }

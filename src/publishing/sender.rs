@@ -88,13 +88,13 @@ impl Drop for Sender {
 fn call(
     service: &Arc<dyn Service>,
     stream: &Arc<str>,
-    Request { flight, entries }: Request,
+    Request { flight, batch }: Request,
 ) -> BoxFuture<'static, (u64, Answer, Duration)> {
     let (service, stream) = (Arc::clone(service), Arc::clone(stream));
-    let span = tracing::debug_span!("PutRecords", records = entries.len());
+    let span = tracing::debug_span!("PutRecords", records = batch.len());
     let call = async move {
         let sent_at = Instant::now();
-        let answer = service.put_all(&stream, entries).await;
+        let answer = service.put_all(&stream, batch).await;
         (flight, answer, sent_at.elapsed())
     };
     call.instrument(span).boxed()

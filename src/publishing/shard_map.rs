@@ -21,8 +21,8 @@ const MOST_RANGES: usize = 1 << 16;
 pub(super) struct ShardKey(u64);
 
 impl ShardKey {
-    pub(super) fn of(shard: &str) -> Self {
-        Self(FixedState::default().hash_one(shard))
+    pub(super) fn of(shard: impl AsRef<[u8]>) -> Self {
+        Self(FixedState::default().hash_one(shard.as_ref()))
     }
 
     pub(super) fn assumed(number: u16) -> Self {
@@ -53,7 +53,7 @@ impl From<HashKey> for u128 {
 /// What decides where a record waits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Route {
-    /// The hash of its partition key.
+    /// The id of its partition key.
     pub(super) key: u64,
     pub(super) hash_key: HashKey,
     /// The sink held no other record of its key when it accepted this one.
@@ -65,6 +65,8 @@ pub(super) struct Route {
 pub(super) struct ShardMap {
     /// By their first hash. They do not overlap.
     ranges: BTreeMap<u64, KnownRange>,
+    /// One of them, which confirmed the last record.
+    confirmed: Option<KnownRange>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -76,10 +78,20 @@ struct KnownRange {
 
 impl ShardMap {
     /// Notes which shard stored a record.
-    pub(super) fn learn(&mut self, hash: u64, shard: &str) -> ShardKey {
+    #[inline]
+    pub(super) fn learn(&mut self, hash: u64, shard: impl AsRef<[u8]>) -> ShardKey {
         let shard = ShardKey::of(shard);
-        match self.containing(hash) {
-            Some(known) if known.shard == shard => return shard,
+        if !self.confirmed.is_some_and(|known| known.shard == shard && (known.first..=known.last).contains(&hash)) {
+            self.correct(hash, shard);
+        }
+        shard
+    }
+
+    fn correct(&mut self, hash: u64, shard: ShardKey) {
+        let containing = self.containing(hash);
+        self.confirmed = containing.filter(|known| known.shard == shard);
+        match containing {
+            Some(known) if known.shard == shard => return,
             Some(closed) => drop(self.ranges.remove(&closed.first)),
             None if self.ranges.len() >= MOST_RANGES => self.ranges.clear(),
             None => {}
@@ -90,7 +102,6 @@ impl ShardMap {
             (range.first, range.last) = (range.first.min(same.first), range.last.max(same.last));
         }
         self.ranges.insert(range.first, range);
-        shard
     }
 
     /// The known shard that is closest to a hash.

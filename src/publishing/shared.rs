@@ -8,7 +8,7 @@
 use std::{
     fmt, mem,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -19,19 +19,18 @@ use tokio::{
 };
 
 use super::{
-    admission::{Destination, WaitingTicket},
-    error::PublishError,
-    prepared::Prepared,
+    admission::WaitingTicket, error::PublishError, held::HeldRecord, prepared::Prepared, shard_map::Route,
     stats::PublishStats,
 };
 use crate::{
     connection::Connection,
     error::{KinesisError, chain::Chain},
+    kinesis::Service,
     publishing::{
         completion::Completion,
         options::PublishTo,
         record::{Outgoing, Published},
-        shared::state::SinkState,
+        shared::state::{Held, Pending, SinkState},
     },
     util::{mutex::lock, watched::Watched},
 };
@@ -46,6 +45,10 @@ pub(super) struct SinkShared {
     pub(super) stream: Arc<str>,
     pub(super) connection: Arc<Connection>,
     state: Mutex<SinkState>,
+    /// The service of the first record: accepted records are sent even if the connection closes meanwhile.
+    service: OnceLock<Arc<dyn Service>>,
+    /// For callers without a handle of their own.
+    spare: Mutex<Spare>,
     /// Wakes the sender: there may be something to send.
     work: Notify,
     /// Wakes flushes and senders that wait for room. Everything before this ticket is settled. No code changes it while
@@ -53,6 +56,18 @@ pub(super) struct SinkShared {
     settled: Watched<u64>,
     /// How many failed records no handle was left to report.
     unreported: AtomicU64,
+}
+
+/// Memory for the next record, so that it is copied outside the lock of the state.
+#[derive(Default)]
+pub(super) struct Spare(Option<Held>);
+
+/// A record that the sink took.
+pub(super) struct Submitted {
+    /// It has no room yet.
+    pub(super) waiting: Option<WaitingTicket>,
+    /// Whether [`SinkShared::failure`] may have one.
+    pub(super) has_failures: bool,
 }
 
 impl SinkShared {
@@ -63,6 +78,8 @@ impl SinkShared {
             state: Mutex::new(SinkState::new(Arc::clone(&stream), rules, bytes)),
             stream,
             connection,
+            service: OnceLock::new(),
+            spare: Mutex::default(),
             work: Notify::new(),
             settled: Watched::new(0),
             unreported: AtomicU64::new(0),
@@ -70,36 +87,48 @@ impl SinkShared {
     }
 
     /// Takes a record, or returns it with the cause. If there is no room for it, the record waits: see
-    /// [`admitted`](Self::admitted).
+    /// [`admitted`](Self::admitted). The record goes into `spare`, which then has memory for the next one.
+    #[inline]
     pub(super) fn submit(
         &self,
         record: Outgoing,
         mut completion: Completion,
-    ) -> Result<Option<WaitingTicket>, PublishError> {
+        spare: &mut Spare,
+    ) -> Result<Submitted, PublishError> {
         completion.detach();
-        let prepared = match Prepared::new(record) {
-            Ok(prepared) => prepared,
-            Err(refused) => return completion.fail(refused).map(|()| None),
-        };
-        let (destination, now) = (Destination::of(&prepared), Instant::now());
-        let service = self.connection.service(&self.stream);
+        let new = || HeldRecord::new(Prepared::default(), Route::default(), Pending::default());
+        let mut held = spare.0.take().unwrap_or_else(new);
+        if let Err(cause) = held.record.replace(&record) {
+            let refused = PublishError::new(record, 0, cause);
+            return completion.fail(refused).map(|()| Submitted { waiting: None, has_failures: true });
+        }
+        held.wants_receipt = matches!(completion, Completion::Caller(_));
+        held.completion.completion = completion;
+        let (connected, now) = (self.connect(), Instant::now());
         let mut state = lock(&self.state);
-        let cause = match service {
-            Ok(service) if !state.is_over => {
-                state.service = Some(service);
-                let (waiting, is_news) = state.submit(prepared, destination, completion, now);
-                drop(state);
-                if is_news {
-                    self.work.notify_one();
-                }
-                return Ok(waiting);
-            }
-            Ok(_) => self.interrupted(),
-            Err(cause) => cause,
-        };
+        if connected.is_err() || state.is_over {
+            drop(state);
+            held.completion.completion.give_back();
+            return Err(PublishError::new(record, 0, connected.err().unwrap_or_else(|| self.interrupted())));
+        }
+        let (waiting, is_news) = state.submit(held, now);
+        let has_failures = !state.failures.is_empty();
+        spare.0 = state.spares.take();
         drop(state);
-        completion.give_back();
-        Err(PublishError::new(prepared.into_outgoing(), 0, cause))
+        if is_news {
+            self.work.notify_one();
+        }
+        Ok(Submitted { waiting, has_failures })
+    }
+
+    /// Whether the connection takes another record.
+    #[inline]
+    fn connect(&self) -> Result<(), KinesisError> {
+        if self.service.get().is_none() || self.connection.is_closed() {
+            let service = self.connection.service(&self.stream)?;
+            self.service.get_or_init(|| service);
+        }
+        Ok(())
     }
 
     /// Waits until a record has room. Without this wait a sender could fill the memory.
@@ -118,7 +147,9 @@ impl SinkShared {
     /// A dropped future takes its record back if the record still waits for room. Otherwise the record is sent.
     pub(super) async fn publish(&self, record: Outgoing) -> Result<Published, PublishError> {
         let (caller, outcome) = oneshot::channel();
-        let waiting = self.submit(record, Completion::Caller(caller))?;
+        let mut spare = mem::take(&mut *lock(&self.spare));
+        let waiting = self.submit(record, Completion::Caller(caller), &mut spare)?.waiting;
+        *lock(&self.spare) = spare;
         let _withdraws = waiting.map(|waiting| WithdrawOnDrop { shared: self, waiting });
         outcome.await.expect("the sender resolves every record, also when it is dropped")
     }

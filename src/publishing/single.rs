@@ -15,6 +15,7 @@ use crate::{
     kinesis::Service,
     publishing::{
         accumulator::{Accumulator, PublishRules, Request},
+        held::HeldRecord,
         meter::PublishMeter,
         options::PublishTo,
         record::{Outgoing, Published},
@@ -32,14 +33,14 @@ pub(super) async fn publish(
 ) -> Result<Published, KinesisError> {
     let (name, rules, _) = to.checked()?;
     let previous = record.take_previous()?;
-    let prepared = Prepared::new(record)?;
+    let prepared = Prepared::new(&record)?;
     let service = connection.service(&name)?;
     let stream: Arc<str> = name.into();
     let span = tracing::error_span!("publish", %stream);
     let bytes = prepared.room();
     let rules = PublishRules { linger: Duration::ZERO, across_keys: false, ..rules };
     let mut accumulator = Accumulator::new(Arc::clone(&stream), rules);
-    accumulator.accept(prepared, Route::default(), (), Instant::now());
+    accumulator.accept(HeldRecord::new(prepared, Route::default(), ()), Instant::now());
     let sending = SingleRecord { meter: PublishMeter::new(&stream), accumulator, bytes, previous };
     sending.send(&*service, &stream).instrument(span).await
 }
@@ -61,19 +62,19 @@ impl SingleRecord {
             let now = Instant::now();
             self.accumulator.pass(now);
             self.meter.export(now, || PublishStats { in_flight_bytes: self.bytes, ..self.accumulator.stats(now) });
-            if let Some(Request { flight, mut entries }) = self.accumulator.take(now)
-                && let Some(entry) = entries.pop()
+            if let Some(Request { flight, batch }) = self.accumulator.take(now)
+                && let Some(entry) = batch.entries().pop()
             {
                 let call = match &self.previous {
                     Some(previous) => service.put_after(stream, entry, previous),
                     None => service.put(stream, entry),
                 };
-                let answer = call.await.map(|put| vec![Ok(put)]);
+                let answer = call.await.map(|put| [Ok(put)].into_iter().collect());
                 self.meter.call("PutRecord", now.elapsed(), answer.is_ok());
                 self.accumulator.answer(flight, answer, Instant::now());
             }
-            if let Some(settled) = self.accumulator.settled().pop() {
-                return Ok(settled.outcome?);
+            if let Some(outcome) = self.accumulator.settled().pop().and_then(|settled| settled.outcome.transpose()) {
+                return Ok(outcome?);
             }
             sleep_until_some(self.accumulator.wake(Instant::now())).await;
         }

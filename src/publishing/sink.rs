@@ -25,7 +25,7 @@ use crate::{
         completion::Completion,
         record::{Outgoing, Published},
         sender,
-        shared::SinkShared,
+        shared::{SinkShared, Spare, Submitted},
     },
 };
 
@@ -105,6 +105,7 @@ use crate::{
 #[must_use = "a sink does nothing until records are sent"]
 pub struct PublishSink {
     handle: Arc<Handle>,
+    spare: Spare,
     /// The last record of this handle waits for room.
     room_wait: Option<Waiting>,
     /// This handle has put a record since its flush under way began.
@@ -132,7 +133,7 @@ impl PublishSink {
     }
 
     fn of(handle: Arc<Handle>) -> Self {
-        Self { handle, room_wait: None, put_since_flush: false, flush_wait: None }
+        Self { handle, spare: Spare::default(), room_wait: None, put_since_flush: false, flush_wait: None }
     }
 
     /// Publishes one record in a request with others. Waits until the record is stored or has failed. The same failures
@@ -203,6 +204,7 @@ impl PublishSink {
         self.handle.0.failure().map_or(Ok(()), Err)
     }
 
+    #[inline]
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
         if let Some(room_wait) = &mut self.room_wait {
             ready!(room_wait.as_mut().poll(cx));
@@ -212,13 +214,15 @@ impl PublishSink {
     }
 
     /// Accepts the record, and then reports the failure of an earlier one: the caller may end here.
+    #[inline]
     fn put(&mut self, record: Outgoing, completion: Completion) -> Result<(), PublishError> {
         self.put_since_flush = true;
-        if let Some(waiting) = self.handle.0.submit(record, completion)? {
+        let Submitted { waiting, has_failures } = self.handle.0.submit(record, completion, &mut self.spare)?;
+        if let Some(waiting) = waiting {
             let shared = Arc::clone(&self.handle.0);
             self.room_wait = Some(Box::pin(async move { shared.admitted(waiting).await }));
         }
-        self.failure()
+        if has_failures { self.failure() } else { Ok(()) }
     }
 
     /// Waits until all records are settled. A flush under way may have begun before the last ones: then another one

@@ -24,8 +24,8 @@ use crate::{
         service::{Action, FailureKind, ServiceFailure},
     },
     kinesis::{
-        Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutEntry,
-        RawRecord, Records, RegisteredConsumer, Service, ServiceTime, StreamStatus, Subscribed,
+        Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch,
+        PutEntry, PutResults, RawRecord, Records, RegisteredConsumer, Service, ServiceTime, StreamStatus, Subscribed,
     },
     position::Origin,
     state::{context::SubscriptionContext, verdicts::RecordPlace},
@@ -268,8 +268,8 @@ impl Service for ScriptedKinesis {
         async { Ok(put) }.boxed()
     }
 
-    fn put_all<'a>(&'a self, stream: &'a str, entries: Vec<PutEntry>) -> Call<'a, Vec<Result<Put, ServiceFailure>>> {
-        let put = entries.into_iter().map(|entry| Ok(self.write(stream, entry))).collect();
+    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> Call<'a, PutResults> {
+        let put = batch.entries().into_iter().map(|entry| Ok(self.write(stream, entry))).collect();
         async { Ok(put) }.boxed()
     }
 }

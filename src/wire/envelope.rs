@@ -26,10 +26,16 @@ const LENGTH: usize = size_of::<u32>();
 /// The most headers of a record. A blob with more is a payload.
 const MOST_HEADERS: usize = 1_024;
 
-/// The blob to send. Without headers it is the payload itself, not copied, unless a reader would mistake the payload
-/// for an envelope or an aggregated record.
+/// Whether a record needs an envelope: for its headers, or because a reader would mistake its payload for an envelope
+/// or an aggregated record.
+#[inline]
+pub(crate) fn is_needed(headers: &[(String, Bytes)], payload: &Bytes) -> bool {
+    !headers.is_empty() || parse(payload).is_some() || is_aggregated(payload)
+}
+
+/// The blob to send. It is the payload itself, not copied, unless an envelope [is needed](is_needed).
 pub(crate) fn encode(headers: &[(String, Bytes)], payload: Bytes) -> Result<Bytes, KinesisError> {
-    if headers.is_empty() && parse(&payload).is_none() && !is_aggregated(&payload) {
+    if !is_needed(headers, &payload) {
         return Ok(payload);
     }
     if headers.len() > MOST_HEADERS {

@@ -40,11 +40,11 @@ pub(in crate::kinesis) trait Operation: Send + Sync + 'static {
     type Answer: Send + 'static;
 
     /// Writes the request, whose JSON form the SDK has written.
-    fn write(&self, json: &[u8]) -> Result<Vec<u8>, BoxError> {
+    fn write(&self, json: &[u8]) -> Result<Bytes, BoxError> {
         let request = serde_json::from_slice(json)?;
         let mut e = Encoder::new(Vec::with_capacity(json.len()));
         items::write_json(&mut e, &request)?;
-        Ok(e.into_writer())
+        Ok(e.into_writer().into())
     }
 
     /// Reads the response to a successful call.

@@ -1,7 +1,6 @@
-//! Writes the requests of PutRecord and PutRecords, and reads their responses. The data of each record is copied once,
-//! into the body.
+//! Writes the request of PutRecord, and reads the responses of PutRecord and PutRecords.
 
-use std::{error::Error as StdError, sync::Arc};
+use std::{error::Error as StdError, ops::Range};
 
 use aws_sdk_kinesis::operation::{
     put_record::{PutRecordError, PutRecordOutput},
@@ -10,39 +9,30 @@ use aws_sdk_kinesis::operation::{
 use aws_smithy_runtime_api::client::interceptors::context::{Error as OperationError, Output};
 use aws_smithy_types::error::ErrorMetadata;
 use bytes::Bytes;
-use minicbor::{
-    Decoder, Encoder,
-    decode::Error,
-    encode::{self, Write},
-};
+use minicbor::{Decoder, Encoder, decode::Error};
 
 use super::{
     exchange::Operation,
     items::{is_null, list, map, text, write_members},
+    put_batch::{ENTRY_OVERHEAD, PutBatch, write_entry},
 };
-use crate::{
-    error::service::ServiceFailure,
-    kinesis::{Put, PutEntry, put_result::PutResult},
-};
-
-/// An entry takes at most this in addition to its data and key: names, lengths and an explicit hash key.
-const ENTRY_OVERHEAD: usize = 96;
+use crate::kinesis::{Put, PutEntry, PutResults, put_result::PutResult};
 
 /// PutRecord, with its record.
 pub(in crate::kinesis) struct PutRecord(pub(in crate::kinesis) PutEntry);
 
 /// PutRecords, with its entries.
-pub(in crate::kinesis) struct PutRecords(pub(in crate::kinesis) Arc<Vec<PutEntry>>);
+pub(in crate::kinesis) struct PutRecords(pub(in crate::kinesis) PutBatch);
 
 impl Operation for PutRecord {
     type Answer = Put;
 
-    fn write(&self, json: &[u8]) -> Result<Vec<u8>, Box<dyn StdError + Send + Sync>> {
-        let named = serde_json::from_slice(json)?;
-        let mut e = Encoder::new(Vec::with_capacity(json.len() + size(&self.0)));
-        write_members(&mut e, &named, members(&self.0))?;
-        write_entry(&mut e, &self.0)?;
-        Ok(e.into_writer())
+    fn write(&self, json: &[u8]) -> Result<Bytes, Box<dyn StdError + Send + Sync>> {
+        let PutEntry { partition_key, explicit_hash_key, data } = &self.0;
+        let mut e = Encoder::new(Vec::with_capacity(json.len() + data.len() + partition_key.len() + ENTRY_OVERHEAD));
+        write_members(&mut e, &serde_json::from_slice(json)?, 2 + u64::from(explicit_hash_key.is_some()))?;
+        write_entry(e.writer_mut(), partition_key.as_bytes(), *explicit_hash_key, data);
+        Ok(e.into_writer().into())
     }
 
     fn read(body: &Bytes) -> Result<Put, Error> {
@@ -61,26 +51,20 @@ impl Operation for PutRecord {
 }
 
 impl Operation for PutRecords {
-    /// One result for each entry, in their order.
-    type Answer = Vec<Result<Put, ServiceFailure>>;
+    type Answer = PutResults;
 
-    fn write(&self, json: &[u8]) -> Result<Vec<u8>, Box<dyn StdError + Send + Sync>> {
-        let named = serde_json::from_slice(json)?;
-        let mut e = Encoder::new(Vec::with_capacity(json.len() + self.0.iter().map(size).sum::<usize>()));
-        write_members(&mut e, &named, 1)?;
-        e.str("Records")?.array(self.0.len() as u64)?;
-        for entry in &*self.0 {
-            e.map(members(entry))?;
-            write_entry(&mut e, entry)?;
-        }
-        Ok(e.into_writer())
+    fn write(&self, _: &[u8]) -> Result<Bytes, Box<dyn StdError + Send + Sync>> {
+        Ok(self.0.body.clone())
     }
 
-    fn read(body: &Bytes) -> Result<Self::Answer, Error> {
-        let mut results = Vec::new();
+    fn read(body: &Bytes) -> Result<PutResults, Error> {
+        let mut results = PutResults::of(body.clone());
         map(&mut Decoder::new(body), |d, name| match name {
             b"Records" => list(d, |d| {
-                results.push(result(d)?.of_entry());
+                match ordinary(d) {
+                    Some(places) => results.push_stored(places),
+                    None => results.push(result(d)?.of_entry()),
+                }
                 Ok(())
             }),
             _ => d.skip(),
@@ -98,22 +82,27 @@ impl Operation for PutRecords {
     }
 }
 
-/// The most bytes that an entry takes.
-fn size(entry: &PutEntry) -> usize {
-    entry.data.len() + entry.partition_key.len() + ENTRY_OVERHEAD
-}
-
-/// How many members an entry has.
-fn members(entry: &PutEntry) -> u64 {
-    2 + u64::from(entry.explicit_hash_key.is_some())
-}
-
-fn write_entry<W: Write>(e: &mut Encoder<W>, entry: &PutEntry) -> Result<(), encode::Error<W::Error>> {
-    e.str("Data")?.bytes(&entry.data)?.str("PartitionKey")?.str(&entry.partition_key)?;
-    if let Some(hash) = entry.explicit_hash_key {
-        e.str("ExplicitHashKey")?.str(&hash.to_string())?;
+/// Where the shard and the sequence number of a stored entry are, if it has the two members as the service writes them.
+/// None, and nothing is read, for anything else.
+fn ordinary(d: &mut Decoder<'_>) -> Option<[Range<usize>; 2]> {
+    let input = d.input();
+    let text = |at: usize, name: &[u8]| {
+        let (head, len) = match input.get(at..)?.strip_prefix(name)? {
+            [head @ 0x60..=0x77, ..] => (1, head - 0x60),
+            [0x78, len, ..] => (2, *len),
+            _ => return None,
+        };
+        let start = at + name.len() + head;
+        Some(start..start + usize::from(len)).filter(|text| input.get(text.clone()).is_some_and(<[u8]>::is_ascii))
+    };
+    let number = text(d.position() + 1, b"\x6eSequenceNumber")?;
+    let shard = text(number.end, b"\x67ShardId")?;
+    match (input[d.position()], input.get(shard.end)) {
+        (0xa2, _) => d.set_position(shard.end),
+        (0xbf, Some(0xff)) => d.set_position(shard.end + 1),
+        _ => return None,
     }
-    Ok(())
+    Some([shard, number])
 }
 
 fn result<'b>(d: &mut Decoder<'b>) -> Result<PutResult<'b>, Error> {
@@ -159,20 +148,7 @@ mod tests {
     #[test]
     fn a_record_is_written_as_members_of_its_request() {
         let body = b"\xa4\x6aStreamName\x61s\x64Data\x43abc\x6cPartitionKey\x61k\x6fExplicitHashKey\x617";
-        assert_eq!(PutRecord(entry("k", Some(7))).write(IN_JSON).unwrap(), body);
-    }
-
-    // P3
-    #[test]
-    fn records_are_written_into_a_body_of_the_expected_size() {
-        let entries = vec![entry("a", None), entry("b", Some(u128::MAX))];
-        let expected = IN_JSON.len() + entries.iter().map(size).sum::<usize>();
-        let body = PutRecords(Arc::new(entries)).write(IN_JSON).unwrap();
-        let golden = b"\xa2\x6aStreamName\x61s\x67Records\x82\
-            \xa2\x64Data\x43abc\x6cPartitionKey\x61a\
-            \xa3\x64Data\x43abc\x6cPartitionKey\x61b\x6fExplicitHashKey\x78\x27340282366920938463463374607431768211455";
-        assert_eq!(body, golden);
-        assert_eq!(body.capacity(), expected, "it did not grow");
+        assert_eq!(PutRecord(entry("k", Some(7))).write(IN_JSON).unwrap(), body[..]);
     }
 
     // P3
@@ -180,12 +156,13 @@ mod tests {
     fn each_record_has_its_own_result() {
         let body = b"\xbf\x71FailedRecordCount\x02\x6eEncryptionType\xf6\x67Records\x9f\
             \xbf\x6eSequenceNumber\x617\x67ShardId\x61s\x69ErrorCode\xf6\x6cErrorMessage\xf6\xff\
+            \xbf\x6eSequenceNumber\x618\x67ShardId\x61t\xff\xa2\x6eSequenceNumber\x619\x67ShardId\x61u\
             \xbf\x69ErrorCode\x6fInternalFailure\x6cErrorMessage\x64slow\xff\
             \xbf\x67ShardId\x61s\xff\xff\xff";
         let results = PutRecords::read(&Bytes::from_static(body)).unwrap();
         let results: Vec<_> = results
-            .into_iter()
-            .map(|result| match result {
+            .iter()
+            .map(|result| match result.map(Put::from) {
                 Ok(put) => (put.shard.to_string(), put.sequence_number.to_string()),
                 Err(failed) => (format!("{:?}", failed.kind()), failed.to_string()),
             })
@@ -193,6 +170,8 @@ mod tests {
         let lost = "kinesis:PutRecords failed: the answer holds no sequence number; the records may be stored";
         let expected = [
             ("s", "7"),
+            ("t", "8"),
+            ("u", "9"),
             (&format!("{:?}", FailureKind::Unavailable), "kinesis:PutRecords failed: InternalFailure: slow"),
             (&format!("{:?}", FailureKind::Unreadable), lost),
         ];

@@ -34,9 +34,9 @@ use crate::{
 const FIRST_FRAME: Duration = Duration::from_secs(30);
 
 impl SdkService {
-    /// What a subscription overrides: no retries, and the client.
+    /// What a subscription overrides: the HTTP client.
     fn subscription_overrides(&self) -> Builder {
-        let mut overrides = self.once.clone();
+        let mut overrides = Builder::new();
         overrides.set_http_client(self.own_clients.client());
         overrides
     }
@@ -81,7 +81,7 @@ impl FanOutService for SdkService {
         Box::pin(async move {
             self.ready(Action::SubscribeToShard).await?;
             let (time, body) = (ResponseTime::default(), BodyTaker::default());
-            let call = self.client.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
+            let call = self.once.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
             let call = call.starting_position(starting_position(origin)?).customize().interceptor(time.clone());
             let call = call.interceptor(body.clone()).config_override(self.subscription_overrides());
             let events = async {
@@ -99,7 +99,7 @@ impl FanOutService for SdkService {
     fn may_subscribe<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId) -> Call<'a, ()> {
         Box::pin(async move {
             self.ready(Action::SubscribeToShard).await?;
-            let call = self.client.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
+            let call = self.once.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
             let call = call.starting_position(starting_position(&Origin::Latest)?).dry_run(true).customize();
             match call.config_override(self.subscription_overrides()).send().await {
                 Ok(_) => Ok(()),

@@ -3,7 +3,7 @@
 //! A call in CBOR is the call of the SDK with an [`Exchange`]: the SDK's own input names only the stream or the
 //! iterator, and its own output is empty. A server that does not understand CBOR gets the call again in JSON.
 
-use std::{borrow::Cow, error::Error, sync::Arc};
+use std::{borrow::Cow, error::Error};
 
 use aws_sdk_kinesis::{
     config::http::HttpResponse,
@@ -22,7 +22,7 @@ use crate::{
     aws::classify::failure,
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
-        Fetched, Put, PutEntry, RawRecord, Records,
+        Fetched, Put, PutBatch, PutEntry, PutResults, RawRecord, Records,
         cbor::{self, Exchange, Operation, Refusal},
         json::ResponseReader,
         malformed,
@@ -60,11 +60,11 @@ impl SdkService {
         self.ready(Action::GetRecords).await?;
         // This call takes no name. For the stream of another account, the ARN is what leads it to that account.
         let arn = Named::new(stream).arn;
-        let call = self.client.get_records().set_stream_arn(arn).shard_iterator(iterator).limit(saturated(limit));
+        let call = self.once.get_records().set_stream_arn(arn).shard_iterator(iterator).limit(saturated(limit));
         let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::GetRecords).with_buffers(&self.buffers);
-            let call = call.clone().customize().config_override(self.once.clone()).interceptor(exchange.clone());
+            let call = call.clone().customize().interceptor(exchange.clone());
             let sent = call.send().await;
             if let Some(fetched) = self.mended(&sent, Some(Refusal::Plain)) {
                 return Ok(fetched);
@@ -84,7 +84,7 @@ impl SdkService {
             }
         }
         let reader = ResponseReader::new(&self.buffers);
-        let sent = call.customize().config_override(self.once.clone()).interceptor(reader.clone()).send().await;
+        let sent = call.customize().interceptor(reader.clone()).send().await;
         if let Some(fetched) = self.mended(&sent, refusal) {
             return Ok(fetched);
         }
@@ -114,12 +114,12 @@ impl SdkService {
     ) -> Result<Put, ServiceFailure> {
         self.ready(Action::PutRecord).await?;
         let Named { name, arn } = Named::new(stream);
-        let call = self.client.put_record().set_stream_name(name).set_stream_arn(arn);
+        let call = self.once.put_record().set_stream_name(name).set_stream_arn(arn);
         let call = call.set_sequence_number_for_ordering(previous.map(ToString::to_string));
         let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::PutRecord(entry.clone()));
-            let call = call.clone().customize().config_override(self.once.clone()).interceptor(exchange.clone());
+            let call = call.clone().customize().interceptor(exchange.clone());
             match self.exchanged(Action::PutRecord, call.send().await, &exchange)? {
                 Exchanged::Cbor(put) => return Ok(put),
                 Exchanged::Json(output) => return self.put_in_json(output),
@@ -129,7 +129,6 @@ impl SdkService {
         let PutEntry { partition_key, explicit_hash_key, data } = entry;
         let call = call.partition_key(partition_key).data(Blob::from_maybe_shared(data));
         let call = call.set_explicit_hash_key(explicit_hash_key.map(|hash| hash.to_string()));
-        let call = call.customize().config_override(self.once.clone());
         let output = call.send().await.map_err(|error| self.failed(Action::PutRecord, error))?;
         self.format.answered_in_json(refusal);
         self.put_in_json(output)
@@ -143,40 +142,31 @@ impl SdkService {
         Ok(Put { shard: output.shard_id.into(), sequence_number: output.sequence_number.into() })
     }
 
-    pub(super) async fn put_records(
-        &self,
-        stream: &str,
-        entries: Vec<PutEntry>,
-    ) -> Result<Vec<Result<Put, ServiceFailure>>, ServiceFailure> {
+    pub(super) async fn put_records(&self, stream: &str, batch: PutBatch) -> Result<PutResults, ServiceFailure> {
         self.ready(Action::PutRecords).await?;
-        let count = entries.len();
-        let results = self.put_entries(stream, Arc::new(entries)).await?;
-        if results.len() != count {
+        let results = self.put_entries(stream, &batch).await?;
+        if results.len() != batch.len() {
             return Err(self.incomplete(Action::PutRecords, "result for each record"));
         }
-        Ok(results.into_iter().map(|result| result.map_err(|failed| failed.at(&self.target))).collect())
+        Ok(results.at(&self.target))
     }
 
-    async fn put_entries(
-        &self,
-        stream: &str,
-        entries: Arc<Vec<PutEntry>>,
-    ) -> Result<Vec<Result<Put, ServiceFailure>>, ServiceFailure> {
+    async fn put_entries(&self, stream: &str, batch: &PutBatch) -> Result<PutResults, ServiceFailure> {
         let Named { name, arn } = Named::new(stream);
-        let call = self.client.put_records().set_stream_name(name).set_stream_arn(arn);
+        let call = self.once.put_records().set_stream_name(name).set_stream_arn(arn);
         let mut refusal = None;
         if self.format.is_cbor() {
-            let exchange = Exchange::new(cbor::PutRecords(Arc::clone(&entries)));
-            let call = call.clone().customize().config_override(self.once.clone()).interceptor(exchange.clone());
+            let exchange = Exchange::new(cbor::PutRecords(batch.clone()));
+            let call = call.clone().customize().interceptor(exchange.clone());
             match self.exchanged(Action::PutRecords, call.send().await, &exchange)? {
                 Exchanged::Cbor(results) => return Ok(results),
                 Exchanged::Json(output) => return Ok(results(output)),
                 Exchanged::Refused(how) => refusal = Some(how),
             }
         }
-        let entries = Arc::unwrap_or_clone(entries).into_iter().map(request_entry).collect::<Result<Vec<_>, _>>();
+        let entries = batch.entries().into_iter().map(request_entry).collect::<Result<Vec<_>, _>>();
         let entries = entries.map_err(|error| failure(Action::PutRecords, invalid_request(error)))?;
-        let call = call.set_records(Some(entries)).customize().config_override(self.once.clone());
+        let call = call.set_records(Some(entries));
         let output = call.send().await.map_err(|error| self.failed(Action::PutRecords, error))?;
         self.format.answered_in_json(refusal);
         Ok(results(output))
@@ -248,7 +238,7 @@ fn invalid_request(error: BuildError) -> SdkError<PutRecordsError, HttpResponse>
 }
 
 /// The response in JSON.
-fn results(output: PutRecordsOutput) -> Vec<Result<Put, ServiceFailure>> {
+fn results(output: PutRecordsOutput) -> PutResults {
     let result = |entry: types::PutRecordsResultEntry| PutResult {
         shard: entry.shard_id.map(Cow::Owned),
         sequence_number: entry.sequence_number.map(Cow::Owned),

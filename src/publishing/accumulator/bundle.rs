@@ -5,8 +5,10 @@
 
 use std::iter;
 
+use bytes::Bytes;
+
 use super::QueuedEntry;
-use crate::{kinesis::PutEntry, wire::aggregate::AggregateFormat};
+use crate::{kinesis::BatchWriter, wire::aggregate::AggregateFormat};
 
 /// See the module. It has the partition key and the explicit hash key of its first entry.
 #[derive(Debug)]
@@ -42,6 +44,15 @@ impl<T> Bundle<T> {
         iter::once(self.first).chain(self.rest)
     }
 
+    /// As [`QueuedEntry::for_each_item`].
+    #[inline]
+    pub(super) fn for_each_entry(self, mut each: impl FnMut(QueuedEntry<T>)) {
+        each(self.first);
+        if !self.rest.is_empty() {
+            self.rest.into_iter().for_each(each);
+        }
+    }
+
     pub(super) fn size_with(&self, entry: &QueuedEntry<T>) -> usize {
         let so_far = if self.rest.is_empty() {
             self.first.first.record.partition_key().len() + self.first.format().empty() + self.first.size_in_bundle()
@@ -72,8 +83,14 @@ impl<T> Bundle<T> {
         })
     }
 
-    pub(super) fn put_entry(&self) -> PutEntry {
+    #[inline]
+    pub(super) fn write(&self, request: &mut BatchWriter) {
+        let aggregate = self.is_aggregate().then(|| self.aggregate());
+        self.first.first.record.write(request, aggregate.as_deref());
+    }
+
+    fn aggregate(&self) -> Bytes {
         let keys = self.entries().map(|entry| (entry.format(), entry.items().map(|item| item.record.data())));
-        self.first.first.record.put_entry(self.is_aggregate().then(|| AggregateFormat::encode_all(keys, self.size)))
+        AggregateFormat::encode_all(keys, self.size)
     }
 }

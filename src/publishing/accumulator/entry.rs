@@ -6,29 +6,12 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     error::service::{FailureKind, ServiceFailure},
-    publishing::{
-        prepared::{LEAST_COST, Prepared},
-        shard_map::{Route, ShardKey},
-    },
+    publishing::{held::HeldRecord, prepared::LEAST_COST, shard_map::ShardKey},
     wire::aggregate::AggregateFormat,
 };
 
 /// After this many aggregates in a wrong shard, a record is sent plain.
 const MISPLACED_LIMIT: u8 = 2;
-
-/// An accepted record. It is boxed because it moves through several collections.
-#[derive(Debug)]
-pub(super) struct AcceptedRecord<T> {
-    /// Grows with every accepted record.
-    pub(super) ticket: u64,
-    pub(super) record: Prepared,
-    pub(super) route: Route,
-    pub(super) accepted: Instant,
-    /// Since when it may be sent: since it was accepted, or since the service stored or refused the record before it in
-    /// its key. The delivery timeout counts from then on. Waiting for a shard that stores others postpones it.
-    pub(super) since: Instant,
-    pub(super) completion: T,
-}
 
 /// The part of a shard's window that an entry takes while it is in flight or backs off.
 #[derive(Clone, Copy, Debug)]
@@ -42,39 +25,63 @@ pub(super) struct Slot {
 /// One record, or several aggregated records of one key and hash.
 #[derive(Debug)]
 pub(super) struct QueuedEntry<T> {
-    /// None if no order is kept.
-    pub(super) queue_id: Option<u64>,
-    pub(super) first: Box<AcceptedRecord<T>>,
-    rest: Vec<Box<AcceptedRecord<T>>>,
+    /// That of its first record.
+    pub(super) ticket: u64,
+    pub(super) first: Box<HeldRecord<T>>,
     /// In bytes, as the service counts.
     size: usize,
     /// How many times it was sent.
     pub(super) attempts: u32,
-    /// How many of its failures count for its next pause.
+    more: Option<Box<More<T>>>,
+}
+
+/// What the first attempt of a single record does not have.
+#[derive(Debug)]
+struct More<T> {
+    rest: Vec<Box<HeldRecord<T>>>,
+    slot: Option<Slot>,
+    history: History,
+}
+
+/// The failures of an entry.
+#[derive(Clone, Debug, Default)]
+pub(super) struct History {
+    /// How many of them count for its next pause.
     pub(super) backoff_step: u32,
-    pub(super) slot: Option<Slot>,
     /// How many responses to it could not be read. Each of these requests may have stored it.
     pub(super) unreadable: u32,
     /// How many times it was stored in an aggregate that readers may drop.
     pub(super) misplaced: u8,
-    /// The last failure.
-    pub(super) last: Option<Box<ServiceFailure>>,
+    pub(super) last: Option<ServiceFailure>,
 }
 
 impl<T> QueuedEntry<T> {
-    pub(super) fn new(queue_id: Option<u64>, first: Box<AcceptedRecord<T>>) -> Self {
-        Self {
-            queue_id,
-            size: first.record.size(),
-            first,
-            rest: Vec::new(),
-            attempts: 0,
-            backoff_step: 0,
-            slot: None,
-            unreadable: 0,
-            misplaced: 0,
-            last: None,
-        }
+    pub(super) fn new(first: Box<HeldRecord<T>>) -> Self {
+        Self { ticket: first.ticket, size: first.record.size(), first, attempts: 0, more: None }
+    }
+
+    pub(super) fn slot(&self) -> Option<Slot> {
+        self.more.as_ref()?.slot
+    }
+
+    pub(super) fn set_slot(&mut self, slot: Option<Slot>) {
+        self.more().slot = slot;
+    }
+
+    pub(super) fn history(&mut self) -> &mut History {
+        &mut self.more().history
+    }
+
+    pub(super) fn last_failure(&self) -> Option<&ServiceFailure> {
+        self.more.as_ref()?.history.last.as_ref()
+    }
+
+    fn more(&mut self) -> &mut More<T> {
+        self.more.get_or_insert_with(|| Box::new(More { rest: Vec::new(), slot: None, history: History::default() }))
+    }
+
+    fn rest(&self) -> &[Box<HeldRecord<T>>] {
+        self.more.as_ref().map_or(&[], |more| &more.rest)
     }
 
     pub(super) fn size(&self) -> usize {
@@ -88,7 +95,12 @@ impl<T> QueuedEntry<T> {
 
     /// The ticket of its first record, and when that was accepted.
     pub(super) fn age(&self) -> (u64, Instant) {
-        (self.first.ticket, self.first.accepted)
+        (self.ticket, self.first.accepted)
+    }
+
+    /// The hash of its partition key.
+    pub(super) fn key(&self) -> u64 {
+        self.first.route.key
     }
 
     pub(super) fn hash(&self) -> u64 {
@@ -100,13 +112,13 @@ impl<T> QueuedEntry<T> {
     }
 
     pub(super) fn extend_timeout(&mut self, by: Duration) {
-        for item in iter::once(&mut self.first).chain(&mut self.rest) {
+        for item in iter::once(&mut self.first).chain(self.more.iter_mut().flat_map(|more| &mut more.rest)) {
             item.since += by;
         }
     }
 
     pub(super) fn is_throttled(&self) -> bool {
-        self.last.as_ref().is_some_and(|failure| failure.kind() == FailureKind::Throttled)
+        self.last_failure().is_some_and(|failure| failure.kind() == FailureKind::Throttled)
     }
 
     pub(super) fn format(&self) -> AggregateFormat<'_> {
@@ -120,38 +132,47 @@ impl<T> QueuedEntry<T> {
 
     /// Whether it may be aggregated. A plain record is in the right place in any shard, so this ends all resending.
     pub(super) fn may_aggregate(&self) -> bool {
-        self.misplaced < MISPLACED_LIMIT
+        self.more.as_ref().is_none_or(|more| more.history.misplaced < MISPLACED_LIMIT)
     }
 
     /// Takes out all records but the first.
-    pub(super) fn take_rest(&mut self) -> Vec<Box<AcceptedRecord<T>>> {
+    pub(super) fn take_rest(&mut self) -> Vec<Box<HeldRecord<T>>> {
         self.size = self.first.record.size();
-        mem::take(&mut self.rest)
+        mem::take(&mut self.more().rest)
     }
 
     /// The number of records.
     pub(super) fn len(&self) -> usize {
-        1 + self.rest.len()
+        1 + self.rest().len()
     }
 
-    pub(super) fn items(&self) -> impl Iterator<Item = &AcceptedRecord<T>> {
-        iter::once(&self.first).chain(&self.rest).map(Box::as_ref)
+    pub(super) fn items(&self) -> impl Iterator<Item = &HeldRecord<T>> {
+        iter::once(&self.first).chain(self.rest()).map(Box::as_ref)
     }
 
-    pub(super) fn into_items(self) -> impl Iterator<Item = Box<AcceptedRecord<T>>> {
-        iter::once(self.first).chain(self.rest)
+    /// The room that its records take in the sink.
+    pub(super) fn room(&self) -> usize {
+        self.rest().iter().fold(self.first.record.room(), |room, item| room + item.record.room())
+    }
+
+    /// Hands over each record. An iterator would cost more than all else that happens to a single one.
+    #[inline]
+    pub(super) fn for_each_item(self, mut each: impl FnMut(Box<HeldRecord<T>>)) {
+        each(self.first);
+        if let Some(more) = self.more {
+            more.rest.into_iter().for_each(each);
+        }
     }
 
     /// Splits before the first record that does not match. The older part comes first.
-    pub(super) fn split_at(self, matches: impl Fn(&AcceptedRecord<T>) -> bool) -> (Option<Self>, Option<Self>) {
-        let Self { queue_id, attempts, backoff_step, unreadable, misplaced, .. } = self;
-        let last = self.last.clone();
-        let mut older: Vec<_> = self.into_items().collect();
+    pub(super) fn split_at(mut self, matches: impl Fn(&HeldRecord<T>) -> bool) -> (Option<Self>, Option<Self>) {
+        let (attempts, history, mut older) = (self.attempts, self.history().clone(), Vec::new());
+        self.for_each_item(|item| older.push(item));
         let later = older.split_off(older.iter().position(|item| !matches(item)).unwrap_or(older.len()));
-        let entry = |items: Vec<Box<AcceptedRecord<T>>>| {
+        let entry = |items: Vec<Box<HeldRecord<T>>>| {
             let mut items = items.into_iter();
-            let first = Self::new(queue_id, items.next()?);
-            let mut entry = Self { attempts, backoff_step, unreadable, misplaced, last: last.clone(), ..first };
+            let mut entry = Self { attempts, ..Self::new(items.next()?) };
+            entry.history().clone_from(&history);
             items.for_each(|item| entry.add(item));
             Some(entry)
         };
@@ -159,21 +180,21 @@ impl<T> QueuedEntry<T> {
     }
 
     /// Whether a record has the same key and hash, and fits into an aggregate of this size.
-    pub(super) fn can_add(&self, item: &AcceptedRecord<T>, limit: usize) -> bool {
+    pub(super) fn can_add(&self, item: &HeldRecord<T>, limit: usize) -> bool {
         let (mine, other) = (&self.first.record, &item.record);
         mine.partition_key() == other.partition_key()
             && mine.explicit_hash_key() == other.explicit_hash_key()
             && self.size_with(item) <= limit
     }
 
-    pub(super) fn add(&mut self, item: Box<AcceptedRecord<T>>) {
+    pub(super) fn add(&mut self, item: Box<HeldRecord<T>>) {
         self.size = self.size_with(&item);
-        self.rest.push(item);
+        self.more().rest.push(item);
     }
 
-    fn size_with(&self, item: &AcceptedRecord<T>) -> usize {
+    fn size_with(&self, item: &HeldRecord<T>) -> usize {
         let format = self.format();
-        let so_far = if self.rest.is_empty() {
+        let so_far = if self.rest().is_empty() {
             self.first.record.partition_key().len() + format.empty() + format.record(self.first.record.data().len())
         } else {
             self.size

@@ -64,10 +64,14 @@ impl<T> Pacer<T> {
         Self { map: ShardMap::default(), lanes: BTreeMap::new(), progress: None }
     }
 
+    pub(super) fn is_idle(&self) -> bool {
+        self.lanes.is_empty()
+    }
+
     /// Whether an entry has to go through a lane.
     pub(super) fn paces(&self, entry: &QueuedEntry<T>, now: Instant) -> bool {
         let covers = |lane: &Lane<T>| lane.hashes.contains(&entry.hash()) && lane.is_pacing(now);
-        !self.lanes.is_empty() && self.lanes.get(&self.map.nearest(entry.hash())).is_some_and(covers)
+        self.lanes.get(&self.map.nearest(entry.hash())).is_some_and(covers)
     }
 
     /// Lets an entry wait for its turn.
@@ -91,26 +95,35 @@ impl<T> Pacer<T> {
     pub(super) fn occupy(&mut self, shard: ShardKey, entry: &mut QueuedEntry<T>) {
         if let Some(lane) = self.lanes.get_mut(&shard) {
             lane.under_way += entry.cost();
-            entry.slot = Some(Slot { shard, cost: entry.cost(), is_exclusive: false });
+            entry.set_slot(Some(Slot { shard, cost: entry.cost(), is_exclusive: false }));
         }
     }
 
     /// Takes back the slot of an entry, if it has one.
+    #[inline]
     pub(super) fn vacate(&mut self, entry: &mut QueuedEntry<T>) {
-        if let Some(Slot { shard, cost, is_exclusive }) = entry.slot.take()
-            && let Some(lane) = self.lanes.get_mut(&shard)
-        {
+        let Some(Slot { shard, cost, is_exclusive }) = entry.slot() else { return };
+        entry.set_slot(None);
+        if let Some(lane) = self.lanes.get_mut(&shard) {
             lane.under_way -= cost;
             lane.exclusive_slots -= usize::from(is_exclusive);
         }
     }
 
-    /// Notes which shard stored an entry.
-    pub(super) fn stored(&mut self, entry: &QueuedEntry<T>, shard: &str, now: Instant) {
+    /// Notes which shard stored an entry, and returns its key.
+    #[inline]
+    pub(super) fn stored(&mut self, entry: &QueuedEntry<T>, shard: &[u8], now: Instant) -> ShardKey {
         let shard = self.map.learn(entry.hash(), shard);
         self.progress = Some(now);
+        if !self.lanes.is_empty() {
+            self.widen(entry, shard, now);
+        }
+        shard
+    }
+
+    fn widen(&mut self, entry: &QueuedEntry<T>, shard: ShardKey, now: Instant) {
         if let Some(lane) = self.lanes.get_mut(&shard) {
-            lane.freed.add(entry.items().map(|item| item.record.room()).sum(), now);
+            lane.freed.add(entry.room(), now);
         }
         if let Some(lane) = self.sender_of(entry, shard) {
             lane.window.widen(entry.cost(), now);
@@ -126,9 +139,9 @@ impl<T> Pacer<T> {
         let is_full = lane.backlog.progress.is_some_and(|progress| now < progress + 2 * QUOTA_PERIOD);
         if is_full
             && entry.attempts >= STARVING_ATTEMPTS
-            && let Some(slot) = &mut entry.slot
+            && let Some(slot) = entry.slot()
         {
-            slot.is_exclusive = true;
+            entry.set_slot(Some(Slot { is_exclusive: true, ..slot }));
             lane.exclusive_slots += 1;
         }
         is_full
@@ -163,7 +176,7 @@ impl<T> Pacer<T> {
     /// The lane that the result of an entry of this shard counts for. After a split, that of the parent still sends its
     /// backlog.
     fn sender_of(&mut self, entry: &QueuedEntry<T>, shard: ShardKey) -> Option<&mut Lane<T>> {
-        let lane = self.lanes.get_mut(&entry.slot.map_or(shard, |slot| slot.shard));
+        let lane = self.lanes.get_mut(&entry.slot().map_or(shard, |slot| slot.shard));
         lane.filter(|lane| lane.hashes.contains(&entry.hash()))
     }
 

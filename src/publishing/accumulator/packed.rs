@@ -38,6 +38,7 @@ impl<T> Packed<T> {
     }
 
     /// Whether an entry fits. The first one does with any size.
+    #[inline]
     pub(super) fn fits(&self, entry: &QueuedEntry<T>, shard: Option<usize>, limits: Limits) -> bool {
         self.bundles.is_empty() && limits.records > 0
             || entry.size() <= self.room(limits)
@@ -50,10 +51,11 @@ impl<T> Packed<T> {
     }
 
     /// Adds an entry that fits.
+    #[inline]
     pub(super) fn push(&mut self, mut entry: QueuedEntry<T>, shard: Option<usize>, limits: Limits) {
         entry.attempts += 1;
         self.entries += 1;
-        if let Some((index, size)) = self.bundle_for(&entry, shard, limits) {
+        if let Some((index, size)) = shard.and_then(|_| self.bundle_for(&entry, shard, limits)) {
             self.bytes += size - self.bundles[index].size();
             self.bundles[index].add(entry, size);
             return;

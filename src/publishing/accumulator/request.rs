@@ -7,6 +7,8 @@
 //! merges. The accumulator builds it when the key's turn comes, from the records that wait in its queue, so aggregating
 //! adds no latency. With a map, the entries that are predicted for one shard then share a [`Bundle`].
 
+use std::mem;
+
 use tokio::time::Instant;
 
 use super::{
@@ -14,8 +16,11 @@ use super::{
     packed::{Limits, Packed},
 };
 use crate::{
-    kinesis::PutEntry,
-    publishing::shard_map::{ListRequest, ListedMap},
+    kinesis::{BatchWriter, PutBatch},
+    publishing::{
+        held::preload_bytes,
+        shard_map::{ListRequest, ListedMap},
+    },
 };
 
 /// A request has room for 500 shards. To fill their bundles, it passes over this many entries of further shards for
@@ -26,7 +31,7 @@ const PASSED_PER_TAKEN: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) flight: u64,
-    pub(crate) entries: Vec<PutEntry>,
+    pub(crate) batch: PutBatch,
 }
 
 impl<T> Accumulator<T> {
@@ -51,11 +56,16 @@ impl<T> Accumulator<T> {
         let flight = self.next_flight;
         self.next_flight += 1;
         self.counts.requests += 1;
-        let entries = bundles.iter().map(Bundle::put_entry).collect();
         let bytes = bundles.iter().map(Bundle::size).sum();
-        let oldest = bundles.iter().flat_map(Bundle::entries).map(QueuedEntry::age).min();
-        self.flights.insert(flight, Flight { sent_at: now, bytes, bundles, oldest });
-        Some(Request { flight, entries })
+        let oldest = bundles.iter().flat_map(Bundle::entries).min_by_key(|entry| entry.ticket).map(QueuedEntry::age);
+        let mut writer = BatchWriter::new(&self.stream, bundles.len(), bytes, mem::take(&mut self.spare));
+        preload_bytes(bundles.iter().map(|bundle| &*bundle.first.first));
+        for bundle in &bundles {
+            bundle.write(&mut writer);
+        }
+        let batch = writer.finish();
+        self.flights.insert(flight, Flight { sent_at: now, bytes, bundles, batch: batch.clone(), oldest });
+        Some(Request { flight, batch })
     }
 
     /// When to check again if nothing happens before.
@@ -89,7 +99,7 @@ impl<T> Accumulator<T> {
     /// When the next request is due.
     fn due(&self) -> Option<Instant> {
         let ready = self.ready.oldest().map(|oldest| {
-            let is_urgent = self.is_full() || oldest.first.ticket < self.skip_linger;
+            let is_urgent = self.is_full() || oldest.ticket < self.skip_linger;
             if is_urgent { oldest.first.accepted } else { oldest.first.accepted + self.rules.linger }
         });
         // One request stays free for entries that are not paced.
@@ -121,7 +131,7 @@ impl<T> Accumulator<T> {
         // Of an odd number, they get the larger half every other time: a request may hold one record only. They do not
         // get the last free request if they have all others.
         let is_last = self.has_one_request_left()
-            && self.flights.values().all(|flight| flight.entries().any(|entry| entry.slot.is_some()));
+            && self.flights.values().all(|flight| flight.entries().any(|entry| entry.slot().is_some()));
         let records = limits.records.midpoint(usize::from(self.next_flight.is_multiple_of(2) && !is_last));
         self.pack_paced(&mut packed, Limits { records, bytes: limits.bytes / 2 });
         self.pack_ready(&mut packed, limits, now);
@@ -134,7 +144,9 @@ impl<T> Accumulator<T> {
         while let Some(mut entry) = self.ready.pop() {
             let shard = predicted(self.map.as_ref(), &entry);
             if packed.fits(&entry, shard, limits) {
-                self.fill(&mut entry, packed.room(limits));
+                if self.rules.aggregate.is_some() {
+                    self.fill(&mut entry, packed.room(limits));
+                }
                 packed.push(entry, shard, limits);
             } else {
                 passed.push(entry);
@@ -150,15 +162,18 @@ impl<T> Accumulator<T> {
     }
 
     /// Hands ready entries to the pacer until the oldest one is free to go.
+    #[inline]
     fn hold_paced(&mut self, now: Instant) {
-        while let Some(entry) = self.ready.pop_if(|oldest| self.pacer.paces(oldest, now)) {
+        while !self.pacer.is_idle()
+            && let Some(entry) = self.ready.pop_if(|oldest| self.pacer.paces(oldest, now))
+        {
             self.pacer.hold(entry, now);
         }
     }
 
     /// Takes what the pacer lets go, within these limits. The shard with the oldest entry comes first.
     fn pack_paced(&mut self, packed: &mut Packed<T>, limits: Limits) {
-        let mut open: Vec<_> = self.pacer.open().map(|(lane, oldest)| (oldest.first.ticket, lane)).collect();
+        let mut open: Vec<_> = self.pacer.open().map(|(lane, oldest)| (oldest.ticket, lane)).collect();
         open.sort_unstable();
         for (_, lane) in open {
             while let Some(mut entry) =
@@ -179,7 +194,7 @@ impl<T> Accumulator<T> {
         if self.map.as_ref().is_some_and(|map| !map.is_blank() && map.predict(entry.hash_key()).is_none()) {
             return;
         }
-        let Some(queue) = entry.queue_id.and_then(|queue_id| self.queues.get_mut(&queue_id)) else { return };
+        let Some(queue) = self.keys.queue(entry.key()) else { return };
         while let Some(mut next) = queue.pop_front_if(|next| entry.can_add(next, limit.min(room))) {
             next.since = next.since.max(entry.first.since);
             entry.add(next);

@@ -11,16 +11,17 @@ use std::{collections::BTreeMap, iter, mem, slice, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{AcceptedRecord, Accumulator, Bundle, Flight, QueuedEntry, SettledRecord, backoff};
+use super::{Accumulator, Bundle, Flight, HeldRecord, QueuedEntry, SettledRecord, backoff};
 use crate::{
     error::{
         KinesisError,
         service::{FailureKind, ServiceFailure},
     },
-    kinesis::Put,
+    kinesis::{Put, PutResults, Stored},
     publishing::{
         error::PublishError,
-        record::Published,
+        held::preload,
+        record::{PublishOrder, Published},
         shard_map::{ListAnswer, ListedMap},
         warning::Warning,
     },
@@ -34,14 +35,26 @@ const UNREADABLE_LIMIT: u32 = 3;
 const SLOW: Duration = Duration::from_secs(5);
 
 /// The response of PutRecords: one result for each entry, in order, or one failure for all.
-pub(crate) type Answer = Result<Vec<Result<Put, ServiceFailure>>, ServiceFailure>;
+pub(crate) type Answer = Result<PutResults, ServiceFailure>;
 
-/// A key whose entry is settled.
+/// When the next record of a key may go, after records of it are settled.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Turn {
+    /// The rest of the entry is still open.
+    NotYet,
+    /// Now. Its delivery timeout has run since that of the entry began.
+    Unanswered,
+    /// Now, and its delivery timeout begins: the service has answered, and it could not be sent before.
+    Answered(Instant),
+}
+
+/// A key of which records are settled.
 #[derive(Debug)]
 pub(super) struct FreedKey {
-    queue_id: u64,
-    /// When the delivery timeout of its next record begins, at the earliest.
-    since: Instant,
+    key: u64,
+    room: usize,
+    /// When the delivery timeout of its next record begins, at the earliest. None if it is not that record's turn.
+    since: Option<Instant>,
     /// The service answered the first attempt, and the entry was not paced.
     was_unhindered: bool,
 }
@@ -49,7 +62,8 @@ pub(super) struct FreedKey {
 impl<T> Accumulator<T> {
     /// Takes the response to a request.
     pub(crate) fn answer(&mut self, flight: u64, answer: Answer, now: Instant) {
-        let Some(Flight { sent_at, bytes, bundles, .. }) = self.flights.remove(&flight) else { return };
+        let Some(Flight { sent_at, bytes, bundles, batch, .. }) = self.flights.remove(&flight) else { return };
+        self.spare = batch.into_spare();
         self.counts.answered += 1;
         let took = now.saturating_duration_since(sent_at);
         self.counts.call_time += took;
@@ -61,7 +75,7 @@ impl<T> Accumulator<T> {
                 self.circuit.succeed();
                 self.missing_stream.answered();
                 self.settled.reserve(bundles.len());
-                self.settle_or_retry(bundles, results, now);
+                self.settle_or_retry(bundles, &results, now);
             }
             // The service does not say which record caused the refusal.
             Err(failure) if can_halve(&failure, &bundles) => self.halve(bundles),
@@ -99,36 +113,38 @@ impl<T> Accumulator<T> {
     pub(super) fn confirm(&mut self, now: Instant) {
         if !self.waits_for_listing() {
             for (bundle, put) in mem::take(&mut self.unconfirmed) {
-                self.placed(bundle, put, now);
+                self.placed(bundle, put.as_stored(), now);
             }
             self.advance_keys();
         }
     }
 
     /// One result for each bundle. Entries that failed as often back off together, so that they go out together.
-    fn settle_or_retry(&mut self, bundles: Vec<Bundle<T>>, results: Vec<Result<Put, ServiceFailure>>, now: Instant) {
+    fn settle_or_retry(&mut self, bundles: Vec<Bundle<T>>, results: &PutResults, now: Instant) {
         let mut failed = Vec::new();
-        for (bundle, result) in bundles.into_iter().zip(results) {
+        preload(bundles.iter().map(|bundle| &*bundle.first.first));
+        for (bundle, result) in bundles.into_iter().zip(results.iter()) {
             match result {
-                Ok(put) => self.placed(bundle, put, now),
-                Err(failure) if can_halve(&failure, slice::from_ref(&bundle)) => self.halve(vec![bundle]),
-                Err(failure) if self.is_final(&failure, now) => {
-                    bundle.into_entries().for_each(|entry| self.refuse(entry, &failure, now));
+                Ok(stored) if self.map.is_none() => self.stored(bundle, stored, now),
+                Ok(stored) => self.placed(bundle, stored, now),
+                Err(failure) if can_halve(failure, slice::from_ref(&bundle)) => self.halve(vec![bundle]),
+                Err(failure) if self.is_final(failure, now) => {
+                    bundle.into_entries().for_each(|entry| self.refuse(entry, failure, now));
                 }
                 Err(failure) => {
-                    self.count_throttles(&failure, 1);
-                    failed.extend(bundle.into_entries().filter_map(|entry| self.again(entry, &failure, now)));
+                    self.count_throttles(failure, 1);
+                    failed.extend(bundle.into_entries().filter_map(|entry| self.again(entry, failure, now)));
                 }
             }
         }
         self.advance_keys();
         let mut pauses = BTreeMap::new();
-        for entry in failed {
+        for mut entry in failed {
             if entry.first.since + self.rules.timeout <= now {
                 self.expire(entry, now);
                 continue;
             }
-            let step = entry.backoff_step.min(backoff::STEPS);
+            let step = entry.history().backoff_step.min(backoff::STEPS);
             let pause = *pauses.entry(step).or_insert_with_key(|attempts| self.backoff.pause(*attempts));
             let pause = if entry.is_throttled() { pause.max(backoff::refill_time(entry.size())) } else { pause };
             let until = (now + pause).min(entry.first.since + self.rules.timeout);
@@ -167,14 +183,15 @@ impl<T> Accumulator<T> {
 
     /// The entry, if it may be retried.
     fn again(&mut self, mut entry: QueuedEntry<T>, failure: &ServiceFailure, now: Instant) -> Option<QueuedEntry<T>> {
-        entry.last = Some(Box::new(failure.clone()));
+        entry.history().last = Some(failure.clone());
         let is_shard_full = entry.is_throttled() && self.pacer.throttled(&mut entry, now);
         // Longer pauses would leave a full shard idle. But short ones would use up limited attempts within a second.
         let stays_short = is_shard_full && self.rules.attempts == u32::MAX;
-        entry.backoff_step = if stays_short { 1 } else { entry.backoff_step + 1 };
-        entry.unreadable += u32::from(failure.kind() == FailureKind::Unreadable);
-        if entry.attempts >= self.rules.attempts || entry.unreadable >= UNREADABLE_LIMIT {
-            self.give_up(entry, now, true);
+        let history = entry.history();
+        history.backoff_step = if stays_short { 1 } else { history.backoff_step + 1 };
+        history.unreadable += u32::from(failure.kind() == FailureKind::Unreadable);
+        if history.unreadable >= UNREADABLE_LIMIT || entry.attempts >= self.rules.attempts {
+            self.give_up(entry, Turn::Unanswered, now);
             return None;
         }
         self.counts.retries += entry.len() as u64;
@@ -183,8 +200,9 @@ impl<T> Accumulator<T> {
 
     /// The service has stored a bundle. Its records are published if every reader will deliver them. Call
     /// `advance_keys` afterwards.
-    fn placed(&mut self, bundle: Bundle<T>, put: Put, now: Instant) {
-        let Some(map) = &mut self.map else { return self.stored(bundle, &put, now) };
+    fn placed(&mut self, bundle: Bundle<T>, stored: Stored<'_>, now: Instant) {
+        let Some(map) = &mut self.map else { return self.stored(bundle, stored, now) };
+        let put = Put::from(stored);
         map.learn(bundle.first.hash_key(), &put.shard, now);
         let is_in_place = match map.range_of(&put.shard) {
             _ if !bundle.is_aggregate() => true,
@@ -193,7 +211,7 @@ impl<T> Accumulator<T> {
             None => !bundle.has_several_keys() && map.is_blank(),
         };
         if is_in_place {
-            self.stored(bundle, &put, now);
+            self.stored(bundle, stored, now);
         } else {
             bundle.into_entries().for_each(|entry| self.resend(entry));
         }
@@ -204,29 +222,27 @@ impl<T> Accumulator<T> {
         self.pacer.vacate(&mut entry);
         self.counts.retries += entry.len() as u64;
         entry.attempts -= 1;
-        entry.misplaced += 1;
-        if let Some(queue) = entry.queue_id.and_then(|queue_id| self.queues.get_mut(&queue_id)) {
+        entry.history().misplaced += 1;
+        if let Some(queue) = self.keys.queue(entry.key()) {
             entry.take_rest().into_iter().rev().for_each(|item| queue.push_front(item));
         }
         self.ready.push(entry);
     }
 
-    fn stored(&mut self, bundle: Bundle<T>, put: &Put, now: Instant) {
-        let (is_aggregate, mut places) = (bundle.is_aggregate(), 0..);
-        for entry in bundle.into_entries() {
-            self.pacer.stored(&entry, put.shard.as_str(), now);
-            for item in entry.items() {
+    #[inline]
+    fn stored(&mut self, bundle: Bundle<T>, stored: Stored<'_>, now: Instant) {
+        let (is_aggregate, mut place, mut put) = (bundle.is_aggregate(), 0, None);
+        bundle.for_each_entry(|mut entry| {
+            let shard = Some(self.pacer.stored(&entry, stored.shard, now));
+            self.free_key(&mut entry, Turn::Answered(now));
+            entry.for_each_item(|held| {
                 self.counts.published += 1;
-                self.counts.bytes += item.record.size() as u64;
-            }
-            self.settle_records(entry, Some(now), |_| {
-                Ok(Published {
-                    shard: put.shard.clone(),
-                    sequence_number: put.sequence_number.clone(),
-                    sub_sequence_number: places.next().filter(|_| is_aggregate),
-                })
+                self.counts.bytes += held.record.size() as u64;
+                let receipt = held.wants_receipt.then(|| receipt(stored, &mut put, is_aggregate.then_some(place)));
+                self.settled.push(SettledRecord { held, shard, outcome: Ok(receipt) });
+                place += 1;
             });
-        }
+        });
     }
 
     fn refuse(&mut self, entry: QueuedEntry<T>, failure: &ServiceFailure, now: Instant) {
@@ -236,85 +252,87 @@ impl<T> Accumulator<T> {
             }
             _ => KinesisError::refused(&self.stream, failure.clone()),
         };
-        self.settle(entry, Some(now), |_| Err(error.clone()));
+        self.fail(entry, Turn::Answered(now), |_| error.clone());
     }
 
-    /// Settles records that are not retried any more. Their key queue is free afterwards, unless the rest of the entry
-    /// is still in it.
-    pub(super) fn give_up(&mut self, mut entry: QueuedEntry<T>, now: Instant, frees_queue: bool) {
-        let (stream, attempts, source) = (Arc::clone(&self.stream), entry.attempts, entry.last.as_deref().cloned());
-        entry.queue_id = entry.queue_id.filter(|_| frees_queue);
-        self.settle(entry, None, |item| {
-            Err(KinesisError::GaveUp {
-                stream: Arc::clone(&stream),
-                attempts,
-                waited: now.saturating_duration_since(item.accepted),
-                source: source.clone(),
-            })
+    /// Settles records that are not retried any more.
+    pub(super) fn give_up(&mut self, entry: QueuedEntry<T>, turn: Turn, now: Instant) {
+        let (stream, attempts, source) = (Arc::clone(&self.stream), entry.attempts, entry.last_failure().cloned());
+        self.fail(entry, turn, |item| KinesisError::GaveUp {
+            stream: Arc::clone(&stream),
+            attempts,
+            waited: now.saturating_duration_since(item.accepted),
+            source: source.clone(),
         });
     }
 
-    /// Settles every record of an entry. The next record of its key queue is ready. `turn` is the present if the
-    /// service answered: the delivery timeout of that next record begins then, since it could not be sent before.
-    pub(super) fn settle(
+    /// Settles every record of an entry with an error.
+    pub(super) fn fail(
         &mut self,
-        entry: QueuedEntry<T>,
-        turn: Option<Instant>,
-        outcome: impl FnMut(&AcceptedRecord<T>) -> Result<Published, KinesisError>,
+        mut entry: QueuedEntry<T>,
+        turn: Turn,
+        cause: impl Fn(&HeldRecord<T>) -> KinesisError,
     ) {
-        self.settle_records(entry, turn, outcome);
+        self.free_key(&mut entry, turn);
+        let attempts = entry.attempts;
+        entry.for_each_item(|mut held| {
+            let cause = cause(&held);
+            self.counts.failures.count(&cause);
+            let error = PublishError::new(mem::take(&mut held.record).into_outgoing(), attempts, cause);
+            self.settled.push(SettledRecord { held, shard: None, outcome: Err(error) });
+        });
         self.advance_keys();
     }
 
-    /// The first half of [`settle`](Self::settle): the key queue stays blocked until `advance_keys`.
-    fn settle_records(
-        &mut self,
-        mut entry: QueuedEntry<T>,
-        turn: Option<Instant>,
-        mut outcome: impl FnMut(&AcceptedRecord<T>) -> Result<Published, KinesisError>,
-    ) {
-        let was_unhindered = turn.is_some() && entry.attempts == 1 && entry.slot.is_none();
-        self.pacer.vacate(&mut entry);
-        let (queue_id, attempts, since) = (entry.queue_id, entry.attempts, entry.first.since);
-        for item in entry.into_items() {
-            let outcome = outcome(&item);
-            if let Err(cause) = &outcome {
-                self.counts.failures.count(cause);
-            }
-            let AcceptedRecord { record, completion, .. } = *item;
-            let outcome = outcome.map_err(|cause| PublishError::new(record.into_outgoing(), attempts, cause));
-            self.settled.push(SettledRecord { completion, outcome });
-        }
-        let since = turn.unwrap_or(since);
-        self.freed.extend(queue_id.map(|queue_id| FreedKey { queue_id, since, was_unhindered }));
+    /// Notes that an entry is settled. Its key stays blocked until `advance_keys`.
+    #[inline]
+    fn free_key(&mut self, entry: &mut QueuedEntry<T>, turn: Turn) {
+        let was_unhindered = matches!(turn, Turn::Answered(_)) && entry.attempts == 1 && entry.slot().is_none();
+        self.pacer.vacate(entry);
+        let since = match turn {
+            Turn::NotYet => None,
+            Turn::Unanswered => Some(entry.first.since),
+            Turn::Answered(now) => Some(now),
+        };
+        self.freed.push(FreedKey { key: entry.key(), room: entry.room(), since, was_unhindered });
     }
 
-    /// Makes the next record of each freed key ready. Nearly every step misses the cache. In short loops of their own
-    /// the misses overlap, which saves a tenth of a sink's CPU.
+    /// Makes the next record of each freed key ready.
     fn advance_keys(&mut self) {
-        let freed = mem::take(&mut self.freed);
-        let mut next: Vec<_> = freed.iter().map(|key| self.queues.get_mut(&key.queue_id)?.pop_front()).collect();
-        for (key, next) in iter::zip(&freed, &mut next) {
-            if let Some(next) = next {
-                next.since = next.since.max(key.since);
-            }
-        }
-        for (FreedKey { queue_id, since, was_unhindered }, next) in iter::zip(freed, next) {
-            let is_limited_by_order = next.is_some() && was_unhindered && self.has_too_few_keys();
-            if self.busy_key.settled(queue_id, is_limited_by_order.then_some(since)) {
+        let mut freed = mem::take(&mut self.freed);
+        self.keys.preload(freed.iter().map(|key| key.key));
+        let mut next: Vec<_> =
+            freed.iter().map(|key| self.keys.leave(key.key, key.room, key.since.is_some())).collect();
+        let watches = self.rules.order == PublishOrder::ByKey;
+        for (key, next) in iter::zip(freed.drain(..), &mut next) {
+            let Some(since) = key.since.filter(|_| watches) else { continue };
+            let is_limited_by_order = next.is_some() && key.was_unhindered && self.has_too_few_keys();
+            if self.busy_key.settled(key.key, is_limited_by_order.then_some(since)) {
                 self.warning = Some(Warning::BusyKeys);
             }
-            match next {
-                Some(next) => self.ready.push(QueuedEntry::new(Some(queue_id), next)),
-                None => drop(self.queues.remove(&queue_id)),
+            if let Some(next) = next {
+                next.since = next.since.max(since);
             }
+        }
+        self.freed = freed;
+        next.retain(Option::is_some);
+        next.sort_unstable_by_key(|next| next.as_ref().map(|next| next.ticket));
+        for next in next.into_iter().flatten() {
+            self.ready.push(QueuedEntry::new(next));
         }
     }
 
     /// Whether one record of each key leaves room in the requests that may be under way.
     fn has_too_few_keys(&self) -> bool {
-        self.rules.aggregate.is_none() && self.queues.len() < self.rules.requests * self.rules.request_records
+        self.rules.aggregate.is_none() && self.keys.len() < self.rules.requests * self.rules.request_records
     }
+}
+
+/// The records of one aggregate share `put`.
+#[inline(never)]
+fn receipt(stored: Stored<'_>, put: &mut Option<Put>, sub_sequence_number: Option<u64>) -> Published {
+    let Put { shard, sequence_number } = put.get_or_insert_with(|| stored.into()).clone();
+    Published { shard, sequence_number, sub_sequence_number }
 }
 
 /// Whether one of several entries may have caused this failure.

@@ -14,9 +14,6 @@ use crate::{
 mod aggregates;
 mod random;
 
-/// The hash of the one key that counts as quiet, `key 0`. Here a hash is the sum of the bytes of a key.
-const QUIET: u64 = 409;
-
 fn rules() -> PublishRules {
     PublishRules {
         order: PublishOrder::ByKey,
@@ -58,13 +55,14 @@ impl Machine {
         }
     }
 
+    #[expect(clippy::needless_pass_by_value, reason = "as a sink takes it")]
     fn accept_one(&mut self, record: Outgoing) -> bool {
         let number = self.next;
         self.next += 1;
         let upper = record.partition_key.bytes().map(u64::from).sum();
         let key = FixedState::default().hash_one(&record.partition_key);
-        let route = Route { key, hash_key: HashKey { upper, lower: 0 }, is_quiet: upper == QUIET };
-        self.accumulator.accept(Prepared::new(record).unwrap(), route, number, self.now)
+        let route = Route { key, hash_key: HashKey { upper, lower: 0 }, is_quiet: false };
+        self.accumulator.accept(HeldRecord::new(Prepared::new(&record).unwrap(), route, number), self.now)
     }
 
     fn after(&mut self, time: Duration) -> &mut Self {
@@ -77,7 +75,8 @@ impl Machine {
     fn requests(&mut self) -> Vec<(u64, String)> {
         let mut requests = Vec::new();
         while let Some(request) = self.accumulator.take(self.now) {
-            let entries: Vec<_> = request.entries.iter().map(|entry| String::from_utf8_lossy(&entry.data)).collect();
+            let entries = request.batch.entries();
+            let entries: Vec<_> = entries.iter().map(|entry| String::from_utf8_lossy(&entry.data)).collect();
             requests.push((request.flight, entries.join(" ")));
         }
         requests
@@ -106,12 +105,12 @@ impl Machine {
     fn settled(&mut self) -> Vec<String> {
         let told =
             self.accumulator.settled().into_iter().map(|settled| match settled.outcome.map_err(KinesisError::from) {
-                Ok(_) => format!("{} stored", settled.completion),
-                Err(KinesisError::Refused { .. }) => format!("{} refused", settled.completion),
+                Ok(_) => format!("{} stored", settled.held.completion),
+                Err(KinesisError::Refused { .. }) => format!("{} refused", settled.held.completion),
                 Err(KinesisError::GaveUp { attempts, .. }) => {
-                    format!("{} given up after {attempts}", settled.completion)
+                    format!("{} given up after {attempts}", settled.held.completion)
                 }
-                Err(error) => format!("{} {error}", settled.completion),
+                Err(error) => format!("{} {error}", settled.held.completion),
             });
         told.collect()
     }

@@ -4,11 +4,12 @@ use std::{mem, sync::Arc};
 
 use tokio::time::Instant;
 
-use super::{SinkShared, state::PendingRecord};
+use super::{SinkShared, state::Pending};
 use crate::{
     kinesis::Service,
     publishing::{
         accumulator::{Answer, Request, SettledRecord},
+        completion::Completion,
         shard_map::{ListAnswer, ListRequest},
     },
     util::mutex::lock,
@@ -39,12 +40,14 @@ impl SinkShared {
         let step = SenderStep {
             requests,
             listing,
-            service: state.service.clone(),
+            service: self.service.get().cloned(),
             wake: state.accumulator.wake(now),
             is_done: state.is_closed && state.accumulator.is_empty(),
         };
         let warning = state.accumulator.warning();
+        let unused = state.accumulator.is_empty().then(|| mem::take(&mut state.spares));
         drop(state);
+        drop(unused);
         if let Some(warning) = warning {
             warning.log(&self.connection, &self.stream);
         }
@@ -57,14 +60,10 @@ impl SinkShared {
         lock(&self.state).accumulator.listed(answer, Instant::now());
     }
 
-    /// Takes a response.
+    /// Takes a response. The next step tells the results, once it has built the next requests: those who wait for room
+    /// would otherwise wake up only to wait for the lock.
     pub(in crate::publishing) fn answered(&self, flight: u64, answer: Answer) {
-        let now = Instant::now();
-        let mut state = lock(&self.state);
-        state.accumulator.answer(flight, answer, now);
-        let settled = state.settled(now);
-        drop(state);
-        self.tell(settled);
+        lock(&self.state).accumulator.answer(flight, answer, Instant::now());
     }
 
     /// Waits until there may be something to send.
@@ -90,15 +89,20 @@ impl SinkShared {
     }
 
     /// Delivers results. It holds no lock meanwhile: a wake-up can drop a task, and that task can call back here.
-    fn tell(&self, settled: Vec<SettledRecord<PendingRecord>>) {
+    fn tell(&self, settled: Vec<SettledRecord<Pending>>) {
         if settled.is_empty() {
             return;
         }
-        let mut failures = Vec::new();
-        for SettledRecord { completion, outcome } in settled {
-            failures.extend(completion.completion.resolve(outcome));
+        let (mut failures, mut spares) = (Vec::new(), Vec::with_capacity(settled.len()));
+        for SettledRecord { mut held, outcome, .. } in settled {
+            if !matches!((&held.completion.completion, &outcome), (Completion::Sink, Ok(None))) {
+                failures.extend(mem::take(&mut held.completion.completion).resolve(outcome));
+            }
+            held.record.shrink();
+            spares.push(held);
         }
         let mut state = lock(&self.state);
+        state.spares.keep(&mut spares);
         let unheard = if state.is_closed { mem::take(&mut failures) } else { Vec::new() };
         state.failures.extend(failures);
         let upto = state.accumulator.open_from();

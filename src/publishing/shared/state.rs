@@ -4,24 +4,20 @@ use std::{collections::VecDeque, sync::Arc};
 
 use tokio::time::Instant;
 
-use crate::{
-    kinesis::Service,
-    publishing::{
-        accumulator::{Accumulator, PublishRules, SettledRecord},
-        admission::{Admission, Destination, Reservation, WaitingTicket},
-        completion::Completion,
-        error::PublishError,
-        prepared::Prepared,
-        stats::PublishStats,
-    },
+use crate::publishing::{
+    accumulator::{Accumulator, PublishRules, SettledRecord},
+    admission::{Admission, Reservation, WaitingTicket},
+    completion::Completion,
+    error::PublishError,
+    held::{HeldRecord, Spares},
+    stats::PublishStats,
 };
 
 /// See the module.
 pub(super) struct SinkState {
-    pub(super) admission: Admission<WaitingRecord>,
-    pub(super) accumulator: Accumulator<PendingRecord>,
-    /// The service at the time of the last record: accepted records are sent even if the connection closes meanwhile.
-    pub(super) service: Option<Arc<dyn Service>>,
+    pub(super) admission: Admission<Held>,
+    pub(super) accumulator: Accumulator<Pending>,
+    pub(super) spares: Spares<Pending>,
     /// Failures that the sink has yet to report.
     pub(super) failures: VecDeque<PublishError>,
     /// No handle is left.
@@ -30,26 +26,21 @@ pub(super) struct SinkState {
     pub(super) is_over: bool,
 }
 
-/// A record without room.
-#[derive(Debug)]
-pub(super) struct WaitingRecord {
-    prepared: Prepared,
-    completion: Completion,
+/// A record's completion, and its room once it has some.
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    pub(super) completion: Completion,
+    room: Reservation,
 }
 
-/// An accepted record's completion and its room.
-#[derive(Debug)]
-pub(super) struct PendingRecord {
-    pub(super) completion: Completion,
-    held: Reservation,
-}
+pub(super) type Held = Box<HeldRecord<Pending>>;
 
 impl SinkState {
     pub(super) fn new(stream: Arc<str>, rules: PublishRules, bytes: usize) -> Self {
         Self {
             admission: Admission::new(bytes),
             accumulator: Accumulator::new(stream, rules),
-            service: None,
+            spares: Spares::default(),
             failures: VecDeque::new(),
             is_closed: false,
             is_over: false,
@@ -57,25 +48,21 @@ impl SinkState {
     }
 
     /// Accepts a record, or lets it wait for room. Also returns whether the sender should check.
-    pub(super) fn submit(
-        &mut self,
-        prepared: Prepared,
-        destination: Destination,
-        completion: Completion,
-        now: Instant,
-    ) -> (Option<WaitingTicket>, bool) {
-        let bytes = prepared.room();
-        if let Some(held) = self.admission.try_enter(destination, bytes) {
-            return (None, self.accept(WaitingRecord { prepared, completion }, held, now));
+    #[inline]
+    pub(super) fn submit(&mut self, mut held: Held, now: Instant) -> (Option<WaitingTicket>, bool) {
+        let ((route, of_key), bytes) = (self.accumulator.route(&held.record), held.record.room());
+        held.route = route;
+        if let Some(room) = self.admission.try_enter(route, of_key, bytes) {
+            return (None, self.accept(held, room, now));
         }
         // Room comes from the records before this one, so they linger no longer.
         let lingered = self.accumulator.lingers();
         self.accumulator.skip_linger();
-        (Some(self.admission.wait(destination, bytes, WaitingRecord { prepared, completion })), lingered)
+        (Some(self.admission.wait(route, bytes, held)), lingered)
     }
 
     /// Removes a record that still waits for room.
-    pub(super) fn withdraw(&mut self, waiting: WaitingTicket, now: Instant) -> Option<WaitingRecord> {
+    pub(super) fn withdraw(&mut self, waiting: WaitingTicket, now: Instant) -> Option<Held> {
         let (withdrawn, was_in_the_way) = self.admission.withdraw(waiting)?;
         if was_in_the_way {
             self.admit_waiting(now);
@@ -84,14 +71,13 @@ impl SinkState {
     }
 
     /// The records that settled since the last call. Their room goes to records that wait.
-    pub(super) fn settled(&mut self, now: Instant) -> Vec<SettledRecord<PendingRecord>> {
+    pub(super) fn settled(&mut self, now: Instant) -> Vec<SettledRecord<Pending>> {
         let settled = self.accumulator.settled();
-        for record in &settled {
-            let held = record.completion.held;
-            if let Ok(published) = &record.outcome {
-                self.admission.learn(held, published.shard().as_str());
+        for SettledRecord { held, shard, .. } in &settled {
+            if let Some(shard) = shard {
+                self.admission.learn(held.route, *shard);
             }
-            self.admission.release(held);
+            self.admission.release(held.completion.room);
         }
         self.admission.limit_shards(self.accumulator.capacities(now));
         if !settled.is_empty() {
@@ -102,8 +88,8 @@ impl SinkState {
 
     /// Accepts all waiting records, so that they settle with the others.
     pub(super) fn admit_all(&mut self, now: Instant) {
-        for (waiting, held) in self.admission.admit_all() {
-            self.accept(waiting, held, now);
+        for (held, room) in self.admission.admit_all() {
+            self.accept(held, room, now);
         }
     }
 
@@ -116,23 +102,16 @@ impl SinkState {
     }
 
     fn admit_waiting(&mut self, now: Instant) {
-        let admitted = self.admission.admit_waiting();
-        if admitted.is_empty() {
-            return;
+        let mut from = 0;
+        while let Some((held, room)) = self.admission.admit_next(&mut from, |key| self.accumulator.room_of(key)) {
+            self.accept(held, room, now);
+            // It has waited long enough.
+            self.accumulator.skip_linger();
         }
-        for (waiting, held) in admitted {
-            self.accept(waiting, held, now);
-        }
-        // They have waited long enough.
-        self.accumulator.skip_linger();
     }
 
-    fn accept(
-        &mut self,
-        WaitingRecord { prepared, completion }: WaitingRecord,
-        held: Reservation,
-        now: Instant,
-    ) -> bool {
-        self.accumulator.accept(prepared, held.route, PendingRecord { completion, held }, now)
+    fn accept(&mut self, mut held: Held, room: Reservation, now: Instant) -> bool {
+        held.completion.room = room;
+        self.accumulator.accept(held, now)
     }
 }

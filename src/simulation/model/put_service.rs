@@ -12,8 +12,8 @@ use crate::{
     connection::Connection,
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
-        Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutEntry,
-        RegisteredConsumer, Service, StreamStatus, Subscribed,
+        Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch,
+        PutEntry, PutResults, RegisteredConsumer, Service, StreamStatus, Subscribed,
     },
     position::Origin,
     publishing::publisher::Publisher,
@@ -254,8 +254,8 @@ impl Service for PutService {
         async move { self.take(vec![entry]).await?.remove(0) }.boxed()
     }
 
-    fn put_all<'a>(&'a self, _stream: &'a str, entries: Vec<PutEntry>) -> Call<'a, Vec<Result<Put, ServiceFailure>>> {
-        self.take(entries).boxed()
+    fn put_all<'a>(&'a self, _stream: &'a str, batch: PutBatch) -> Call<'a, PutResults> {
+        self.take(batch.entries()).map(|results| results.map(PutResults::from_iter)).boxed()
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
         Call, ConsumerRef, Described, FanOutService, Fetched, Incoming, ListedPage, Listing, Placed, PushedEvents, Put,
-        PutEntry, RegisteredConsumer, Service, Subscribed,
+        PutBatch, PutEntry, PutResults, RegisteredConsumer, Service, Subscribed,
     },
     position::Origin,
     types::id::ShardId,
@@ -163,7 +163,7 @@ impl Service for ScriptedService {
         .boxed()
     }
 
-    fn put_all<'a>(&'a self, _stream: &'a str, _entries: Vec<PutEntry>) -> Call<'a, Vec<Result<Put, ServiceFailure>>> {
+    fn put_all<'a>(&'a self, _stream: &'a str, _batch: PutBatch) -> Call<'a, PutResults> {
         self.call((ServiceOp::PutRecords, None, String::new()), |_| Err(FailureKind::Rejected))
     }
 }

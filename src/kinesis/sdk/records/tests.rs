@@ -5,7 +5,7 @@ use crate::{
     aws::canned::Canned,
     config::wire_format::WireFormat,
     error::service::FailureKind,
-    kinesis::{Listing, PutEntry, SdkService, Service, sdk::tests::THROTTLED},
+    kinesis::{Listing, Put, PutBatch, PutEntry, SdkService, Service, sdk::tests::THROTTLED},
     position::Origin,
 };
 
@@ -60,9 +60,9 @@ async fn many_records_are_put_and_each_has_its_own_result() {
         {"ErrorCode":"InternalFailure"},
         {"ShardId":"shard"}]}"#;
     let canned = Canned::new([(200, answer)]);
-    let entries = vec![entry("a", None), entry("b", Some(u128::MAX)), entry("c", Some(0)), entry("d", None)];
-    let results = service(&canned).put_all("orders", entries).await.unwrap();
-    let told = results.into_iter().map(|result| match result {
+    let entries = [entry("a", None), entry("b", Some(u128::MAX)), entry("c", Some(0)), entry("d", None)];
+    let results = service(&canned).put_all("orders", PutBatch::of("orders", &entries)).await.unwrap();
+    let told = results.iter().map(|result| match result.map(Put::from) {
         Ok(put) => format!("{} {}", put.shard, put.sequence_number),
         Err(failed) => format!("{:?} {failed}", failed.kind()),
     });
@@ -85,7 +85,7 @@ async fn many_records_are_put_and_each_has_its_own_result() {
 async fn a_success_that_cannot_be_read_says_that_records_may_be_stored() {
     let canned = Canned::new([(200, "<html>"), (200, "<html>"), (200, "<html>")]);
     let service = service(&canned);
-    let many = service.put_all("orders", vec![entry("k", None)]).await.unwrap_err();
+    let many = service.put_all("orders", PutBatch::of("orders", &[entry("k", None)])).await.unwrap_err();
     let one = service.put("orders", entry("k", None)).await.unwrap_err();
     let read = service.place("orders", &"shard".into(), &Origin::Latest).await.unwrap_err();
     let unreadable = "failed in us-east-1: HTTP 200 with an answer that cannot be read";
@@ -107,7 +107,7 @@ async fn records_are_put_once_and_a_response_that_lacks_results_is_a_failure() {
     let service = service(&canned);
     let mut kinds = Vec::new();
     for _ in 0..3 {
-        kinds.push(service.put_all("orders", vec![entry("k", None)]).await.unwrap_err().kind());
+        kinds.push(service.put_all("orders", PutBatch::of("orders", &[entry("k", None)])).await.unwrap_err().kind());
     }
     assert_eq!(kinds, [FailureKind::Throttled, FailureKind::Unavailable, FailureKind::Unreadable]);
     assert_eq!(canned.requests().len(), 3);
@@ -126,7 +126,7 @@ async fn a_stream_given_by_its_arn_is_named_by_it_in_each_call_and_not_next_to_a
     service.place(stream, &"shard".into(), &Origin::Latest).await.unwrap_err();
     service.read(stream, "i", 1).await.unwrap_err();
     service.put(stream, entry("k", None)).await.unwrap_err();
-    service.put_all(stream, vec![entry("k", None)]).await.unwrap_err();
+    service.put_all(stream, PutBatch::of(stream, &[entry("k", None)])).await.unwrap_err();
     let arn = format!(r#""StreamARN":"{stream}""#);
     let asked = canned.requests();
     let named = |request: &String| (request.contains(&arn), request.contains("StreamName"));

@@ -9,7 +9,7 @@ fn machine() -> Machine {
 
 fn entries(machine: &mut Machine) -> (u64, Vec<PutEntry>) {
     let request = machine.accumulator.take(machine.now).expect("a request is due");
-    (request.flight, request.entries)
+    (request.flight, request.batch.entries())
 }
 
 fn inside(key: &str, hash: Option<u128>, payloads: &[&'static str]) -> Bytes {
@@ -27,8 +27,9 @@ fn waiting_records_of_a_key_are_aggregated_and_a_single_record_is_sent_plain() {
     assert!(is_aggregated(&sent[0].data) && sent[0].partition_key == "a");
     machine.answer(flight, "..");
     let settled = machine.accumulator.settled().into_iter();
-    let places: Vec<_> =
-        settled.map(|settled| (settled.completion, settled.outcome.unwrap().sub_sequence_number())).collect();
+    let places: Vec<_> = settled
+        .map(|settled| (settled.held.completion, settled.outcome.unwrap().unwrap().sub_sequence_number()))
+        .collect();
     assert_eq!(places, [(0, Some(0)), (2, Some(1)), (3, Some(2)), (1, None)]);
     assert_eq!(machine.accumulator.counts.bytes, 8);
 }

@@ -84,7 +84,8 @@ impl Model {
     /// Takes what is due and what has settled, and holds both to the promises.
     fn look(&mut self) -> Result<(), TestCaseError> {
         self.machine.accumulator.pass(self.machine.now);
-        while let Some(Request { flight, entries }) = self.machine.accumulator.take(self.machine.now) {
+        while let Some(Request { flight, batch }) = self.machine.accumulator.take(self.machine.now) {
+            let entries = batch.entries();
             let bytes: usize = entries.iter().map(|entry| entry.data.len() + entry.partition_key.len()).sum();
             prop_assert!(entries.len() <= self.rules.request_records);
             prop_assert!(bytes <= self.rules.request_bytes || entries.len() == 1);
@@ -97,7 +98,7 @@ impl Model {
             prop_assert_eq!(distinct.len(), keys.len(), "a key is under way twice");
         }
         for settled in self.machine.accumulator.settled() {
-            let before = self.settled.insert(settled.completion, settled.outcome.is_ok());
+            let before = self.settled.insert(settled.held.completion, settled.outcome.is_ok());
             prop_assert_eq!(before, None, "a record settles twice");
         }
         Ok(())

@@ -1,0 +1,172 @@
+//! The entries of one PutRecords request, as its body in CBOR.
+//!
+//! A sink writes each record straight into this buffer, and the buffer goes on the wire as it is. Whoever needs
+//! another format reads the entries back.
+
+use std::fmt;
+
+use bytes::Bytes;
+use minicbor::{Decoder, Encoder, decode};
+
+use super::items::{list, map};
+use crate::{config::stream_arn::is_arn, kinesis::PutEntry};
+
+/// An entry takes at most this in addition to its data and key: names, lengths and an explicit hash key.
+pub(super) const ENTRY_OVERHEAD: usize = 96;
+
+/// See the module. Clones share the buffer.
+#[derive(Clone)]
+pub(crate) struct PutBatch {
+    pub(super) body: Bytes,
+    len: usize,
+}
+
+/// Writes a [`PutBatch`].
+#[derive(Debug)]
+pub(crate) struct BatchWriter {
+    body: Vec<u8>,
+    len: usize,
+}
+
+impl BatchWriter {
+    /// A writer of exactly `len` entries, whose data and keys have at most so many bytes. It uses the spare buffer if
+    /// that has about the right size.
+    pub(crate) fn new(stream: &str, len: usize, bytes: usize, spare: Vec<u8>) -> Self {
+        let most = stream.len() + bytes + (len + 1) * ENTRY_OVERHEAD;
+        let mut buffer = if (bytes..2 * most).contains(&spare.capacity()) { spare } else { Vec::with_capacity(most) };
+        buffer.clear();
+        buffer.reserve_exact(most);
+        let name = if is_arn(stream) { "StreamARN" } else { "StreamName" };
+        let mut e = Encoder::new(&mut buffer);
+        e.map(2).and_then(|e| e.str(name)?.str(stream)?.str("Records")?.array(len as u64)).expect("a vector grows");
+        Self { body: buffer, len }
+    }
+
+    /// The key is valid text.
+    #[inline]
+    pub(crate) fn push(&mut self, key: &[u8], explicit_hash_key: Option<u128>, data: &[u8]) {
+        self.body.push(0xa2 + u8::from(explicit_hash_key.is_some()));
+        write_entry(&mut self.body, key, explicit_hash_key, data);
+    }
+
+    pub(crate) fn finish(self) -> PutBatch {
+        PutBatch { body: self.body.into(), len: self.len }
+    }
+}
+
+/// Writes the members of an entry. The general encoder takes five times the instructions.
+#[inline]
+pub(super) fn write_entry(body: &mut Vec<u8>, key: &[u8], explicit_hash_key: Option<u128>, data: &[u8]) {
+    const BYTES: u8 = 0x40;
+    const TEXT: u8 = 0x60;
+    body.extend_from_slice(b"\x64Data");
+    write_string(body, BYTES, data);
+    body.extend_from_slice(b"\x6cPartitionKey");
+    write_string(body, TEXT, key);
+    if let Some(hash) = explicit_hash_key {
+        body.extend_from_slice(b"\x6fExplicitHashKey");
+        write_string(body, TEXT, hash.to_string().as_bytes());
+    }
+}
+
+/// Writes a string of this major type. A record is far below 4 GiB.
+#[inline]
+fn write_string(body: &mut Vec<u8>, major: u8, content: &[u8]) {
+    match u32::try_from(content.len()).unwrap_or(u32::MAX).to_be_bytes() {
+        [0, 0, 0, len @ ..24] => body.push(major | len),
+        [0, 0, 0, len] => body.extend_from_slice(&[major | 0x18, len]),
+        [0, 0, high, low] => body.extend_from_slice(&[major | 0x19, high, low]),
+        [a, b, c, d] => body.extend_from_slice(&[major | 0x1a, a, b, c, d]),
+    }
+    body.extend_from_slice(content);
+}
+
+impl PutBatch {
+    #[cfg(test)]
+    pub(crate) fn of(stream: &str, entries: &[PutEntry]) -> Self {
+        let bytes = entries.iter().map(|entry| entry.data.len() + entry.partition_key.len()).sum();
+        let mut writer = BatchWriter::new(stream, entries.len(), bytes, Vec::new());
+        for entry in entries {
+            writer.push(entry.partition_key.as_bytes(), entry.explicit_hash_key, &entry.data);
+        }
+        writer.finish()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Its entries, whose data are slices of the buffer.
+    pub(crate) fn entries(&self) -> Vec<PutEntry> {
+        let mut entries = Vec::with_capacity(self.len);
+        let read = map(&mut Decoder::new(&self.body), |d, name| match name {
+            b"Records" => list(d, |d| self.entry(d).map(|entry| entries.push(entry))),
+            _ => d.skip(),
+        });
+        read.expect("the writer wrote them");
+        entries
+    }
+
+    /// Its buffer, for the next request. Empty while a clone exists: a request that timed out may still be read.
+    pub(crate) fn into_spare(self) -> Vec<u8> {
+        self.body.try_into_mut().map(Vec::from).unwrap_or_default()
+    }
+
+    fn entry(&self, d: &mut Decoder<'_>) -> Result<PutEntry, decode::Error> {
+        let mut entry = PutEntry { partition_key: String::new(), explicit_hash_key: None, data: Bytes::new() };
+        map(d, |d, name| {
+            match name {
+                b"Data" => entry.data = self.body.slice_ref(d.bytes()?),
+                b"PartitionKey" => d.str()?.clone_into(&mut entry.partition_key),
+                _ => entry.explicit_hash_key = d.str()?.parse().ok(),
+            }
+            Ok(())
+        })?;
+        Ok(entry)
+    }
+}
+
+/// Shows no payload.
+impl fmt::Debug for PutBatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PutBatch").field("len", &self.len).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(key: &str, explicit_hash_key: Option<u128>) -> PutEntry {
+        PutEntry { partition_key: key.to_owned(), explicit_hash_key, data: Bytes::from_static(b"abc") }
+    }
+
+    // P3
+    #[test]
+    fn records_are_written_into_a_body_of_the_expected_size_and_read_back() {
+        let entries = [entry("a", None), entry("b", Some(u128::MAX))];
+        let batch = PutBatch::of("s", &entries);
+        let golden = b"\xa2\x6aStreamName\x61s\x67Records\x82\
+            \xa2\x64Data\x43abc\x6cPartitionKey\x61a\
+            \xa3\x64Data\x43abc\x6cPartitionKey\x61b\x6fExplicitHashKey\x78\x27340282366920938463463374607431768211455";
+        assert_eq!((&batch.body[..], batch.entries()), (&golden[..], entries.into()));
+        assert_eq!(batch.clone().into_spare().capacity(), 0, "it is still in use");
+        assert_eq!(batch.into_spare().capacity(), 1 + 8 + 3 * ENTRY_OVERHEAD, "it did not grow");
+    }
+
+    // P3
+    #[test]
+    fn strings_of_any_length_are_read_back() {
+        for len in [0, 23, 24, 255, 256, 65_535, 65_536] {
+            let entries = [PutEntry { data: vec![7; len].into(), ..entry(&"k".repeat(len), None) }];
+            assert_eq!(PutBatch::of("s", &entries).entries(), entries, "{len}");
+        }
+    }
+
+    // S2
+    #[test]
+    fn a_stream_given_by_its_arn_is_named_by_it() {
+        let batch = PutBatch::of("arn:aws:kinesis:us-east-1:123456789012:stream/orders", &[]);
+        assert!(batch.body.starts_with(b"\xa2\x69StreamARN"));
+    }
+}

@@ -1,0 +1,81 @@
+//! A record while a sink holds it, and the memory that records leave for later ones.
+//!
+//! **A record allocates nothing in a busy sink.** One thread submits and another settles, and allocators are slow
+//! where small blocks change threads. So a settled record's box and buffer serve the next record. They are reused first
+//! in, first out, which keeps records in memory in the order in which they are sent.
+
+use std::{collections::VecDeque, hint::black_box};
+
+use tokio::time::Instant;
+
+use super::{prepared::Prepared, shard_map::Route};
+
+/// The most boxes that are kept: the records of all requests under way, by default.
+const MOST_SPARES: usize = 4_096;
+
+/// A record from its submission to its result. It is boxed because it moves through several collections.
+#[derive(Debug)]
+pub(super) struct HeldRecord<T> {
+    /// Grows with every accepted record.
+    pub(super) ticket: u64,
+    pub(super) record: Prepared,
+    pub(super) route: Route,
+    pub(super) accepted: Instant,
+    /// Since when it may be sent: since it was accepted, or since the service stored or refused the record before it in
+    /// its key. The delivery timeout counts from then on. Waiting for a shard that stores others postpones it.
+    pub(super) since: Instant,
+    /// Whether anybody waits for its shard and sequence number.
+    pub(super) wants_receipt: bool,
+    pub(super) completion: T,
+    /// The link of the queue in which it waits behind its key.
+    pub(super) next: Option<Box<Self>>,
+}
+
+impl<T> HeldRecord<T> {
+    /// The accumulator sets the ticket and the times when it accepts the record.
+    #[expect(clippy::unnecessary_box_returns, reason = "it lives in its box")]
+    pub(super) fn new(record: Prepared, route: Route, completion: T) -> Box<Self> {
+        let now = Instant::now();
+        Box::new(Self {
+            ticket: 0,
+            record,
+            route,
+            accepted: now,
+            since: now,
+            wants_receipt: true,
+            completion,
+            next: None,
+        })
+    }
+}
+
+/// Brings records into the cache. A sink holds more of them than fit there, and only in a loop as short as this do
+/// the misses overlap.
+pub(super) fn preload<'r, T: 'r>(records: impl Iterator<Item = &'r HeldRecord<T>>) {
+    // A field of each of its cache lines.
+    let fields = |held: &HeldRecord<T>| (held.since, held.record.size(), held.route.key, held.wants_receipt);
+    records.for_each(|held| _ = black_box(fields(held)));
+}
+
+/// The same for the ends of their bytes. The processor fetches what lies between by itself.
+pub(super) fn preload_bytes<'r, T: 'r>(records: impl Iterator<Item = &'r HeldRecord<T>>) {
+    let ends = |record: &Prepared| {
+        record.partition_key().first().zip(record.data().last()).map_or(0, |(first, last)| first ^ last)
+    };
+    black_box(records.fold(0, |all, held| all ^ ends(&held.record)));
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Spares<T>(VecDeque<Box<HeldRecord<T>>>);
+
+impl<T> Spares<T> {
+    pub(super) fn take(&mut self) -> Option<Box<HeldRecord<T>>> {
+        self.0.pop_front()
+    }
+
+    /// Keeps as many of these as it has room for, and leaves the others.
+    pub(super) fn keep(&mut self, settled: &mut Vec<Box<HeldRecord<T>>>) {
+        self.0.extend(settled.drain(..settled.len().min(MOST_SPARES - self.0.len())));
+    }
+}
