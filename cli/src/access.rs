@@ -3,7 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use aws_config::{BehaviorVersion, Region, SdkConfig, timeout::TimeoutConfig};
+use aws_config::{
+    BehaviorVersion, Region, SdkConfig,
+    environment::EnvironmentVariableRegionProvider,
+    meta::{credentials::CredentialsProviderChain, region::RegionProviderChain},
+    profile::{ProfileFileCredentialsProvider, ProfileFileRegionProvider},
+    provider_config::ProviderConfig,
+    timeout::TimeoutConfig,
+};
 use aws_sdk_kinesis::{Client, config::Credentials};
 use clap::Args;
 use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker};
@@ -25,9 +32,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 #[command(next_help_heading = "Stream and consumer")]
 pub(crate) struct Access {
     /// The name of the stream, or its ARN
-    #[arg(long, global = true, value_name = "NAME", env = "KINESIS_STREAM_NAME")]
+    #[arg(short, long, alias = "stream-name", global = true, value_name = "NAME", env = "KINESIS_STREAM_NAME")]
     pub(crate) stream: Option<String>,
-    /// The name of the consumer, as in `KinesisBroker::consumer`
+    /// The name of the consumer, which is part of the keys of its leases
     #[arg(long, global = true, value_name = "NAME", env = "KINESIS_STREAM_CONSUMER", default_value = "default")]
     pub(crate) consumer: String,
     /// The table of its leases: in DynamoDB, or with --postgres `name` or `schema.name`
@@ -47,8 +54,11 @@ pub(crate) struct Access {
     /// The AWS region [default: that of the environment or the profile]
     #[arg(long, global = true, value_name = "REGION")]
     pub(crate) region: Option<String>,
+    /// The AWS profile; its credentials outrank those of the environment [default: that of `AWS_PROFILE`]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) profile: Option<String>,
     /// The endpoint of Kinesis, if not that of AWS; a plain http:// endpoint gets test credentials
-    #[arg(long, global = true, value_name = "URL", env = "KINESIS_STREAM_ENDPOINT")]
+    #[arg(long, alias = "endpoint-url", global = true, value_name = "URL", env = "KINESIS_STREAM_ENDPOINT")]
     pub(crate) endpoint: Option<String>,
     /// The endpoint of DynamoDB [default: that of --endpoint]
     #[arg(long, global = true, value_name = "URL", env = "KINESIS_STREAM_DYNAMODB_ENDPOINT")]
@@ -59,6 +69,11 @@ impl Access {
     /// The stream's name.
     pub(crate) fn stream_name(&self) -> Result<&str, Ending> {
         self.stream.as_deref().ok_or_else(|| missing("--stream NAME", "KINESIS_STREAM_NAME"))
+    }
+
+    /// A client for calls on any stream.
+    pub(crate) async fn client(&self) -> Result<Client> {
+        Ok(Client::new(&self.config(self.endpoint.as_deref()).await?))
     }
 
     /// The stream, for calls on Kinesis.
@@ -74,30 +89,37 @@ impl Access {
         Ok(Stream::new(Client::new(&config), name))
     }
 
+    /// The table of leases, if one is named.
+    pub(crate) async fn lease_table(&self) -> Result<Option<Table>> {
+        let Some(name) = self.table.clone() else { return Ok(None) };
+        let Some(connection) = &self.postgres else {
+            let endpoint = self.dynamodb_endpoint.as_ref().or(self.endpoint.as_ref());
+            return Ok(Some(Table::DynamoDb { name, config: self.config(endpoint.map(String::as_str)).await?.into() }));
+        };
+        if self.is_for_kcl() {
+            let problem = "a table of the KCL is in DynamoDB: leave out --postgres, and KINESIS_STREAM_POSTGRES";
+            return Err(Ending::Usage(problem.to_owned()).into());
+        }
+        Ok(Some(Table::Postgres { store: connection.store(&name)?, name }))
+    }
+
     /// The consumer, for its leases.
     pub(crate) async fn consumer(&self) -> Result<Consumer> {
         let stream = self.stream_name()?;
-        let table = self.table.as_deref().ok_or_else(|| missing("--table NAME", "KINESIS_STREAM_TABLE"))?;
-        if let Some(connection) = &self.postgres {
-            if self.is_for_kcl() {
-                let problem = "a table of the KCL is in DynamoDB: leave out --postgres, and KINESIS_STREAM_POSTGRES";
-                return Err(Ending::Usage(problem.to_owned()).into());
+        let table = self.lease_table().await?.ok_or_else(|| missing("--table NAME", "KINESIS_STREAM_TABLE"))?;
+        let mut leases = match &table {
+            Table::Postgres { store, .. } => {
+                return Ok(Consumer::new(store.clone(), Some(table), &self.consumer, stream));
             }
-            let leases = connection.store(table)?;
-            let table = Table::Postgres { name: table.to_owned(), store: leases.clone() };
-            return Ok(Consumer::new(leases, Some(table), &self.consumer, stream));
-        }
-        let endpoint = self.dynamodb_endpoint.as_ref().or(self.endpoint.as_ref());
-        let config = self.config(endpoint.map(String::as_str)).await?;
-        let mut leases = DynamoDbLeaseStore::from_config(table, config.clone())?;
+            Table::DynamoDb { name, config } => DynamoDbLeaseStore::from_config(name.as_str(), (**config).clone())?,
+        };
         if self.kcl {
             leases = leases.bare_shard_ids();
         }
         if let Some(stream) = &self.kcl_stream {
             leases = leases.kcl_streams([stream])?;
         }
-        let table = (!self.is_for_kcl()).then(|| Table::DynamoDb { name: table.to_owned(), config: config.into() });
-        Ok(Consumer::new(leases, table, &self.consumer, stream))
+        Ok(Consumer::new(leases, (!self.is_for_kcl()).then_some(table), &self.consumer, stream))
     }
 
     /// Whether the Kinesis Client Library must understand the checkpoints.
@@ -116,17 +138,46 @@ impl Access {
         if let Some(endpoint) = endpoint {
             loader = loader.endpoint_url(endpoint);
         }
-        if endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")) {
-            let keys = Credentials::builder().access_key_id("test").secret_access_key("test").provider_name("test");
-            loader = loader.credentials_provider(keys.build()).region(Region::from_static(LOCAL_REGION));
+        let is_local = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
+        let test = Credentials::builder().access_key_id("test").secret_access_key("test").provider_name("test").build();
+        let mut region = RegionProviderChain::first_try(self.region.clone().map(Region::new));
+        if let Some(profile) = &self.profile {
+            check_profile(profile).await?;
+            region = region.or_else(EnvironmentVariableRegionProvider::new());
+            region = region.or_else(ProfileFileRegionProvider::builder().profile_name(profile).build());
         }
-        if let Some(region) = &self.region {
-            loader = loader.region(Region::new(region.clone()));
+        let region = region.or_else(is_local.then_some(Region::from_static(LOCAL_REGION))).region().await;
+        if let Some(profile) = &self.profile {
+            // The standard chain would prefer the keys of the environment, which may be of another account.
+            let context = ProviderConfig::without_region().with_region(region.clone());
+            let keys = ProfileFileCredentialsProvider::builder().configure(&context).profile_name(profile).build();
+            let keys = CredentialsProviderChain::first_try("profile", keys);
+            let keys = if is_local { keys.or_else("test", test) } else { keys };
+            loader = loader.profile_name(profile).credentials_provider(keys);
+        } else if is_local {
+            loader = loader.credentials_provider(test);
+        }
+        if region.is_some() || self.profile.is_some() {
+            loader = loader.region(region);
         }
         let config = loader.load().await;
         config.region().context("no AWS region is known: use --region, or set AWS_REGION")?;
         Ok(config)
     }
+}
+
+/// Fails if there is no such profile. The SDK would go on without it.
+#[expect(clippy::default_trait_access, reason = "the types are of crates that are no dependencies")]
+async fn check_profile(name: &str) -> Result<()> {
+    let profiles = aws_config::profile::load(&Default::default(), &Default::default(), &Default::default(), None).await;
+    let profiles = profiles.context("cannot read the AWS profiles")?;
+    if profiles.get_profile(name).is_some() {
+        return Ok(());
+    }
+    let mut known: Vec<_> = profiles.profiles().collect();
+    known.sort_unstable();
+    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    Err(Ending::Usage(format!("--profile: there is no AWS profile {name}; the AWS config files have {known}")).into())
 }
 
 /// The region in the ARN of a stream.

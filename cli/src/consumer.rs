@@ -1,8 +1,8 @@
 //! The leases of one consumer of one stream.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fmt};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use aws_config::SdkConfig;
 use kinesis_stream::{LeaseKey, LeaseStore, Leases, PostgresLeaseStore, ShardId};
 
@@ -19,46 +19,69 @@ pub(crate) enum Table {
 }
 
 impl Table {
-    fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         let (Self::DynamoDb { name, .. } | Self::Postgres { name, .. }) = self;
         name
     }
 
-    /// The consumers that have rows, each with its stream.
-    async fn consumers(&self) -> Result<BTreeSet<String>> {
-        match self {
-            Self::DynamoDb { name, config } => scan_consumers(name, config).await,
+    /// The groups of rows that it has.
+    pub(crate) async fn groups(&self) -> Result<BTreeSet<LeaseGroup>> {
+        let groups = match self {
+            Self::DynamoDb { name, config } => scan_groups(name, config).await,
             Self::Postgres { store, .. } => {
-                Ok(store.consumers().await?.iter().map(|(consumer, stream)| options(consumer, stream)).collect())
+                let named = |(consumer, stream)| LeaseGroup::Named { consumer, stream };
+                store.consumers().await.map(|pairs| pairs.into_iter().map(named).collect()).map_err(Into::into)
             }
-        }
+        };
+        groups.with_context(|| format!("cannot read the lease table {} (--table)", self.name()))
     }
 }
 
-async fn scan_consumers(table: &str, config: &SdkConfig) -> Result<BTreeSet<String>> {
+async fn scan_groups(table: &str, config: &SdkConfig) -> Result<BTreeSet<LeaseGroup>> {
     let scan = aws_sdk_dynamodb::Client::new(config).scan().table_name(table);
     let mut rows = scan.projection_expression("leaseKey").into_paginator().items().send();
-    let mut consumers = BTreeSet::new();
+    let mut groups = BTreeSet::new();
     while let Some(row) = rows.try_next().await? {
-        consumers.extend(row.get("leaseKey").and_then(|key| options_for(key.as_s().ok()?)));
+        groups.extend(row.get("leaseKey").and_then(|key| LeaseGroup::of(key.as_s().ok()?)));
     }
-    Ok(consumers)
+    Ok(groups)
 }
 
-fn options(consumer: &str, stream: &str) -> String {
-    format!("--consumer {consumer} --stream {stream}")
+/// The rows of one consumer of one stream. It is displayed as the options that select them.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LeaseGroup {
+    Named {
+        consumer: String,
+        stream: String,
+    },
+    /// An application of the KCL with one stream.
+    Kcl,
+    /// One with several, and the identifier of one of them.
+    KclStream(String),
 }
 
-/// The options that select the row with this key.
-fn options_for(key: &str) -> Option<String> {
-    let Some((rest, _shard)) = key.rsplit_once('/') else {
-        return match key.rsplit_once(':') {
-            Some((stream, _shard)) => Some(format!("--kcl-stream {stream}")),
-            None => key.starts_with("shardId-").then(|| "--kcl".to_owned()),
+impl LeaseGroup {
+    /// The group of the row with this key.
+    fn of(key: &str) -> Option<Self> {
+        let Some((rest, _shard)) = key.rsplit_once('/') else {
+            return match key.rsplit_once(':') {
+                Some((stream, _shard)) => Some(Self::KclStream(stream.to_owned())),
+                None => key.starts_with("shardId-").then_some(Self::Kcl),
+            };
         };
-    };
-    let (consumer, stream) = rest.rsplit_once('/')?;
-    Some(options(consumer, &stream.replace(":stream:", ":stream/")))
+        let (consumer, stream) = rest.rsplit_once('/')?;
+        Some(Self::Named { consumer: consumer.to_owned(), stream: stream.replace(":stream:", ":stream/") })
+    }
+}
+
+impl fmt::Display for LeaseGroup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Named { consumer, stream } => write!(f, "--consumer {consumer} --stream {stream}"),
+            Self::Kcl => f.write_str("--kcl"),
+            Self::KclStream(stream) => write!(f, "--kcl-stream {stream}"),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -89,19 +112,15 @@ impl Consumer {
         let leases = self.leases().await?;
         if let Some(table) = self.table.as_ref().filter(|_| leases.rows.is_empty() && leases.unreadable.is_empty()) {
             // The command does not depend on the hint.
-            let others = table.consumers().await.unwrap_or_default();
+            let others = table.groups().await.unwrap_or_default();
             if !others.is_empty() {
-                eprintln!(
-                    "note: {} has no lease of the consumer {} on {}. It has:",
-                    table.name(),
-                    self.name,
-                    self.stream
-                );
+                let (table, Self { name, stream, .. }) = (table.name(), self);
+                output::note(&format!("note: {table} has no lease of the consumer {name} on {stream}. It has:"));
                 for other in others.iter().take(MOST_NAMED) {
-                    eprintln!("  {}", output::harmless(other));
+                    output::note(&format!("  {other}"));
                 }
                 if others.len() > MOST_NAMED {
-                    eprintln!("  and {} more", others.len() - MOST_NAMED);
+                    output::note(&format!("  and {} more", others.len() - MOST_NAMED));
                 }
             }
         }
@@ -127,7 +146,7 @@ mod tests {
             ("Leader", None),
         ];
         for (key, expected) in table {
-            assert_eq!(options_for(key).as_deref(), expected);
+            assert_eq!(LeaseGroup::of(key).map(|group| group.to_string()).as_deref(), expected);
         }
     }
 }

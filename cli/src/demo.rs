@@ -7,7 +7,7 @@ use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker, KinesisPosition, Kinesis
 use kinesis_stream_testing::{DynamoDb, Emulator, Harness};
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::access::Access;
+use crate::{access::Access, output};
 
 const STREAM: &str = "orders";
 const CONSUMER: &str = "billing";
@@ -64,6 +64,7 @@ impl Demo {
             kcl: false,
             kcl_stream: None,
             region: asked.region.clone(),
+            profile: None,
             endpoint: Some(kinesis.endpoint()),
             dynamodb_endpoint: Some(dynamodb.endpoint()),
         };
@@ -83,7 +84,7 @@ impl Demo {
 
 /// Returns once each instance has a share of the shards, and each shard a checkpoint.
 async fn wait_for_shares(access: &Access) -> Result<()> {
-    eprintln!("starting a stream with {} consumers", INSTANCES.len());
+    output::note(&format!("starting a stream with {} consumers", INSTANCES.len()));
     let consumer = access.consumer().await?;
     loop {
         let leases = consumer.leases().await?.rows;

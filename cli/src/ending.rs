@@ -4,14 +4,17 @@ use std::{io, process::ExitCode};
 
 use thiserror::Error;
 
+use crate::{hints, output};
+
 pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
   0  done
   1  a call failed
   2  the options are wrong
-  3  refused, and no checkpoint was changed: somebody holds a lease, a row changed meanwhile, or no such record
+  3  refused, and nothing was changed: somebody holds a lease, a row changed meanwhile, no such record, the stream to
+     create exists, another redrive runs, or the stream ignores keys
   4  the lag is above --max
-  5  put: some of the input is malformed or too large, and was not published";
+  5  put, redrive: some of the input is malformed or too large, and was not published";
 
 /// An end without success that is no failure of a call.
 #[derive(Debug, Error)]
@@ -50,7 +53,7 @@ pub(crate) fn text(failure: &anyhow::Error) -> String {
             text.extend([separator, &cause]);
         }
     }
-    text
+    hints::for_operator(&text)
 }
 
 /// Says why the program ends, and returns the exit code.
@@ -60,8 +63,22 @@ pub(crate) fn report(failure: &anyhow::Error) -> ExitCode {
         // The reader of the output has enough, as in `tail | head`.
         return ExitCode::SUCCESS;
     }
-    eprintln!("error: {}", text(failure));
+    let text = text(failure);
+    output::note(&format!("error: {text}"));
+    if text.contains("ResourceNotFoundException") && text.contains(": Stream ") {
+        output::note("note: `kinesis-stream streams` lists the streams of the region, and `create` makes one");
+    }
     ExitCode::from(failure.downcast_ref().map_or(1, Ending::code))
+}
+
+/// Prints the help or the version, or what is wrong with the command line, and returns the exit code.
+pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
+    if !error.use_stderr() {
+        return error.print().map_or_else(|error| report(&error.into()), |()| ExitCode::SUCCESS);
+    }
+    // It quotes what was typed.
+    error.render().to_string().lines().for_each(output::note);
+    ExitCode::from(2)
 }
 
 #[cfg(test)]

@@ -53,7 +53,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     output::print(table(&shown))?;
     for row in &shown {
         if let Some(error) = &row.error {
-            output::line(&format!("{}: {}", row.shard, output::harmless(error)))?;
+            output::line(&format!("{}: {error}", row.shard))?;
         }
     }
     if !ended.is_empty() {

@@ -5,34 +5,46 @@
 //!                      consumer  (the rows of its leases)  ─┴► report ─► leases, lag, top
 //!                                                              edit   ◄─ reset, release
 //!
-//! put/input (bytes to text) ─► put/entries (lines, JSON values) ─► put/records (keys) ─► put (the sink)
+//! put/input (bytes to text) ─► put/entries (lines, JSON), put/table (CSV) ─► put/records (keys) ─► put (the sink)
+//!
+//! keys/scan (reads) ─► keys/census (counts) ─► keys/view
 //! ```
 //!
 //! The decisions are pure and have tables of tests: `holders` (who is alive), `lineage` (the tree of shards),
-//! `reset/plan` (what a reset writes), `progress` (how far a checkpoint is behind) and `top/history` (rates).
+//! `reset/plan` (what a reset writes), `progress` (how far a checkpoint is behind), `top/history` (rates) and
+//! `keys/census` (whether a split helps).
+//!
+//! All text leaves through `output`, which escapes it and does not panic at a closed pipe.
+
+#![warn(clippy::print_stdout, clippy::print_stderr)]
 
 use std::{io::Write, process::ExitCode};
 
-use clap::{CommandFactory, Parser};
-use tracing_subscriber::EnvFilter;
-
 mod access;
+mod admin;
 mod consumer;
+mod create;
 #[cfg(feature = "demo")]
 mod demo;
 mod edit;
 mod ending;
+mod escape;
+mod hints;
 mod holders;
 mod json_record;
+mod keys;
 mod lag;
 mod leases;
 mod lineage;
+mod log;
 mod options;
 mod output;
 mod position;
 mod postgres;
 mod progress;
 mod put;
+mod redrive;
+mod rejects;
 mod release;
 mod report;
 mod reset;
@@ -41,6 +53,7 @@ mod serve;
 mod shard_name;
 mod shards;
 mod stream;
+mod streams;
 mod tail;
 mod top;
 
@@ -51,9 +64,11 @@ use crate::{
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let options = Options::parse();
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(options.log_level()));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    let options = match Options::read(std::env::args_os()) {
+        Ok(options) => options,
+        Err(error) => return ending::report_usage(&error),
+    };
+    log::start(options.log_level());
     match run(options).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => ending::report(&failure),
@@ -64,10 +79,12 @@ async fn run(Options { command, access, json }: Options) -> anyhow::Result<()> {
     match command {
         Command::View(view) => show(view, &access, json).await,
         Command::Put(options) => put::run(options, &access, json).await,
+        Command::Create(options) => create::run(&options, &access, json).await,
+        Command::Redrive(options) => redrive::run(&options, &access, json).await,
         Command::Completions { shell } => {
             // The generator panics if it cannot write.
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Options::command(), env!("CARGO_BIN_NAME"), &mut script);
+            clap_complete::generate(shell, &mut Options::grammar(), env!("CARGO_BIN_NAME"), &mut script);
             Ok(std::io::stdout().write_all(&script)?)
         }
         #[cfg(feature = "demo")]
@@ -86,6 +103,8 @@ async fn show(view: View, access: &Access, json: bool) -> anyhow::Result<()> {
     match view {
         View::Leases(options) => leases::run(&options, access, json).await,
         View::Lag(options) => lag::run(&options, access, json).await,
+        View::Streams(options) => streams::run(&options, access, json).await,
+        View::Keys(options) => keys::run(&options, access, json).await,
         View::Shards => shards::run(access, json).await,
         View::Tail(options) => tail::run(options, access, json).await,
         View::Reset(options) => reset::run(&options, access, json).await,

@@ -1,8 +1,15 @@
 //! The command line.
 
-use clap::{Parser, Subcommand};
+use std::{ffi::OsString, iter};
 
-use crate::{access::Access, ending, lag, leases, put, release, reset, tail, top};
+use clap::{
+    Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind, parser::ValueSource,
+};
+
+use crate::{access::Access, create, ending, keys, lag, leases, put, redrive, release, reset, streams, tail, top};
+
+/// The id of the operand that names the stream.
+const OPERAND: &str = "stream-operand";
 
 /// Put and print the records of a Kinesis stream, and see and steer its consumers.
 #[derive(Debug, Parser)]
@@ -18,14 +25,43 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    /// All commands and options. A command without operands of its own takes the stream as one.
+    pub(crate) fn grammar() -> clap::Command {
+        fn with_operand(command: clap::Command) -> clap::Command {
+            if command.has_subcommands() || command.get_positionals().next().is_some() {
+                return command.mut_subcommands(with_operand);
+            }
+            let operand = Arg::new(OPERAND).value_name("STREAM").help("The stream [default: that of --stream]");
+            command.next_help_heading(None).arg(operand)
+        }
+        with_operand(Self::command())
+    }
+
+    /// Reads a command line.
+    pub(crate) fn read(words: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
+        let matches = Self::grammar().try_get_matches_from(words)?;
+        let mut options = Self::from_arg_matches(&matches)?;
+        let commands = iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
+        let operand = |matches: &ArgMatches| matches.try_get_one::<String>(OPERAND).ok().flatten().cloned();
+        if let Some(name) = commands.filter_map(operand).last() {
+            let is_typed = matches.value_source("stream") == Some(ValueSource::CommandLine);
+            if let Some(other) = options.access.stream.as_ref().filter(|other| is_typed && **other != name) {
+                let problem = format!("{name} and --stream {other} are different streams: name one");
+                return Err(clap::Error::raw(ErrorKind::ArgumentConflict, problem));
+            }
+            options.access.stream = Some(name);
+        }
+        Ok(options)
+    }
+
     /// The least level of what is logged to stderr by default. A log would spoil the screen of `top`, and the consumers
     /// of a demo are in trouble on purpose.
     pub(crate) fn log_level(&self) -> &'static str {
         match &self.command {
-            // The library warns of a bounded read that ends early, which is what was asked for here.
-            Command::View(View::Tail(tail)) if tail.may_end_early() => "warn,kinesis_stream::state::context=error",
-            Command::Put(_) | Command::View(View::Leases(_) | View::Lag(_) | View::Shards | View::Tail(_)) => "warn",
-            _ => "off",
+            Command::View(View::Reset(_) | View::Release(_) | View::Top(_)) => "off",
+            #[cfg(feature = "demo")]
+            Command::Serve(_) | Command::Demo { .. } => "off",
+            _ => "warn",
         }
     }
 }
@@ -34,8 +70,14 @@ impl Options {
 pub(crate) enum Command {
     #[command(flatten)]
     View(View),
-    /// Publish the lines of files or of standard input
+    /// Publish lines, JSON, CSV or whole files
+    #[command(after_help = put::ABOUT)]
     Put(put::Options),
+    /// Create a stream, and wait until it takes records
+    Create(create::Options),
+    /// Count dead letters by reason; publishes their records again if --apply is given
+    #[command(after_help = redrive::ABOUT)]
+    Redrive(redrive::Options),
     /// Run emulators of Kinesis and DynamoDB on this host, with their data in memory
     #[cfg(feature = "demo")]
     Serve(crate::serve::Options),
@@ -54,6 +96,11 @@ pub(crate) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum View {
+    /// List the streams with their shards, mode and retention, and with --table their consumers
+    Streams(streams::Options),
+    /// Show the busiest second of each shard, its heaviest partition keys, and whether a split would help
+    #[command(after_help = keys::ABOUT)]
+    Keys(keys::Options),
     /// Show who reads each shard, its checkpoint, and how far behind it is
     Leases(leases::Options),
     /// Show how far each shard is behind, the furthest first
@@ -72,12 +119,10 @@ pub(crate) enum View {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
     fn the_command_line_is_consistent() {
-        Options::command().debug_assert();
+        Options::grammar().debug_assert();
     }
 }

@@ -10,6 +10,8 @@ use jiff::{SignedDuration, Span, SpanRelativeTo, Timestamp, Unit};
 use kinesis_stream::Checkpoint;
 use serde::Serialize;
 
+use crate::escape;
+
 /// What a cell without a value shows.
 const NOTHING: &str = "-";
 
@@ -37,22 +39,27 @@ pub(crate) fn print(mut table: Table) -> io::Result<()> {
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
-    line(&table.trim_fmt())
+    writeln!(io::stdout().lock(), "{}", table.trim_fmt())
 }
 
-/// Prints a line. It fails if the reader of the output is gone.
+/// Prints a line, escaped. It fails if the reader of the output is gone.
 pub(crate) fn line(text: &str) -> io::Result<()> {
-    writeln!(io::stdout().lock(), "{text}")
+    writeln!(io::stdout().lock(), "{}", escape::line(text))
+}
+
+/// Prints a line on stderr, escaped. The work goes on if nobody reads that.
+pub(crate) fn note(text: &str) {
+    drop(writeln!(io::stderr().lock(), "{}", escape::line(text)));
 }
 
 /// Prints one JSON object on one line.
 pub(crate) fn json(object: &impl Serialize) -> io::Result<()> {
-    line(&serde_json::to_string(object)?)
+    writeln!(io::stdout().lock(), "{}", escape::json(&serde_json::to_string(object)?))
 }
 
-/// A cell with a text that may come from a table or a stream, so without its control characters.
+/// A cell with a text that may come from a table or a stream, so escaped.
 pub(crate) fn text(text: &str) -> Cell {
-    Cell::new(harmless(text))
+    Cell::new(escape::line(text))
 }
 
 pub(crate) fn colored(word: &str, color: Option<Color>) -> Cell {
@@ -68,11 +75,6 @@ pub(crate) fn number(value: Option<String>) -> Cell {
 /// The text, or a mark that there is none.
 pub(crate) fn or_nothing(text: Option<&str>) -> &str {
     text.unwrap_or(NOTHING)
-}
-
-/// The text without control characters, which a terminal would obey.
-pub(crate) fn harmless(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
 }
 
 /// A duration for people: `0.4s`, `12s`, `3m 5s`, `2h 10m`.
@@ -175,10 +177,5 @@ mod tests {
         for (bytes, expected) in table {
             assert_eq!(throughput(bytes), expected);
         }
-    }
-
-    #[test]
-    fn a_text_cannot_control_the_terminal() {
-        assert_eq!(harmless("a\u{1b}[2Jb\n"), "a\u{fffd}[2Jb\u{fffd}");
     }
 }

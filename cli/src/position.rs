@@ -1,6 +1,6 @@
 //! Positions as people type them.
 
-use std::str::FromStr;
+use std::{str::FromStr, time::Duration};
 
 use anyhow::Result;
 use jiff::{SignedDuration, Timestamp, civil::DateTime, tz::TimeZone};
@@ -14,7 +14,34 @@ use crate::{
 };
 
 pub(crate) const FORMS: &str = "horizon, latest, a time such as 2026-02-01T12:00Z or in Unix seconds or milliseconds, \
-                                \"90min ago\", SHARD:NUMBER for a record, or \"after SHARD:NUMBER\"";
+                                1h or \"90min ago\", today, yesterday, SHARD:NUMBER for a record, or \
+                                \"after SHARD:NUMBER\"";
+
+/// What the tools of Kinesis and Kafka call the two ends of a stream.
+const HORIZON: [&str; 10] = [
+    "horizon",
+    "trim_horizon",
+    "trim-horizon",
+    "trim horizon",
+    "earliest",
+    "beginning",
+    "begin",
+    "oldest",
+    "smallest",
+    "start",
+];
+const LATEST: [&str; 6] = ["latest", "now", "end", "newest", "largest", "tip"];
+
+/// What they write before a time or a record, and what that is here.
+const PREFIXES: [(&str, &str); 7] = [
+    ("at_timestamp", ""),
+    ("at_sequence_number", "at "),
+    ("after_sequence_number", "after "),
+    ("s@", ""),
+    ("e@", ""),
+    ("@", ""),
+    ("now-", "-"),
+];
 
 /// December 2013, when Kinesis began.
 const KINESIS_BEGAN: Timestamp = Timestamp::constant(1_385_856_000, 0);
@@ -25,10 +52,17 @@ const DIGITS_OF_SECONDS: usize = 11;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) place: KinesisPosition,
-    /// The record that it names.
-    record: Option<(ShardId, SequenceNumber)>,
+    anchor: Anchor,
     /// The time, if it was given without a zone.
     taken_as_utc: Option<Timestamp>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Anchor {
+    /// In Unix milliseconds. The horizon is 0.
+    Time(i64),
+    Ago(Duration),
+    Record(ShardId, SequenceNumber),
 }
 
 /// The record that a position names.
@@ -40,23 +74,55 @@ pub(crate) struct Found {
 }
 
 impl Position {
+    pub(crate) fn horizon() -> Self {
+        Self::new(KinesisPosition::horizon(), Anchor::Time(0))
+    }
+
+    pub(crate) fn latest() -> Self {
+        Self::new(KinesisPosition::latest(), Anchor::Ago(Duration::ZERO))
+    }
+
+    fn new(place: KinesisPosition, anchor: Anchor) -> Self {
+        Self { place, anchor, taken_as_utc: None }
+    }
+
     pub(crate) fn names_record(&self) -> bool {
-        self.record.is_some()
+        matches!(self.anchor, Anchor::Record(..))
+    }
+
+    /// Its time when it is `now`, both in Unix milliseconds. None if it names a record.
+    pub(crate) fn millis(&self, now: i64) -> Option<i64> {
+        match self.anchor {
+            Anchor::Time(millis) => Some(millis),
+            Anchor::Ago(time) => Some(now.saturating_sub(time.as_millis().try_into().unwrap_or(i64::MAX)).max(0)),
+            Anchor::Record(..) => None,
+        }
+    }
+
+    /// Fails if this is `--from`, and no time lies between it and `--until`.
+    pub(crate) fn check_before(&self, until: &Self, now: i64) -> Result<(), Ending> {
+        match self.millis(now).zip(until.millis(now)) {
+            Some((begin, end)) if begin >= end => Err(Ending::Usage(format!(
+                "nothing lies between --from ({}) and --until ({}): --from must be the earlier one",
+                self.place, until.place
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Says which zone applies, if none was given.
     pub(crate) fn note_zone(&self) {
         if let Some(time) = self.taken_as_utc {
-            eprintln!(
+            output::note(&format!(
                 "note: the time has no zone, so it is UTC: {time}. For another zone, add an offset such as +01:00"
-            );
+            ));
         }
     }
 
     /// The record that it names, if it names one. It must exist: with a number that is refused or too low, a consumer
     /// would replay the whole shard.
     pub(crate) async fn find_record(&self, stream: &Stream, shards: &[Shard]) -> Result<Option<Found>> {
-        let Some((shard, number)) = &self.record else { return Ok(None) };
+        let Anchor::Record(shard, number) = &self.anchor else { return Ok(None) };
         let starts_at = shard_name::find(shards, shard)?.starts_at.as_deref().unwrap_or_default();
         let digits = number.as_str();
         let records = if (digits.len(), digits) < (starts_at.len(), starts_at) {
@@ -84,25 +150,21 @@ impl Position {
     }
 }
 
-impl From<KinesisPosition> for Position {
-    fn from(place: KinesisPosition) -> Self {
-        Self { place, record: None, taken_as_utc: None }
-    }
-}
-
 impl FromStr for Position {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let text = text.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase();
-        match text.as_str() {
-            "horizon" | "trim_horizon" => return Ok(KinesisPosition::horizon().into()),
-            "latest" | "now" => return Ok(KinesisPosition::latest().into()),
-            _ => {}
+        let text = without_prefix(text.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase());
+        if HORIZON.contains(&text.as_str()) {
+            return Ok(Self::horizon());
+        }
+        if LATEST.contains(&text.as_str()) {
+            return Ok(Self::latest());
         }
         if let Some(position) = record(&text).or_else(|| ago(&text)) {
             return Ok(position);
         }
+        let text = with_date(text, Timestamp::now());
         let with_zone = unix_time(&text).or_else(|| time_with_zone(&text));
         let time =
             with_zone.or_else(|| time_in_utc(&text)).ok_or_else(|| format!("invalid position: expected {FORMS}"))?;
@@ -110,8 +172,21 @@ impl FromStr for Position {
             return Err(format!("this is {time}, before Kinesis began; the oldest record is at `horizon`"));
         }
         let taken_as_utc = with_zone.is_none().then_some(time);
-        Ok(Self { taken_as_utc, ..KinesisPosition::timestamp(time.as_millisecond()).into() })
+        let millis = time.as_millisecond();
+        Ok(Self { taken_as_utc, ..Self::new(KinesisPosition::timestamp(millis), Anchor::Time(millis)) })
     }
+}
+
+fn without_prefix(text: String) -> String {
+    let rest = PREFIXES.iter().find_map(|(theirs, ours)| Some((ours, text.strip_prefix(theirs)?)));
+    rest.map(|(ours, rest)| format!("{ours}{}", rest.trim_start_matches([' ', ':', '=']))).unwrap_or(text)
+}
+
+/// Puts the date in UTC in place of `today` or `yesterday`. Alone, they are the beginning of that day.
+fn with_date(text: String, now: Timestamp) -> String {
+    let today = TimeZone::UTC.to_datetime(now).date();
+    let days = [("today", today), ("yesterday", today.yesterday().unwrap_or(today))];
+    days.iter().find_map(|(word, date)| Some(format!("{date}{}", text.strip_prefix(word)?))).unwrap_or(text)
 }
 
 fn is_number(text: &str) -> bool {
@@ -134,13 +209,16 @@ fn record(text: &str) -> Option<Position> {
         "after" => KinesisPosition::after(shard.clone(), sequence.clone()),
         _ => return None,
     };
-    Some(Position { record: Some((shard, sequence)), ..place.into() })
+    Some(Position::new(place, Anchor::Record(shard, sequence)))
 }
 
-/// `1h ago` or `-1h`.
+/// `1h ago`, `-1h` or `1h`.
 fn ago(text: &str) -> Option<Position> {
-    let duration = text.strip_suffix("ago").or_else(|| text.strip_prefix('-'))?;
-    Some(KinesisPosition::ago(output::parse_duration(duration).ok()?).into())
+    // `10:30:00` is a time of day, and `+1h` is ahead.
+    let bare = || Some(text).filter(|text| !text.contains([':', '+']));
+    let time =
+        output::parse_duration(text.strip_suffix("ago").or_else(|| text.strip_prefix('-')).or_else(bare)?).ok()?;
+    Some(Position::new(KinesisPosition::ago(time), Anchor::Ago(time)))
 }
 
 /// Milliseconds, or seconds, which can have a fraction.
@@ -169,7 +247,15 @@ mod tests {
         // What is typed, what it means, and whether the zone was assumed.
         let table = [
             ("TRIM_HORIZON", "horizon", false),
+            ("Earliest", "horizon", false),
             ("now", "latest", false),
+            ("newest", "latest", false),
+            ("1h", "1h ago", false),
+            ("PT90M", "90min ago", false),
+            ("now-15m", "15min ago", false),
+            ("AT_TIMESTAMP:2026-12-25T08:00Z", "2026-12-25T08:00:00Z", false),
+            ("s@1767225600123", "2026-01-01T00:00:00.123Z", false),
+            ("AFTER_SEQUENCE_NUMBER 3:4959", "after shardId-000000000003:4959", false),
             ("2026-12-25 10:00", "2026-12-25T10:00:00Z", true),
             ("2026-12-25", "2026-12-25T00:00:00Z", true),
             ("2026-12-25T08:00Z", "2026-12-25T08:00:00Z", false),
@@ -199,9 +285,20 @@ mod tests {
     }
 
     #[test]
+    fn today_and_yesterday_are_dates_in_utc() {
+        let now = "2026-03-01T00:30Z".parse().unwrap();
+        for (typed, meant) in [("today", "2026-03-01"), ("yesterday 14:00 +01:00", "2026-02-28 14:00 +01:00")] {
+            assert_eq!(with_date(typed.to_owned(), now), meant);
+        }
+    }
+
+    #[test]
     fn a_text_that_is_no_position_or_may_mean_another_is_refused() {
         let zoned = ["2026-12-25 10:00 CET", "2026-12-25T10:00[Europe/Berlin]"];
-        for typed in ["", "newest", "10:30", "01/02/2026", "1 month ago", "-1h ago", "3:49x9"].iter().chain(&zoned) {
+        for typed in ["", "soon", "10:30", "10:30:00", "+1h", "01/02/2026", "1 month ago", "-1h ago", "3:49x9"]
+            .iter()
+            .chain(&zoned)
+        {
             assert!(typed.parse::<Position>().unwrap_err().starts_with("invalid position"), "{typed}");
         }
         assert!("20261225".parse::<Position>().unwrap_err().starts_with("this is 1970-08-23"));

@@ -22,15 +22,29 @@ use tokio::{
 };
 
 use self::{
-    reader::{Format, Item, Origin, Reader, is_stdin},
+    reader::{Item, Origin, Reader, is_stdin},
     records::{Key, Records},
+    source::Source,
 };
-use crate::{access::Access, ending::Ending, output};
+use crate::{access::Access, ending::Ending, output, rejects::Rejects};
 
+mod binary;
 mod entries;
 mod input;
+mod layout;
 mod reader;
 mod records;
+mod rows;
+mod source;
+mod table;
+
+pub(crate) const ABOUT: &str = "\
+CSV: the first row is the header. Each other row becomes a JSON object of strings, so 007 and 1.50 stay as they are. A
+field in quotes may hold separators, line breaks and doubled quotes. Spaces outside of quotes around a field are left
+out, and so are rows without a value. A row with another number of fields is named and skipped; a misplaced quote ends
+the input.
+
+Headers travel in an envelope before the payload, which only the library kinesis-stream and this program remove.";
 
 /// How much time the rate makes up for. Timers are coarse, but a pause of the input must not end in a burst.
 const CATCH_UP: Duration = Duration::from_millis(20);
@@ -40,11 +54,13 @@ pub(crate) struct Options {
     /// Files of text in UTF-8 or UTF-16, plain or gzip; - is standard input
     #[arg(value_name = "FILE", default_value = "-")]
     files: Vec<PathBuf>,
-    /// What the input holds
-    #[arg(long, value_enum, default_value_t = Format::Auto)]
-    format: Format,
+    #[command(flatten)]
+    source: Source,
     #[command(flatten)]
     key: Key,
+    /// Give each record this header; may be repeated
+    #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = records::header)]
+    headers: Vec<(String, String)>,
     /// Pack records of one key together, as the Kinesis Producer Library does; consumers must deaggregate them
     #[arg(long)]
     aggregate: bool,
@@ -54,6 +70,11 @@ pub(crate) struct Options {
     /// Publish at most N records a second
     #[arg(long, value_name = "N")]
     rate: Option<NonZeroU32>,
+    /// Stop after N records of the input
+    #[arg(short = 'n', long, value_name = "N")]
+    limit: Option<u64>,
+    #[command(flatten)]
+    rejects: Rejects,
 }
 
 impl Options {
@@ -69,6 +90,14 @@ impl Options {
         Ok(sizes.map_err(Ending::Usage)?.into_iter().sum())
     }
 
+    fn note_tables(&self) {
+        let is_table = |ending: &str| ["csv", "tsv"].iter().any(|it| ending.eq_ignore_ascii_case(it));
+        let mut names = self.files.iter().map(|file| file.to_string_lossy()).filter(|_| self.source.is_guessed());
+        if let Some(name) = names.find(|name| name.split('.').skip(1).any(is_table)) {
+            output::note(&format!("note: {name} is read as lines; --format csv makes a JSON object of each row"));
+        }
+    }
+
     fn target(&self, stream: &str) -> PublishTo {
         let order = if self.unordered { PublishOrder::Relaxed } else { PublishOrder::ByKey };
         let target = PublishTo::new(stream).order(order);
@@ -77,13 +106,13 @@ impl Options {
 }
 
 /// What became of the entries.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Tally {
     published: u64,
     /// Of the payloads that were published.
     bytes: u64,
     /// Entries that can never be published.
-    rejected: u64,
+    rejected: Rejects,
     /// Records that failed for a cause that is not theirs.
     failed: u64,
 }
@@ -96,36 +125,36 @@ enum Failure {
 
 /// Publishes the input, and prints a summary.
 pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result<()> {
-    if options.format == Format::Records && options.key.is_given() {
-        return Err(Ending::Usage("--format records has its own keys: leave out the key option".to_owned()).into());
-    }
+    options.source.check(&options.key)?;
+    options.note_tables();
     let (name, size) = (access.stream_name()?, options.size()?);
     access.stream().await?.check().await?;
     let broker = access.broker().await?.connect().await?;
     let sink = broker.publisher().sink(options.target(name))?;
     let is_typed = options.files.iter().any(|file| is_stdin(file)) && io::stdin().is_terminal();
     let bar = if is_typed {
-        eprintln!("Type one record a line, and end with Ctrl-D.");
+        output::note("Type one record a line, and end with Ctrl-D.");
         ProgressBar::hidden()
     } else {
         progress_bar(size)?
     };
 
-    let Options { files, format, key, aggregate, rate, .. } = options;
+    let Options { files, source, key, headers, aggregate, rate, limit, rejects, .. } = options;
     let (items, received) = mpsc::unbounded_channel();
-    let reader =
-        Reader { format, may_copy: !key.is_given(), records: Records::new(key, aggregate), bar: bar.clone(), items };
+    let (records, left) = (Records::new(key.clone(), headers, aggregate), limit.unwrap_or(u64::MAX));
+    let reader = Reader { source, key, left, records, bar: bar.clone(), items };
     // Not a blocking task: the runtime would wait for standard input before it ends.
     let reader = thread::Builder::new().name("input".to_owned()).spawn(move || reader.run(&files))?;
-    let (began, mut tally) = (Instant::now(), Tally::default());
+    let (began, mut tally) = (Instant::now(), Tally { published: 0, bytes: 0, rejected: rejects, failed: 0 });
     let published = publish(paced(received, rate), &sink, &bar, &mut tally).await;
     bar.finish_and_clear();
+    tally.rejected.finish();
     let printed = tally.print(name, began.elapsed(), json);
     published?;
     reader.join().map_err(|_| anyhow!("the input was not read to its end"))??;
-    if tally.rejected > 0 {
-        let total = tally.published + tally.rejected;
-        return Err(Ending::BadInput(format!("{} of {total} records cannot be published", tally.rejected)).into());
+    if let rejected @ 1.. = tally.rejected.count {
+        let total = tally.published + rejected;
+        return Err(Ending::BadInput(format!("{rejected} of {total} records cannot be published")).into());
     }
     Ok(printed?)
 }
@@ -177,7 +206,7 @@ async fn publish(
                 ctrl_c.set(signal::ctrl_c());
                 stop.abort();
                 failure = Some(anyhow!("interrupted before the end of the input"));
-                bar.suspend(|| eprintln!("waiting for the records in flight; Ctrl-C again ends at once"));
+                bar.suspend(|| output::note("waiting for the records in flight; Ctrl-C again ends at once"));
                 continue;
             }
         };
@@ -187,10 +216,7 @@ async fn publish(
                 tally.bytes += bytes;
                 bar.set_message(format!("{} published", tally.published));
             }
-            Err(Failure::Rejected(problem)) => {
-                tally.rejected += 1;
-                bar.suspend(|| eprintln!("{}", output::harmless(&format!("{origin}: {problem}"))));
-            }
+            Err(Failure::Rejected(problem)) => bar.suspend(|| tally.rejected.add(&format!("{origin}: {problem}"))),
             Err(Failure::Failed(cause)) => {
                 tally.failed += 1;
                 stop.abort();
@@ -219,7 +245,7 @@ async fn send(Item { origin, record, room }: Item, sink: &PublishSink) -> (Origi
 
 impl Tally {
     fn print(&self, stream: &str, time: Duration, json: bool) -> io::Result<()> {
-        let Self { published, bytes, rejected, failed } = *self;
+        let Self { published, bytes, rejected: Rejects { count: rejected, .. }, failed } = *self;
         if json {
             let seconds = time.as_secs_f64();
             return output::json(&json!({

@@ -19,6 +19,7 @@ use crate::{
 pub(crate) struct Options {
     /// The shards whose leases to free, by id or by number
     #[arg(value_name = "SHARD", required_unless_present = "owner", value_parser = shard_name::parse)]
+    #[arg(value_delimiter = ',')]
     shards: Vec<ShardId>,
     /// Free the leases of this instance
     #[arg(long, value_name = "NAME")]

@@ -114,7 +114,7 @@ fn print(changes: &[Change], record: Option<&Found>, applied: bool, json: bool) 
     }
     output::print(table)?;
     if let Some(Found { arrived_at, partition_key, .. }) = record {
-        let [time, key] = [arrived_at, partition_key].map(|text| output::harmless(output::or_nothing(text.as_deref())));
+        let [time, key] = [arrived_at, partition_key].map(|text| output::or_nothing(text.as_deref()));
         output::line(&format!("The record arrived at {time} and has the partition key {key}."))?;
     }
     let count = changes.len();

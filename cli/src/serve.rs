@@ -1,24 +1,22 @@
 //! `kinesis-stream serve`
 
-use std::{collections::BTreeMap, str::FromStr, time::Duration};
+use std::collections::BTreeMap;
 
-use anyhow::{Context, Result};
-use aws_sdk_kinesis::{Client, types::StreamStatus};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use kinesis_stream::DynamoDbLeaseStore;
 use kinesis_stream_testing::{DynamoDb, Emulator};
-use tokio::{signal, time::sleep};
+use tokio::signal;
 
 use crate::{
     access::{Access, LOCAL_REGION},
+    admin::Admin,
+    create::NewStream,
     ending::Ending,
     output,
 };
 
 const SHARDS: i32 = 4;
-
-/// How often to ask whether a new stream is active.
-const POLL_EVERY: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -30,41 +28,6 @@ pub(crate) struct Options {
     port: u16,
 }
 
-#[derive(Clone, Debug)]
-struct NewStream {
-    name: String,
-    shards: i32,
-}
-
-impl FromStr for NewStream {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let Some((name, shards)) = text.split_once(':') else {
-            return Ok(Self { name: text.to_owned(), shards: SHARDS });
-        };
-        let shards = shards.parse().ok().filter(|shards| *shards > 0);
-        Ok(Self {
-            name: name.to_owned(),
-            shards: shards.ok_or("expected a name and a number of shards, as in orders:2")?,
-        })
-    }
-}
-
-impl NewStream {
-    /// Returns once the stream is active.
-    async fn create(&self, client: &Client) -> Result<()> {
-        client.create_stream().stream_name(&self.name).shard_count(self.shards).send().await?;
-        loop {
-            let described = client.describe_stream_summary().stream_name(&self.name).send().await?;
-            if described.stream_description_summary.is_some_and(|it| it.stream_status == StreamStatus::Active) {
-                return Ok(());
-            }
-            sleep(POLL_EVERY).await;
-        }
-    }
-}
-
 /// Serves until Ctrl-C. The variables go to stdout once everything is ready, and all else goes to stderr.
 pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
     let (port, dynamodb) = (options.port, DynamoDb::start());
@@ -72,23 +35,27 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     let server = server.with_context(|| format!("cannot listen on 127.0.0.1:{port} (--port selects another port)"))?;
     let endpoint = server.endpoint();
     let named = access.stream.iter().filter(|_| options.streams.is_empty());
-    let named = named.map(|name| NewStream { name: name.clone(), shards: SHARDS });
+    let named = named.map(|name| NewStream { name: name.clone(), shards: None });
     let streams: Vec<_> = options.streams.iter().cloned().chain(named).collect();
-    for stream in &streams {
-        stream.create(&server.client()).await.with_context(|| format!("cannot create the stream {}", stream.name))?;
-        eprintln!(
-            "created the stream {} with {}",
-            stream.name,
-            output::count(stream.shards.unsigned_abs().into(), "shard")
-        );
+    let admin = Admin::new(server.client());
+    for NewStream { name, shards } in &streams {
+        let shards = shards.unwrap_or(SHARDS);
+        ensure!(admin.create(name, Some(shards)).await?, "cannot create the stream {name} twice");
+        admin.active(name).await?;
+        output::note(&format!(
+            "created the stream {name} with {}",
+            output::count(shards.unsigned_abs().into(), "shard")
+        ));
     }
     if let Some(table) = &access.table {
         // The emulator's helper panics on a name that this refuses.
         drop(DynamoDbLeaseStore::new(table.as_str()).map_err(|error| Ending::Usage(error.to_string()))?);
         dynamodb.create_table(table, "leaseKey").await;
-        eprintln!("created the lease table {table}");
+        output::note(&format!("created the lease table {table}"));
     }
-    eprintln!("Kinesis and DynamoDB listen on {endpoint}. Data is kept in memory, and is lost when Ctrl-C ends this.");
+    output::note(&format!(
+        "Kinesis and DynamoDB listen on {endpoint}. Data is kept in memory, and is lost when Ctrl-C ends this."
+    ));
     let mut variables = BTreeMap::from([
         ("AWS_ACCESS_KEY_ID", "test"),
         ("AWS_SECRET_ACCESS_KEY", "test"),
@@ -103,7 +70,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     if json {
         output::json(&variables)?;
     } else {
-        eprintln!("Run this in the shells that use them:");
+        output::note("Run this in the shells that use them:");
         variables.iter().try_for_each(|(name, value)| output::line(&format!("export {name}={value}")))?;
     }
     Ok(signal::ctrl_c().await?)

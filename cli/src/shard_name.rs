@@ -15,6 +15,12 @@ pub(crate) fn parse(text: &str) -> Result<ShardId, String> {
     }
 }
 
+/// The number in an id, or all of an id that has none.
+pub(crate) fn number(id: &ShardId) -> &str {
+    let Some(digits) = id.as_str().strip_prefix("shardId-") else { return id.as_str() };
+    Some(digits.trim_start_matches('0')).filter(|number| !number.is_empty()).unwrap_or("0")
+}
+
 /// The shard with this id, or an error that says which ones there are.
 pub(crate) fn find<'a>(shards: &'a [Shard], id: &ShardId) -> Result<&'a Shard, Ending> {
     shards.iter().find(|shard| shard.id == *id).ok_or_else(|| {

@@ -17,7 +17,7 @@ use aws_sdk_kinesis::{
         get_shard_iterator::GetShardIteratorError,
     },
     primitives::{DateTime, DateTimeFormat},
-    types::{self, ShardIteratorType},
+    types::{self, RecordDistributionStrategy, ShardIteratorType},
 };
 use futures::{FutureExt, StreamExt, stream};
 use jiff::Timestamp;
@@ -30,10 +30,10 @@ use crate::{
 };
 
 /// How many shards are read at the same time.
-const AT_ONCE: usize = 32;
+pub(crate) const AT_ONCE: usize = 32;
 
 /// The pause between two reads of a shard. It leaves two of the five reads a second to the consumers.
-const READ_PAUSE: Duration = Duration::from_millis(334);
+pub(crate) const READ_PAUSE: Duration = Duration::from_millis(334);
 
 /// The pause before a read of a search for records: all consumers of a shard share five reads a second.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
@@ -52,6 +52,8 @@ pub(crate) struct Description {
     /// In Unix milliseconds.
     pub(crate) created: Option<i64>,
     pub(crate) clock: ServiceClock,
+    /// Its record distribution strategy is `AUTO`.
+    pub(crate) ignores_keys: bool,
 }
 
 /// The clock of the service, by which records have their times.
@@ -62,6 +64,11 @@ pub(crate) struct ServiceClock {
 }
 
 impl ServiceClock {
+    /// A time that is not before the present: the service tells whole seconds.
+    pub(crate) fn at_most(self) -> i64 {
+        self.now().saturating_add(1_000)
+    }
+
     /// The present, in Unix milliseconds.
     pub(crate) fn now(self) -> i64 {
         self.told.saturating_add(i64::try_from(self.noted_at.elapsed().as_millis()).unwrap_or(i64::MAX))
@@ -91,9 +98,12 @@ impl Stream {
         let call = self.client.describe_stream_summary().set_stream_name(name).set_stream_arn(arn);
         let answer = call.customize().interceptor(date.clone()).send().await;
         let answer = answer.with_context(|| format!("cannot describe the stream {}", self.name))?;
-        let created = answer.stream_description_summary.and_then(|it| millis(it.stream_creation_timestamp));
+        let summary = answer.stream_description_summary;
+        let created = summary.as_ref().and_then(|it| millis(it.stream_creation_timestamp));
+        let strategy = summary.and_then(|it| it.record_distribution_strategy);
+        let ignores_keys = strategy.is_some_and(|it| it != RecordDistributionStrategy::UserPartitionKey);
         let told = date.get().unwrap_or_else(|| Timestamp::now().as_millisecond());
-        Ok(Description { created, clock: ServiceClock { told, noted_at: Instant::now() } })
+        Ok(Description { created, clock: ServiceClock { told, noted_at: Instant::now() }, ignores_keys })
     }
 
     /// Fails if the stream does not exist or cannot be reached. A producer need not be allowed to describe it.

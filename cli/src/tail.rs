@@ -1,10 +1,13 @@
 //! `kinesis-stream tail`
 
-use std::io::{self, Write};
+use std::{
+    io::{self, IsTerminal, Write},
+    iter,
+};
 
 use anyhow::Result;
 use clap::Args;
-use kinesis_stream::{KinesisStream, MemoryLeaseStore, Record, ShardId, prelude::*};
+use kinesis_stream::{KinesisStream, MemoryLeaseStore, Record, ShardId, Tolerant, prelude::*};
 use serde_json::{Value, json};
 use tokio::signal;
 
@@ -12,7 +15,7 @@ use self::content::Content;
 use crate::{
     access::Access,
     ending::Ending,
-    json_record, output,
+    escape, json_record, log, output,
     position::{FORMS, Position},
     shard_name,
 };
@@ -21,12 +24,19 @@ mod content;
 mod selection;
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct Options {
-    #[arg(long, value_name = "POSITION", default_value = "latest", allow_hyphen_values = true)]
-    #[arg(help = format!("Where to start: {FORMS}"))]
-    from: Position,
-    /// Read only this shard, given by id or by number; may be repeated
-    #[arg(long, value_name = "SHARD", value_parser = shard_name::parse)]
+    #[arg(long, aliases = ["since", "offset"], value_name = "POSITION", allow_hyphen_values = true)]
+    #[arg(help = format!("Where to start: {FORMS} [default: latest, or horizon if --until is not in the future]"))]
+    from: Option<Position>,
+    /// The same as --from horizon
+    #[arg(long, conflicts_with = "from")]
+    from_beginning: bool,
+    /// Stop before this position. If it is a record, the other shards stop at their newest one
+    #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
+    until: Option<Position>,
+    /// Read only these shards, given by id or by number, as in 0,1
+    #[arg(long, alias = "shards", value_name = "SHARD", value_parser = shard_name::parse, value_delimiter = ',')]
     shard: Vec<ShardId>,
     /// Only records with this partition key; may be repeated
     #[arg(long, value_name = "KEY")]
@@ -35,12 +45,15 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TEXT")]
     contains: Option<String>,
     /// Stop after N records
-    #[arg(long, value_name = "N")]
+    #[arg(short = 'n', long, aliases = ["max-messages", "count"], value_name = "N")]
     limit: Option<usize>,
     /// Stop at the newest record instead of waiting for more
     #[arg(long)]
     no_follow: bool,
-    /// Print only the payloads or log messages, unescaped, each followed by a line feed
+    /// Wait for more records [default]
+    #[arg(short, long, conflicts_with = "no_follow")]
+    follow: bool,
+    /// Print only the payloads or log messages, each followed by a line feed; they are escaped only on a terminal
     #[arg(long)]
     raw: bool,
     /// Leave gzip, zstd and CloudWatch Logs as they are stored
@@ -49,9 +62,13 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Whether it reads up to the tip, but may stop before.
-    pub(crate) fn may_end_early(&self) -> bool {
-        self.no_follow && self.limit.is_some()
+    /// Where to start, and where to stop, if anywhere, when it is `now` in Unix milliseconds.
+    fn range(&self, now: i64) -> Result<(Position, Option<Position>), Ending> {
+        let ends_later = self.until.as_ref().is_none_or(|until| until.millis(now).is_some_and(|end| end > now));
+        let default = if ends_later && !self.from_beginning { Position::latest() } else { Position::horizon() };
+        let from = self.from.clone().unwrap_or(default);
+        self.until.iter().try_for_each(|until| from.check_before(until, now))?;
+        Ok((from, if self.no_follow && ends_later { Some(Position::latest()) } else { self.until.clone() }))
     }
 
     /// The record with what to show of it, if the filters select it.
@@ -74,18 +91,18 @@ impl Options {
             return output::json(&object(record, content));
         }
         if let Content::Malformed(error) = content {
-            eprintln!(
-                "note: {}:{} is shown as it is stored: {error}",
-                record.shard(),
-                record.extended_sequence_number()
-            );
+            let (shard, number) = (record.shard(), record.extended_sequence_number());
+            output::note(&format!("note: {shard}:{number} is shown as it is stored: {error}"));
         }
         if self.raw {
             let mut out = io::stdout().lock();
-            let texts = content.texts(record.payload());
-            return texts.into_iter().try_for_each(|text| out.write_all(text).and_then(|()| out.write_all(b"\n")));
+            let is_terminal = out.is_terminal();
+            return content.texts(record.payload()).into_iter().try_for_each(|text| {
+                let escaped = is_terminal.then(|| escape::lines(&String::from_utf8_lossy(text)));
+                out.write_all(escaped.as_ref().map_or(text, String::as_bytes)).and_then(|()| out.write_all(b"\n"))
+            });
         }
-        lines(record, content).iter().try_for_each(|line| output::line(&output::harmless(line)))
+        lines(record, content).iter().try_for_each(|line| output::line(line))
     }
 }
 
@@ -94,35 +111,51 @@ pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result
     if options.raw && json {
         return Err(Ending::Usage("--raw and --json are different outputs: use one".to_owned()).into());
     }
-    options.from.note_zone();
-    let (name, leases) = (access.stream_name()?, MemoryLeaseStore::new());
-    let mut stream = KinesisStream::new(name).consumer(selection::CONSUMER).ack_on_drop().deaggregate();
-    if options.from.names_record() || !options.shard.is_empty() {
-        let calls = access.stream().await?;
+    let (name, leases, calls) = (access.stream_name()?, MemoryLeaseStore::new(), access.stream().await?);
+    let now = if options.until.is_some() { calls.describe().await?.clock.at_most() } else { 0 };
+    let (from, until) = options.range(now)?;
+    let ends = || iter::once(&from).chain(&until);
+    ends().for_each(Position::note_zone);
+    if ends().any(Position::names_record) || !options.shard.is_empty() {
         let shards = calls.shards().await?;
-        options.from.find_record(&calls, &shards).await?;
+        for end in ends() {
+            end.find_record(&calls, &shards).await?;
+        }
         if !options.shard.is_empty() {
-            let rows = selection::rows(name, &shards, &options.shard, &options.from.place, calls.describe().await?)?;
+            let rows = selection::rows(name, &shards, &options.shard, &from.place, calls.describe().await?)?;
             crate::edit::apply(&leases, &rows, false).await?;
         }
     }
+    let mut stream = KinesisStream::new(name).consumer(selection::CONSUMER).ack_on_drop().deaggregate();
     if options.shard.is_empty() {
-        stream = stream.start_at(options.from.place.clone());
+        stream = stream.start_at(from.place.clone());
     }
-    if options.no_follow {
-        stream = stream.stop_at_tip();
+    if let Some(until) = until {
+        stream = stream.stop_at(until.place);
     }
     let broker = access.broker().await?.lease_store(leases).connect().await?;
     let records = broker.subscribe(stream).await?.close_on(signal::ctrl_c().map(drop)).tolerant();
-    let printed = records
-        .map_err(anyhow::Error::from)
-        // This drops the rest of the delivery, which acknowledges it.
-        .try_filter_map(|delivery| future::ok(options.select(delivery.into_parts().0, json)))
-        .take(options.limit.unwrap_or(usize::MAX))
-        .try_for_each(|(record, content)| future::ready(options.print(&record, &content, json).map_err(Into::into)))
-        .await;
+    if from == Position::latest() && (options.no_follow || io::stderr().is_terminal()) {
+        let what = if options.no_follow { "this starts and stops at the newest record" } else { "waiting for records" };
+        output::note(&format!("note: {what}; for those that are stored, add --from horizon or --from 1h"));
+    }
+    let printed = print_all(records, &options, json).await;
     broker.shutdown().await;
     printed
+}
+
+async fn print_all(mut records: Tolerant, options: &Options, json: bool) -> Result<()> {
+    let mut left = options.limit.unwrap_or(usize::MAX);
+    while left > 0 {
+        let Some(delivery) = records.try_next().await? else { return Ok(()) };
+        // This drops the rest of the delivery, which acknowledges it.
+        if let Some((record, content)) = options.select(delivery.into_parts().0, json) {
+            options.print(&record, &content, json).inspect_err(|_| log::end_early())?;
+            left -= 1;
+        }
+    }
+    log::end_early();
+    Ok(())
 }
 
 /// A record on one line: time, shard, partition key, headers, payload. Or a line for each log event: time, group,
@@ -150,7 +183,7 @@ fn object(record: &Record, content: &Content) -> Value {
         Content::Stored => {}
         Content::Decompressed(bytes) => return json_record::with_bytes(object, "decoded", bytes),
         Content::Events(events) => object["log_events"] = json!(events),
-        Content::Malformed(error) => object["decode_error"] = error.to_string().into(),
+        Content::Malformed(error) => object["decode_error"] = error.as_str().into(),
     }
     object
 }

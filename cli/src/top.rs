@@ -5,7 +5,7 @@
 
 use std::{io::IsTerminal, pin::pin, time::Duration};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use crossterm::event::{Event, EventStream, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use futures::StreamExt;
@@ -14,8 +14,10 @@ use tokio::{select, sync::mpsc};
 use self::{screen::Screen, watcher::Watcher};
 use crate::{access::Access, output};
 
+mod columns;
 mod history;
 mod screen;
+mod traffic;
 mod watcher;
 
 #[derive(Debug, Args)]
@@ -23,7 +25,7 @@ pub(crate) struct Options {
     /// How often to read the leases
     #[arg(long, value_name = "TIME", value_parser = output::parse_duration, default_value = "2s")]
     every: Duration,
-    /// How often to measure the lag; it costs one of the five reads a second of each shard
+    /// How often to measure the lag and the records that arrive a second; it costs two to four reads of each shard
     #[arg(long, value_name = "TIME", value_parser = output::parse_duration, default_value = "5s")]
     lag_every: Duration,
 }
@@ -69,7 +71,7 @@ pub(crate) async fn run(options: &Options, access: &Access) -> Result<()> {
     let (looks, mut looked) = mpsc::channel(1);
     let mut watching = pin!(watcher.run(options.every, looks));
     // It restores the terminal also after a panic.
-    let mut terminal = ratatui::init();
+    let mut terminal = ratatui::try_init().context("cannot use the terminal")?;
     let mut keys = EventStream::new();
     let ended = loop {
         if let Err(error) = terminal.draw(|frame| screen.draw(frame)) {
@@ -92,6 +94,6 @@ pub(crate) async fn run(options: &Options, access: &Access) -> Result<()> {
             },
         }
     };
-    ratatui::restore();
-    ended
+    let restored = ratatui::try_restore();
+    ended.and(restored.map_err(Into::into))
 }

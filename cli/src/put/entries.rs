@@ -9,23 +9,22 @@ use std::{
 
 use serde::{
     Deserializer as _,
-    de::{Error as _, IgnoredAny, SeqAccess, Visitor},
+    de::{Error as _, SeqAccess, Visitor},
 };
 use serde_json::{Deserializer, value::RawValue};
 
+use super::{
+    binary, input,
+    layout::{self, Layout},
+};
+
 /// The longest entry. A record has at most 10 MiB, and `tail --json` adds Base64 or escapes, and the decoded payload.
-const LONGEST: u64 = 64 << 20;
+pub(super) const LONGEST: u64 = 64 << 20;
+
+pub(super) const TOO_LARGE: &str = "too large: a record has at most 10 MiB";
 
 /// How much of a text decides its layout.
 const HEAD: usize = 1 << 20;
-
-/// How a text is divided.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Layout {
-    Lines,
-    /// The elements of one array, or values that follow each other.
-    Json,
-}
 
 /// Where an entry is, counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,45 +47,39 @@ pub(super) type Emit<'a> = dyn FnMut(Place, Result<String, String>) -> ControlFl
 
 /// Emits each entry of the text. Without a layout, the beginning of the text decides.
 pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut Emit<'_>) -> io::Result<()> {
-    let head = head(&mut text)?;
-    let layout = layout.unwrap_or_else(|| layout_of(&head));
+    let has_line = |head: &[u8]| head.trim_ascii_start().contains(&b'\n');
+    let head = head(&mut text, |head| if layout.is_some() { has_line(head) } else { layout::is_decided(head) })?;
+    let layout = layout.map_or_else(|| layout::of(&head), Ok);
+    let layout = layout.map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, problem))?;
     let is_array = head.trim_ascii_start().starts_with(b"[");
-    let ends_with_cr = !head.contains(&b'\n') && head.trim_ascii_end().contains(&b'\r');
+    let end = if !head.contains(&b'\n') && head.trim_ascii_end().contains(&b'\r') { b'\r' } else { b'\n' };
     let text = Cursor::new(head).chain(text);
     match layout {
-        Layout::Lines => lines(text, if ends_with_cr { b'\r' } else { b'\n' }, emit),
+        Layout::Lines => lines(text, end, emit),
+        Layout::CommentedLines => lines(text, end, &mut |place, line| match line {
+            Ok(line) if layout::is_comment(line.as_bytes()) => {
+                emit(place, Err("it is a comment among lines of JSON; --format lines publishes it".to_owned()))
+            }
+            line => emit(place, line),
+        }),
         Layout::Json => values(text, is_array, emit),
     }
 }
 
-/// The beginning of the text. It does not wait for more than the first line, unless that may be an array.
-fn head(text: &mut impl BufRead) -> io::Result<Vec<u8>> {
+/// The beginning of the text, until it is enough. It fails if that is binary.
+pub(super) fn head(text: &mut impl BufRead, is_enough: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
-    loop {
-        let start = head.trim_ascii_start();
-        let may_be_array = || start.starts_with(b"[") && layout_of(start) == Layout::Json;
-        let has_two_lines = start.trim_ascii_end().contains(&b'\n');
-        if head.len() >= HEAD || has_two_lines || start.contains(&b'\n') && !may_be_array() {
-            return Ok(head);
-        }
+    while head.len() < HEAD && !is_enough(&head) {
         let more = text.fill_buf()?;
         let length = more.len();
         if length == 0 {
-            return Ok(head);
+            break;
         }
         head.extend_from_slice(more);
         text.consume(length);
     }
-}
-
-/// JSON if the text is an array of objects or a pretty-printed one, or begins with a pretty-printed object.
-fn layout_of(head: &[u8]) -> Layout {
-    let head = head.trim_ascii_start();
-    let first_line = head.split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default().trim_ascii_end();
-    let is_array = head.strip_prefix(b"[").is_some_and(|rest| matches!(rest.trim_ascii_start(), [b'{' | b']', ..]));
-    let mut values = Deserializer::from_slice(head).into_iter::<IgnoredAny>();
-    let is_one_of_many = matches!(values.next(), Some(Ok(_))) && values.next().is_some();
-    if matches!(first_line, b"[" | b"{") || is_array && !is_one_of_many { Layout::Json } else { Layout::Lines }
+    input::refuse(binary::by_content(&head))?;
+    Ok(head)
 }
 
 fn lines(mut text: impl BufRead, end: u8, emit: &mut Emit<'_>) -> io::Result<()> {
@@ -98,7 +91,7 @@ fn lines(mut text: impl BufRead, end: u8, emit: &mut Emit<'_>) -> io::Result<()>
             0 => break,
             LONGEST if line.last() != Some(&end) => {
                 text.skip_until(end)?;
-                Some(Err("too large: a record has at most 10 MiB".to_owned()))
+                Some(Err(TOO_LARGE.to_owned()))
             }
             _ => clean(&line).transpose(),
         };
@@ -207,7 +200,6 @@ mod tests {
     use std::io::Write;
 
     use super::*;
-    use crate::put::input;
 
     const RECORDS: [&str; 2] = [r#"{"b":"é🌋 \" \\","a":1.50}"#, r#"{"c":[2]}"#];
 

@@ -5,6 +5,8 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 use encoding_rs::{Decoder, DecoderResult, UTF_16BE, UTF_16LE};
 use flate2::read::MultiGzDecoder;
 
+use super::binary;
+
 const BUFFER: usize = 64 << 10;
 
 /// The text of an input. Bytes that are not UTF-16 pass unchecked.
@@ -13,15 +15,10 @@ pub(super) fn text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead + 'a> {
     if head.starts_with(&[0x1f, 0x8b]) {
         (head, bytes) = peek(Box::new(MultiGzDecoder::new(bytes)))?;
     }
-    let refuse = |problem: &str| Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+    refuse(binary::by_signature(&head))?;
     let encoding = match head[..] {
-        [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] => return refuse("it is UTF-32: convert it to UTF-8"),
-        [0x28, 0xb5, 0x2f, 0xfd] => return refuse("it is compressed with zstd: pipe it through `zstd -dc`"),
-        [0xfd, b'7', b'z', b'X'] => return refuse("it is compressed with xz: pipe it through `xz -dc`"),
-        [b'B', b'Z', b'h', b'1'..=b'9'] => return refuse("it is compressed with bzip2: pipe it through `bzip2 -dc`"),
-        [b'P', b'K', 3, 4] => return refuse("it is a ZIP archive: pipe it through `unzip -p`"),
-        [0xff, 0xfe, ..] | [1..0x80, 0, 1..0x80, 0] => UTF_16LE,
-        [0xfe, 0xff, ..] | [0, 1..0x80, 0, 1..0x80] => UTF_16BE,
+        [0xff, 0xfe, ..] | [1..0x80, 0, 1..0x80, 0, ..] => UTF_16LE,
+        [0xfe, 0xff, ..] | [0, 1..0x80, 0, 1..0x80, ..] => UTF_16BE,
         _ => {
             if head.starts_with("\u{feff}".as_bytes()) {
                 bytes.read_exact(&mut [0; 3])?;
@@ -31,6 +28,24 @@ pub(super) fn text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead + 'a> {
     };
     let decoded = Utf16::Decoding(BufReader::new(bytes), encoding.new_decoder_with_bom_removal());
     Ok(BufReader::with_capacity(BUFFER, Box::new(decoded) as Box<dyn Read>))
+}
+
+/// Fails with this problem, if there is one.
+pub(super) fn refuse(problem: Option<String>) -> io::Result<()> {
+    problem.map_or(Ok(()), |problem| Err(io::Error::new(io::ErrorKind::InvalidData, problem)))
+}
+
+/// The text with its first lines blank, so that the others keep their numbers.
+pub(super) fn blank_lines(mut text: impl BufRead, mut lines: u32) -> io::Result<impl BufRead> {
+    let (mut ends, mut previous) = (Vec::new(), 0);
+    while lines > 0 {
+        let Some(&byte) = text.fill_buf()?.first() else { break };
+        text.consume(1);
+        ends.extend(b"\r\n".contains(&byte).then_some(byte));
+        lines -= u32::from(byte == b'\r' || byte == b'\n' && previous != b'\r');
+        previous = byte;
+    }
+    Ok(Cursor::new(ends).chain(text))
 }
 
 /// Decodes UTF-16, and fails where it is malformed: a replacement character would change the record. It needs a buffer
@@ -68,12 +83,16 @@ impl<R: BufRead> Read for Utf16<R> {
     }
 }
 
-/// The first four bytes, and the whole input. A short first line does not wait for the second.
+/// What has arrived, but at least four bytes, and the whole input. A short first line does not wait for the second.
 fn peek<'a>(mut bytes: Box<dyn Read + 'a>) -> io::Result<(Vec<u8>, Box<dyn Read + 'a>)> {
     let mut head = Vec::new();
     while head.len() < 4 && !matches!(head[..], [1..=0xff, b'\n'] | [1..=0xff, 1..0x80, b'\n']) {
-        if bytes.by_ref().take(1).read_to_end(&mut head)? == 0 {
-            break;
+        let mut more = vec![0; BUFFER];
+        match bytes.read(&mut more) {
+            Ok(0) => break,
+            Ok(length) => head.extend_from_slice(&more[..length]),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
         }
     }
     Ok((head.clone(), Box::new(Cursor::new(head).chain(bytes))))

@@ -10,18 +10,17 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use clap::ValueEnum;
 use futures::executor::block_on;
 use indicatif::ProgressBar;
 use kinesis_stream::Outgoing;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc::UnboundedSender};
 
 use super::{
-    entries::{self, Layout, Place},
-    input,
-    records::Records,
+    entries::Place,
+    records::{Key, Records},
+    source::Source,
 };
-use crate::{ending::Ending, json_record};
+use crate::ending::Ending;
 
 /// The bytes of the records that are read and not yet settled. One key has more room than this in the sink, so no
 /// record waits there, and none can overtake another.
@@ -30,25 +29,14 @@ const AHEAD: u32 = 16 << 20;
 /// What a record counts in addition to its payload and headers: more than the sink adds.
 const OVERHEAD: usize = 2 << 10;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Format {
-    /// Decide by the beginning of each input
-    Auto,
-    /// Each line is a payload
-    Lines,
-    /// Each element of a JSON array is a payload, or each of several JSON values
-    Json,
-    /// The output of `tail --json`
-    Records,
-}
-
 /// Where a record comes from.
 #[derive(Debug)]
-pub(super) struct Origin(Arc<str>, Place);
+pub(super) struct Origin(Arc<str>, Option<Place>);
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, {}", self.0, self.1)
+        f.write_str(&self.0)?;
+        self.1.iter().try_for_each(|place| write!(f, ", {place}"))
     }
 }
 
@@ -63,9 +51,10 @@ pub(super) struct Item {
 
 #[derive(Debug)]
 pub(super) struct Reader {
-    pub(super) format: Format,
-    /// Whether `auto` looks for the output of `tail --json`.
-    pub(super) may_copy: bool,
+    pub(super) source: Source,
+    pub(super) key: Key,
+    /// How many more entries are wanted.
+    pub(super) left: u64,
     pub(super) records: Records,
     pub(super) bar: ProgressBar,
     pub(super) items: UnboundedSender<Item>,
@@ -78,45 +67,47 @@ pub(super) fn is_stdin(file: &Path) -> bool {
 impl Reader {
     /// Reads until the end, until an input cannot be read on, or until nobody takes the items.
     pub(super) fn run(mut self, files: &[PathBuf]) -> Result<()> {
+        // An input of the wrong kind fails before its first entry. Only a file can be read twice to find that out.
+        for file in files.iter().skip(1).filter(|file| !is_stdin(file) && file.is_file()) {
+            with_input(file, |bytes, _| self.source.split(bytes, &self.key, &mut |_, _| ControlFlow::Break(())))?;
+        }
         let room = Arc::new(Semaphore::new(AHEAD as usize));
         for file in files {
-            let name = if is_stdin(file) { "standard input".into() } else { file.to_string_lossy() };
-            let read = if is_stdin(file) {
-                self.read(io::stdin().lock(), &name.as_ref().into(), &room)
-            } else {
-                let opened = File::open(file).with_context(|| format!("cannot open {name}"))?;
-                self.read(opened, &name.as_ref().into(), &room)
-            };
-            match read {
-                Err(error) if error.raw_os_error().is_some() => {
-                    return Err(error).context(format!("cannot read {name}"));
-                }
-                Err(error) => return Err(Ending::BadInput(format!("stopped reading {name}: {error}")).into()),
-                Ok(()) => {}
+            if self.left > 0 {
+                with_input(file, |bytes, name| self.read(bytes, &name.into(), &room))?;
             }
         }
         Ok(())
     }
 
     fn read(&mut self, bytes: impl Read, name: &Arc<str>, room: &Arc<Semaphore>) -> io::Result<()> {
-        let (layout, mut copies) = match self.format {
-            Format::Auto => (None, (!self.may_copy).then_some(false)),
-            Format::Lines => (Some(Layout::Lines), Some(false)),
-            Format::Json => (Some(Layout::Json), Some(false)),
-            Format::Records => (None, Some(true)),
-        };
-        entries::split(input::text(self.bar.wrap_read(bytes))?, layout, &mut |place, entry| {
-            let size = entry.as_ref().map_or(0, String::len) + OVERHEAD;
-            let size = u32::try_from(size).unwrap_or(AHEAD).min(AHEAD);
-            let record = entry.and_then(|text| {
-                let is_copy = *copies.get_or_insert_with(|| json_record::is_record(&text));
-                if is_copy { self.records.copy(&text) } else { self.records.plain(text) }
-            });
+        self.source.split(self.bar.wrap_read(bytes), &self.key, &mut |place, entry| {
+            let record = entry.and_then(|entry| self.records.record(entry));
+            let size = u32::try_from(record.as_ref().map_or(0, size) + OVERHEAD).unwrap_or(AHEAD).min(AHEAD);
             let Ok(room) = block_on(Arc::clone(room).acquire_many_owned(size)) else { return ControlFlow::Break(()) };
-            match self.items.send(Item { origin: Origin(Arc::clone(name), place), record, room }) {
-                Ok(()) => ControlFlow::Continue(()),
-                Err(_) => ControlFlow::Break(()),
-            }
+            let is_taken = self.items.send(Item { origin: Origin(Arc::clone(name), place), record, room }).is_ok();
+            self.left = if is_taken { self.left - 1 } else { 0 };
+            if self.left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })
+    }
+}
+
+/// The bytes of payload and headers.
+fn size(record: &Outgoing) -> usize {
+    record.payload().len() + record.headers().map(|(name, value)| 8 + name.len() + value.len()).sum::<usize>()
+}
+
+/// Opens an input, and passes it with its name to `read`.
+fn with_input(file: &Path, read: impl FnOnce(&mut dyn Read, &str) -> io::Result<()>) -> Result<()> {
+    let name = if is_stdin(file) { "standard input".into() } else { file.to_string_lossy() };
+    let read = if is_stdin(file) {
+        read(&mut io::stdin().lock(), &name)
+    } else {
+        read(&mut File::open(file).with_context(|| format!("cannot open {name}"))?, &name)
+    };
+    match read {
+        Err(error) if error.raw_os_error().is_some() => Err(error).context(format!("cannot read {name}")),
+        Err(error) => Err(Ending::BadInput(format!("stopped reading {name}: {error}")).into()),
+        Ok(()) => Ok(()),
     }
 }

@@ -15,7 +15,7 @@ const AGGREGATED_RUN: u32 = 500;
 #[derive(Clone, Debug, Default, Args)]
 #[group(multiple = false)]
 pub(super) struct Key {
-    /// Take the partition key from this JSON field, such as id or customer.id [default: random keys]
+    /// Take the partition key from this JSON field or CSV column, such as id or customer.id [default: random keys]
     #[arg(long = "key-field", value_name = "FIELD")]
     field: Option<String>,
     /// Take the partition key from before the first TEXT in each line, and the payload from after it; \t is a tab
@@ -30,7 +30,38 @@ fn delimiter(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("a delimiter cannot be empty") } else { Ok(text.replace("\\t", "\t")) }
 }
 
+/// `NAME=VALUE`, or as HTTP writes it.
+pub(super) fn header(text: &str) -> Result<(String, String), &'static str> {
+    let as_in_http = text.split_once(": ").filter(|(name, _)| !name.contains('='));
+    let parts = as_in_http.or_else(|| text.split_once('=')).or_else(|| text.split_once(':'));
+    let (name, value) = parts.filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+/// A piece of the input that becomes one record.
+#[derive(Debug)]
+pub(super) enum Entry {
+    /// A line or a JSON value.
+    Text(String),
+    /// A record as `tail --json` printed it.
+    Copy(String),
+    /// A row of CSV, with the value of its key column.
+    Row {
+        key: Option<String>,
+        json: Vec<u8>,
+    },
+    File(Vec<u8>),
+}
+
 impl Key {
+    pub(super) fn field(&self) -> Option<&str> {
+        self.field.as_deref()
+    }
+
+    pub(super) fn has_delimiter(&self) -> bool {
+        self.delimiter.is_some()
+    }
+
     pub(super) fn is_given(&self) -> bool {
         self.field.is_some() || self.delimiter.is_some() || self.fixed.is_some()
     }
@@ -39,6 +70,8 @@ impl Key {
 #[derive(Debug)]
 pub(super) struct Records {
     key: Key,
+    /// Each record gets these after its own.
+    headers: Vec<(String, String)>,
     /// How many records share a random key.
     run: u32,
     /// The present random key, and how many more records get it.
@@ -46,28 +79,38 @@ pub(super) struct Records {
 }
 
 impl Records {
-    pub(super) fn new(key: Key, is_aggregated: bool) -> Self {
-        Self { key, run: if is_aggregated { AGGREGATED_RUN } else { 1 }, random: (Uuid::nil(), 0) }
+    pub(super) fn new(key: Key, headers: Vec<(String, String)>, is_aggregated: bool) -> Self {
+        Self { key, headers, run: if is_aggregated { AGGREGATED_RUN } else { 1 }, random: (Uuid::nil(), 0) }
+    }
+
+    pub(super) fn record(&mut self, entry: Entry) -> Result<Outgoing, String> {
+        let record = match entry {
+            Entry::Text(text) => match &self.key.delimiter {
+                Some(delimiter) => {
+                    let (key, payload) =
+                        text.split_once(delimiter).ok_or_else(|| format!("it has no delimiter {delimiter:?}"))?;
+                    Outgoing::new(key, payload.to_owned())
+                }
+                None => self.plain(text.into_bytes())?,
+            },
+            Entry::Copy(text) => json_record::read(&text, || self.random_key())?,
+            Entry::Row { key: Some(key), json } => Outgoing::new(key, json),
+            Entry::Row { key: None, json: payload } | Entry::File(payload) => self.plain(payload)?,
+        };
+        Ok(self.headers.iter().fold(record, |record, (name, value)| record.header(name, value.clone())))
     }
 
     /// The record with this payload.
-    pub(super) fn plain(&mut self, text: String) -> Result<Outgoing, String> {
-        if let Some(delimiter) = &self.key.delimiter {
-            let (key, payload) =
-                text.split_once(delimiter).ok_or_else(|| format!("it has no delimiter {delimiter:?}"))?;
-            return Ok(Outgoing::new(key, payload.to_owned()));
-        }
+    fn plain(&mut self, payload: Vec<u8>) -> Result<Outgoing, String> {
         let key = match (&self.key.field, &self.key.fixed) {
-            (Some(name), _) => field(&text, name)?,
+            (Some(name), _) => {
+                let json = str::from_utf8(&payload).map_err(|_| "not a JSON object: it is not UTF-8")?;
+                field(json.trim_start_matches('\u{feff}'), name)?
+            }
             (None, Some(key)) => key.clone(),
             (None, None) => self.random_key(),
         };
-        Ok(Outgoing::new(key, text))
-    }
-
-    /// The record that `tail --json` printed.
-    pub(super) fn copy(&mut self, text: &str) -> Result<Outgoing, String> {
-        json_record::read(text, || self.random_key())
+        Ok(Outgoing::new(key, payload))
     }
 
     fn random_key(&mut self) -> String {

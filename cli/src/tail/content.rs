@@ -2,8 +2,10 @@
 
 use kinesis_stream::{
     Bytes,
-    payload::{self, LogEvent, PayloadError},
+    payload::{self, LogEvent},
 };
+
+use crate::hints;
 
 #[derive(Debug)]
 pub(super) enum Content {
@@ -13,13 +15,13 @@ pub(super) enum Content {
     /// Of CloudWatch Logs. A control message has none.
     Events(Vec<LogEvent>),
     /// It begins like compressed data, but does not decompress.
-    Malformed(PayloadError),
+    Malformed(String),
 }
 
 impl Content {
     pub(super) fn of(stored: &[u8]) -> Self {
         match payload::decompress(stored) {
-            Err(error) => Self::Malformed(error),
+            Err(error) => Self::Malformed(hints::for_operator(&error.to_string())),
             // CloudWatch Logs always compresses.
             Ok(plain) if plain == stored => Self::Stored,
             Ok(plain) => payload::cloudwatch_logs(&plain).map_or(Self::Decompressed(plain), Self::Events),

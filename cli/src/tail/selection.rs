@@ -15,7 +15,7 @@ pub(super) fn rows(
     shards: &[Shard],
     selected: &[ShardId],
     from: &KinesisPosition,
-    Description { created, clock }: Description,
+    Description { created, clock, .. }: Description,
 ) -> Result<Vec<Edit>> {
     selected.iter().try_for_each(|shard| shard_name::find(shards, shard).map(drop))?;
     let listed: Vec<_> = shards.iter().map(|shard| StreamShard::new(&shard.id, &shard.parents, shard.closed)).collect();

@@ -14,6 +14,8 @@ pub(super) struct Rates {
     pub(super) speed: Option<f64>,
     /// The lag at the last measurements, in milliseconds, the newest last.
     pub(super) lags: Vec<u64>,
+    /// How many records arrive in a second.
+    pub(super) records: Option<u64>,
 }
 
 /// How many measurements are kept: a minute and a half by default.
@@ -45,7 +47,7 @@ impl History {
         let Some(kept) = self.0.get(shard) else { return Rates::default() };
         let lags = kept.iter().map(|(_, progress)| u64::try_from(progress.lag.as_millis()).unwrap_or(u64::MAX));
         let recent = kept.iter().rev().take(SPEED_OVER);
-        Rates { speed: speed(recent.clone().next_back(), recent.clone().next()), lags: lags.collect() }
+        Rates { speed: speed(recent.clone().next_back(), recent.clone().next()), lags: lags.collect(), records: None }
     }
 }
 

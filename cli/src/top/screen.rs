@@ -10,10 +10,17 @@ use ratatui::{
     widgets::{Block, Cell, Paragraph, Row as TableRow, Table},
 };
 
-use super::{Action, history::Rates, watcher::Look};
+use super::{
+    Action,
+    columns::{self, Column, Contents},
+    history::Rates,
+    watcher::Look,
+};
 use crate::{
-    output::{duration, harmless, or_nothing, throughput},
+    escape,
+    output::{duration, or_nothing, throughput},
     report::{Row, State},
+    shard_name,
 };
 
 /// From these lags on, a shard is behind and far behind, as `health()` and the alerts of the library say.
@@ -48,8 +55,8 @@ pub(super) struct Screen {
 impl Screen {
     pub(super) fn new(stream: &str, consumer: &str) -> Self {
         Self {
-            stream: harmless(stream),
-            consumer: harmless(consumer),
+            stream: escape::line(stream),
+            consumer: escape::line(consumer),
             rows: Vec::new(),
             error: None,
             order: Order::Lag,
@@ -62,7 +69,7 @@ impl Screen {
     pub(super) fn update(&mut self, look: Look) {
         match look {
             Ok(rows) => (self.rows, self.error) = (rows, None),
-            Err(error) => self.error = Some(harmless(&error)),
+            Err(error) => self.error = Some(escape::line(&error)),
         }
     }
 
@@ -106,7 +113,7 @@ impl Screen {
             Constraint::Length(1),
         ])
         .areas(frame.area());
-        frame.render_widget(self.title(), title);
+        frame.render_widget(self.title(title.width), title);
         draw_instances(frame, top, instances);
         self.draw_shards(frame, shards);
         let foot_line = match &self.error {
@@ -116,14 +123,19 @@ impl Screen {
         frame.render_widget(foot_line, foot);
     }
 
-    fn title(&self) -> Line<'_> {
+    fn title(&self, width: u16) -> Line<'_> {
         let open = self.rows.iter().filter(|(row, _)| row.state != State::Ended);
         let furthest = self.rows.iter().filter_map(|(row, _)| row.known_lag()).max();
-        Line::from(vec![
+        let mut title = Line::from(vec![
             Span::from(format!(" {} ", self.stream)).bold().reversed(),
             Span::from(format!(" consumer {}   {} shards   furthest behind ", self.consumer, open.count())),
             Span::styled(furthest.map_or_else(|| "-".to_owned(), duration), lag_style(furthest)),
-        ])
+        ]);
+        // A figure that is cut off would be wrong.
+        if title.width() > usize::from(width) {
+            title.spans[1] = Span::from(format!(" {}   behind ", self.consumer));
+        }
+        title
     }
 
     /// The instances with the number of their shards, and how far they are behind.
@@ -139,19 +151,22 @@ impl Screen {
     }
 
     fn draw_shards(&self, frame: &mut Frame<'_>, area: Rect) {
-        let rows = self.shown().into_iter().skip(self.offset).map(|(row, rates)| shard_row(row, rates));
-        let widths = [
-            Constraint::Length(21),
-            Constraint::Length(10),
-            Constraint::Fill(1),
-            Constraint::Length(7),
-            Constraint::Length(8),
-            Constraint::Length(18),
-            Constraint::Length(7),
-            Constraint::Length(9),
-            Constraint::Length(8),
-        ];
-        let heading = TableRow::new(["SHARD", "STATE", "OWNER", "WEIGHT", "LAG", "", "SPEED", "DONE IN", "AGE"]).bold();
+        let shown = self.shown();
+        let longest = |text: fn(&Row) -> String| {
+            let width = shown.iter().map(|(row, _)| Span::from(text(row)).width()).max().unwrap_or(0);
+            u16::try_from(width).unwrap_or(u16::MAX)
+        };
+        let contents = Contents {
+            id: longest(|row| escape::line(row.shard.as_str())),
+            number: longest(|row| escape::line(shard_name::number(&row.shard))),
+            state: longest(|row| row.state.word().to_owned()),
+            owner: longest(|row| escape::line(or_nothing(row.owner.as_deref()))),
+        };
+        let columns = columns::fit(area.width.saturating_sub(2), contents);
+        let line = |(row, rates): &&(Row, Rates)| TableRow::new(columns.iter().map(|(it, _)| cell(*it, row, rates)));
+        let rows = shown.iter().skip(self.offset).map(line);
+        let widths = columns.iter().map(|(_, width)| Constraint::Length(*width));
+        let heading = TableRow::new(columns.iter().map(|(column, _)| column.heading())).bold();
         let order = match self.order {
             Order::Lag => " Shards, the furthest behind first ",
             Order::Shard => " Shards ",
@@ -169,33 +184,36 @@ fn draw_instances(frame: &mut Frame<'_>, area: Rect, instances: BTreeMap<&str, (
     }
     let row = |(owner, (shards, lag)): (&str, (usize, Option<Duration>))| {
         let behind = lag.map_or_else(|| "-".to_owned(), |lag| format!("{} behind", duration(lag)));
-        let cells = [Cell::from(harmless(owner)), Cell::from(format!("{shards} shards"))];
+        let cells = [Cell::from(escape::line(owner)), Cell::from(format!("{shards} shards"))];
         TableRow::new(cells.into_iter().chain([Cell::from(behind).style(lag_style(lag))]))
     };
-    let widths = [Constraint::Fill(1), Constraint::Length(12), Constraint::Length(18)];
+    let widths = [Constraint::Fill(1), Constraint::Length(10), Constraint::Length(14)];
     frame.render_widget(Table::new(instances.into_iter().map(row), widths).block(block), area);
 }
 
-fn shard_row(row: &Row, rates: &Rates) -> TableRow<'static> {
-    let lag = row.error.as_ref().map_or_else(|| row.lag_text(), |_| Some("error".to_owned()));
+fn cell(column: Column, row: &Row, rates: &Rates) -> Cell<'static> {
     let text = |text: Option<String>| Cell::from(text.unwrap_or_else(|| "-".to_owned()));
-    let state = match row.state {
-        State::Live => Color::Green,
-        State::Dead | State::Unreadable => Color::Red,
-        State::Silent | State::Free => Color::Yellow,
-        State::Held | State::Unread | State::Ended => Color::Reset,
-    };
-    TableRow::new([
-        Cell::from(harmless(row.shard.as_str())),
-        Cell::from(row.state.word()).fg(state),
-        Cell::from(harmless(or_nothing(row.owner.as_deref()))),
-        text(row.weight.map(throughput)),
-        text(lag).style(lag_style(row.known_lag())),
-        Cell::from(sparkline(&rates.lags)).style(lag_style(row.known_lag())),
-        text(rates.speed.map(|speed| format!("{speed:.1}x"))),
-        text(done_in(row.known_lag(), rates.speed).map(duration)),
-        text(row.age_text()),
-    ])
+    match column {
+        Column::Id => Cell::from(escape::line(row.shard.as_str())),
+        Column::Number => Cell::from(escape::line(shard_name::number(&row.shard))),
+        Column::State => Cell::from(row.state.word()).fg(match row.state {
+            State::Live => Color::Green,
+            State::Dead | State::Unreadable => Color::Red,
+            State::Silent | State::Free => Color::Yellow,
+            State::Held | State::Unread | State::Ended => Color::Reset,
+        }),
+        Column::Owner => text(row.owner.as_deref().map(escape::line)),
+        Column::Weight => text(row.weight.map(throughput)),
+        Column::Lag => {
+            let lag = row.error.as_ref().map_or_else(|| row.lag_text(), |_| Some("error".to_owned()));
+            text(lag).style(lag_style(row.known_lag()))
+        }
+        Column::Trend => Cell::from(sparkline(&rates.lags)).style(lag_style(row.known_lag())),
+        Column::Speed => text(rates.speed.map(|speed| format!("{speed:.1}x"))),
+        Column::DoneIn => text(done_in(row.known_lag(), rates.speed).map(duration)),
+        Column::Age => text(row.age_text()),
+        Column::Records => text(rates.records.map(|records| records.to_string())),
+    }
 }
 
 fn lag_style(lag: Option<Duration>) -> Style {
@@ -259,8 +277,8 @@ mod tests {
             service_now: 9_000,
         };
         let rates = |row: &Row| match row.lag {
-            Some(Duration::ZERO) => Rates { speed: Some(1.0), lags: vec![0, 0] },
-            _ => Rates { speed: Some(3.0), lags: vec![700_000, 350_000, 600_000] },
+            Some(Duration::ZERO) => Rates { speed: Some(1.0), lags: vec![0, 0], records: None },
+            _ => Rates { speed: Some(3.0), lags: vec![700_000, 350_000, 600_000], records: Some(250) },
         };
         moment.rows().into_iter().map(|row| (row.clone(), rates(&row))).collect()
     }
@@ -283,9 +301,12 @@ mod tests {
         assert_eq!(cells(&lines[2]), ["│worker-a", "1", "shards", "0s", "behind", "│"]);
         assert_eq!(
             cells(&lines[7]),
-            ["│shardId-2", "silent", "worker-b", "340kB/s", "10m", "█▄▇", "3.0x", "5m", "9s", "│"]
+            ["│shardId-2", "silent", "worker-b", "340kB/s", "10m", "█▄▇", "3.0x", "5m", "9s", "250", "│"]
         );
-        assert_eq!(cells(&lines[8]), ["│shardId-1", "silent", "worker-a", "-", "0s", "▁▁", "1.0x", "-", "9s", "│"]);
+        assert_eq!(
+            cells(&lines[8]),
+            ["│shardId-1", "silent", "worker-a", "-", "0s", "▁▁", "1.0x", "-", "9s", "-", "│"]
+        );
         assert!(lines[9].starts_with("│ "), "{lines:#?}");
     }
 

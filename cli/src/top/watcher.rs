@@ -9,10 +9,14 @@ use tokio::{
     try_join,
 };
 
-use super::history::{History, Rates};
+use super::{
+    history::{History, Rates},
+    traffic::Traffic,
+};
 use crate::{
     access::Access,
     consumer::Consumer,
+    ending,
     holders::Holders,
     leases,
     lineage::Shard,
@@ -44,6 +48,7 @@ pub(super) struct Watcher {
     searches: Searches,
     measured_at: Option<Instant>,
     history: History,
+    traffic: Traffic,
 }
 
 impl Watcher {
@@ -63,6 +68,7 @@ impl Watcher {
             searches: Searches::new(),
             measured_at: None,
             history: History::default(),
+            traffic: Traffic::default(),
         })
     }
 
@@ -72,7 +78,7 @@ impl Watcher {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let look = self.look().await.map_err(|error| format!("{error:#}"));
+            let look = self.look().await.map_err(|error| ending::text(&error));
             if looks.send(look).await.is_err() {
                 return;
             }
@@ -95,6 +101,7 @@ impl Watcher {
             let now = Instant::now();
             self.measured_at = Some(now);
             self.history.enter(&self.progress, now);
+            self.traffic.measure(&self.stream, &self.shards, self.description.clock.now(), self.lag_every).await;
         }
         let moment = Moment {
             shards: &self.shards,
@@ -105,7 +112,7 @@ impl Watcher {
             service_now: self.description.clock.now(),
         };
         let rated = |row: Row| {
-            let rates = self.history.rates(&row.shard);
+            let rates = Rates { records: self.traffic.rate(&row.shard), ..self.history.rates(&row.shard) };
             (row, rates)
         };
         Ok(moment.rows().into_iter().map(rated).collect())

@@ -16,8 +16,15 @@ use tokio::{
     try_join,
 };
 
+mod inputs;
+mod keys;
+mod outputs;
 mod postgres;
 mod records;
+mod redrive;
+mod served;
+mod shorthand;
+mod streams;
 mod typed;
 
 const STREAM: &str = "orders";
@@ -95,11 +102,7 @@ impl Site {
         ];
         let access = access.into_iter().flat_map(|(option, value)| [option.to_owned(), value.to_owned()]);
         let kcl = self.kcl.then(|| "--kcl".to_owned());
-        // Words in quotes stay together.
-        let words = command.split('"').enumerate().flat_map(|(number, part)| {
-            if number % 2 == 1 { vec![part.to_owned()] } else { part.split_whitespace().map(str::to_owned).collect() }
-        });
-        finish(tool().args(words.chain(access).chain(kcl).chain(postgres)), input).await
+        finish(tool().args(words(command).chain(access).chain(kcl).chain(postgres)), input).await
     }
 
     fn leases(&self) -> Arc<dyn LeaseStore> {
@@ -122,13 +125,20 @@ impl Site {
     }
 }
 
+/// The words of a command. Those in quotes stay together.
+fn words(command: &str) -> impl Iterator<Item = String> {
+    command.split('"').enumerate().flat_map(|(number, part)| {
+        if number % 2 == 1 { vec![part.to_owned()] } else { part.split_whitespace().map(str::to_owned).collect() }
+    })
+}
+
 /// The tool, without the variables that `serve` may have set in the shell of the tests.
 fn tool() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kinesis-stream"));
     for name in ["NAME", "CONSUMER", "TABLE", "ENDPOINT", "DYNAMODB_ENDPOINT", "POSTGRES"] {
         command.env_remove(format!("KINESIS_STREAM_{name}"));
     }
-    command.kill_on_drop(true);
+    command.env("AWS_EC2_METADATA_DISABLED", "true").kill_on_drop(true);
     command
 }
 
@@ -516,7 +526,6 @@ async fn release_frees_the_leases_of_a_dead_instance() {
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_say_what_to_do() {
     let site = Site::new(1).await;
-    let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     let missing = run(words("lag --endpoint http://127.0.0.1:9")).await.failed(2);
     assert_eq!(missing, "error: --stream NAME is missing; the variable KINESIS_STREAM_NAME can set it, too\n");
     let table = site.run("leases").await.done();
@@ -528,7 +537,7 @@ async fn errors_say_what_to_do() {
     assert!(missing.contains("table \"nope\""), "{missing}");
     let missing = run(words(&format!("shards --stream nope {access}"))).await.failed(1);
     assert!(missing.starts_with("error: cannot list the shards of nope: ") && missing.contains("nope"), "{missing}");
-    let unknown = site.run("reset --to newest").await.failed(2);
+    let unknown = site.run("reset --to soon").await.failed(2);
     assert!(unknown.contains("invalid position: expected horizon, latest, a time"), "{unknown}");
     let screen = site.run("top").await.failed(1);
     assert!(screen.contains("`top` needs a terminal"), "{screen}");

@@ -49,6 +49,14 @@ mod anywhere {
         site.kinesis.create_stream("returns", 1).await;
         let hint = site.run_on("returns", "leases --watch 0s").await.err;
         assert!(hint.ends_with("It has:\n  --consumer billing --stream orders\n"), "{hint}");
+        assert_eq!(site.run("streams orders --json").await.json()[0]["consumers"], serde_json::json!(["billing"]));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs PostgreSQL"]
+    async fn a_missing_table_names_the_options_of_the_tool() {
+        let said = site(1, "?sslmode=disable").await.run("lag").await.failed(1);
+        assert!(said.contains("there is no such table: check --table and --postgres"), "{said}");
     }
 }
 

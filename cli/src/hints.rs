@@ -1,0 +1,71 @@
+//! The library advises its settings. The user of this program has options instead. Pure.
+
+/// What the library says, and what this program says in its place.
+const HINTS: [(&str, &str); 19] = [
+    (
+        "set `PublishTo::aggregate()` (feature `kpl`) or `PublishTo::order(PublishOrder::Relaxed)`",
+        "add --aggregate or --unordered",
+    ),
+    ("invalid start_at", "invalid --from"),
+    ("invalid stop_at", "invalid --until"),
+    (
+        "look at the region, create the table as the documentation of DynamoDbLeaseStore shows, or call \
+         create_if_missing()",
+        "check --table and --region. For a local table, run `kinesis-stream serve --table NAME`",
+    ),
+    (
+        "create it as the documentation of PostgresLeaseStore shows, or call create_if_missing()",
+        "check --table and --postgres",
+    ),
+    (", as the documentation of DynamoDbLeaseStore shows", ", or check --table"),
+    ("give the leases a table as the documentation of PostgresLeaseStore shows", "check --table"),
+    ("invalid kcl_streams", "invalid --kcl-stream"),
+    ("kcl_streams has ", "--kcl-stream has "),
+    ("the region of the AWS profile, or region(..)", "the region of the AWS profile, or --region"),
+    ("lower max_connections(), or use PgBouncer", "try again later, or use PgBouncer"),
+    ("pass a connector to tls(), and set sslmode=require", "set sslmode=require in --postgres"),
+    ("check user, password and the password function, if any", "check user and password in --postgres"),
+    ("put it into the connection string, or call password()", "put it into --postgres or KINESIS_STREAM_POSTGRES"),
+    ("the roots of the connector of tls()", "the roots of the system or of SSL_CERT_FILE"),
+    ("raise the limit with `payload::decompress_at_most`", "--raw --no-decode prints it for another program"),
+    (", and `discard_foreign_hash_keys` discards nothing", ""),
+    (", or the sink of `resume_from` does not answer; `stats()` shows when one succeeds", ""),
+    ("; the library re", "; kinesis-stream re"),
+];
+
+/// A message of the library, with the options of this program.
+pub(crate) fn for_operator(message: &str) -> String {
+    let message = HINTS.iter().fold(message.to_owned(), |message, (theirs, ours)| message.replace(theirs, ours));
+    match message.split_once("give the lease store region(\"") {
+        Some((before, region)) => format!("{before}use --region {}", region.replacen("\")", "", 1)),
+        None => message,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::Path};
+
+    use super::*;
+
+    /// The source in a folder, with the strings that span lines joined.
+    fn source(folder: &Path) -> String {
+        let read = |path: &Path| match path.extension() {
+            None => source(path),
+            Some(extension) if extension == "rs" => fs::read_to_string(path).unwrap(),
+            Some(_) => String::new(),
+        };
+        let text: String = fs::read_dir(folder).unwrap().map(|entry| read(&entry.unwrap().path())).collect();
+        text.split("\\\n").map(str::trim_start).collect()
+    }
+
+    #[test]
+    fn the_library_still_says_what_is_replaced() {
+        let library = source(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../src"));
+        for (theirs, _) in HINTS {
+            // The library joins these parts when it runs.
+            let theirs = theirs.trim_start_matches("invalid ").trim_end_matches("has ");
+            assert!(library.contains(theirs), "the library no longer says {theirs:?}: adapt HINTS");
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! Counts the records of one shard by second, by key and by hash, and decides whether a split helps. Pure.
+
+use std::collections::BTreeMap;
+
+use kinesis_stream::ShardId;
+use md5::{Digest, Md5};
+use serde::Serialize;
+
+use super::{
+    heavy::{HeavyKey, HeavyKeys},
+    load::{FULL, LIMITS, Load, Measure, part},
+};
+use crate::{lineage::Shard, output};
+
+/// How many keys are counted at a time: of all records, and of those of one second.
+const KEYS: usize = 2_048;
+const KEYS_OF_A_SECOND: usize = 256;
+
+/// How many seconds stay open: the times of records are only roughly in order.
+const OPEN_SECONDS: usize = 8;
+
+/// Into how many equal ranges the hash keys of a shard are divided.
+const RANGES: usize = 4_096;
+
+/// The partition key of an aggregate of the Kinesis Producer Library, which an explicit hash key places.
+const KPL_KEY: &str = "a";
+
+pub(super) fn hash_key(partition_key: &str) -> u128 {
+    u128::from_be_bytes(Md5::digest(partition_key).into())
+}
+
+fn is_aggregate(data: &[u8]) -> bool {
+    let parts = data.strip_prefix(b"\xf3\x89\x9a\xc2").and_then(<[u8]>::split_last_chunk::<16>);
+    parts.is_some_and(|(message, digest)| Md5::digest(message).as_slice() == digest)
+}
+
+/// What a shard took.
+#[derive(Debug, Serialize)]
+pub(super) struct Report {
+    pub(super) shard: ShardId,
+    pub(super) closed: bool,
+    #[serde(flatten)]
+    pub(super) total: Load,
+    pub(super) aggregates: u64,
+    /// The most records of any second, and the most bytes of any.
+    pub(super) peak_per_second: Load,
+    /// The part of a limit that the busiest second took.
+    pub(super) usage: f64,
+    pub(super) busiest_second: Option<Second>,
+    pub(super) keys_by_records: Vec<HeavyKey>,
+    pub(super) keys_by_bytes: Vec<HeavyKey>,
+    /// By how much the count of a key can be too low.
+    pub(super) error_bound: Load,
+    /// None if the shard is closed or took nothing.
+    pub(super) split: Option<Split>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Second {
+    pub(super) at: String,
+    #[serde(flatten)]
+    pub(super) load: Load,
+    /// The limit that it came nearest to. Its heaviest key and a split are by this measure.
+    pub(super) limit: Measure,
+    pub(super) heaviest_key: Option<HeavyKey>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(tag = "verdict", rename_all = "snake_case")]
+pub(super) enum Split {
+    /// A split at this hash key leaves this share of the load below it. As text: JSON numbers lose digits.
+    Helps { hash_key: String, lower_share: f64 },
+    /// This key has most of the load, or fills the shard in its busiest second.
+    OneKey { key: String },
+    /// Too many records were not placed by their partition keys, and Kinesis does not return explicit hash keys.
+    Unknown,
+}
+
+#[derive(Debug)]
+struct KeyCounts {
+    load: Load,
+    by_records: HeavyKeys,
+    by_bytes: HeavyKeys,
+}
+
+impl KeyCounts {
+    fn new(keys: usize) -> Self {
+        Self { load: Load::default(), by_records: HeavyKeys::new(keys), by_bytes: HeavyKeys::new(keys) }
+    }
+
+    fn add(&mut self, key: Option<&str>, load: Load) {
+        self.load += load;
+        if let Some(key) = key {
+            self.by_records.add(key, load.records);
+            self.by_bytes.add(key, load.bytes);
+        }
+    }
+
+    fn heaviest(&self, measure: Measure) -> Option<HeavyKey> {
+        if measure == Measure::Records { &self.by_records } else { &self.by_bytes }.heaviest(1).pop()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Census<'a> {
+    shard: &'a Shard,
+    all: KeyCounts,
+    aggregates: u64,
+    /// By Unix second.
+    open: BTreeMap<i64, KeyCounts>,
+    peak: Load,
+    busiest: Option<Second>,
+    /// The load of the records that their partition keys placed, by range of hash keys.
+    ranges: Vec<Load>,
+}
+
+impl<'a> Census<'a> {
+    pub(super) fn new(shard: &'a Shard) -> Self {
+        let (all, ranges) = (KeyCounts::new(KEYS), vec![Load::default(); RANGES]);
+        Self { shard, all, aggregates: 0, open: BTreeMap::new(), peak: Load::default(), busiest: None, ranges }
+    }
+
+    /// Counts a record that arrived at this time, in Unix milliseconds.
+    pub(super) fn add(&mut self, arrived_at: i64, key: Option<&str>, data: &[u8]) {
+        let load = Load { records: 1, bytes: (data.len() + key.map_or(0, str::len)) as u64 };
+        let is_aggregate = is_aggregate(data);
+        self.aggregates += u64::from(is_aggregate);
+        let key = key.filter(|key| !(is_aggregate && *key == KPL_KEY));
+        self.all.add(key, load);
+        self.open
+            .entry(arrived_at.div_euclid(1_000))
+            .or_insert_with(|| KeyCounts::new(KEYS_OF_A_SECOND))
+            .add(key, load);
+        self.close_seconds(OPEN_SECONDS);
+        let (first, last) = self.shard.hash_keys;
+        if let Some(hash) = key.map(hash_key).filter(|hash| (first..=last).contains(hash)) {
+            let range = usize::try_from((hash - first) / self.range_width()).unwrap_or(RANGES - 1);
+            self.ranges[range] += load;
+        }
+    }
+
+    fn range_width(&self) -> u128 {
+        self.shard.hash_keys.1.saturating_sub(self.shard.hash_keys.0) / RANGES as u128 + 1
+    }
+
+    /// Closes the oldest seconds, until this many are open.
+    fn close_seconds(&mut self, open: usize) {
+        while self.open.len() > open
+            && let Some((second, counts)) = self.open.pop_first()
+        {
+            let (load, limit) = (counts.load, counts.load.tightest());
+            self.peak = Load { records: self.peak.records.max(load.records), bytes: self.peak.bytes.max(load.bytes) };
+            if self.busiest.as_ref().is_none_or(|busiest| load.usage() > busiest.load.usage()) {
+                let at = output::time(second * 1_000);
+                self.busiest = Some(Second { at, load, limit, heaviest_key: counts.heaviest(limit) });
+            }
+        }
+    }
+
+    /// The result, with at most this many keys by each measure.
+    pub(super) fn report(mut self, keys: usize) -> Report {
+        self.close_seconds(0);
+        let split = self.busiest.as_ref().filter(|_| !self.shard.closed).map(|busiest| self.split(busiest));
+        let KeyCounts { load, by_records, by_bytes } = self.all;
+        Report {
+            shard: self.shard.id.clone(),
+            closed: self.shard.closed,
+            total: load,
+            aggregates: self.aggregates,
+            peak_per_second: self.peak,
+            usage: self.peak.usage(),
+            busiest_second: self.busiest,
+            keys_by_records: by_records.heaviest(keys),
+            keys_by_bytes: by_bytes.heaviest(keys),
+            error_bound: Load { records: by_records.error(), bytes: by_bytes.error() },
+            split,
+        }
+    }
+
+    fn split(&self, busiest: &Second) -> Split {
+        let (measure, total) = (busiest.limit, self.all.load.of(busiest.limit));
+        let placed: u64 = self.ranges.iter().map(|load| load.of(measure)).sum();
+        if part(placed, total) < 0.9 {
+            return Split::Unknown;
+        }
+        let is_full = busiest.load.usage() >= FULL;
+        let fills = |key: &HeavyKey| {
+            is_full && (2 * key.count > busiest.load.of(measure) || part(key.count, LIMITS.of(measure)) >= FULL)
+        };
+        let in_all = || self.all.heaviest(measure).filter(|key| 2 * key.count > total);
+        if let Some(HeavyKey { key, .. }) = busiest.heaviest_key.clone().filter(fills).or_else(in_all) {
+            return Split::OneKey { key };
+        }
+        // What lies below each boundary. Of the boundaries that are best, the middle one is furthest from any key.
+        let below = self.ranges[..RANGES - 1].iter().scan(0, |below, load| {
+            *below += load.of(measure);
+            Some(*below)
+        });
+        let below: Vec<u64> = below.collect();
+        let best = below.iter().copied().min_by_key(|below| (2 * below).abs_diff(placed)).unwrap_or_default();
+        let middle =
+            usize::midpoint(below.partition_point(|it| *it < best), below.partition_point(|it| *it <= best) - 1);
+        let (first, last) = self.shard.hash_keys;
+        let hash_key = first.saturating_add((middle as u128 + 1) * self.range_width()).min(last);
+        Split::Helps { hash_key: hash_key.to_string(), lower_share: part(best, placed) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shard(first: u128, last: u128) -> Shard {
+        Shard { id: "s".into(), parents: Vec::new(), closed: false, hash_keys: (first, last), starts_at: None }
+    }
+
+    /// Each group: its second, its key (`*` for a new one each), its records, and the size of their data.
+    fn count(shard: &Shard, groups: &[(i64, &str, u32, usize)]) -> Report {
+        let mut census = Census::new(shard);
+        for (second, key, records, size) in groups {
+            for number in 0..*records {
+                let key = key.replace('*', &format!("{second}-{number}"));
+                census.add(second * 1_000 + i64::from(number % 1_000), Some(&key), &vec![0; *size]);
+            }
+        }
+        census.report(3)
+    }
+
+    #[test]
+    fn the_busiest_second_is_the_one_nearest_to_a_limit() {
+        // The second 1 gets a late record.
+        let report =
+            count(&shard(0, u128::MAX), &[(1, "a", 499, 9), (2, "b", 3, 299_999), (1, "a", 1, 9), (40, "c", 1, 0)]);
+        assert_eq!(report.total, Load { records: 504, bytes: 905_001 });
+        assert_eq!(report.peak_per_second, Load { records: 500, bytes: 900_000 });
+        let busiest = report.busiest_second.unwrap();
+        assert_eq!((busiest.at.as_str(), busiest.limit), ("1970-01-01T00:00:02.000Z", Measure::Bytes));
+        assert_eq!((report.keys_by_records[0].key.as_str(), report.keys_by_bytes[0].key.as_str()), ("a", "b"));
+    }
+
+    #[test]
+    fn a_split_helps_unless_one_key_fills_the_shard() {
+        let quiet = (2..12).map(|second| (second, "*", 400, 1));
+        let burst: Vec<_> = [(1, "burst", 900, 1)].into_iter().chain(quiet).collect();
+        let table: [(&[_], Option<&str>); 5] = [
+            (&[(1, "*", 1_000, 1)], None),
+            (&[(1, "hot", 300, 1), (1, "*", 700, 1)], None),
+            (&[(1, "hot", 6, 1), (1, "*", 4, 1)], Some("hot")),
+            (&[(1, "large", 2, 500_000), (1, "*", 100, 1)], Some("large")),
+            (&burst, Some("burst")),
+        ];
+        for (groups, expected) in table {
+            match count(&shard(0, u128::MAX), groups).split.unwrap() {
+                Split::OneKey { key } => assert_eq!(Some(key.as_str()), expected),
+                split => assert!(expected.is_none() && split != Split::Unknown, "{groups:?}: {split:?}"),
+            }
+        }
+        // Half of these keys belong elsewhere, so explicit hash keys placed them.
+        assert_eq!(count(&shard(0, u128::MAX / 2), &[(1, "*", 100, 1)]).split, Some(Split::Unknown));
+        assert_eq!(count(&Shard { closed: true, ..shard(0, u128::MAX) }, &[(1, "*", 100, 1)]).split, None);
+    }
+
+    #[test]
+    fn the_hash_of_a_split_halves_the_load_and_not_the_range() {
+        let shard = shard(u128::MAX / 2, u128::MAX);
+        let keys = (0..20_000).map(|number| number.to_string()).filter(|key| hash_key(key) > u128::MAX / 8 * 7);
+        let (keys, mut census): (Vec<_>, _) = (keys.collect(), Census::new(&shard));
+        for key in &keys {
+            census.add(0, Some(key), b"");
+        }
+        let Some(Split::Helps { hash_key: at, lower_share }) = census.report(1).split else { panic!("no split") };
+        let below = keys.iter().filter(|key| hash_key(key) < at.parse().unwrap()).count();
+        assert!((lower_share - part(below as u64, keys.len() as u64)).abs() < 1e-9 && (lower_share - 0.5).abs() < 0.01);
+    }
+
+    #[test]
+    fn the_key_of_an_aggregate_of_the_kpl_is_not_blamed() {
+        let (shard, data) = (shard(0, u128::MAX), [b"\xf3\x89\x9a\xc2x", Md5::digest("x").as_slice()].concat());
+        let mut census = Census::new(&shard);
+        census.add(0, Some("a"), &data);
+        let report = census.report(1);
+        assert_eq!((report.aggregates, report.keys_by_records, report.split), (1, Vec::new(), Some(Split::Unknown)));
+    }
+
+    #[test]
+    fn a_hot_key_is_found_among_a_million_others() {
+        let (shard, mut planted) = (shard(0, u128::MAX), 0);
+        let mut census = Census::new(&shard);
+        for number in 0..1_000_000 {
+            census.add(number, Some(&number.to_string()), b"");
+            if number > 500_000 && number % 100 == 0 {
+                census.add(number, Some("planted"), b"");
+                planted += 1;
+            }
+        }
+        let report = census.report(10);
+        let [found] = &report.keys_by_records[..] else { panic!("{report:?}") };
+        assert_eq!((found.key.as_str(), found.count), ("planted", planted));
+        assert!(report.error_bound.records <= 1_000, "{report:?}");
+    }
+}

@@ -1,0 +1,101 @@
+//! The heaviest of any number of keys, in bounded memory. Pure.
+//!
+//! This is the summary of Misra and Gries with weights. When the table is full, the lighter half is forgotten. Each
+//! such step takes the same weight from at least half the table, so all steps together take at most `2 / capacity` of
+//! the total from any key. A key that is never forgotten has its exact weight.
+
+use std::{cmp::Reverse, collections::HashMap};
+
+use serde::Serialize;
+
+#[derive(Debug)]
+pub(super) struct HeavyKeys {
+    capacity: usize,
+    counters: HashMap<Box<str>, Counter>,
+    /// No key that is not in the table weighs more.
+    forgotten: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Counter {
+    /// Since the key entered the table.
+    counted: u64,
+    /// The most that it had before.
+    missed: u64,
+}
+
+/// The weight of a key is between `count` and `at_most`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct HeavyKey {
+    pub(super) key: String,
+    pub(super) count: u64,
+    pub(super) at_most: u64,
+}
+
+impl HeavyKeys {
+    pub(super) fn new(capacity: usize) -> Self {
+        Self { capacity, counters: HashMap::new(), forgotten: 0 }
+    }
+
+    pub(super) fn add(&mut self, key: &str, weight: u64) {
+        if let Some(counter) = self.counters.get_mut(key) {
+            counter.counted += weight;
+            return;
+        }
+        if self.counters.len() >= self.capacity {
+            let mut weights: Vec<_> = self.counters.values().map(|it| it.counted + it.missed).collect();
+            let median = *weights.select_nth_unstable(self.capacity / 2).1;
+            self.counters.retain(|_, it| it.counted + it.missed > median);
+            self.forgotten = median;
+        }
+        self.counters.insert(key.into(), Counter { counted: weight, missed: self.forgotten });
+    }
+
+    /// By how much a count can be too low.
+    pub(super) fn error(&self) -> u64 {
+        self.forgotten
+    }
+
+    /// The heaviest keys, without those that may be lighter than a forgotten one.
+    pub(super) fn heaviest(&self, most: usize) -> Vec<HeavyKey> {
+        let mut keys: Vec<_> = self.counters.iter().filter(|(_, it)| it.counted > self.forgotten).collect();
+        keys.sort_unstable_by_key(|(key, it)| (Reverse(it.counted), *key));
+        let heavy = |(key, it): (&str, &Counter)| HeavyKey {
+            key: key.to_owned(),
+            count: it.counted,
+            at_most: it.counted + it.missed,
+        };
+        keys.into_iter().take(most).map(|(key, it)| heavy((key, it))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keys::census::hash_key;
+
+    #[test]
+    fn the_bounds_hold_against_exact_counts() {
+        for seed in 0..40_u64 {
+            let (mut heavy, mut exact, mut total) = (HeavyKeys::new(32), HashMap::<String, u64>::new(), 0);
+            for step in 0..2_000 {
+                let random = hash_key(&format!("{seed} {step}"));
+                // Few keys or many, some far more frequent than others, and some only late.
+                let key = (random % (1 << ((random >> 64) % u128::from(1 + seed % 16))) + step / 1_500 * 3).to_string();
+                let weight = u64::try_from((random >> 96) % u128::from(1 + seed % 3 * 500)).unwrap() + 1;
+                heavy.add(&key, weight);
+                *exact.entry(key).or_default() += weight;
+                total += weight;
+                assert!(heavy.counters.len() <= 32);
+            }
+            assert!(heavy.error() <= 2 * total / 32 && (exact.len() > 32 || heavy.error() == 0), "seed {seed}");
+            let shown = heavy.heaviest(32);
+            for (key, weight) in exact {
+                let bounds =
+                    shown.iter().find(|it| it.key == key).map_or(0..=2 * heavy.error(), |it| it.count..=it.at_most);
+                assert!(bounds.contains(&weight), "seed {seed}: {key} has {weight}, not {bounds:?}");
+            }
+            assert!(shown.iter().all(|it| it.at_most - it.count <= heavy.error()), "seed {seed}");
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Tells lines from JSON by the beginning of a text. Pure.
+
+use serde::de::IgnoredAny;
+use serde_json::Deserializer;
+
+/// How a comment, or the fence of a code block, begins.
+const COMMENTS: [&[u8]; 7] = [b"//", b"#", b"/*", b"--", b"```", b"<!--", b")]}'"];
+
+/// How many lines of another kind may precede JSON, such as a warning or the headers of a response.
+const PREAMBLE: usize = 40;
+
+/// How a text is divided.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Layout {
+    Lines,
+    /// Lines of JSON behind a comment. Comments are no records.
+    CommentedLines,
+    /// The elements of one array, or values that follow each other.
+    Json,
+}
+
+/// The layout of a text that begins so. JSON behind other text has none: its lines would be fragments.
+pub(super) fn of(head: &[u8]) -> Result<Layout, String> {
+    if is_json(head) {
+        return Ok(Layout::Json);
+    }
+    let Some(json) = Some(after_comments(head)).filter(|rest| is_json(rest)).or_else(|| after_preamble(head)) else {
+        let first = Deserializer::from_slice(after_comments(head)).into_iter::<IgnoredAny>().next();
+        let is_object = after_comments(head).starts_with(b"{") && first.is_some_and(|value| value.is_ok());
+        return Ok(if is_comment(head) && is_object { Layout::CommentedLines } else { Layout::Lines });
+    };
+    let lines = head[..head.len() - json.len()].split(|byte| *byte == b'\n').count() - 1;
+    let remedy = if lines == 0 { "remove that".to_owned() } else { format!("add --skip-lines {lines}") };
+    Err(format!(
+        "JSON begins in line {}, behind a comment or other text that JSON does not allow: {remedy}. If each line is a \
+         record, use --format lines",
+        lines + 1
+    ))
+}
+
+/// Whether more text would not change the layout, as far as a slow input is worth waiting for.
+pub(super) fn is_decided(head: &[u8]) -> bool {
+    let start = after_comments(head);
+    let may_be_json = || start.starts_with(b"[") && is_json(start) || is_unfinished(start);
+    let line_feeds = start.trim_ascii_end().split(|byte| *byte == b'\n').count() - 1;
+    line_feeds >= 2 || start.contains(&b'\n') && !may_be_json()
+}
+
+/// Whether the text is an array of objects, or begins with a value that spans lines.
+fn is_json(head: &[u8]) -> bool {
+    let head = head.trim_ascii_start();
+    let Some((b'[' | b'{', inside)) = head.split_first() else { return false };
+    let lines = || head.split(|byte| b"\r\n".contains(byte));
+    let first_line = lines().next().unwrap_or_default().trim_ascii_end();
+    let rest_of_line = first_line[1..].trim_ascii_start();
+    let is_open = rest_of_line.is_empty() || rest_of_line.starts_with(b"// ") || rest_of_line.starts_with(b"/* ");
+    let is_array = head[0] == b'[' && matches!(inside.trim_ascii_start(), [b'{' | b']', ..]);
+    let mut values = Deserializer::from_slice(head).into_iter::<IgnoredAny>();
+    let spans_lines = |is_valid: bool| is_valid && is_unfinished(first_line);
+    match values.next() {
+        Some(Ok(_)) => is_open || spans_lines(true) || is_array && values.next().is_none(),
+        // A line that was cut off can look valid together with the next one, but hardly with two.
+        Some(Err(error)) => {
+            is_open || is_array || spans_lines(error.is_eof() && lines().filter(|line| !line.is_empty()).count() > 2)
+        }
+        None => false,
+    }
+}
+
+/// Whether this is the beginning of an array or an object.
+fn is_unfinished(text: &[u8]) -> bool {
+    matches!(text, [b'[' | b'{', ..]) && serde_json::from_slice::<IgnoredAny>(text).is_err_and(|error| error.is_eof())
+}
+
+/// Whether the text begins with a comment.
+pub(super) fn is_comment(text: &[u8]) -> bool {
+    COMMENTS.iter().any(|mark| text.trim_ascii_start().starts_with(mark))
+}
+
+fn after_comments(head: &[u8]) -> &[u8] {
+    let mut rest = head.trim_ascii_start();
+    while is_comment(rest) {
+        let end: &[u8] = if rest.starts_with(b"/*") { b"*/" } else { b"\n" };
+        let Some(at) = rest.windows(end.len()).position(|part| part == end) else {
+            // A path such as `/*.txt` is no comment, and need not be waited for.
+            return if end == b"\n" { &rest[rest.len()..] } else { rest };
+        };
+        rest = rest[at + end.len()..].trim_ascii_start();
+    }
+    rest
+}
+
+/// The JSON document that fills the text after some lines that are no JSON.
+fn after_preamble(head: &[u8]) -> Option<&[u8]> {
+    let mut rest = head.trim_ascii_start();
+    for _ in 0..PREAMBLE {
+        let (line, after) = rest.split_at(rest.iter().position(|byte| *byte == b'\n')?);
+        if serde_json::from_slice::<IgnoredAny>(line).is_ok() {
+            return None;
+        }
+        rest = after.trim_ascii_start();
+        if is_json(rest) && rest.contains(&b'"') {
+            let is_document = serde_json::from_slice::<IgnoredAny>(rest).err().is_none_or(|error| error.is_eof());
+            return is_document.then_some(rest);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_is_never_taken_for_lines() {
+        // The text, and its layout or the remedy.
+        let table = [
+            ("[1,\n2]", Ok(Layout::Json)),
+            ("{\"a\": 1,\n \"b\": 2}\n", Ok(Layout::Json)),
+            ("[\"a\",\n\"b\",\n\"c", Ok(Layout::Json)),
+            ("[ // orders\n{}]", Ok(Layout::Json)),
+            ("// orders\n[\n{}\n]", Err("add --skip-lines 1")),
+            ("# a\r\n# b\r\n\r\n[{\"a\":1},{\"a\":2}]", Err("add --skip-lines 3")),
+            ("/* a\n b */\n{\n\"a\": 1\n}", Err("add --skip-lines 2")),
+            ("/* a */ [{}]", Err("remove that")),
+            ("```json\n[\n{}\n]\n```", Err("add --skip-lines 1")),
+            ("HTTP/1.1 200 OK\nvia: a\n\n[\n{\"a\":1}\n]\n", Err("add --skip-lines 3")),
+            ("# a\nb\n", Ok(Layout::Lines)),
+            ("# a\n{\"a\":1}\n{\"a\":2}\n", Ok(Layout::CommentedLines)),
+            ("{\"a\":\n{\"a\":2}\n{\"a\":3}\n", Ok(Layout::Lines)),
+            ("INFO got\n{\n\"a\": 1\n}\nINFO done\n", Ok(Layout::Lines)),
+        ];
+        for (text, expected) in table {
+            match (of(text.as_bytes()), expected) {
+                (Err(problem), Err(remedy)) => assert!(problem.contains(remedy), "{text:?}: {problem}"),
+                (layout, expected) => assert_eq!(layout.ok(), expected.ok(), "{text:?}"),
+            }
+        }
+    }
+}

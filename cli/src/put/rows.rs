@@ -1,0 +1,105 @@
+//! Guards the CSV parser, which accepts anything: a quote that is not closed would take the rest of a file into one
+//! field.
+
+use std::io::{self, BufRead, Cursor, Read};
+
+use super::entries::LONGEST;
+
+/// Passes CSV on one row a read, so that the line of a row is known. It fails at a misplaced quote, and leaves out
+/// blank lines and the spaces around a field.
+pub(super) struct Rows<R> {
+    text: R,
+    scanner: Scanner,
+    row: Cursor<Vec<u8>>,
+    /// Where the last row began.
+    line: u64,
+}
+
+struct Scanner {
+    separator: u8,
+    state: ScanState,
+    line: u64,
+    previous: u8,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScanState {
+    BeforeField,
+    Bare,
+    Quoted,
+    /// A quote within quotes ends the field, unless another one follows.
+    AtQuote,
+    AfterField,
+}
+
+impl<R: BufRead> Rows<R> {
+    pub(super) fn new(text: R, separator: u8) -> Self {
+        let scanner = Scanner { separator, state: ScanState::BeforeField, line: 1, previous: 0 };
+        Self { text, scanner, row: Cursor::default(), line: 1 }
+    }
+
+    pub(super) fn line(&self) -> u64 {
+        self.line
+    }
+
+    /// The next row with its line feed. Empty at the end.
+    fn next_row(&mut self) -> io::Result<Vec<u8>> {
+        let mut row = Vec::new();
+        loop {
+            if row.is_empty() {
+                self.line = self.scanner.line;
+            }
+            let byte = self.text.fill_buf()?.first().copied();
+            self.text.consume(byte.iter().len());
+            let is_complete = match byte {
+                None if self.scanner.state == ScanState::Quoted => Err("a quote is not closed"),
+                _ if row.len() as u64 > LONGEST => Err("the row is too large, or a quote is not closed"),
+                _ => self.scanner.scan(byte.unwrap_or(b'\n'), &mut row),
+            };
+            let malformed =
+                |problem| io::Error::new(io::ErrorKind::InvalidData, format!("line {}: {problem}", self.line));
+            if is_complete.map_err(malformed)? || byte.is_none() {
+                return Ok(row);
+            }
+        }
+    }
+}
+
+impl Scanner {
+    /// Adds a byte to the row. Returns whether that is complete.
+    fn scan(&mut self, byte: u8, row: &mut Vec<u8>) -> Result<bool, &'static str> {
+        self.line += u64::from(byte == b'\r' || byte == b'\n' && self.previous != b'\r');
+        self.previous = byte;
+        let separator = self.separator;
+        let is_space = |byte: &u8| b" \t".contains(byte) && *byte != separator;
+        let ends_row = b"\r\n".contains(&byte);
+        let (state, kept) = match self.state {
+            ScanState::Quoted if byte == b'"' => (ScanState::AtQuote, Some(byte)),
+            ScanState::Quoted => (ScanState::Quoted, Some(byte)),
+            ScanState::BeforeField | ScanState::AtQuote if byte == b'"' => (ScanState::Quoted, Some(byte)),
+            _ if ends_row && row.is_empty() => (ScanState::BeforeField, None),
+            _ if ends_row || byte == separator => {
+                while row.pop_if(|byte| is_space(byte)).is_some() {}
+                (ScanState::BeforeField, Some(if ends_row { b'\n' } else { byte }))
+            }
+            ScanState::BeforeField if is_space(&byte) => (ScanState::BeforeField, None),
+            ScanState::BeforeField | ScanState::Bare => (ScanState::Bare, Some(byte)),
+            ScanState::AtQuote | ScanState::AfterField if is_space(&byte) => (ScanState::AfterField, None),
+            ScanState::AtQuote | ScanState::AfterField => {
+                return Err("a quote is not closed, or one within quotes is not doubled (\"\")");
+            }
+        };
+        self.state = state;
+        row.extend(kept);
+        Ok(ends_row && state == ScanState::BeforeField && !row.is_empty())
+    }
+}
+
+impl<R: BufRead> Read for Rows<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.row.fill_buf()?.is_empty() {
+            self.row = Cursor::new(self.next_row()?);
+        }
+        self.row.read(buffer)
+    }
+}

@@ -1,0 +1,103 @@
+//! What the input holds, and how one input becomes entries.
+
+use std::{
+    io::{self, Read},
+    ops::ControlFlow,
+};
+
+use clap::{Args, ValueEnum};
+
+use super::{
+    entries::{self, Place},
+    input,
+    layout::Layout,
+    records::{Entry, Key},
+    table,
+};
+use crate::{ending::Ending, json_record};
+
+/// The largest record of any stream.
+const LARGEST: u64 = 10 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Format {
+    /// Decide between lines, json and records by the beginning of each input
+    Auto,
+    /// Each line is a payload
+    #[value(aliases = ["ndjson", "jsonl", "text"])]
+    Lines,
+    /// Each element of a JSON array is a payload, or each of several JSON values
+    Json,
+    /// The output of `tail --json`
+    Records,
+    /// Each row becomes a JSON object, whose fields the header names
+    #[value(alias = "tsv")]
+    Csv,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Source {
+    /// What the input holds
+    #[arg(long, value_enum, ignore_case = true, default_value_t = Format::Auto)]
+    format: Format,
+    /// What separates the fields of CSV [default: the one of , ; | and \t that fits]
+    #[arg(long, alias = "delimiter", value_name = "CHARACTER", value_parser = table::parse_separator)]
+    separator: Option<u8>,
+    /// Pass over the first N lines of each input, such as a title or a comment
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    skip_lines: u32,
+    /// Publish each file as one record, byte for byte; it may be binary
+    #[arg(long, conflicts_with_all = ["format", "separator", "skip_lines", "delimiter"])]
+    whole_file: bool,
+}
+
+impl Source {
+    /// Fails if the options do not fit together.
+    pub(super) fn check(&self, key: &Key) -> Result<(), Ending> {
+        let problem = match self.format {
+            Format::Records if key.is_given() => "--format records has its own keys: leave out the key option",
+            Format::Csv if key.has_delimiter() => "--format csv takes its key from a column: use --key-field",
+            Format::Csv => return Ok(()),
+            _ if self.separator.is_some() => "--separator is for --format csv",
+            _ => return Ok(()),
+        };
+        Err(Ending::Usage(problem.to_owned()))
+    }
+
+    /// Whether a file of CSV would be published as lines without anybody having asked for that.
+    pub(super) fn is_guessed(&self) -> bool {
+        self.format == Format::Auto && !self.whole_file
+    }
+
+    /// Emits each entry of one input. A whole file has no place.
+    pub(super) fn split(
+        &self,
+        bytes: impl Read,
+        key: &Key,
+        emit: &mut dyn FnMut(Option<Place>, Result<Entry, String>) -> ControlFlow<()>,
+    ) -> io::Result<()> {
+        if self.whole_file {
+            let mut file = Vec::new();
+            let fits = bytes.take(LARGEST + 1).read_to_end(&mut file)? as u64 <= LARGEST;
+            let _ = emit(None, if fits { Ok(Entry::File(file)) } else { Err(entries::TOO_LARGE.to_owned()) });
+            return Ok(());
+        }
+        let text = input::blank_lines(input::text(bytes)?, self.skip_lines)?;
+        let (layout, mut copies) = match self.format {
+            Format::Auto => (None, key.is_given().then_some(false)),
+            Format::Lines => (Some(Layout::Lines), Some(false)),
+            Format::Json => (Some(Layout::Json), Some(false)),
+            Format::Records => (None, Some(true)),
+            Format::Csv => {
+                return table::split(text, self.separator, key.field(), &mut |place, row| emit(Some(place), row));
+            }
+        };
+        entries::split(text, layout, &mut |place, text| {
+            let entry = |text: String| {
+                let is_copy = *copies.get_or_insert_with(|| json_record::is_record(&text));
+                if is_copy { Entry::Copy(text) } else { Entry::Text(text) }
+            };
+            emit(Some(place), text.map(entry))
+        })
+    }
+}

@@ -1,0 +1,255 @@
+//! Makes a JSON object of each row of CSV. The header names the fields, and each value stays the text that it is.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, BufRead, Cursor, Read},
+    ops::ControlFlow,
+};
+
+use csv::{ByteRecord, Reader, ReaderBuilder};
+use serde::Serializer;
+
+use super::{
+    entries::{self, Place},
+    records::Entry,
+    rows::Rows,
+};
+
+/// In a tie the last one wins: a comma is the likeliest to be text.
+const SEPARATORS: [u8; 4] = [b'|', b',', b';', b'\t'];
+
+/// How many rows decide the separator, and whether the first one is the header.
+const SAMPLE: usize = 100;
+
+/// How many columns an error names.
+const MOST_NAMED: usize = 30;
+
+pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"\\t" | b"tab" => Ok(b'\t'),
+        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err("expected one ASCII character, such as ; or \\t"),
+    }
+}
+
+/// Emits each row. It fails before the first one if the header is not usable.
+pub(super) fn split(
+    mut text: impl BufRead,
+    separator: Option<u8>,
+    key_field: Option<&str>,
+    emit: &mut dyn FnMut(Place, Result<Entry, String>) -> ControlFlow<()>,
+) -> io::Result<()> {
+    let mut head = entries::head(&mut text, |head| head.trim_ascii().contains(&b'\n'))?;
+    // Excel's first line. What remains of it is a blank line.
+    let declared = match head[..] {
+        [b's', b'e', b'p', b'=', separator, b'\r' | b'\n', ..] => head.drain(..5).next_back().and(Some(separator)),
+        _ => None,
+    };
+    let separator = separator.or(declared).unwrap_or_else(|| guess_separator(&head));
+    let sample = widths(&head, separator);
+    let (mut reader, mut row) = (parser(Cursor::new(head).chain(text), separator), ByteRecord::new());
+    if !next_row(&mut reader, &mut row)? {
+        return Ok(());
+    }
+    let line = reader.get_ref().line();
+    let header = Columns::new(&row, &sample, key_field);
+    let header =
+        header.map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {problem}")))?;
+    while next_row(&mut reader, &mut row)? {
+        if emit(Place::Line(reader.get_ref().line()), header.entry(&row)).is_break() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn parser<R: BufRead>(text: R, separator: u8) -> Reader<Rows<R>> {
+    ReaderBuilder::new().delimiter(separator).has_headers(false).flexible(true).from_reader(Rows::new(text, separator))
+}
+
+/// Reads the next row that has a value. False at the end.
+fn next_row(reader: &mut Reader<impl Read>, row: &mut ByteRecord) -> io::Result<bool> {
+    loop {
+        let has_row = reader.read_byte_record(row).map_err(|error| match error.into_kind() {
+            csv::ErrorKind::Io(error) => error,
+            other => io::Error::other(format!("{other:?}")),
+        })?;
+        // DOS ends a file with Ctrl-Z.
+        if !has_row || !matches!(row.as_slice(), b"" | b"\x1a") {
+            return Ok(has_row);
+        }
+    }
+}
+
+/// How many fields the row has up to its last value.
+fn width(row: &ByteRecord) -> usize {
+    row.len() - row.iter().rev().take_while(|field| field.is_empty()).count()
+}
+
+/// The line, the number of fields and the width of each of the first rows.
+fn widths(head: &[u8], separator: u8) -> Vec<(u64, usize, usize)> {
+    let (mut reader, mut row, mut widths) = (parser(head, separator), ByteRecord::new(), Vec::new());
+    while widths.len() < SAMPLE && next_row(&mut reader, &mut row).unwrap_or(false) {
+        widths.push((reader.get_ref().line(), row.len(), width(&row)));
+    }
+    widths
+}
+
+/// The separator that gives the most rows the same number of fields.
+fn guess_separator(head: &[u8]) -> u8 {
+    let score = |separator: &u8| {
+        let fields: Vec<_> = widths(head, *separator).into_iter().map(|(_, fields, _)| fields).collect();
+        let score = |number: &usize| (fields.iter().filter(|it| *it == number).count(), fields[0] == *number, *number);
+        fields.iter().filter(|number| **number > 1).map(score).max()
+    };
+    SEPARATORS.into_iter().filter(|separator| score(separator).is_some()).max_by_key(score).unwrap_or(b',')
+}
+
+struct Columns {
+    names: Vec<String>,
+    /// The column of the partition key.
+    key: Option<usize>,
+}
+
+impl Columns {
+    fn new(row: &ByteRecord, sample: &[(u64, usize, usize)], key_field: Option<&str>) -> Result<Self, String> {
+        let mut names: Vec<_> = texts(row)?.into_iter().take(width(row)).map(str::to_owned).collect();
+        let rows = sample.get(1..).unwrap_or_default();
+        let wider: Vec<_> = rows.iter().filter(|(.., width)| *width > names.len()).collect();
+        let is_table_below = |line| wider.len() >= 2 && wider.len() == rows.iter().filter(|it| it.0 >= line).count();
+        if let Some((line, _, width)) = wider.first().filter(|it| 2 * wider.len() > rows.len() || is_table_below(it.0))
+        {
+            return Err(format!(
+                "the header names {} of the {width} columns that follow. If line {line} is the header, add \
+                 --skip-lines {}; else name all columns, or check --separator",
+                names.len(),
+                line - 1
+            ));
+        }
+        // Data frames write their index so.
+        if let Some(first) = names.first_mut().filter(|name| name.is_empty()) {
+            "column_1".clone_into(first);
+        }
+        if let Some(index) = names.iter().position(String::is_empty) {
+            return Err(format!(
+                "column {} has no name: name it, or add --skip-lines if the header follows",
+                index + 1
+            ));
+        }
+        let mut seen = BTreeSet::new();
+        if let Some(name) = names.iter().find(|name| !seen.insert(*name)) {
+            return Err(format!("two columns have the name {name:?}: rename one; the first row must be the header"));
+        }
+        let key = key_field.map(|field| column(&names, field)).transpose()?;
+        Ok(Self { names, key })
+    }
+
+    fn entry(&self, row: &ByteRecord) -> Result<Entry, String> {
+        let (values, columns) = (texts(row)?, self.names.len());
+        if values.len() < columns || width(row) > columns {
+            return Err(format!("the header has {columns} fields, and this row {}", values.len()));
+        }
+        if columns > 1
+            && self.names.iter().zip(&values).all(|(name, value)| name == value.trim_start_matches('\u{feff}'))
+        {
+            return Err("it repeats the header".to_owned());
+        }
+        let mut json = serde_json::Serializer::new(Vec::new());
+        json.collect_map(self.names.iter().zip(&values)).map_err(|error| error.to_string())?;
+        Ok(Entry::Row { key: self.key.map(|column| values[column].to_owned()), json: json.into_inner() })
+    }
+}
+
+fn texts(row: &ByteRecord) -> Result<Vec<&str>, String> {
+    let problem = |index: usize| format!("field {} is not UTF-8: convert the file, for example with iconv", index + 1);
+    row.iter().enumerate().map(|(index, field)| str::from_utf8(field).map_err(|_| problem(index))).collect()
+}
+
+/// The column with this name, or else the only one that differs in case alone.
+fn column(names: &[String], field: &str) -> Result<usize, String> {
+    let alike: Vec<_> = (0..names.len()).filter(|index| names[*index].to_lowercase() == field.to_lowercase()).collect();
+    let found = names.iter().position(|name| name == field).or_else(|| (alike.len() == 1).then(|| alike[0]));
+    found.ok_or_else(|| {
+        let names = &names[..names.len().min(MOST_NAMED)];
+        format!("the header has no column {field:?} for --key-field; it has {names:?}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The payloads and the problems, and why the reading stopped.
+    fn read(text: &[u8]) -> Vec<String> {
+        let mut entries = Vec::new();
+        let read = split(text, None, Some("id"), &mut |place, entry| {
+            entries.push(match entry {
+                Ok(Entry::Row { key, json }) => format!("{} {}", key.unwrap(), String::from_utf8(json).unwrap()),
+                Ok(other) => panic!("{other:?}"),
+                Err(problem) => format!("{place}: {problem}"),
+            });
+            ControlFlow::Continue(())
+        });
+        entries.extend(read.err().map(|error| format!("stopped: {error}")));
+        entries
+    }
+
+    #[test]
+    fn every_way_to_save_a_table_gives_the_same_records() {
+        let expected = [r#"007 {"id":"007","name":" a,;\t\"b\"\nc"}"#, r#"2 {"id":"2","name":"5\" é"}"#];
+        let texts = [
+            "id,name~007,@~2,5\" é~",
+            "id,name~007,@~2,5\" é",
+            "\"id\",\"name\"~\"007\",@~\"2\",\"5\"\" é\"~\u{1a}",
+            "~id , name ~ 007, @ ~~  ~2, 5\" é ~,~,~",
+            "id,name,~007,@,~2,5\" é,~",
+            "sep=,~id,name~007,@~2,5\" é~",
+        ];
+        for (text, separator) in texts.iter().flat_map(|text| [",", ";", "\t", "|"].map(|it| (text, it))) {
+            for end in ["\n", "\r\n", "\r"] {
+                let text = text.replace(',', separator).replace('~', end).replace('@', "\" a,;\t\"\"b\"\"\nc\"");
+                assert_eq!(read(text.as_bytes()), expected, "{text:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn what_is_no_table_is_named_with_its_line() {
+        let table: [(&[u8], &[&str]); 12] = [
+            (b"", &[]),
+            (b"ID\n1\n", &[r#"1 {"ID":"1"}"#]),
+            (b",id\n0,a\n", &[r#"a {"column_1":"0","id":"a"}"#]),
+            (b"id;sum, EUR\n1;2,5\n2;3\n", &[r#"1 {"id":"1","sum, EUR":"2,5"}"#, "2 "]),
+            (
+                b"id,a\r\n\r\n1,\"x\r\ny\"\r\n2\r\n3,b,c\r\n4,\xe9\r\nid,a\r\n5,\r\n",
+                &[
+                    "1 ",
+                    "line 5: the header has 2 fields, and this row 1",
+                    "line 6: the",
+                    "line 7: field 2",
+                    "line 8: it",
+                    "5 ",
+                ],
+            ),
+            (b"id,a\n1,b\n2,\"c\n3,d\n", &["1 ", "stopped: line 3: a quote is not closed"]),
+            (b"id,a\n1,\"b\n2,\"c\"\n", &["stopped: line 2: a quote is not closed"]),
+            (
+                b"Orders,,\n\nid,a,b\n1,2,3\n",
+                &["stopped: line 1: the header names 1 of the 3 columns that follow. If line 3"],
+            ),
+            (b"id,7\nby,me\non,day\nid,a,b\n1,2,3\n", &["stopped: line 1: the header names 2 of the 3"]),
+            (b"id,,b\n1,2,3\n", &["stopped: line 1: column 2 has no name"]),
+            (b"id,a,a\n1,2,3\n", &["stopped: line 1: two columns have the name \"a\""]),
+            (
+                b"key,a\n1,2\n",
+                &["stopped: line 1: the header has no column \"id\" for --key-field; it has [\"key\", \"a\"]"],
+            ),
+        ];
+        for (text, starts) in table {
+            let entries = read(text);
+            let is_same =
+                entries.len() == starts.len() && entries.iter().zip(starts).all(|(it, start)| it.starts_with(start));
+            assert!(is_same, "{entries:?} is not {starts:?}");
+        }
+    }
+}

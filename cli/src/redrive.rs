@@ -1,0 +1,142 @@
+//! `kinesis-stream redrive`
+
+use std::{path::PathBuf, pin::pin};
+
+use anyhow::{Result, anyhow};
+use clap::Args;
+use kinesis_stream::{DeadLetter, MemoryLeaseStore, prelude::*};
+use tokio::{select, signal};
+
+use self::{journal::Journal, run::Run};
+use crate::{access::Access, ending::Ending, log, output, position::Position, rejects::Rejects};
+
+mod journal;
+mod run;
+mod tally;
+
+pub(crate) const ABOUT: &str = "\
+STREAM is the stream of the dead letters, in any of their formats. Each record returns to the stream that it came from,
+with its key and its headers, and in the order of the letters of its key. It arrives after newer records, and reaches
+all consumers of that stream.
+
+A file on this host notes each record that is published. So no later run publishes it again, whatever its filters, and
+a record with two dead letters is published once. Runs on other hosts or by other users need the same file: see --state.
+If a run is killed, the next one publishes the records that were in flight again, and says how many.";
+
+/// How many keys are published at once.
+const AT_ONCE: usize = 64;
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    filter: Filter,
+    /// Only letters that were written from this position on, such as 2h or yesterday
+    #[arg(long, alias = "since", value_name = "POSITION", default_value = "horizon", allow_hyphen_values = true)]
+    from: Position,
+    /// Only letters that were written before this position
+    #[arg(long, value_name = "POSITION", default_value = "now", allow_hyphen_values = true)]
+    until: Position,
+    /// Stop after N records that are not published yet
+    #[arg(short = 'n', long, value_name = "N")]
+    limit: Option<u64>,
+    /// Publish to this stream, not to those that the records came from
+    #[arg(long, value_name = "STREAM")]
+    to: Option<String>,
+    /// Publish the records; without it, this only counts them
+    #[arg(long)]
+    apply: bool,
+    /// The file that notes what was published [default: kinesis-stream/redrive-STREAM.log in `$XDG_STATE_HOME` or in
+    /// ~/.local/state]
+    #[arg(long, value_name = "FILE")]
+    state: Option<PathBuf>,
+    #[command(flatten)]
+    rejects: Rejects,
+}
+
+#[derive(Debug, Args)]
+struct Filter {
+    /// Only letters whose reason contains this text; may be repeated
+    #[arg(long, value_name = "TEXT")]
+    reason: Vec<String>,
+    /// Only records that came from this stream; may be repeated
+    #[arg(long, value_name = "STREAM")]
+    source: Vec<String>,
+    /// Only records that this consumer gave up; may be repeated
+    #[arg(long, value_name = "CONSUMER")]
+    given_up_by: Vec<String>,
+    /// Only records with this partition key; may be repeated
+    #[arg(long, value_name = "KEY")]
+    key: Vec<String>,
+}
+
+impl Filter {
+    fn selects(&self, letter: &DeadLetter) -> bool {
+        let allows =
+            |wanted: &[String], fits: &dyn Fn(&str) -> bool| wanted.is_empty() || wanted.iter().any(|it| fits(it));
+        let record = letter.record();
+        allows(&self.reason, &|text| letter.reason().contains(text))
+            && allows(&self.source, &|stream| name_of(stream) == name_of(record.stream()))
+            && allows(&self.given_up_by, &|consumer| consumer == letter.consumer())
+            && allows(&self.key, &|key| Some(key) == record.partition_key())
+    }
+}
+
+/// The name of a stream that may be given by its ARN.
+fn name_of(stream: &str) -> &str {
+    stream.rsplit('/').next().unwrap_or(stream)
+}
+
+/// Counts the dead letters, and publishes their records on request.
+pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
+    let (name, calls) = (access.stream_name()?, access.stream().await?);
+    if options.to.as_deref().map(name_of) == Some(name_of(name)) {
+        return Err(Ending::Usage("--to names the stream of the dead letters".to_owned()).into());
+    }
+    let description = calls.describe().await?;
+    options.from.check_before(&options.until, description.clock.at_most())?;
+    for end in [&options.from, &options.until] {
+        end.note_zone();
+        if end.names_record() {
+            end.find_record(&calls, &calls.shards().await?).await?;
+        }
+    }
+    let path = options.state.clone().map_or_else(|| journal::default_path(name_of(name)), Ok)?;
+    let journal = if options.apply { Journal::open(&path)? } else { Journal::read(&path)? };
+
+    let broker = access.broker().await?.lease_store(MemoryLeaseStore::new()).connect().await?;
+    let letters = KinesisStream::new(name).consumer("redrive").ack_on_drop().deaggregate();
+    let letters = letters.start_at(options.from.place.clone()).stop_at(options.until.place.clone());
+    let run = Run::new(options, description, journal, options.apply.then(|| broker.publisher()));
+    let read = pass(broker.subscribe(letters).await?, &run).await;
+    let (tally, ended) = run.finish();
+    broker.shutdown().await;
+    let printed = tally.print(options.apply.then_some(&path), json);
+    read.and(ended)?;
+    tally.check(options.apply)?;
+    Ok(printed?)
+}
+
+/// Passes each letter to the run. When that stops, this waits for the records in flight, so that the journal is exact.
+async fn pass(letters: Subscription, run: &Run<'_>) -> Result<()> {
+    let mut letters = letters.tolerant();
+    let wanted = letters.by_ref().take_until(run.stopped());
+    // A dead letter has the key of its record.
+    let handled = wanted.buffer_by_key(AT_ONCE, async |letter| {
+        run.handle(&letter).await;
+        Ok(())
+    });
+    let (mut handled, mut is_interrupted) = (pin!(handled.try_collect::<()>()), false);
+    loop {
+        select! {
+            handled = &mut handled => return Ok(handled?),
+            _ = signal::ctrl_c() => {}
+        }
+        log::end_early();
+        if is_interrupted {
+            return Err(anyhow!("interrupted; the records that were in flight may be in the stream"));
+        }
+        is_interrupted = true;
+        run.fail(anyhow!("interrupted; the next run goes on from here"));
+        output::note("waiting for the records in flight; Ctrl-C again ends at once");
+    }
+}

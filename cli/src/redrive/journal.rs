@@ -1,0 +1,214 @@
+//! The file that notes which records were published again.
+//!
+//! Its first line names the format. Each other line is a mark and the id of a record, and the last mark of an id
+//! counts. Checkpoints would not do: they pass the letters that one filter leaves out and the next one selects.
+
+use std::{
+    collections::HashMap,
+    env,
+    fs::{self, File, TryLockError},
+    io::{self, BufRead, BufReader, Write},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, bail};
+use kinesis_stream::Record;
+use md5::{Digest, Md5};
+
+use crate::ending::Ending;
+
+const FORMAT: &str = "kinesis-stream-redrive/1";
+
+/// Identifies a record and where it is published. It is part of the format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Id(u128);
+
+impl Id {
+    /// `created` is when the stream of the letters was created: streams of other regions and accounts, and earlier
+    /// ones, can have its name.
+    pub(super) fn of(record: &Record, target: &str, created: Option<i64>) -> Self {
+        let (created, index) =
+            (created.unwrap_or_default().to_string(), record.sub_sequence_number().unwrap_or_default());
+        let (number, index) = (record.sequence_number().as_str(), index.to_string());
+        let key = record.partition_key().unwrap_or_default();
+        let texts = [
+            &created,
+            super::name_of(target),
+            super::name_of(record.stream()),
+            record.shard().as_str(),
+            number,
+            &index,
+            key,
+        ];
+        let mut digest = Md5::new();
+        for part in texts.map(str::as_bytes).into_iter().chain([&record.payload()[..]]) {
+            digest.update((part.len() as u64).to_be_bytes());
+            digest.update(part);
+        }
+        Self(u128::from_be_bytes(digest.finalize().into()))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mark {
+    /// Written before the call. If it is the last mark, the record may or may not be in its stream.
+    Sending,
+    Published,
+    /// The record is not in its stream.
+    Refused,
+}
+
+impl Mark {
+    fn word(self) -> &'static str {
+        match self {
+            Self::Sending => "sending",
+            Self::Published => "published",
+            Self::Refused => "refused",
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Journal {
+    path: PathBuf,
+    /// None in a dry run. It holds the lock.
+    file: Option<File>,
+    /// Of earlier runs.
+    marks: HashMap<Id, Mark>,
+    /// Of this run.
+    new_marks: HashMap<Id, Mark>,
+}
+
+pub(super) fn default_path(stream: &str) -> Result<PathBuf, Ending> {
+    let named = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|folder| folder.is_absolute());
+    let folder = named.or_else(|| Some(env::home_dir()?.join(".local").join("state")));
+    let folder = folder.ok_or_else(|| Ending::Usage("no home directory is known: name a file with --state".into()))?;
+    Ok(folder.join("kinesis-stream").join(format!("redrive-{stream}.log")))
+}
+
+impl Journal {
+    /// For a dry run, which changes no file.
+    pub(super) fn read(path: &Path) -> Result<Self> {
+        let marks = match File::open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => HashMap::new(),
+            file => {
+                file.map_err(Into::into).and_then(|it| parse(BufReader::new(it))).with_context(|| unusable(path))?.0
+            }
+        };
+        Ok(Self { path: path.to_owned(), file: None, marks, new_marks: HashMap::new() })
+    }
+
+    /// Opens or creates the file, for one run at a time.
+    pub(super) fn open(path: &Path) -> Result<Self> {
+        let open = || -> Result<Self> {
+            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            let mut file = File::options().read(true).append(true).create(true).open(path)?;
+            match file.try_lock() {
+                Err(TryLockError::WouldBlock) => bail!(Ending::Refused("another redrive has it open".to_owned())),
+                locked => locked?,
+            }
+            let (marks, length) = parse(BufReader::new(&file))?;
+            if length < file.metadata()?.len() {
+                File::options().write(true).open(path)?.set_len(length)?;
+            }
+            if length == 0 {
+                file.write_all(format!("{FORMAT}\n").as_bytes())?;
+            }
+            Ok(Self { path: path.to_owned(), file: Some(file), marks, new_marks: HashMap::new() })
+        };
+        open().with_context(|| unusable(path))
+    }
+
+    /// Whether no run has published the record, and this one has not tried to.
+    pub(super) fn is_due(&self, id: Id) -> bool {
+        self.marks.get(&id) != Some(&Mark::Published) && !self.new_marks.contains_key(&id)
+    }
+
+    /// Whether an earlier run ended without an answer for the record.
+    pub(super) fn was_in_flight(&self, id: Id) -> bool {
+        self.marks.get(&id) == Some(&Mark::Sending)
+    }
+
+    pub(super) fn mark(&mut self, id: Id, mark: Mark) -> Result<()> {
+        self.new_marks.insert(id, mark);
+        let Some(file) = &mut self.file else { return Ok(()) };
+        file.write_all(format!("{} {:032x}\n", mark.word(), id.0).as_bytes()).with_context(|| unusable(&self.path))
+    }
+
+    /// Returns once the marks are on the disk.
+    pub(super) fn close(self) -> Result<()> {
+        self.file.as_ref().map_or(Ok(()), File::sync_all).with_context(|| unusable(&self.path))
+    }
+}
+
+fn unusable(path: &Path) -> String {
+    format!("cannot use {} (--state)", path.display())
+}
+
+/// The marks, and the length of the whole lines. A full disk or a crash can leave part of a line at the end.
+fn parse(mut file: impl BufRead) -> Result<(HashMap<Id, Mark>, u64)> {
+    let (mut marks, mut length, mut line) = (HashMap::new(), 0, Vec::new());
+    for number in 1_u64.. {
+        line.clear();
+        io::Read::take(&mut file, 64).read_until(b'\n', &mut line)?;
+        let text = String::from_utf8_lossy(&line);
+        let is_cut_off = !text.ends_with('\n') && line.len() < 64 && (number > 1 || FORMAT.starts_with(&*text));
+        match text.trim_end() {
+            _ if is_cut_off => break,
+            FORMAT if number == 1 => {}
+            _ if number == 1 => bail!("its format is not {FORMAT}: another program or a newer version wrote it"),
+            text => marks.extend([entry(text).with_context(|| format!("line {number} is damaged: remove it"))?]),
+        }
+        length += line.len() as u64;
+    }
+    Ok((marks, length))
+}
+
+fn entry(line: &str) -> Option<(Id, Mark)> {
+    let (word, id) = line.split_once(' ').filter(|(_, id)| id.len() == 32)?;
+    let mark = [Mark::Sending, Mark::Published, Mark::Refused].into_iter().find(|mark| mark.word() == word)?;
+    Some((Id(u128::from_str_radix(id, 16).ok()?), mark))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Never write that file again: add one for a new format.
+    #[test]
+    fn a_file_of_the_first_format_keeps_its_meaning() {
+        let journal = Journal::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/redrive-1.log")).unwrap();
+        for (number, is_due, was_in_flight) in [("1", false, false), ("2", true, true), ("3", true, false)] {
+            let letter = serde_json::json!({
+                "format": "kinesis-dead-letter/1", "stream": "orders", "shard": "shardId-000000000000",
+                "sequence_number": number, "partition_key": "k", "consumer": "c", "attempts": 1, "rejected": false,
+                "reason": "r", "payload": "text",
+            });
+            let letter = kinesis_stream::DeadLetter::parse("k", letter.to_string()).unwrap();
+            let id = Id::of(letter.record(), "orders", Some(1_767_225_600_000));
+            assert_eq!((journal.is_due(id), journal.was_in_flight(id)), (is_due, was_in_flight), "{number}");
+        }
+    }
+
+    #[test]
+    fn a_file_that_is_cut_off_anywhere_keeps_its_whole_lines() {
+        let id = format!("{:032x}", 7);
+        let text = format!("{FORMAT}\nsending {id}\npublished {id}\n");
+        for end in 0..=text.len() {
+            let (marks, length) = parse(&text.as_bytes()[..end]).unwrap();
+            let expected =
+                [None, None, Some(&Mark::Sending), Some(&Mark::Published)][text[..end].matches('\n').count()];
+            assert_eq!((marks.get(&Id(7)), length), (expected, text[..end].rfind('\n').map_or(0, |at| at as u64 + 1)));
+        }
+    }
+
+    #[test]
+    fn a_file_that_is_not_understood_is_refused() {
+        let damaged = format!("{FORMAT}\npublished 12\n");
+        for (text, cause) in
+            [("notes", "its format"), ("kinesis-stream-redrive/2\n", "its format"), (&damaged, "line 2")]
+        {
+            assert!(parse(text.as_bytes()).unwrap_err().to_string().starts_with(cause), "{text}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The counts of a redrive, and how they are shown.
+
+use std::{cmp::Reverse, collections::BTreeMap, io, path::PathBuf};
+
+use kinesis_stream::DeadLetter;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::{
+    ending::Ending,
+    output::{
+        self,
+        Heading::{Number, Text},
+    },
+    rejects::Rejects,
+};
+
+/// How many reasons the table shows. A reason may quote its record, so each letter may have its own.
+const MOST_SHOWN: usize = 40;
+
+#[derive(Debug)]
+pub(super) struct LetterTally {
+    /// By the stream that the records came from, and the reason.
+    selected: BTreeMap<(String, String), Counts>,
+    pub(super) not_selected: u64,
+    /// Records that are no dead letters.
+    pub(super) other_records: u64,
+    /// Records that an earlier run may have published.
+    pub(super) in_doubt: u64,
+    /// Letters that cannot be read, and records that cannot be published.
+    pub(super) rejects: Rejects,
+}
+
+/// Each letter is in one of the last three.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(super) struct Counts {
+    letters: u64,
+    /// By an earlier run, or for another letter of the same record.
+    done_before: u64,
+    published: u64,
+    pending: u64,
+}
+
+impl Counts {
+    pub(super) fn note_letter(&mut self, is_new: bool) {
+        self.letters += 1;
+        *(if is_new { &mut self.pending } else { &mut self.done_before }) += 1;
+    }
+
+    pub(super) fn note_published(&mut self) {
+        self.pending -= 1;
+        self.published += 1;
+    }
+}
+
+impl LetterTally {
+    pub(super) fn new(rejects: Rejects) -> Self {
+        Self { selected: BTreeMap::new(), not_selected: 0, other_records: 0, in_doubt: 0, rejects }
+    }
+
+    pub(super) fn of(&mut self, letter: &DeadLetter) -> &mut Counts {
+        self.selected.entry((letter.record().stream().to_owned(), letter.reason().to_owned())).or_default()
+    }
+
+    /// Fails if a run that publishes has left out what it was asked for.
+    pub(super) fn check(&self, applied: bool) -> Result<(), Ending> {
+        if !applied || self.rejects.count == 0 {
+            return Ok(());
+        }
+        let letters = output::count(self.rejects.count, "dead letter");
+        Err(Ending::BadInput(format!("{letters} cannot be read or published; the next run tries again")))
+    }
+
+    /// `journal` is the file of a run that publishes.
+    pub(super) fn print(&self, journal: Option<&PathBuf>, json: bool) -> io::Result<()> {
+        self.print_notes();
+        let mut rows: Vec<_> = self.selected.iter().collect();
+        rows.sort_by_key(|(_, counts)| Reverse(counts.letters));
+        if json {
+            return rows.into_iter().try_for_each(|((stream, reason), counts)| {
+                let mut object = json!(counts);
+                (object["stream"], object["reason"]) = (json!(stream), json!(reason));
+                object["applied"] = journal.is_some().into();
+                output::json(&object)
+            });
+        }
+        let numbers = [Number("LETTERS"), Number("DONE BEFORE"), Number("PUBLISHED"), Number("PENDING")];
+        let mut table = output::table(&[&numbers[..], &[Text("STREAM"), Text("REASON")]].concat());
+        for ((stream, reason), it) in rows.iter().take(MOST_SHOWN) {
+            let numbers =
+                [it.letters, it.done_before, it.published, it.pending].map(|it| output::number(Some(it.to_string())));
+            table.add_row(numbers.into_iter().chain([output::text(stream), output::text(reason)]));
+        }
+        output::print(table)?;
+        if rows.len() > MOST_SHOWN {
+            output::line(&format!("and {} more reasons (--json shows them)", rows.len() - MOST_SHOWN))?;
+        }
+        if self.not_selected > 0 {
+            output::line(&format!("The filters leave out {}.", output::count(self.not_selected, "dead letter")))?;
+        }
+        let sum = |count: fn(&Counts) -> u64| self.selected.values().map(count).sum::<u64>();
+        output::line(&match (journal, sum(|it| it.pending)) {
+            (Some(path), _) => {
+                format!(
+                    "Published {}, as noted in {}.",
+                    output::count(sum(|it| it.published), "record"),
+                    path.display()
+                )
+            }
+            (None, 0) => "There is nothing to publish.".to_owned(),
+            (None, pending) => {
+                let records = output::count(pending, "record");
+                format!("Nothing was published. To publish {records}, repeat the command with --apply.")
+            }
+        })
+    }
+
+    fn print_notes(&self) {
+        self.rejects.finish();
+        if self.other_records > 0 {
+            let records = output::count(self.other_records, "record");
+            output::note(&format!("note: the stream has {records} other than dead letters; `tail` shows them"));
+        }
+        if self.in_doubt > 0 {
+            let records = output::count(self.in_doubt, "record");
+            output::note(&format!("note: an earlier run got no answer for {records}, which may thus arrive twice"));
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Which columns fit on the screen. A column is whole or left out. Pure.
+
+use self::Column::{Age, DoneIn, Id, Lag, Number, Owner, Records, Speed, State, Trend, Weight};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Column {
+    Id,
+    /// The number in the id.
+    Number,
+    State,
+    Owner,
+    Weight,
+    Lag,
+    Trend,
+    Speed,
+    DoneIn,
+    Age,
+    Records,
+}
+
+/// The widest text of the columns that have no fixed width.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Contents {
+    pub(super) id: u16,
+    pub(super) number: u16,
+    pub(super) state: u16,
+    pub(super) owner: u16,
+}
+
+/// How much of an owner is enough to show the column. It gets all room that is left.
+const OWNER: u16 = 12;
+
+/// The columns in the order in which they give way. The number takes the place of the id.
+const GIVE_WAY: [Column; 10] = [Id, Trend, Weight, Age, DoneIn, Speed, Owner, State, Records, Lag];
+
+impl Column {
+    pub(super) fn heading(self) -> &'static str {
+        match self {
+            Id | Number => "SHARD",
+            State => "STATE",
+            Owner => "OWNER",
+            Weight => "WEIGHT",
+            Lag => "LAG",
+            Trend => "",
+            Speed => "SPEED",
+            DoneIn => "DONE IN",
+            Age => "AGE",
+            Records => "REC/S",
+        }
+    }
+
+    fn width(self, contents: Contents) -> u16 {
+        match self {
+            Id => contents.id.max(5),
+            Number => contents.number.max(5),
+            State => contents.state.max(6),
+            Owner => contents.owner.clamp(5, OWNER),
+            Records | Speed => 6,
+            Weight => 7,
+            Lag | DoneIn | Age => 8,
+            Trend => 18,
+        }
+    }
+}
+
+/// The columns for a table of this width, each with its width. One space is between them.
+pub(super) fn fit(room: u16, contents: Contents) -> Vec<(Column, u16)> {
+    let mut columns = vec![Id, State, Owner, Weight, Lag, Trend, Speed, DoneIn, Age, Records];
+    let needs =
+        |columns: &[Column]| columns.iter().fold(0_u16, |sum, it| sum.saturating_add(it.width(contents) + 1)) - 1;
+    for column in GIVE_WAY {
+        if needs(&columns) <= room {
+            break;
+        }
+        columns[0] = Number;
+        columns.retain(|other| *other != column);
+    }
+    let left = room.saturating_sub(needs(&columns));
+    columns.into_iter().map(|it| (it, it.width(contents) + if it == Owner { left } else { 0 })).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_least_telling_columns_give_way() {
+        let contents = Contents { id: 20, number: 2, state: 4, owner: 36 };
+        let table: [(u16, &[Column]); 5] = [
+            (118, &[Id, State, Owner, Weight, Lag, Trend, Speed, DoneIn, Age, Records]),
+            (78, &[Number, State, Owner, Weight, Lag, Speed, DoneIn, Age, Records]),
+            (58, &[Number, State, Owner, Lag, Speed, DoneIn, Records]),
+            (38, &[Number, State, Lag, Records]),
+            (0, &[Number]),
+        ];
+        for (room, expected) in table {
+            assert_eq!(fit(room, contents).into_iter().map(|(column, _)| column).collect::<Vec<_>>(), expected);
+        }
+        for room in 5..200 {
+            assert!(fit(room, contents).iter().map(|(_, width)| width + 1).sum::<u16>() <= room + 1, "{room}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! How many records arrive in each shard. A lease does not tell, so this reads the last seconds of the shard.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem,
+    time::Duration,
+};
+
+use anyhow::Result;
+use futures::{StreamExt, stream};
+use kinesis_stream::{Checkpoint, ShardId};
+
+use crate::{
+    lineage::Shard,
+    progress::Page,
+    stream::{AT_ONCE, Stream},
+};
+
+/// How many samples a rate covers.
+const KEPT: usize = 3;
+
+/// About the most bytes of one read: the consumers of a shard share 2 MiB a second.
+const BYTES: usize = 1 << 20;
+
+/// The most records of a read while their size is not known.
+const FIRST_LIMIT: i32 = 1_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Traffic(BTreeMap<ShardId, Meter>);
+
+#[derive(Debug, Default)]
+struct Meter {
+    samples: VecDeque<Sample>,
+    /// How many records of the last size make [`BYTES`].
+    limit: Option<i32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Sample {
+    records: u64,
+    millis: u64,
+}
+
+impl Traffic {
+    /// Takes a sample of the time before `now`, in Unix milliseconds. A shard that cannot be read has no rate.
+    pub(super) async fn measure(&mut self, stream: &Stream, shards: &[Shard], now: i64, time: Duration) {
+        let since = now - i64::try_from(time.as_millis()).unwrap_or(i64::MAX).clamp(1_000, 10_000);
+        let mut earlier = mem::take(&mut self.0);
+        let measured = stream::iter(shards.iter().filter(|shard| !shard.closed)).map(|shard| {
+            let meter = earlier.remove(&shard.id).unwrap_or_default();
+            async move { Some((shard.id.clone(), meter.measure(stream, &shard.id, since, now).await.ok()?)) }
+        });
+        self.0 = measured.buffer_unordered(AT_ONCE).filter_map(async |meter| meter).collect().await;
+    }
+
+    /// In records a second. A trickle is 1, so that 0 means none.
+    pub(super) fn rate(&self, shard: &ShardId) -> Option<u64> {
+        let samples = &self.0.get(shard)?.samples;
+        let records: u64 = samples.iter().map(|sample| sample.records).sum();
+        let millis: u64 = samples.iter().map(|sample| sample.millis).sum();
+        Some((1_000 * records + millis / 2).checked_div(millis)?.max(records.min(1)))
+    }
+}
+
+impl Meter {
+    async fn measure(mut self, stream: &Stream, shard: &ShardId, since: i64, until: i64) -> Result<Self> {
+        let place = stream.open(shard, &Checkpoint::Since(since)).await?;
+        let read = stream.read(shard, place, self.limit.unwrap_or(FIRST_LIMIT)).await?;
+        let bytes: usize = read.records.iter().map(|record| record.data.as_ref().len()).sum();
+        if let Some(limit) = (BYTES * read.records.len()).checked_div(bytes) {
+            self.limit = i32::try_from(limit.clamp(10, 10_000)).ok();
+        }
+        self.samples.extend(Sample::of(&read.into(), since, until));
+        if self.samples.len() > KEPT {
+            self.samples.pop_front();
+        }
+        Ok(self)
+    }
+}
+
+impl Sample {
+    /// Of a page that begins at `since`. One that ends before `until` covers the time up to its last record, but at
+    /// least a second: producers send in bursts, and a shard limits each second.
+    fn of(page: &Page, since: i64, until: i64) -> Option<Self> {
+        let times = || page.records.iter().filter_map(|(_, arrived_at)| *arrived_at);
+        let is_whole = page.behind.is_zero() || page.next.is_none();
+        let end = if is_whole { until } else { times().max()?.max(since + 1_000).min(until) };
+        let records = times().filter(|time| *time < until).count() as u64;
+        Some(Self { records, millis: end.abs_diff(since) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_covers_the_time_that_its_page_covers() {
+        // When the records arrived, how far the page is behind, and the records and milliseconds before 5 s.
+        let table: [(&[i64], _, _); 6] = [
+            (&[], 0, Some((0, 5_000))),
+            (&[], 3, None),
+            (&[10, 20, 5_000], 0, Some((2, 5_000))),
+            (&[10, 5_100], 1, Some((1, 5_000))),
+            (&[10, 2_000], 3, Some((2, 2_000))),
+            (&[10, 10], 3, Some((2, 1_000))),
+        ];
+        for (times, behind, expected) in table {
+            let records = times.iter().map(|time| (String::new(), Some(*time))).collect();
+            let page = Page { behind: Duration::from_secs(behind), records, next: Some(String::new()) };
+            assert_eq!(Sample::of(&page, 0, 5_000).map(|it| (it.records, it.millis)), expected, "{times:?}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! `redrive`.
+
+use std::{collections::BTreeMap, fs};
+
+use aws_smithy_types::base64;
+use kinesis_stream::DeadLetter;
+use kinesis_stream_testing::{AwsError, unique};
+use serde_json::json;
+
+use super::{served::Served, *};
+
+const SHARD: &str = "shardId-000000000000";
+
+/// The dead letter of a record of `orders`. Its payload is its number.
+pub(crate) fn letter(number: u32, key: &str, reason: &str) -> String {
+    let letter = json!({
+        "format": "kinesis-dead-letter/1", "stream": STREAM, "shard": SHARD, "sequence_number": number.to_string(),
+        "partition_key": key, "consumer": "billing", "attempts": 1, "rejected": true, "reason": reason,
+        "payload": number.to_string(),
+    });
+    letter.to_string()
+}
+
+async fn payloads(kinesis: &kinesis_stream_testing::Harness, stream: &str) -> String {
+    let records = kinesis.records(stream, SHARD).await;
+    records.into_iter().map(|record| String::from_utf8(record.data).unwrap()).collect::<Vec<_>>().join(" ")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_counts_by_reason_and_no_later_run_repeats_a_record() {
+    let served = Served::start("orders:1 dead:2 scratch:1").await;
+    // The record 3 has two letters.
+    let letters = [(1, "timed out"), (2, "no such customer"), (3, "timed out"), (3, "timed out"), (4, "timed out")];
+    served.kinesis.put_all("dead", letters.map(|(number, reason)| ("k", letter(number, "k", reason)))).await;
+    let table = "\
+LETTERS  DONE BEFORE  PUBLISHED  PENDING  STREAM  REASON
+      4            1          0        3  orders  timed out
+      1            0          0        1  orders  no such customer
+Nothing was published. To publish 4 records, repeat the command with --apply.
+";
+    assert_eq!(served.run("redrive dead").await.done(), table);
+    assert!(!served.home.join(".local").exists());
+    let runs = [
+        ("--source other", ""),
+        ("--given-up-by other", ""),
+        ("--key other", ""),
+        ("--to scratch --reason customer", ""),
+        ("--reason timed -n 1", "1"),
+        ("--reason timed --source orders --given-up-by billing --key k", "1 3 4"),
+        ("--reason timed", "1 3 4"),
+        ("", "1 3 4 2"),
+        ("", "1 3 4 2"),
+    ];
+    for (options, expected) in runs {
+        served.run(&format!("redrive dead --apply {options}")).await.done();
+        assert_eq!(payloads(&served.kinesis, STREAM).await, expected, "{options}");
+    }
+    assert_eq!(payloads(&served.kinesis, "scratch").await, "2");
+    let elsewhere = finish(served.command("redrive dead --json").current_dir("/"), b"").await.json();
+    assert_eq!(fields(&elsewhere, "done_before"), [4, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_reads_the_dead_letters_of_every_release() {
+    let served = Served::start("stream:1 a:1 b:1 c:1").await;
+    let files = ["170130a/letters-envelope", "17a39a2/letters-envelope", "17a39a2/letters-json"];
+    let mut expected = Vec::new();
+    for (dead, file) in ["a", "b", "c"].into_iter().zip(files) {
+        let file = format!("{}/../tests/data/releases/{file}.json", env!("CARGO_MANIFEST_DIR"));
+        for (key, data) in serde_json::from_slice::<BTreeMap<String, String>>(&fs::read(file).unwrap()).unwrap() {
+            let data = base64::decode(data).unwrap();
+            expected.push(DeadLetter::parse(&key, data.clone()).unwrap().original());
+            served.kinesis.put(dead, &key, data).await;
+        }
+        assert_eq!(fields(&served.run(&format!("redrive {dead} --apply --json")).await.json(), "published"), [5]);
+    }
+    let broker = KinesisBroker::new().endpoint(served.kinesis.endpoint()).test_credentials().connect().await.unwrap();
+    let stream = KinesisStream::new("stream").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
+    let records = broker.subscribe(stream).await.unwrap().map_ok(|delivery| Outgoing::from(delivery.into_parts().0));
+    let mut records: Vec<_> = records.try_collect().await.unwrap();
+    for records in [&mut records, &mut expected] {
+        records.sort_by_key(|record| record.partition_key().to_owned());
+    }
+    assert_eq!(records, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_names_what_it_cannot_read_and_guards_its_file() {
+    let served = Served::start("orders:1 dead:1").await;
+    let records = [r#"{"format":"kinesis-dead-letter/99"}"#.to_owned(), "other".to_owned(), letter(1, "k", "late")];
+    served.kinesis.put_all("dead", records.map(|data| ("k", data))).await;
+    served.write("notes", "my notes\n");
+    assert!(served.run("redrive dead --apply --state notes").await.failed(1).contains("another program"));
+    assert_eq!(fs::read(served.home.join("notes")).unwrap(), b"my notes\n");
+    let held = fs::File::create(served.home.join("held")).unwrap();
+    held.lock().unwrap();
+    assert!(served.run("redrive dead --apply --state held").await.failed(3).contains("another redrive"));
+    assert_eq!(payloads(&served.kinesis, STREAM).await, "");
+    for _ in 0..2 {
+        let said = served.run("redrive dead --apply").await.failed(5);
+        assert!(said.contains("given: kinesis-dead-letter/99") && said.contains("1 record other than"), "{said}");
+        assert_eq!(payloads(&served.kinesis, STREAM).await, "1");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_that_fails_or_is_killed_goes_on_in_order() {
+    let (site, state) = (Site::new(1).await, std::env::temp_dir().join(unique("redrive")));
+    site.kinesis.create_stream("dead", 1).await;
+    site.kinesis.put_all("dead", (1..=4).map(|number| ("k", letter(number, "k", "late")))).await;
+    let (faults, endpoint) = (site.kinesis.faults(), site.kinesis.endpoint());
+    let command = format!("redrive dead --apply --endpoint {endpoint} --state \"{}\"", state.display());
+    faults.on(Op::PutRecord).nth(2).fail(AwsError::ACCESS_DENIED);
+    assert!(run(words(&command)).await.failed(1).contains("stopped at the dead letter"));
+    assert_eq!(payloads(&site.kinesis, STREAM).await, "1");
+
+    faults.lift_all();
+    faults.clear();
+    faults.on(Op::PutRecord).nth(2).hang();
+    let mut killed = tool().args(words(&command)).spawn().unwrap();
+    timeout(PATIENCE, faults.called(Op::PutRecord, 2)).await.unwrap();
+    killed.kill().await.unwrap();
+    let last = run(words(&command)).await;
+    fs::remove_file(state).unwrap();
+    assert!(last.code == 0 && last.err.contains("no answer for 1 record"), "{last:?}");
+    assert_eq!(payloads(&site.kinesis, STREAM).await, "1 2 3 4");
+}
