@@ -1,6 +1,6 @@
 //! `kinesis-stream redrive`
 
-use std::{path::PathBuf, pin::pin};
+use std::{io, path::PathBuf, pin::pin};
 
 use anyhow::{Result, anyhow};
 use clap::Args;
@@ -19,9 +19,10 @@ STREAM is the stream of the dead letters, in any of their formats. Each record r
 with its key and its headers, and in the order of the letters of its key. It arrives after newer records, and reaches
 all consumers of that stream.
 
-A file on this host notes each record that is published. So no later run publishes it again, whatever its filters, and
-a record with two dead letters is published once. Runs on other hosts or by other users need the same file: see --state.
-If a run is killed, the next one publishes the records that were in flight again, and says how many.";
+A file on this host notes each record that is published. So no later run publishes it to the same stream again, whatever
+its filters, and a record with two dead letters is published once. Runs on other hosts or by other users need the same
+file: see --state. If a run is killed, the next one publishes the records that were in flight again, and says how
+many.";
 
 /// How many keys are published at once.
 const AT_ONCE: usize = 64;
@@ -94,6 +95,10 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     }
     let description = calls.describe().await?;
     options.from.check_before(&options.until, description.clock.at_most())?;
+    if options.from.names_record() && calls.shards().await?.len() > 1 {
+        let problem = "--from names a record, which would leave out the letters of the other shards: give a time";
+        return Err(Ending::Usage(problem.to_owned()).into());
+    }
     for end in [&options.from, &options.until] {
         end.note_zone();
         if end.names_record() {
@@ -116,6 +121,20 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     Ok(printed?)
 }
 
+/// Ctrl-C, and what a supervisor or a closed terminal sends.
+#[cfg(unix)]
+fn stop_signals() -> io::Result<impl Stream<Item = ()>> {
+    use signal::unix::{SignalKind, signal};
+    let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+    let each = |kind| signal(kind).map(|mut received| stream::poll_fn(move |cx| received.poll_recv(cx)));
+    Ok(stream::select_all(kinds.into_iter().map(each).collect::<io::Result<Vec<_>>>()?))
+}
+
+#[cfg(windows)]
+fn stop_signals() -> io::Result<impl Stream<Item = ()>> {
+    signal::windows::ctrl_c().map(|mut received| stream::poll_fn(move |cx| received.poll_recv(cx)))
+}
+
 /// Passes each letter to the run. When that stops, this waits for the records in flight, so that the journal is exact.
 async fn pass(letters: Subscription, run: &Run<'_>) -> Result<()> {
     let mut letters = letters.tolerant();
@@ -126,10 +145,11 @@ async fn pass(letters: Subscription, run: &Run<'_>) -> Result<()> {
         Ok(())
     });
     let (mut handled, mut is_interrupted) = (pin!(handled.try_collect::<()>()), false);
+    let mut signals = pin!(stop_signals()?);
     loop {
         select! {
             handled = &mut handled => return Ok(handled?),
-            _ = signal::ctrl_c() => {}
+            _ = signals.next() => {}
         }
         log::end_early();
         if is_interrupted {

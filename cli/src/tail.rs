@@ -32,7 +32,8 @@ pub(crate) struct Options {
     /// The same as --from horizon
     #[arg(long, conflicts_with = "from")]
     from_beginning: bool,
-    /// Stop before this position. If it is a record, the other shards stop at their newest one
+    /// Stop before this position. If it is a record, shards that came from its shard are not read, and the others
+    /// stop at their newest one
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     until: Option<Position>,
     /// Read only these shards, given by id or by number, as in 0,1
@@ -120,6 +121,11 @@ pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result
         let shards = calls.shards().await?;
         for end in ends() {
             end.find_record(&calls, &shards).await?;
+        }
+        if from.names_record() && shards.len() > 1 && io::stderr().is_terminal() {
+            output::note(
+                "note: --from names a record, so shards that do not come from its shard start at their newest one",
+            );
         }
         if !options.shard.is_empty() {
             let rows = selection::rows(name, &shards, &options.shard, &from.place, calls.describe().await?)?;

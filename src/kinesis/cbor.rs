@@ -9,7 +9,7 @@
 //! - `exchange`: the interceptor that replaces the body of a request and reads the response.
 //! - `get_records`: reads the response of GetRecords.
 //! - `ordinary`: reads a record in the form that the service writes, faster.
-//! - `put_records`: PutRecord and PutRecords.
+//! - `put_batch`: the request of PutRecords. `put_records`: that of PutRecord, and both responses.
 //! - `items`: the parts of CBOR that all of them read and write.
 //!
 //! **What the service sends.** AWS publishes no description of this format. The members have the names and the

@@ -1,61 +1,59 @@
-//! The frames of an event stream, received only when they are asked for. The SDK's decoder cuts and checks them.
+//! The frames of an event stream, received only when they are asked for. The SDK's decoder checks them.
+
+use std::mem;
 
 use aws_sdk_kinesis::error::BoxError;
-use aws_smithy_eventstream::frame::{DecodedFrame, MessageFrameDecoder};
+use aws_smithy_eventstream::frame::read_message_from;
 use aws_smithy_types::{body::SdkBody, event_stream::Message};
-use bytes::{Buf, Bytes};
-use bytes_utils::SegmentedBuf;
+use bytes::Bytes;
 use http_body_util::BodyExt;
+
+/// The most memory that is reserved for the length that a frame claims.
+const LARGEST_RESERVE: usize = 32 << 20;
 
 /// The body of a response, frame by frame.
 pub(super) struct Frames {
     body: SdkBody,
-    received: SegmentedBuf<Bytes>,
-    /// The length of the next frame, once its first bytes are taken from `received`.
-    length: Option<u32>,
+    /// What there is of the next frame. Each part is copied here and dropped, so that the HTTP client reuses its memory.
+    frame: Vec<u8>,
+    /// The rest of the last part.
+    rest: Bytes,
 }
 
 impl Frames {
     pub(super) fn new(body: SdkBody) -> Self {
-        Self { body, received: SegmentedBuf::new(), length: None }
+        Self { body, frame: Vec::new(), rest: Bytes::new() }
     }
 
     /// The bytes of the next frame, with which a frame begins. None at the end of the stream.
     pub(super) async fn length(&mut self) -> Result<Option<usize>, BoxError> {
-        while self.length.is_none() {
-            if let Ok(length) = self.received.try_get_u32() {
-                self.length = Some(length);
-            } else if !self.receive().await? {
-                return if self.received.has_remaining() { Err(CUT.into()) } else { Ok(None) };
-            }
-        }
-        Ok(self.length.map(|length| length as usize))
+        self.receive(size_of::<u32>()).await?;
+        Ok(self.frame.first_chunk().map(|length| u32::from_be_bytes(*length) as usize))
     }
 
     /// The next frame. None at the end of the stream.
     pub(super) async fn next(&mut self) -> Result<Option<Message>, BoxError> {
-        self.length().await?;
-        let Some(length) = self.length.take().map(u32::to_be_bytes) else { return Ok(None) };
-        let (mut decoder, mut length) = (MessageFrameDecoder::new(), &length[..]);
-        loop {
-            if let DecodedFrame::Complete(message) = decoder.decode_frame((&mut length).chain(&mut self.received))? {
-                return Ok(Some(message));
-            }
-            if !self.receive().await? {
-                return Err(CUT.into());
-            }
-        }
+        let Some(length) = self.length().await? else { return Ok(None) };
+        self.frame.reserve_exact(length.min(LARGEST_RESERVE));
+        self.receive(length).await?;
+        Ok(Some(read_message_from(&mem::take(&mut self.frame)[..])?))
     }
 
-    /// Waits for more bytes. False at the end of the stream.
-    async fn receive(&mut self) -> Result<bool, BoxError> {
-        let Some(part) = self.body.frame().await.transpose()? else { return Ok(false) };
-        self.received.push(part.into_data().unwrap_or_default());
-        Ok(true)
+    /// Waits until the frame has so many bytes, or the stream ends before it.
+    async fn receive(&mut self, bytes: usize) -> Result<(), BoxError> {
+        while self.frame.len() < bytes {
+            if self.rest.is_empty() {
+                match self.body.frame().await.transpose()? {
+                    Some(part) => self.rest = part.into_data().unwrap_or_default(),
+                    None if self.frame.is_empty() => break,
+                    None => return Err("the stream ends within a frame".into()),
+                }
+            }
+            self.frame.extend_from_slice(&self.rest.split_to(self.rest.len().min(bytes - self.frame.len())));
+        }
+        Ok(())
     }
 }
-
-const CUT: &str = "the stream ends within a frame";
 
 #[cfg(test)]
 mod tests {

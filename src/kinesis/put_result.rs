@@ -63,8 +63,9 @@ impl PutResult<'_> {
 
 impl From<Stored<'_>> for Put {
     fn from(stored: Stored<'_>) -> Self {
-        let [shard, number] = [stored.shard, stored.sequence_number].map(String::from_utf8_lossy);
-        Self { shard: ShardId::from(&*shard), sequence_number: SequenceNumber::from(&*number) }
+        let [shard, number] =
+            [stored.shard, stored.sequence_number].map(|text| str::from_utf8(text).expect("it was checked"));
+        Self { shard: ShardId::from(shard), sequence_number: SequenceNumber::from(number) }
     }
 }
 

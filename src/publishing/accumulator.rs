@@ -21,7 +21,7 @@
 //! returns the settled records.
 //!
 //! **Order is by partition key, with one record of a key in flight.** PutRecords promises no order and fails entries
-//! one by one, so anything faster could store a later record before an earlier one. A key queue is identified by the
+//! one by one, so anything faster could store a later record before an earlier one. A key queue is identified by a
 //! hash of its key: two keys with the same hash wait for each other, and no key is stored twice.
 //!
 //! **A throttled shard does not take the requests of the others.** Paced entries get half of a request

@@ -1,8 +1,8 @@
 //! A record while a sink holds it, and the memory that records leave for later ones.
 //!
-//! **A record allocates nothing in a busy sink.** One thread submits and another settles, and allocators are slow
-//! where small blocks change threads. So a settled record's box and buffer serve the next record. They are reused first
-//! in, first out, which keeps records in memory in the order in which they are sent.
+//! **A plain record of up to 1 KiB allocates nothing in a busy sink.** One thread submits and another settles, and
+//! allocators are slow where small blocks change threads. So a settled record's box and buffer serve the next record.
+//! They are reused first in, first out, which keeps records in memory in the order in which they are sent.
 
 use std::{collections::VecDeque, hint::black_box};
 

@@ -60,7 +60,7 @@ impl Prepared {
         Ok(())
     }
 
-    /// Frees what the next record must not inherit: all but a buffer that the room of any record covers.
+    /// Frees its memory, unless that is only a buffer which the room of any record covers.
     pub(super) fn shrink(&mut self) {
         if self.bytes.capacity() > LEAST_COST + OVERHEAD / 4 || self.extras.is_some() {
             *self = Self::default();

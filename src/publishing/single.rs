@@ -34,6 +34,8 @@ pub(super) async fn publish(
     let (name, rules, _) = to.checked()?;
     let previous = record.take_previous()?;
     let prepared = Prepared::new(&record)?;
+    // Its payload may keep a whole page in memory.
+    drop(record);
     let service = connection.service(&name)?;
     let stream: Arc<str> = name.into();
     let span = tracing::error_span!("publish", %stream);

@@ -68,9 +68,10 @@ pub(super) struct Second {
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(tag = "verdict", rename_all = "snake_case")]
 pub(super) enum Split {
-    /// A split at this hash key leaves this share of the load below it. As text: JSON numbers lose digits.
+    /// A split at this hash key leaves this share of the load below it: of the busiest second if the shard was full
+    /// then. The hash key is text, since JSON numbers lose digits.
     Helps { hash_key: String, lower_share: f64 },
-    /// This key has most of the load, or fills the shard in its busiest second.
+    /// This key has most of the load, or would fill its shard after any split.
     OneKey { key: String },
     /// Too many records were not placed by their partition keys, and Kinesis does not return explicit hash keys.
     Unknown,
@@ -81,15 +82,25 @@ struct KeyCounts {
     load: Load,
     by_records: HeavyKeys,
     by_bytes: HeavyKeys,
+    /// The load of the records that their partition keys placed, by range of hash keys.
+    ranges: BTreeMap<usize, Load>,
 }
 
 impl KeyCounts {
     fn new(keys: usize) -> Self {
-        Self { load: Load::default(), by_records: HeavyKeys::new(keys), by_bytes: HeavyKeys::new(keys) }
+        Self {
+            load: Load::default(),
+            by_records: HeavyKeys::new(keys),
+            by_bytes: HeavyKeys::new(keys),
+            ranges: BTreeMap::new(),
+        }
     }
 
-    fn add(&mut self, key: Option<&str>, load: Load) {
+    fn add(&mut self, key: Option<&str>, range: Option<usize>, load: Load) {
         self.load += load;
+        if let Some(range) = range {
+            *self.ranges.entry(range).or_default() += load;
+        }
         if let Some(key) = key {
             self.by_records.add(key, load.records);
             self.by_bytes.add(key, load.bytes);
@@ -109,15 +120,14 @@ pub(super) struct Census<'a> {
     /// By Unix second.
     open: BTreeMap<i64, KeyCounts>,
     peak: Load,
-    busiest: Option<Second>,
-    /// The load of the records that their partition keys placed, by range of hash keys.
-    ranges: Vec<Load>,
+    /// With its Unix second.
+    busiest: Option<(i64, KeyCounts)>,
 }
 
 impl<'a> Census<'a> {
     pub(super) fn new(shard: &'a Shard) -> Self {
-        let (all, ranges) = (KeyCounts::new(KEYS), vec![Load::default(); RANGES]);
-        Self { shard, all, aggregates: 0, open: BTreeMap::new(), peak: Load::default(), busiest: None, ranges }
+        let all = KeyCounts::new(KEYS);
+        Self { shard, all, aggregates: 0, open: BTreeMap::new(), peak: Load::default(), busiest: None }
     }
 
     /// Counts a record that arrived at this time, in Unix milliseconds.
@@ -126,17 +136,15 @@ impl<'a> Census<'a> {
         let is_aggregate = is_aggregate(data);
         self.aggregates += u64::from(is_aggregate);
         let key = key.filter(|key| !(is_aggregate && *key == KPL_KEY));
-        self.all.add(key, load);
+        let (first, last) = self.shard.hash_keys;
+        let hash = key.map(hash_key).filter(|hash| (first..=last).contains(hash));
+        let range = hash.map(|hash| usize::try_from((hash - first) / self.range_width()).unwrap_or(RANGES - 1));
+        self.all.add(key, range, load);
         self.open
             .entry(arrived_at.div_euclid(1_000))
             .or_insert_with(|| KeyCounts::new(KEYS_OF_A_SECOND))
-            .add(key, load);
+            .add(key, range, load);
         self.close_seconds(OPEN_SECONDS);
-        let (first, last) = self.shard.hash_keys;
-        if let Some(hash) = key.map(hash_key).filter(|hash| (first..=last).contains(hash)) {
-            let range = usize::try_from((hash - first) / self.range_width()).unwrap_or(RANGES - 1);
-            self.ranges[range] += load;
-        }
     }
 
     fn range_width(&self) -> u128 {
@@ -148,11 +156,10 @@ impl<'a> Census<'a> {
         while self.open.len() > open
             && let Some((second, counts)) = self.open.pop_first()
         {
-            let (load, limit) = (counts.load, counts.load.tightest());
+            let load = counts.load;
             self.peak = Load { records: self.peak.records.max(load.records), bytes: self.peak.bytes.max(load.bytes) };
-            if self.busiest.as_ref().is_none_or(|busiest| load.usage() > busiest.load.usage()) {
-                let at = output::time(second * 1_000);
-                self.busiest = Some(Second { at, load, limit, heaviest_key: counts.heaviest(limit) });
+            if self.busiest.as_ref().is_none_or(|(_, busiest)| load.usage() > busiest.load.usage()) {
+                self.busiest = Some((second, counts));
             }
         }
     }
@@ -160,8 +167,12 @@ impl<'a> Census<'a> {
     /// The result, with at most this many keys by each measure.
     pub(super) fn report(mut self, keys: usize) -> Report {
         self.close_seconds(0);
-        let split = self.busiest.as_ref().filter(|_| !self.shard.closed).map(|busiest| self.split(busiest));
-        let KeyCounts { load, by_records, by_bytes } = self.all;
+        let split = self.busiest.as_ref().filter(|_| !self.shard.closed).map(|(_, busiest)| self.split(busiest));
+        let busiest_second = self.busiest.map(|(second, counts)| {
+            let (load, limit) = (counts.load, counts.load.tightest());
+            Second { at: output::time(second * 1_000), load, limit, heaviest_key: counts.heaviest(limit) }
+        });
+        let KeyCounts { load, by_records, by_bytes, .. } = self.all;
         Report {
             shard: self.shard.id.clone(),
             closed: self.shard.closed,
@@ -169,7 +180,7 @@ impl<'a> Census<'a> {
             aggregates: self.aggregates,
             peak_per_second: self.peak,
             usage: self.peak.usage(),
-            busiest_second: self.busiest,
+            busiest_second,
             keys_by_records: by_records.heaviest(keys),
             keys_by_bytes: by_bytes.heaviest(keys),
             error_bound: Load { records: by_records.error(), bytes: by_bytes.error() },
@@ -177,27 +188,29 @@ impl<'a> Census<'a> {
         }
     }
 
-    fn split(&self, busiest: &Second) -> Split {
-        let (measure, total) = (busiest.limit, self.all.load.of(busiest.limit));
-        let placed: u64 = self.ranges.iter().map(|load| load.of(measure)).sum();
+    /// A shard that was full is judged by its busiest second, which a split has to relieve. Any other by all its load.
+    fn split(&self, busiest: &KeyCounts) -> Split {
+        let (measure, is_full) = (busiest.load.tightest(), busiest.load.usage() >= FULL);
+        let counts = if is_full { busiest } else { &self.all };
+        let total = counts.load.of(measure);
+        let placed: u64 = counts.ranges.values().map(|load| load.of(measure)).sum();
         if part(placed, total) < 0.9 {
             return Split::Unknown;
         }
-        let is_full = busiest.load.usage() >= FULL;
-        let fills = |key: &HeavyKey| {
-            is_full && (2 * key.count > busiest.load.of(measure) || part(key.count, LIMITS.of(measure)) >= FULL)
-        };
-        let in_all = || self.all.heaviest(measure).filter(|key| 2 * key.count > total);
-        if let Some(HeavyKey { key, .. }) = busiest.heaviest_key.clone().filter(fills).or_else(in_all) {
-            return Split::OneKey { key };
-        }
         // What lies below each boundary. Of the boundaries that are best, the middle one is furthest from any key.
-        let below = self.ranges[..RANGES - 1].iter().scan(0, |below, load| {
-            *below += load.of(measure);
+        let below = (0..RANGES - 1).scan(0, |below, range| {
+            *below += counts.ranges.get(&range).map_or(0, |load| load.of(measure));
             Some(*below)
         });
         let below: Vec<u64> = below.collect();
         let best = below.iter().copied().min_by_key(|below| (2 * below).abs_diff(placed)).unwrap_or_default();
+        let heavier_child = best.max(placed - best);
+        let stays_full = part(heavier_child, LIMITS.of(measure)) >= FULL;
+        let is_the_cause =
+            |key: &HeavyKey| if is_full { stays_full && 2 * key.count > heavier_child } else { 2 * key.count > total };
+        if let Some(HeavyKey { key, .. }) = counts.heaviest(measure).filter(is_the_cause) {
+            return Split::OneKey { key };
+        }
         let middle =
             usize::midpoint(below.partition_point(|it| *it < best), below.partition_point(|it| *it <= best) - 1);
         let (first, last) = self.shard.hash_keys;
@@ -242,7 +255,10 @@ mod tests {
     fn a_split_helps_unless_one_key_fills_the_shard() {
         let quiet = (2..12).map(|second| (second, "*", 400, 1));
         let burst: Vec<_> = [(1, "burst", 900, 1)].into_iter().chain(quiet).collect();
-        let table: [(&[_], Option<&str>); 5] = [
+        let steady: Vec<_> = (1..9).map(|second| (second, "steady", 150, 1)).chain([(9, "*", 1_000, 1)]).collect();
+        let table: [(&[_], Option<&str>); 7] = [
+            (&steady, None),
+            (&[(1, "hot", 510, 1), (1, "*", 490, 1)], None),
             (&[(1, "*", 1_000, 1)], None),
             (&[(1, "hot", 300, 1), (1, "*", 700, 1)], None),
             (&[(1, "hot", 6, 1), (1, "*", 4, 1)], Some("hot")),
@@ -271,6 +287,16 @@ mod tests {
         let Some(Split::Helps { hash_key: at, lower_share }) = census.report(1).split else { panic!("no split") };
         let below = keys.iter().filter(|key| hash_key(key) < at.parse().unwrap()).count();
         assert!((lower_share - part(below as u64, keys.len() as u64)).abs() < 1e-9 && (lower_share - 0.5).abs() < 0.01);
+    }
+
+    #[test]
+    fn a_full_shard_is_split_between_the_keys_of_its_busiest_second() {
+        let groups = [(1, "*", 500, 1), (2, "*", 500, 1), (3, "*", 500, 1), (4, "b4", 500, 1), (4, "b5", 500, 1)];
+        let Some(Split::Helps { hash_key: at, .. }) = count(&shard(0, u128::MAX), &groups).split else {
+            panic!("no split")
+        };
+        let at: u128 = at.parse().unwrap();
+        assert_ne!(hash_key("b4") < at, hash_key("b5") < at);
     }
 
     #[test]

@@ -15,8 +15,15 @@ pub(super) struct Rows<R> {
     line: u64,
 }
 
+#[derive(Clone, Copy)]
+pub(super) struct Dialect {
+    pub(super) separator: u8,
+    /// Whether a field may be in quotes. Otherwise they are text.
+    pub(super) has_quotes: bool,
+}
+
 struct Scanner {
-    separator: u8,
+    dialect: Dialect,
     state: ScanState,
     line: u64,
     previous: u8,
@@ -33,8 +40,8 @@ enum ScanState {
 }
 
 impl<R: BufRead> Rows<R> {
-    pub(super) fn new(text: R, separator: u8) -> Self {
-        let scanner = Scanner { separator, state: ScanState::BeforeField, line: 1, previous: 0 };
+    pub(super) fn new(text: R, dialect: Dialect) -> Self {
+        let scanner = Scanner { dialect, state: ScanState::BeforeField, line: 1, previous: 0 };
         Self { text, scanner, row: Cursor::default(), line: 1 }
     }
 
@@ -70,13 +77,15 @@ impl Scanner {
     fn scan(&mut self, byte: u8, row: &mut Vec<u8>) -> Result<bool, &'static str> {
         self.line += u64::from(byte == b'\r' || byte == b'\n' && self.previous != b'\r');
         self.previous = byte;
-        let separator = self.separator;
+        let Dialect { separator, has_quotes } = self.dialect;
         let is_space = |byte: &u8| b" \t".contains(byte) && *byte != separator;
         let ends_row = b"\r\n".contains(&byte);
         let (state, kept) = match self.state {
             ScanState::Quoted if byte == b'"' => (ScanState::AtQuote, Some(byte)),
             ScanState::Quoted => (ScanState::Quoted, Some(byte)),
-            ScanState::BeforeField | ScanState::AtQuote if byte == b'"' => (ScanState::Quoted, Some(byte)),
+            ScanState::BeforeField | ScanState::AtQuote if has_quotes && byte == b'"' => {
+                (ScanState::Quoted, Some(byte))
+            }
             _ if ends_row && row.is_empty() => (ScanState::BeforeField, None),
             _ if ends_row || byte == separator => {
                 while row.pop_if(|byte| is_space(byte)).is_some() {}
@@ -86,7 +95,9 @@ impl Scanner {
             ScanState::BeforeField | ScanState::Bare => (ScanState::Bare, Some(byte)),
             ScanState::AtQuote | ScanState::AfterField if is_space(&byte) => (ScanState::AfterField, None),
             ScanState::AtQuote | ScanState::AfterField => {
-                return Err("a quote is not closed, or one within quotes is not doubled (\"\")");
+                return Err(
+                    "a quote is not closed, or one within quotes is not doubled (\"\"); --format tsv takes quotes as text",
+                );
             }
         };
         self.state = state;

@@ -31,8 +31,9 @@ enum Format {
     /// The output of `tail --json`
     Records,
     /// Each row becomes a JSON object, whose fields the header names
-    #[value(alias = "tsv")]
     Csv,
+    /// The same with tabs and without quoting, as databases export it. For a spreadsheet's tabs, use csv
+    Tsv,
 }
 
 #[derive(Debug, Args)]
@@ -56,8 +57,8 @@ impl Source {
     pub(super) fn check(&self, key: &Key) -> Result<(), Ending> {
         let problem = match self.format {
             Format::Records if key.is_given() => "--format records has its own keys: leave out the key option",
-            Format::Csv if key.has_delimiter() => "--format csv takes its key from a column: use --key-field",
-            Format::Csv => return Ok(()),
+            Format::Csv | Format::Tsv if key.has_delimiter() => "a table takes its key from a column: use --key-field",
+            Format::Csv | Format::Tsv => return Ok(()),
             _ if self.separator.is_some() => "--separator is for --format csv",
             _ => return Ok(()),
         };
@@ -88,8 +89,12 @@ impl Source {
             Format::Lines => (Some(Layout::Lines), Some(false)),
             Format::Json => (Some(Layout::Json), Some(false)),
             Format::Records => (None, Some(true)),
-            Format::Csv => {
-                return table::split(text, self.separator, key.field(), &mut |place, row| emit(Some(place), row));
+            Format::Csv | Format::Tsv => {
+                let has_quotes = self.format == Format::Csv;
+                let separator = self.separator.or((!has_quotes).then_some(b'\t'));
+                return table::split(text, separator, has_quotes, key.field(), &mut |place, row| {
+                    emit(Some(place), row)
+                });
             }
         };
         entries::split(text, layout, &mut |place, text| {

@@ -12,7 +12,7 @@ use serde::Serializer;
 use super::{
     entries::{self, Place},
     records::Entry,
-    rows::Rows,
+    rows::{Dialect, Rows},
 };
 
 /// In a tie the last one wins: a comma is the likeliest to be text.
@@ -36,6 +36,7 @@ pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
 pub(super) fn split(
     mut text: impl BufRead,
     separator: Option<u8>,
+    has_quotes: bool,
     key_field: Option<&str>,
     emit: &mut dyn FnMut(Place, Result<Entry, String>) -> ControlFlow<()>,
 ) -> io::Result<()> {
@@ -46,8 +47,9 @@ pub(super) fn split(
         _ => None,
     };
     let separator = separator.or(declared).unwrap_or_else(|| guess_separator(&head));
-    let sample = widths(&head, separator);
-    let (mut reader, mut row) = (parser(Cursor::new(head).chain(text), separator), ByteRecord::new());
+    let dialect = Dialect { separator, has_quotes };
+    let sample = widths(&head, dialect);
+    let (mut reader, mut row) = (parser(Cursor::new(head).chain(text), dialect), ByteRecord::new());
     if !next_row(&mut reader, &mut row)? {
         return Ok(());
     }
@@ -63,8 +65,10 @@ pub(super) fn split(
     Ok(())
 }
 
-fn parser<R: BufRead>(text: R, separator: u8) -> Reader<Rows<R>> {
-    ReaderBuilder::new().delimiter(separator).has_headers(false).flexible(true).from_reader(Rows::new(text, separator))
+fn parser<R: BufRead>(text: R, dialect: Dialect) -> Reader<Rows<R>> {
+    let mut builder = ReaderBuilder::new();
+    builder.delimiter(dialect.separator).quoting(dialect.has_quotes).has_headers(false).flexible(true);
+    builder.from_reader(Rows::new(text, dialect))
 }
 
 /// Reads the next row that has a value. False at the end.
@@ -87,8 +91,8 @@ fn width(row: &ByteRecord) -> usize {
 }
 
 /// The line, the number of fields and the width of each of the first rows.
-fn widths(head: &[u8], separator: u8) -> Vec<(u64, usize, usize)> {
-    let (mut reader, mut row, mut widths) = (parser(head, separator), ByteRecord::new(), Vec::new());
+fn widths(head: &[u8], dialect: Dialect) -> Vec<(u64, usize, usize)> {
+    let (mut reader, mut row, mut widths) = (parser(head, dialect), ByteRecord::new(), Vec::new());
     while widths.len() < SAMPLE && next_row(&mut reader, &mut row).unwrap_or(false) {
         widths.push((reader.get_ref().line(), row.len(), width(&row)));
     }
@@ -98,8 +102,11 @@ fn widths(head: &[u8], separator: u8) -> Vec<(u64, usize, usize)> {
 /// The separator that gives the most rows the same number of fields.
 fn guess_separator(head: &[u8]) -> u8 {
     let score = |separator: &u8| {
-        let fields: Vec<_> = widths(head, *separator).into_iter().map(|(_, fields, _)| fields).collect();
-        let score = |number: &usize| (fields.iter().filter(|it| *it == number).count(), fields[0] == *number, *number);
+        let fields: Vec<_> = widths(head, Dialect { separator: *separator, has_quotes: true })
+            .into_iter()
+            .map(|(_, fields, _)| fields)
+            .collect();
+        let score = |number: &usize| (fields.iter().filter(|it| *it == number).count(), fields[0] == *number);
         fields.iter().filter(|number| **number > 1).map(score).max()
     };
     SEPARATORS.into_iter().filter(|separator| score(separator).is_some()).max_by_key(score).unwrap_or(b',')
@@ -182,7 +189,7 @@ mod tests {
     /// The payloads and the problems, and why the reading stopped.
     fn read(text: &[u8]) -> Vec<String> {
         let mut entries = Vec::new();
-        let read = split(text, None, Some("id"), &mut |place, entry| {
+        let read = split(text, None, true, Some("id"), &mut |place, entry| {
             entries.push(match entry {
                 Ok(Entry::Row { key, json }) => format!("{} {}", key.unwrap(), String::from_utf8(json).unwrap()),
                 Ok(other) => panic!("{other:?}"),
@@ -214,8 +221,22 @@ mod tests {
     }
 
     #[test]
+    fn without_quoting_a_quote_is_text() {
+        let mut rows = Vec::new();
+        let text = b"id\ttitle\n1\t\"open\n2\t\"a\" b, c\n3\t5\"\n";
+        split(&text[..], Some(b'\t'), false, None, &mut |_, entry| {
+            let Ok(Entry::Row { json, .. }) = entry else { panic!("{entry:?}") };
+            rows.push(serde_json::from_slice::<serde_json::Value>(&json).unwrap()["title"].take());
+            ControlFlow::Continue(())
+        })
+        .unwrap();
+        assert_eq!(rows, ["\"open", "\"a\" b, c", "5\""]);
+    }
+
+    #[test]
     fn what_is_no_table_is_named_with_its_line() {
-        let table: [(&[u8], &[&str]); 12] = [
+        let table: [(&[u8], &[&str]); 13] = [
+            (b"id;a, net, EUR\n1;2,5,0\n", &[r#"1 {"id":"1","a, net, EUR":"2,5,0"}"#]),
             (b"", &[]),
             (b"ID\n1\n", &[r#"1 {"ID":"1"}"#]),
             (b",id\n0,a\n", &[r#"a {"column_1":"0","id":"a"}"#]),

@@ -6,6 +6,7 @@ use aws_smithy_types::base64;
 use kinesis_stream::DeadLetter;
 use kinesis_stream_testing::{AwsError, unique};
 use serde_json::json;
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::{served::Served, *};
 
@@ -124,4 +125,37 @@ async fn a_redrive_that_fails_or_is_killed_goes_on_in_order() {
     fs::remove_file(state).unwrap();
     assert!(last.code == 0 && last.err.contains("no answer for 1 record"), "{last:?}");
     assert_eq!(payloads(&site.kinesis, STREAM).await, "1 2 3 4");
+}
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_that_is_told_to_stop_waits_for_its_records_and_repeats_none() {
+    for signal in ["-INT", "-TERM", "-HUP"] {
+        let (site, state) = (Site::new(1).await, std::env::temp_dir().join(unique("redrive")));
+        site.kinesis.create_stream("dead", 1).await;
+        site.kinesis.put_all("dead", (1..=3).map(|number| ("k", letter(number, "k", "late")))).await;
+        let (faults, endpoint) = (site.kinesis.faults(), site.kinesis.endpoint());
+        let command = format!("redrive dead --apply --endpoint {endpoint} --state \"{}\"", state.display());
+        let held = faults.on(Op::PutRecord).nth(2).hold();
+        let mut stopped = tool().args(words(&command)).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        timeout(PATIENCE, faults.called(Op::PutRecord, 2)).await.unwrap();
+        assert!(
+            Command::new("kill").args([signal, &stopped.id().unwrap().to_string()]).status().await.unwrap().success()
+        );
+        let mut said = BufReader::new(stopped.stderr.take().unwrap()).lines();
+        let first = timeout(PATIENCE, said.next_line()).await.unwrap().unwrap();
+        assert!(first.is_some_and(|line| line.starts_with("waiting for the records in flight")), "{signal}");
+        held.lift();
+        assert_eq!(timeout(PATIENCE, stopped.wait()).await.unwrap().unwrap().code(), Some(1));
+        run(words(&command)).await.done();
+        fs::remove_file(state).unwrap();
+        assert_eq!(payloads(&site.kinesis, STREAM).await, "1 2 3", "{signal}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_refuses_a_start_that_leaves_out_other_shards() {
+    let served = Served::start("orders:1 dead:2").await;
+    let (shard, number) = served.kinesis.put("dead", "k", letter(1, "k", "late")).await;
+    assert!(served.run(&format!("redrive dead --from {shard}:{number}")).await.failed(2).contains("the other shards"));
 }

@@ -14,7 +14,7 @@ pub(super) enum BusyKey {
     #[default]
     None,
     Watched {
-        queue_id: u64,
+        key: u64,
         since: Instant,
         round_trips: u32,
     },
@@ -26,11 +26,11 @@ impl BusyKey {
     /// trip. Returns true once, when a key is found to be busy.
     pub(super) fn settled(&mut self, of: u64, turn: Option<Instant>) -> bool {
         match (*self, turn) {
-            (Self::None, Some(since)) => *self = Self::Watched { queue_id: of, since, round_trips: 1 },
-            (Self::Watched { queue_id, .. }, None) if queue_id == of => *self = Self::None,
-            (Self::Watched { queue_id, since, round_trips }, Some(now)) if queue_id == of => {
+            (Self::None, Some(since)) => *self = Self::Watched { key: of, since, round_trips: 1 },
+            (Self::Watched { key, .. }, None) if key == of => *self = Self::None,
+            (Self::Watched { key, since, round_trips }, Some(now)) if key == of => {
                 let is_busy = round_trips >= ROUND_TRIPS && now >= since + TIME;
-                let watched = Self::Watched { queue_id, since, round_trips: round_trips + 1 };
+                let watched = Self::Watched { key, since, round_trips: round_trips + 1 };
                 *self = if is_busy { Self::Reported } else { watched };
                 return is_busy;
             }

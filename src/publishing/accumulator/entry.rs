@@ -98,7 +98,7 @@ impl<T> QueuedEntry<T> {
         (self.ticket, self.first.accepted)
     }
 
-    /// The hash of its partition key.
+    /// The id of its partition key.
     pub(super) fn key(&self) -> u64 {
         self.first.route.key
     }

@@ -45,9 +45,7 @@ impl SinkShared {
             is_done: state.is_closed && state.accumulator.is_empty(),
         };
         let warning = state.accumulator.warning();
-        let unused = state.accumulator.is_empty().then(|| mem::take(&mut state.spares));
         drop(state);
-        drop(unused);
         if let Some(warning) = warning {
             warning.log(&self.connection, &self.stream);
         }
@@ -103,6 +101,8 @@ impl SinkShared {
         }
         let mut state = lock(&self.state);
         state.spares.keep(&mut spares);
+        // An idle sink keeps none. They are freed after the lock is released.
+        let _unused = state.accumulator.is_empty().then(|| mem::take(&mut state.spares));
         let unheard = if state.is_closed { mem::take(&mut failures) } else { Vec::new() };
         state.failures.extend(failures);
         let upto = state.accumulator.open_from();

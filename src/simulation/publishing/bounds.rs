@@ -1,5 +1,6 @@
 //! The bound on accepted records (P3).
 
+use bytes::Bytes;
 use futures::{Sink, StreamExt, pin_mut, poll, stream};
 use tokio::{
     task::yield_now,
@@ -175,4 +176,16 @@ async fn a_flush_and_a_drop_include_records_that_wait_for_room() {
     drop(sink);
     tokio::time::sleep(seconds(1)).await;
     assert_eq!(put_service.stored().len(), 4);
+}
+
+// P1, P3
+#[tokio::test(start_paused = true)]
+async fn a_record_that_waits_does_not_keep_the_page_of_its_payload() {
+    let put_service = PutService::new(|_, _| Outcome::Refused(FailureKind::Unavailable));
+    let (page, publisher, sink) = (Bytes::from(vec![7; 1_000]), put_service.publisher().1, sink(&put_service, to()));
+    let record = || Outgoing::new("key", page.slice(..10));
+    let (single, batched) = (publisher.publish(to(), record()), sink.publish(record()));
+    pin_mut!(single, batched);
+    assert!(poll!(&mut single).is_pending() && poll!(&mut batched).is_pending());
+    assert!(page.is_unique());
 }
