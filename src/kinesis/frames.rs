@@ -14,7 +14,7 @@ const LARGEST_RESERVE: usize = 32 << 20;
 /// The body of a response, frame by frame.
 pub(super) struct Frames {
     body: SdkBody,
-    /// What there is of the next frame. Each part is copied here and dropped, so that the HTTP client reuses its memory.
+    /// The next frame so far. Each part is copied here and dropped, so that the HTTP client reuses its memory.
     frame: Vec<u8>,
     /// The rest of the last part.
     rest: Bytes,

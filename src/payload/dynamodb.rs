@@ -107,8 +107,8 @@ enum Unit {
 ///     receipt: Vec<u8>,
 /// }
 ///
-/// fn orders(changes: Subscription) -> impl Stream<Item = Result<Delivery<payload::TableChange<Order>>, KinesisError>> {
-///     changes.tolerant().decode_each(|bytes| payload::table_change(bytes)?.typed())
+/// fn orders(table: Subscription) -> impl Stream<Item = Result<Delivery<payload::TableChange<Order>>, KinesisError>> {
+///     table.tolerant().decode_each(|bytes| payload::table_change(bytes)?.typed())
 /// }
 /// ```
 ///

@@ -12,8 +12,8 @@
 //!
 //! `request` builds the next request from the `ready` entries: `packed` says what fits, and a `bundle` is one of its
 //! Kinesis records. `response` decides which entries are sent again. `backoff` says how long an entry waits, and
-//! `entry` is what waits. `keys` has a `queue` of the records behind it. `pacer` holds ready entries back while their shard
-//! throttles, with a `window` and a `backlog` for each such shard. `busy_key` notices that order limits the rate.
+//! `entry` is what waits. `keys` has a `queue` of the records behind it. `pacer` holds ready entries back while their
+//! shard throttles, with a `window` and a `backlog` for each such shard. `busy_key` notices that order limits the rate.
 //!
 //! It does no I/O and has no clock: the caller passes the time. An *entry* is a record, or several aggregated records
 //! of one key. It becomes one Kinesis record, unless records are aggregated across keys. With ordering, a key has one
