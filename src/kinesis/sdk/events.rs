@@ -2,7 +2,7 @@
 //!
 //! **The library receives the frames, and the SDK only interprets some.** A frame begins with its length, so a large
 //! event is announced before it is received, and the reader can wait for room first. An ordinary event is read by
-//! [`json`](crate::kinesis::json). Any other frame goes to the SDK, which gets a body of its own for that.
+//! [`json`]. Any other frame goes to the SDK, which gets a body of its own for that.
 
 use std::{
     convert::Infallible,
