@@ -45,11 +45,11 @@ use crate::{
     kinesis::{Put, PutBatch},
     publishing::{
         accumulator::{
-            backlog::Backlog, bundle::Bundle, busy_key::BusyKey, entry::QueuedEntry, keys::Keys, pacer::Pacer,
+            backlog::Backlog, bundle::Bundle, busy_key::BusyKey, entry::QueuedEntry, keys::KeyTable, pacer::Pacer,
             ready::Ready,
         },
         error::PublishError,
-        held::HeldRecord,
+        held::PendingRecord,
         missing_stream::MissingStream,
         prepared::Prepared,
         record::{PublishOrder, Published},
@@ -101,7 +101,7 @@ pub(crate) struct PublishRules {
 /// A record with its result. `T` is the value that was accepted with it.
 #[derive(Debug)]
 pub(super) struct SettledRecord<T> {
-    pub(super) held: Box<HeldRecord<T>>,
+    pub(super) held: Box<PendingRecord<T>>,
     /// The shard that has stored it.
     pub(super) shard: Option<ShardKey>,
     /// A receipt only if the record wants one.
@@ -146,7 +146,7 @@ pub(crate) struct Accumulator<T> {
     next_ticket: u64,
     /// Records before this ticket do not linger.
     skip_linger: u64,
-    keys: Keys<T>,
+    keys: KeyTable<T>,
     /// Empty, except while a response is taken.
     freed: Vec<FreedKey>,
     ready: Ready<T>,
@@ -185,7 +185,7 @@ impl<T> Accumulator<T> {
             rules,
             next_ticket: 0,
             skip_linger: 0,
-            keys: Keys::new(),
+            keys: KeyTable::new(),
             freed: Vec::new(),
             ready: Ready::new(),
             pacer: Pacer::new(),
@@ -222,7 +222,7 @@ impl<T> Accumulator<T> {
 
     /// Accepts a record. Returns whether the sender should check.
     #[inline]
-    pub(super) fn accept(&mut self, mut item: Box<HeldRecord<T>>, now: Instant) -> bool {
+    pub(super) fn accept(&mut self, mut item: Box<PendingRecord<T>>, now: Instant) -> bool {
         (item.ticket, item.accepted, item.since) = (self.next_ticket, now, now);
         self.next_ticket += 1;
         let Some(item) = self.keys.enter(item, self.rules.order == PublishOrder::ByKey) else { return false };

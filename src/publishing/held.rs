@@ -15,7 +15,7 @@ const MOST_SPARES: usize = 4_096;
 
 /// A record from its submission to its result. It is boxed because it moves through several collections.
 #[derive(Debug)]
-pub(super) struct HeldRecord<T> {
+pub(super) struct PendingRecord<T> {
     /// Grows with every accepted record.
     pub(super) ticket: u64,
     pub(super) record: Prepared,
@@ -31,7 +31,7 @@ pub(super) struct HeldRecord<T> {
     pub(super) next: Option<Box<Self>>,
 }
 
-impl<T> HeldRecord<T> {
+impl<T> PendingRecord<T> {
     /// The accumulator sets the ticket and the times when it accepts the record.
     #[expect(clippy::unnecessary_box_returns, reason = "it lives in its box")]
     pub(super) fn new(record: Prepared, route: Route, completion: T) -> Box<Self> {
@@ -51,14 +51,14 @@ impl<T> HeldRecord<T> {
 
 /// Brings records into the cache. A sink holds more of them than fit there, and only in a loop as short as this do
 /// the misses overlap.
-pub(super) fn preload<'r, T: 'r>(records: impl Iterator<Item = &'r HeldRecord<T>>) {
+pub(super) fn preload<'r, T: 'r>(records: impl Iterator<Item = &'r PendingRecord<T>>) {
     // A field of each of its cache lines.
-    let fields = |held: &HeldRecord<T>| (held.since, held.record.size(), held.route.key, held.wants_receipt);
+    let fields = |held: &PendingRecord<T>| (held.since, held.record.size(), held.route.key, held.wants_receipt);
     records.for_each(|held| _ = black_box(fields(held)));
 }
 
 /// The same for the ends of their bytes. The processor fetches what lies between by itself.
-pub(super) fn preload_bytes<'r, T: 'r>(records: impl Iterator<Item = &'r HeldRecord<T>>) {
+pub(super) fn preload_bytes<'r, T: 'r>(records: impl Iterator<Item = &'r PendingRecord<T>>) {
     let ends = |record: &Prepared| {
         record.partition_key().first().zip(record.data().last()).map_or(0, |(first, last)| first ^ last)
     };
@@ -67,15 +67,15 @@ pub(super) fn preload_bytes<'r, T: 'r>(records: impl Iterator<Item = &'r HeldRec
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Spares<T>(VecDeque<Box<HeldRecord<T>>>);
+pub(super) struct Spares<T>(VecDeque<Box<PendingRecord<T>>>);
 
 impl<T> Spares<T> {
-    pub(super) fn take(&mut self) -> Option<Box<HeldRecord<T>>> {
+    pub(super) fn take(&mut self) -> Option<Box<PendingRecord<T>>> {
         self.0.pop_front()
     }
 
     /// Keeps as many of these as it has room for, and leaves the others.
-    pub(super) fn keep(&mut self, settled: &mut Vec<Box<HeldRecord<T>>>) {
+    pub(super) fn keep(&mut self, settled: &mut Vec<Box<PendingRecord<T>>>) {
         self.0.extend(settled.drain(..settled.len().min(MOST_SPARES - self.0.len())));
     }
 }

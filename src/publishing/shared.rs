@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::{
-    admission::WaitingTicket, error::PublishError, held::HeldRecord, prepared::Prepared, shard_map::Route,
+    admission::WaitingTicket, error::PublishError, held::PendingRecord, prepared::Prepared, shard_map::Route,
     stats::PublishStats,
 };
 use crate::{
@@ -96,7 +96,7 @@ impl SinkShared {
         spare: &mut Spare,
     ) -> Result<Submitted, PublishError> {
         completion.detach();
-        let new = || HeldRecord::new(Prepared::default(), Route::default(), Pending::default());
+        let new = || PendingRecord::new(Prepared::default(), Route::default(), Pending::default());
         let mut held = spare.0.take().unwrap_or_else(new);
         if let Err(cause) = held.record.replace(&record) {
             let refused = PublishError::new(record, 0, cause);

@@ -15,7 +15,7 @@ use crate::{
     kinesis::Service,
     publishing::{
         accumulator::{Accumulator, PublishRules, Request},
-        held::HeldRecord,
+        held::PendingRecord,
         meter::PublishMeter,
         options::PublishTo,
         record::{Outgoing, Published},
@@ -42,7 +42,7 @@ pub(super) async fn publish(
     let bytes = prepared.room();
     let rules = PublishRules { linger: Duration::ZERO, across_keys: false, ..rules };
     let mut accumulator = Accumulator::new(Arc::clone(&stream), rules);
-    accumulator.accept(HeldRecord::new(prepared, Route::default(), ()), Instant::now());
+    accumulator.accept(PendingRecord::new(prepared, Route::default(), ()), Instant::now());
     let sending = SingleRecord { meter: PublishMeter::new(&stream), accumulator, bytes, previous };
     sending.send(&*service, &stream).instrument(span).await
 }

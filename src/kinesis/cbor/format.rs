@@ -27,7 +27,7 @@ pub(in crate::kinesis) enum Refusal {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Knowledge {
+enum CborSupport {
     Decided(WireFormat),
     /// After so many doubtful refusals, calls are in JSON until this time.
     Open {
@@ -39,12 +39,12 @@ enum Knowledge {
 /// The format of one connection.
 #[derive(Debug)]
 pub(in crate::kinesis) struct Format {
-    knowledge: Mutex<Knowledge>,
+    knowledge: Mutex<CborSupport>,
     /// Logs once that times are in seconds.
     has_seconds: Once,
 }
 
-impl Knowledge {
+impl CborSupport {
     fn is_cbor(self, now: Instant) -> bool {
         match self {
             Self::Decided(format) => format == WireFormat::Cbor,
@@ -68,8 +68,8 @@ impl Knowledge {
 
 impl Format {
     pub(in crate::kinesis) fn new(wanted: WireFormat) -> Self {
-        let open = Knowledge::Open { refusals: 0, json_until: None };
-        let knowledge = if wanted == WireFormat::Json { Knowledge::Decided(wanted) } else { open };
+        let open = CborSupport::Open { refusals: 0, json_until: None };
+        let knowledge = if wanted == WireFormat::Json { CborSupport::Decided(wanted) } else { open };
         Self { knowledge: knowledge.into(), has_seconds: Once::new() }
     }
 
@@ -80,13 +80,13 @@ impl Format {
 
     /// Whether the server may refuse CBOR. This stays true once it has refused it: other calls may be under way.
     pub(in crate::kinesis) fn may_be_refused(&self) -> bool {
-        !matches!(*lock(&self.knowledge), Knowledge::Decided(WireFormat::Cbor))
+        !matches!(*lock(&self.knowledge), CborSupport::Decided(WireFormat::Cbor))
     }
 
     /// The server answered in CBOR.
     pub(in crate::kinesis) fn answered_in_cbor(&self) {
-        if let open @ Knowledge::Open { .. } = &mut *lock(&self.knowledge) {
-            *open = Knowledge::Decided(WireFormat::Cbor);
+        if let open @ CborSupport::Open { .. } = &mut *lock(&self.knowledge) {
+            *open = CborSupport::Decided(WireFormat::Cbor);
         }
     }
 
@@ -94,7 +94,7 @@ impl Format {
     pub(in crate::kinesis) fn answered_in_json(&self, refusal: Option<Refusal>) {
         let Some(refusal) = refusal else { return };
         let mut knowledge = lock(&self.knowledge);
-        if let (Knowledge::Open { .. }, Refusal::Plain) = (*knowledge, refusal) {
+        if let (CborSupport::Open { .. }, Refusal::Plain) = (*knowledge, refusal) {
             tracing::info!("the server does not understand CBOR, so this connection speaks JSON from now on");
         }
         *knowledge = knowledge.refused(refusal, Instant::now());
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn cbor_is_tried_ever_less_often_while_the_refusals_are_doubtful() {
         let (start, mut knowledge, mut tried) =
-            (Instant::now(), Knowledge::Open { refusals: 0, json_until: None }, vec![]);
+            (Instant::now(), CborSupport::Open { refusals: 0, json_until: None }, vec![]);
         for second in 0..1_200 {
             let now = start + Duration::from_secs(second);
             if knowledge.is_cbor(now) {

@@ -56,13 +56,13 @@ impl BodyTaker {
         let taken = lock(&self.0).take();
         let (mut frames, to_sdk) = taken.ok_or_else(|| broke("the response has no body".into()))?;
         frames.length().await.map_err(broke)?;
-        let next = async |events: Option<Events>| {
+        let next = async |events: Option<EventReader>| {
             let mut events = events?;
             let incoming = events.next().await.transpose()?;
             let goes_on = incoming.is_ok();
             Some((incoming, goes_on.then_some(events)))
         };
-        let events = Events { frames, to_sdk, output, log, state: State::Between };
+        let events = EventReader { frames, to_sdk, output, log, state: State::Between };
         Ok(stream::unfold(Some(events), next).boxed())
     }
 }
@@ -100,7 +100,7 @@ impl fmt::Debug for BodyTaker {
 const INITIAL_RESPONSE: &str = "initial-response";
 pub(super) const PAGE: &str = "SubscribeToShardEvent";
 
-struct Events {
+struct EventReader {
     frames: Frames,
     to_sdk: ToSdk,
     output: SubscribeToShardOutput,
@@ -117,7 +117,7 @@ enum State {
     Over,
 }
 
-impl Events {
+impl EventReader {
     /// None at the end. Kinds of events that this version does not know are passed over.
     async fn next(&mut self) -> Result<Option<Incoming>, ServiceFailure> {
         while self.state != State::Over {

@@ -93,7 +93,7 @@ impl<'de> Deserializer<'de> for Attribute<'_> {
             Self::Bytes(bytes) => sequence(bytes.iter().copied(), visitor),
             Self::Bool(value) => visitor.visit_bool(value),
             Self::Null => visitor.visit_unit(),
-            Self::Map(members) => visitor.visit_map(Members { rest: members.iter(), current: None }),
+            Self::Map(members) => visitor.visit_map(ItemAccess { rest: members.iter(), current: None }),
             Self::List(items) => sequence(items.iter().map(Self::from), visitor),
             Self::Texts(texts) => sequence(texts.iter().map(|text| Self::Text(text)), visitor),
             Self::Numbers(numbers) => sequence(numbers.iter().map(|number| Self::Number(number)), visitor),
@@ -149,7 +149,7 @@ impl<'de> Deserializer<'de> for Attribute<'_> {
         match self {
             Self::Text(variant) | Self::Name(variant) => visitor.visit_enum(variant.into_deserializer()),
             Self::Map(members) if members.len() == 1 => {
-                visitor.visit_enum(MapAccessDeserializer::new(Members { rest: members.iter(), current: None }))
+                visitor.visit_enum(MapAccessDeserializer::new(ItemAccess { rest: members.iter(), current: None }))
             }
             _ => self.deserialize_any(visitor),
         }
@@ -171,12 +171,12 @@ impl IntoDeserializer<'_> for Attribute<'_> {
 }
 
 /// The members of a map. An error names its member.
-struct Members<'a> {
+struct ItemAccess<'a> {
     rest: hash_map::Iter<'a, String, AttributeValue>,
     current: Option<(&'a String, &'a AttributeValue)>,
 }
 
-impl<'de> MapAccess<'de> for Members<'_> {
+impl<'de> MapAccess<'de> for ItemAccess<'_> {
     type Error = Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {

@@ -6,7 +6,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     error::service::{FailureKind, ServiceFailure},
-    publishing::{held::HeldRecord, prepared::LEAST_COST, shard_map::ShardKey},
+    publishing::{held::PendingRecord, prepared::LEAST_COST, shard_map::ShardKey},
     wire::aggregate::AggregateFormat,
 };
 
@@ -27,7 +27,7 @@ pub(super) struct Slot {
 pub(super) struct QueuedEntry<T> {
     /// That of its first record.
     pub(super) ticket: u64,
-    pub(super) first: Box<HeldRecord<T>>,
+    pub(super) first: Box<PendingRecord<T>>,
     /// In bytes, as the service counts.
     size: usize,
     /// How many times it was sent.
@@ -38,7 +38,7 @@ pub(super) struct QueuedEntry<T> {
 /// What the first attempt of a single record does not have.
 #[derive(Debug)]
 struct More<T> {
-    rest: Vec<Box<HeldRecord<T>>>,
+    rest: Vec<Box<PendingRecord<T>>>,
     slot: Option<Slot>,
     history: History,
 }
@@ -56,7 +56,7 @@ pub(super) struct History {
 }
 
 impl<T> QueuedEntry<T> {
-    pub(super) fn new(first: Box<HeldRecord<T>>) -> Self {
+    pub(super) fn new(first: Box<PendingRecord<T>>) -> Self {
         Self { ticket: first.ticket, size: first.record.size(), first, attempts: 0, more: None }
     }
 
@@ -80,7 +80,7 @@ impl<T> QueuedEntry<T> {
         self.more.get_or_insert_with(|| Box::new(More { rest: Vec::new(), slot: None, history: History::default() }))
     }
 
-    fn rest(&self) -> &[Box<HeldRecord<T>>] {
+    fn rest(&self) -> &[Box<PendingRecord<T>>] {
         self.more.as_ref().map_or(&[], |more| &more.rest)
     }
 
@@ -136,7 +136,7 @@ impl<T> QueuedEntry<T> {
     }
 
     /// Takes out all records but the first.
-    pub(super) fn take_rest(&mut self) -> Vec<Box<HeldRecord<T>>> {
+    pub(super) fn take_rest(&mut self) -> Vec<Box<PendingRecord<T>>> {
         self.size = self.first.record.size();
         mem::take(&mut self.more().rest)
     }
@@ -146,7 +146,7 @@ impl<T> QueuedEntry<T> {
         1 + self.rest().len()
     }
 
-    pub(super) fn items(&self) -> impl Iterator<Item = &HeldRecord<T>> {
+    pub(super) fn items(&self) -> impl Iterator<Item = &PendingRecord<T>> {
         iter::once(&self.first).chain(self.rest()).map(Box::as_ref)
     }
 
@@ -157,7 +157,7 @@ impl<T> QueuedEntry<T> {
 
     /// Hands over each record. An iterator would cost more than all else that happens to a single one.
     #[inline]
-    pub(super) fn for_each_item(self, mut each: impl FnMut(Box<HeldRecord<T>>)) {
+    pub(super) fn for_each_item(self, mut each: impl FnMut(Box<PendingRecord<T>>)) {
         each(self.first);
         if let Some(more) = self.more {
             more.rest.into_iter().for_each(each);
@@ -165,11 +165,11 @@ impl<T> QueuedEntry<T> {
     }
 
     /// Splits before the first record that does not match. The older part comes first.
-    pub(super) fn split_at(mut self, matches: impl Fn(&HeldRecord<T>) -> bool) -> (Option<Self>, Option<Self>) {
+    pub(super) fn split_at(mut self, matches: impl Fn(&PendingRecord<T>) -> bool) -> (Option<Self>, Option<Self>) {
         let (attempts, history, mut older) = (self.attempts, self.history().clone(), Vec::new());
         self.for_each_item(|item| older.push(item));
         let later = older.split_off(older.iter().position(|item| !matches(item)).unwrap_or(older.len()));
-        let entry = |items: Vec<Box<HeldRecord<T>>>| {
+        let entry = |items: Vec<Box<PendingRecord<T>>>| {
             let mut items = items.into_iter();
             let mut entry = Self { attempts, ..Self::new(items.next()?) };
             entry.history().clone_from(&history);
@@ -180,19 +180,19 @@ impl<T> QueuedEntry<T> {
     }
 
     /// Whether a record has the same key and hash, and fits into an aggregate of this size.
-    pub(super) fn can_add(&self, item: &HeldRecord<T>, limit: usize) -> bool {
+    pub(super) fn can_add(&self, item: &PendingRecord<T>, limit: usize) -> bool {
         let (mine, other) = (&self.first.record, &item.record);
         mine.partition_key() == other.partition_key()
             && mine.explicit_hash_key() == other.explicit_hash_key()
             && self.size_with(item) <= limit
     }
 
-    pub(super) fn add(&mut self, item: Box<HeldRecord<T>>) {
+    pub(super) fn add(&mut self, item: Box<PendingRecord<T>>) {
         self.size = self.size_with(&item);
         self.more().rest.push(item);
     }
 
-    fn size_with(&self, item: &HeldRecord<T>) -> usize {
+    fn size_with(&self, item: &PendingRecord<T>) -> usize {
         let format = self.format();
         let so_far = if self.rest().is_empty() {
             self.first.record.partition_key().len() + format.empty() + format.record(self.first.record.data().len())

@@ -14,14 +14,14 @@ use md5::{Digest, Md5};
 
 use super::queue::Queue;
 use crate::publishing::{
-    held::{HeldRecord, preload},
+    held::{PendingRecord, preload},
     prepared::Prepared,
     shard_map::{HashKey, Route},
 };
 
 /// The keys that have open records, by their ids.
 #[derive(Debug)]
-pub(super) struct Keys<T> {
+pub(super) struct KeyTable<T> {
     table: HashMap<u64, Key<T>, RandomState>,
     /// Makes the id of a key. Two keys with one id wait for each other, and share their room.
     ids: quality::RandomState,
@@ -35,7 +35,7 @@ struct Key<T> {
     queue: Queue<T>,
 }
 
-impl<T> Keys<T> {
+impl<T> KeyTable<T> {
     pub(super) fn new() -> Self {
         Self { table: HashMap::default(), ids: quality::RandomState::default() }
     }
@@ -65,7 +65,11 @@ impl<T> Keys<T> {
 
     /// Adds a record. Returns it, unless order is kept and it has to wait behind another one.
     #[inline]
-    pub(super) fn enter(&mut self, mut item: Box<HeldRecord<T>>, keeps_order: bool) -> Option<Box<HeldRecord<T>>> {
+    pub(super) fn enter(
+        &mut self,
+        mut item: Box<PendingRecord<T>>,
+        keeps_order: bool,
+    ) -> Option<Box<PendingRecord<T>>> {
         let key = self.table.entry(item.route.key).or_insert_with(|| Key { room: 0, upper: None, queue: Queue::new() });
         if item.record.explicit_hash_key().is_none() {
             key.upper = NonZeroU64::new(item.route.hash_key.upper);
@@ -88,7 +92,7 @@ impl<T> Keys<T> {
 
     /// Takes back the room of settled records. Returns the next record of their key if it is its turn.
     #[inline]
-    pub(super) fn leave(&mut self, key: u64, room: usize, is_free: bool) -> Option<Box<HeldRecord<T>>> {
+    pub(super) fn leave(&mut self, key: u64, room: usize, is_free: bool) -> Option<Box<PendingRecord<T>>> {
         let hash_map::Entry::Occupied(mut key) = self.table.entry(key) else { return None };
         key.get_mut().room -= room;
         if key.get().room == 0 {
@@ -120,12 +124,12 @@ mod tests {
             (&plain, false, MD5_OF_X >> 64 << 64),
             (&plain, true, MD5_OF_X),
         ];
-        let mut keys = Keys::new();
+        let mut keys = KeyTable::new();
         for (before, (record, is_exact, hash_key)) in table.into_iter().enumerate() {
             let record = Prepared::new(record).unwrap();
             let (route, room) = keys.route(&record, is_exact);
             assert_eq!((u128::from(route.hash_key), room), (hash_key, before * record.room()));
-            assert_eq!(keys.enter(HeldRecord::new(record, route, ()), true).is_some(), before == 0);
+            assert_eq!(keys.enter(PendingRecord::new(record, route, ()), true).is_some(), before == 0);
         }
     }
 }

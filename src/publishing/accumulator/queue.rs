@@ -1,8 +1,8 @@
 //! The records that wait behind the entry of their key, in order.
 
-use crate::publishing::held::HeldRecord;
+use crate::publishing::held::PendingRecord;
 
-type Stack<T> = Option<Box<HeldRecord<T>>>;
+type Stack<T> = Option<Box<PendingRecord<T>>>;
 
 /// Two stacks that are linked through the records. A key thus allocates nothing, and adding a record touches no other.
 #[derive(Debug)]
@@ -18,21 +18,24 @@ impl<T> Queue<T> {
         Self { front: None, back: None }
     }
 
-    pub(super) fn push_back(&mut self, item: Box<HeldRecord<T>>) {
+    pub(super) fn push_back(&mut self, item: Box<PendingRecord<T>>) {
         push(&mut self.back, item);
     }
 
-    pub(super) fn push_front(&mut self, item: Box<HeldRecord<T>>) {
+    pub(super) fn push_front(&mut self, item: Box<PendingRecord<T>>) {
         push(&mut self.front, item);
     }
 
     /// The record that `pop_front_if` looks at first.
-    pub(super) fn top(&self) -> Option<&HeldRecord<T>> {
+    pub(super) fn top(&self) -> Option<&PendingRecord<T>> {
         self.front.as_deref().or(self.back.as_deref())
     }
 
     #[inline]
-    pub(super) fn pop_front_if(&mut self, matches: impl FnOnce(&HeldRecord<T>) -> bool) -> Option<Box<HeldRecord<T>>> {
+    pub(super) fn pop_front_if(
+        &mut self,
+        matches: impl FnOnce(&PendingRecord<T>) -> bool,
+    ) -> Option<Box<PendingRecord<T>>> {
         if self.front.is_none() {
             while let Some(item) = pop(&mut self.back) {
                 push(&mut self.front, item);
@@ -49,12 +52,12 @@ impl<T> Drop for Queue<T> {
     }
 }
 
-fn push<T>(stack: &mut Stack<T>, mut item: Box<HeldRecord<T>>) {
+fn push<T>(stack: &mut Stack<T>, mut item: Box<PendingRecord<T>>) {
     item.next = stack.take();
     *stack = Some(item);
 }
 
-fn pop<T>(stack: &mut Stack<T>) -> Option<Box<HeldRecord<T>>> {
+fn pop<T>(stack: &mut Stack<T>) -> Option<Box<PendingRecord<T>>> {
     let mut item = stack.take()?;
     *stack = item.next.take();
     Some(item)
@@ -72,7 +75,7 @@ mod tests {
     fn records_keep_their_order_and_a_long_queue_can_be_dropped() {
         let (mut queue, mut model) = (Queue::new(), VecDeque::new());
         for number in 0..200_000 {
-            let item = HeldRecord::new(Prepared::default(), Route::default(), number);
+            let item = PendingRecord::new(Prepared::default(), Route::default(), number);
             match number % 7 {
                 0 | 3 => assert_eq!(queue.pop_front_if(|_| true).map(|item| item.completion), model.pop_front()),
                 5 => drop((queue.push_front(item), model.push_front(number))),

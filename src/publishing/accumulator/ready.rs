@@ -104,7 +104,7 @@ mod tests {
     use proptest::{collection::vec, option, prelude::*};
 
     use super::*;
-    use crate::publishing::{held::HeldRecord, prepared::Prepared, shard_map::Route};
+    use crate::publishing::{held::PendingRecord, prepared::Prepared, shard_map::Route};
 
     proptest! {
         // P3
@@ -114,7 +114,7 @@ mod tests {
             for step in steps {
                 match step {
                     Some(ticket) if tickets.insert(ticket) => {
-                        let mut item = HeldRecord::new(Prepared::default(), Route::default(), ());
+                        let mut item = PendingRecord::new(Prepared::default(), Route::default(), ());
                         item.ticket = ticket;
                         ready.push(QueuedEntry::new(item));
                     }

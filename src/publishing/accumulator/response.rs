@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, iter, mem, slice, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{Accumulator, Bundle, Flight, HeldRecord, QueuedEntry, SettledRecord, backoff};
+use super::{Accumulator, Bundle, Flight, PendingRecord, QueuedEntry, SettledRecord, backoff};
 use crate::{
     error::{
         KinesisError,
@@ -271,7 +271,7 @@ impl<T> Accumulator<T> {
         &mut self,
         mut entry: QueuedEntry<T>,
         turn: Turn,
-        cause: impl Fn(&HeldRecord<T>) -> KinesisError,
+        cause: impl Fn(&PendingRecord<T>) -> KinesisError,
     ) {
         self.free_key(&mut entry, turn);
         let attempts = entry.attempts;

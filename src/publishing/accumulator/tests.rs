@@ -62,7 +62,7 @@ impl Machine {
         let upper = record.partition_key.bytes().map(u64::from).sum();
         let key = FixedState::default().hash_one(&record.partition_key);
         let route = Route { key, hash_key: HashKey { upper, lower: 0 }, is_quiet: false };
-        self.accumulator.accept(HeldRecord::new(Prepared::new(&record).unwrap(), route, number), self.now)
+        self.accumulator.accept(PendingRecord::new(Prepared::new(&record).unwrap(), route, number), self.now)
     }
 
     fn after(&mut self, time: Duration) -> &mut Self {

@@ -9,7 +9,7 @@ use crate::publishing::{
     admission::{Admission, Reservation, WaitingTicket},
     completion::Completion,
     error::PublishError,
-    held::{HeldRecord, Spares},
+    held::{PendingRecord, Spares},
     stats::PublishStats,
 };
 
@@ -33,7 +33,7 @@ pub(super) struct Pending {
     room: Reservation,
 }
 
-pub(super) type Held = Box<HeldRecord<Pending>>;
+pub(super) type Held = Box<PendingRecord<Pending>>;
 
 impl SinkState {
     pub(super) fn new(stream: Arc<str>, rules: PublishRules, bytes: usize) -> Self {
