@@ -1,29 +1,67 @@
 //! Writes orders to PostgreSQL, each exactly once. It needs `DATABASE_URL` and a table `orders (id bigint, name text)`.
+//! Orders that are malformed, break a constraint or keep failing go to the stream `orders-dead`.
+//!
+//! ```toml
+//! anyhow = "1"
+//! kinesis-stream = { path = "../kinesis-stream", features = ["json", "postgres"] }
+//! serde = { version = "1", features = ["derive"] }
+//! tokio = { version = "1", features = ["full"] }
+//! tracing = "0.1"
+//! tracing-subscriber = "0.3"
+//! ```
+//!
+//! Without AWS, use the variables that `kinesis-stream serve orders` prints, and run
+//! `echo '{"id": 1, "customer": 3}' | kinesis-stream put`.
 
+use std::time::Duration;
+
+use anyhow::Context;
 use kinesis_stream::{PostgresLeaseStore, PostgresSink, payload, prelude::*, tokio_postgres::Transaction};
-use serde_json::Value;
+use tokio::signal::unix::{SignalKind, signal};
 
-/// Your call to a service goes here.
-async fn look_up(order: Delivery<Value>) -> Result<Delivery<(Option<i64>, String)>, KinesisError> {
-    Ok(order.map(|order| (order["id"].as_i64(), format!("customer {}", order["customer"]))))
+#[derive(serde::Deserialize)]
+struct Order {
+    id: i64,
+    customer: i64,
 }
 
-async fn insert(transaction: &Transaction<'_>, orders: &[Delivery<(Option<i64>, String)>]) -> anyhow::Result<()> {
+async fn look_up(order: Delivery<Order>) -> Result<Option<Delivery<(i64, String)>>, KinesisError> {
+    // Your call to a service goes here.
+    let call = async { anyhow::Ok(format!("customer {}", order.payload().customer)) };
+    match tokio::time::timeout(Duration::from_secs(5), call).await.unwrap_or_else(|late| Err(late.into())) {
+        Ok(name) => return Ok(Some(order.map(|order| (order.id, name)))),
+        Err(error) => order.nack_because(format!("{error:#}")),
+    }
+    Ok(None)
+}
+
+async fn insert(transaction: &Transaction<'_>, orders: &[Delivery<(i64, String)>]) -> anyhow::Result<()> {
     let (ids, names): (Vec<_>, Vec<_>) = orders.iter().map(|order| order.payload().clone()).unzip();
-    transaction.execute("INSERT INTO orders SELECT * FROM unnest($1::bigint[], $2::text[])", &[&ids, &names]).await?;
-    Ok(())
+    let insert = "INSERT INTO orders (id, name) SELECT * FROM unnest($1::bigint[], $2::text[])";
+    Ok(transaction.execute(insert, &[&ids, &names]).await.map(drop)?)
+}
+
+async fn consume(broker: &ConnectedKinesisBroker, sink: PostgresSink) -> anyhow::Result<()> {
+    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).deaggregate();
+    let orders = orders.max_attempts(5).pause_on_outage().dead_letter("orders-dead").dead_letter_if_missing(1);
+    let orders = broker.subscribe(sink.resume(orders)).await?;
+    let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let orders = orders.close_on(async move {
+        tokio::select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} }
+    });
+    let rows = orders.tolerant().decode_each(payload::json).map_ok(look_up).try_buffer_unordered(64);
+    Ok(sink.write(rows.try_filter_map(future::ok), insert).await?)
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
-    let url = std::env::var("DATABASE_URL")?;
+    let url = std::env::var("DATABASE_URL").context("set DATABASE_URL")?;
     let (sink, leases) = (PostgresSink::new(&url, "positions")?, PostgresLeaseStore::new(&url, "leases")?);
     let broker = KinesisBroker::new().consumer("order-table").lease_store(leases.create_if_missing()).connect().await?;
-    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).dead_letter("orders-dead");
-    let orders = broker.subscribe(sink.resume(orders)).await?.close_on(tokio::signal::ctrl_c().map(drop));
-    let rows = orders.tolerant().decode_each(payload::json).map_ok(look_up).try_buffer_unordered(64);
-    let written = sink.write(rows, insert).await;
-    broker.shutdown().await;
-    Ok(written?)
+    let consumed = consume(&broker, sink).await;
+    for report in broker.shutdown().await {
+        tracing::info!("{report}");
+    }
+    consumed
 }

@@ -1,0 +1,66 @@
+//! Handles the events of `http_publisher.rs` at least once, each in a span with the trace id of its HTTP request.
+//! It keeps no order: `buffer_by_key` does. Events that are malformed or keep failing go to the stream `events-dead`.
+//!
+//! ```toml
+//! anyhow = "1"
+//! kinesis-stream = { path = "../kinesis-stream", features = ["embedded", "json"] }
+//! serde_json = "1"
+//! tokio = { version = "1", features = ["full"] }
+//! tracing = "0.1"
+//! tracing-subscriber = "0.3"
+//! ```
+//!
+//! Without AWS, use the variables that `kinesis-stream serve events` prints, and run `http_publisher.rs` beside it.
+
+use std::time::Duration;
+
+use kinesis_stream::{EmbeddedLeaseStore, payload, prelude::*};
+use tokio::signal::unix::{SignalKind, signal};
+use tracing::Instrument;
+
+/// With `tracing-opentelemetry`, extract a context from the headers instead, and `set_parent` on `event.span()`.
+fn continue_trace<T>(event: &Delivery<T>) -> tracing::Span {
+    let header = event.headers().get("traceparent").and_then(|header| str::from_utf8(header).ok());
+    let is_id = |id: &&str, digits| id.len() == digits && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let id = |field, digits| header?.split('-').nth(field).filter(|id| is_id(id, digits));
+    tracing::info_span!(parent: &event.span(), "event", trace_id = id(1, 32), parent_id = id(2, 16))
+}
+
+async fn handle(event: Delivery<serde_json::Value>) -> Result<(), KinesisError> {
+    let work = async {
+        tracing::info!("handled {}", event.payload()); // Your work goes here.
+        anyhow::Ok(())
+    };
+    match tokio::time::timeout(Duration::from_secs(5), work).await.unwrap_or_else(|late| Err(late.into())) {
+        Ok(()) => event.ack(),
+        Err(error) => event.nack_because(format!("{error:#}")),
+    }
+    Ok(())
+}
+
+async fn consume(broker: &ConnectedKinesisBroker) -> anyhow::Result<()> {
+    let events = KinesisStream::new("events").initial_position(KinesisPosition::horizon()).deaggregate();
+    let events = events.max_attempts(5).pause_on_outage().dead_letter("events-dead").dead_letter_if_missing(1);
+    let events = broker.subscribe(events).await?;
+    let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let events = events.close_on(async move {
+        tokio::select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} }
+    });
+    let traced = |event| {
+        let span = continue_trace(&event);
+        handle(event).instrument(span)
+    };
+    Ok(events.tolerant().decode_each(payload::json).try_for_each_concurrent(64, traced).await?)
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().init();
+    let leases = EmbeddedLeaseStore::open("leases.redb")?;
+    let broker = KinesisBroker::new().consumer("event-log").lease_store(leases).connect().await?;
+    let consumed = consume(&broker).await;
+    for report in broker.shutdown().await {
+        tracing::info!("{report}");
+    }
+    consumed
+}

@@ -1,0 +1,74 @@
+//! What a user copies: the code, and the dependency lines in its head comment.
+
+use std::collections::BTreeSet;
+
+const QUICKSTART: &str = include_str!("../../examples/quickstart.rs");
+const EXAMPLES: [(&str, &str); 5] = [
+    ("quickstart", QUICKSTART),
+    ("logs_to_files", include_str!("../../examples/logs_to_files.rs")),
+    ("postgres", include_str!("../../examples/postgres.rs")),
+    ("http_publisher", include_str!("../../examples/http_publisher.rs")),
+    ("traced_consumer", include_str!("../../examples/traced_consumer.rs")),
+];
+
+/// The lines of the first code block with this tag.
+fn block<'a>(text: &'a str, tag: &str) -> Vec<&'a str> {
+    let lines = text.lines().map(|line| line.strip_prefix("//! ").unwrap_or(line));
+    lines.skip_while(|line| line.strip_prefix("```") != Some(tag)).skip(1).take_while(|line| *line != "```").collect()
+}
+
+/// The names of the crates in lines of a manifest, as code spells them.
+fn crates<'a>(lines: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
+    lines.into_iter().filter_map(|line| Some(line.split_once(" = ")?.0.replace('-', "_"))).collect()
+}
+
+/// The crates that an example names, out of all that it can name in this package.
+fn imports(example: &str) -> BTreeSet<String> {
+    let tables = include_str!("../../Cargo.toml").split("\n[");
+    let tables = tables.filter(|table| table.starts_with("dependencies]") || table.starts_with("dev-dependencies]"));
+    let available = crates(tables.flat_map(str::lines));
+    let code: Vec<&str> = example.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    let mut named = BTreeSet::new();
+    for statement in code.join(" ").split(';') {
+        let words = statement.split(|letter: char| !letter.is_alphanumeric() && !"_:".contains(letter));
+        let mut words = words.filter(|word| !word.is_empty()).peekable();
+        if words.next_if_eq(&"use").is_some() {
+            // The paths in its braces are modules and re-exports.
+            named.extend(words.next().and_then(|path| path.split("::").next()).map(str::to_owned));
+        } else {
+            named.extend(words.filter_map(|path| Some(path.split_once("::")?.0.to_owned())));
+        }
+    }
+    &named & &available
+}
+
+#[test]
+fn the_readme_shows_the_quickstart_and_its_dependencies() {
+    let readme = include_str!("../../README.md");
+    let (_head, code) = QUICKSTART.split_once("\n\n").unwrap();
+    assert_eq!(block(readme, "rust,no_run"), code.lines().collect::<Vec<_>>());
+    assert_eq!(block(readme, "toml"), [vec!["[dependencies]"], block(QUICKSTART, "toml")].concat());
+}
+
+#[test]
+fn each_lists_the_crates_that_it_imports() {
+    for (name, example) in EXAMPLES {
+        let listed = crates(block(example, "toml"));
+        assert_eq!(imports(example), listed, "{name}");
+        assert!(!listed.contains("kinesis_stream_support"), "{name} needs a crate that is not published");
+    }
+}
+
+#[test]
+fn imports_are_found_in_paths_and_attributes_but_not_in_comments_or_re_exports() {
+    let example = "use kinesis_stream::{prelude::*, tokio_postgres::Row};\nuse bytes as b;\n// axum::serve\n\
+                   #[derive(serde::Deserialize)] struct A(std::fs::File, futures::never::Never);";
+    assert_eq!(Vec::from_iter(imports(example)), ["bytes", "futures", "kinesis_stream", "serde"]);
+}
+
+#[test]
+fn each_has_at_most_80_lines() {
+    for (name, example) in EXAMPLES {
+        assert!(example.lines().count() <= 80, "{name}");
+    }
+}
