@@ -7,9 +7,7 @@
 //! read exactly the first one.
 
 use std::{
-    collections::{HashMap, HashSet},
-    error::Error,
-    io,
+    collections::HashMap,
     process::ExitCode,
     time::{Duration, SystemTime},
 };
@@ -17,70 +15,49 @@ use std::{
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
-use kinesis_stream::{Publisher, ReadShard, SequenceNumber, ShardId, prelude::*};
-use kinesis_stream_support::{Emulator, chain, earthquakes};
+use kinesis_stream::{ReadShard, prelude::*};
+use kinesis_stream_support::{
+    earthquakes,
+    programs::{Breach, Failure, Kinesis, Published, exit_code, id_of},
+};
 use tokio::time::sleep;
-use tracing_subscriber::EnvFilter;
 
 /// Consume a stream of earthquakes, rewind, and consume the second half again.
 ///
-/// Without `--stream` and `--endpoint`, an emulator in this process has the stream.
+/// Without `--stream`, `--endpoint` and `--region`, an emulator in this process has the stream. Another stream must
+/// exist. It receives the earthquakes; records of other programs are read, too.
 #[derive(Debug, Parser)]
 struct Options {
     /// The seconds between the two phases
     #[arg(long, value_name = "SECONDS", default_value_t = 3)]
     pause: u64,
-    /// The name of an existing stream. It receives the earthquakes; records of other programs are read, too
-    #[arg(long, value_name = "NAME")]
-    stream: Option<String>,
-    /// The endpoint, if not that of AWS; a plain http:// endpoint gets test credentials
-    #[arg(long, value_name = "URL")]
-    endpoint: Option<String>,
+    #[command(flatten)]
+    kinesis: Kinesis,
 }
-
-/// An error that ends the program.
-type Failure = Box<dyn Error + Send + Sync>;
-
-/// Identifies a record.
-type Place = (ShardId, SequenceNumber);
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
-    match run(Options::parse()).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("error: {}", chain(&*failure));
-            ExitCode::FAILURE
-        }
-    }
+    exit_code("warn", run(Options::parse())).await
 }
 
-async fn run(options: Options) -> Result<(), Failure> {
-    let emulator = (options.stream.is_none() && options.endpoint.is_none()).then(Emulator::start);
-    let name = options.stream.as_deref().unwrap_or("earthquakes");
-    if let Some(emulator) = &emulator {
-        emulator.create_stream(name, 4).await;
-    }
-    let endpoint = emulator.as_ref().map(|emulator| emulator.endpoint()).or(options.endpoint);
-    let broker = broker(endpoint).consumer("replay").connect().await?;
-
+async fn run(Options { pause, mut kinesis }: Options) -> Result<(), Failure> {
+    let _emulator = kinesis.emulate().await;
+    let (broker, name) = (kinesis.broker().consumer("replay").connect().await?, kinesis.stream());
     let half = earthquakes::by_network().count() / 2;
-    let first = publish(&broker.publisher(), name, earthquakes::by_network().take(half)).await?;
-    sleep(Duration::from_secs(options.pause)).await;
-    let second = publish(&broker.publisher(), name, earthquakes::by_network().skip(half)).await?;
+    let first = Published::new(&broker, name, earthquakes::by_network().take(half)).await?;
+    sleep(Duration::from_secs(pause)).await;
+    let second = Published::new(&broker, name, earthquakes::by_network().skip(half)).await?;
 
     // `stop_at_tip` ends a subscription once it has read everything.
     let quakes = KinesisStream::new(name).initial_position(KinesisPosition::horizon()).stop_at_tip();
-    let all = read_to_tip(broker.subscribe(quakes.clone()).await?, first.len() + second.len()).await?;
-    println!("{} + {} records published, {} consumed", first.len(), second.len(), all.len());
+    let all = read_to_tip(broker.subscribe(quakes.clone()).await?, first.ids().len() + second.ids().len()).await?;
+    println!("{} + {} records published, {} consumed", first.ids().len(), second.ids().len(), all.len());
 
     // The checkpoints of this consumer are at the tip, so it would read nothing. `seek` moves it back.
     let between = between(&all, &first, &second).ok_or("the service did not say when the records arrived")?;
     let quakes = broker.subscribe(quakes).await?;
     quakes.seeker().seek(KinesisPosition::timestamp(between.as_millisecond())).await?;
-    let again = read_to_tip(quakes, second.len()).await?;
+    let again = read_to_tip(quakes, second.ids().len()).await?;
     println!("{} read again after a seek to {between:.3}", again.len());
 
     // `stop_at` reads up to a time. The consumer has a name of its own, so it can run beside a live one.
@@ -88,30 +65,23 @@ async fn run(options: Options) -> Result<(), Failure> {
     let quakes = KinesisStream::new(name).consumer("audit").initial_position(KinesisPosition::horizon()).stop_at(stop);
     let quakes = broker.subscribe(quakes).await?;
     let closer = quakes.closer();
-    let before = read_to_tip(quakes, first.len()).await?;
+    let before = read_to_tip(quakes, first.ids().len()).await?;
     println!("{} read by another consumer up to {between:.3}", before.len());
     for ReadShard { shard, last, .. } in closer.close().await.read {
         println!("  {shard}: {}", last.map_or("nothing".to_owned(), |last| format!("up to {last}")));
     }
     broker.shutdown().await;
 
-    // Ignore records of other programs.
-    let ours = |read: &Read, phase: &HashSet<Place>| phase.iter().filter(|place| read.contains_key(*place)).count();
-    if ours(&all, &first) != first.len() || ours(&all, &second) != second.len() {
-        return Err("the first pass did not read every record".into());
-    }
-    if ours(&again, &first) != 0 || ours(&again, &second) != second.len() {
-        return Err("the records after the seek are not exactly the second phase".into());
-    }
-    if ours(&before, &first) != first.len() || ours(&before, &second) != 0 {
-        return Err("the records before the time are not exactly the first phase".into());
+    for (read, has_first, has_second) in [(&all, true, true), (&again, false, true), (&before, true, false)] {
+        first.check_only(|_| has_first, read.keys(), &[Breach::Reordered])?;
+        second.check_only(|_| has_second, read.keys(), &[Breach::Reordered])?;
     }
     println!("the consumer read exactly the second phase again, and the other one exactly the first");
     Ok(())
 }
 
 /// The records that were read, and their arrival times.
-type Read = HashMap<Place, Option<SystemTime>>;
+type Read = HashMap<String, Option<SystemTime>>;
 
 /// Consumes up to the end of the stream, and shows the progress. `expected` is the number of records.
 async fn read_to_tip(quakes: Subscription, expected: usize) -> Result<Read, Failure> {
@@ -127,7 +97,7 @@ async fn read_to_tip(quakes: Subscription, expected: usize) -> Result<Read, Fail
             bar.set_message(format!("{:.1} s behind", behind.unwrap_or_default().as_secs_f64()));
         }
         bar.inc(1);
-        if read.insert(place(&quake), quake.arrived_at()).is_some() {
+        if read.insert(id_of(&quake), quake.arrived_at()).is_some() {
             return Err(format!("{} was delivered twice", quake.sequence_number()).into());
         }
         quake.ack();
@@ -137,37 +107,10 @@ async fn read_to_tip(quakes: Subscription, expected: usize) -> Result<Read, Fail
 }
 
 /// A time between the phases, by the clock of the service, which may differ from the local one.
-fn between(all: &Read, first: &HashSet<Place>, second: &HashSet<Place>) -> Option<Timestamp> {
-    let arrived = |place: &Place| all.get(place).copied().flatten();
-    let last = first.iter().filter_map(arrived).max()?;
-    let next = second.iter().filter_map(arrived).min()?;
+fn between(all: &Read, first: &Published, second: &Published) -> Option<Timestamp> {
+    let arrived = |id: &String| all.get(id).copied().flatten();
+    let last = first.ids().filter_map(arrived).max()?;
+    let next = second.ids().filter_map(arrived).min()?;
     let middle = last + next.duration_since(last).ok()? / 2;
     middle.try_into().ok()
-}
-
-fn place(delivery: &Delivery) -> Place {
-    (delivery.shard().clone(), delivery.sequence_number().clone())
-}
-
-/// Publishes these events, with their seismic network as the key. Returns the identity of each record.
-async fn publish(
-    publisher: &Publisher,
-    stream: &str,
-    events: impl Iterator<Item = (&str, &'static str)>,
-) -> Result<HashSet<Place>, KinesisError> {
-    let mut places = HashSet::new();
-    for (network, event) in events {
-        let stored = publisher.publish(stream, Outgoing::new(network, event)).await?;
-        places.insert((stored.shard().clone(), stored.sequence_number().clone()));
-    }
-    Ok(places)
-}
-
-/// Region and credentials come from the environment and the profile, except for a local endpoint.
-fn broker(endpoint: Option<String>) -> KinesisBroker {
-    match endpoint {
-        Some(url) if url.starts_with("http://") => KinesisBroker::new().endpoint(url).test_credentials(),
-        Some(url) => KinesisBroker::new().endpoint(url),
-        None => KinesisBroker::new(),
-    }
 }

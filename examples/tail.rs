@@ -5,79 +5,43 @@
 //! acknowledges it, and the next run starts at `--from`.
 
 use std::{
-    error::Error,
     io::{self, ErrorKind, Write},
-    iter,
     process::ExitCode,
     time::Duration,
 };
 
 use clap::Parser;
 use jiff::Timestamp;
-use kinesis_stream::{Publisher, prelude::*};
-use kinesis_stream_support::{Emulator, chain, earthquakes};
-use tokio::{select, signal, time::sleep};
-use tracing_subscriber::EnvFilter;
+use kinesis_stream::prelude::*;
+use kinesis_stream_support::programs::{Failure, Kinesis, exit_code, trickle};
+use tokio::{select, signal};
 
 /// Print a Kinesis stream as it arrives: time, shard, partition key, headers, payload.
 #[derive(Debug, Parser)]
+#[command(mut_arg("stream", |stream| stream.help("The name of the stream").required_unless_present("demo")))]
 struct Options {
-    /// The name of the stream
-    #[arg(long, value_name = "NAME", required_unless_present = "demo")]
-    stream: Option<String>,
+    #[command(flatten)]
+    kinesis: Kinesis,
     /// Where to start: latest, horizon, "90min ago", a time as in 2026-02-01T12:00:00Z, or Unix milliseconds
     #[arg(long, value_name = "POSITION", default_value = "latest")]
     from: KinesisPosition,
     /// Stop after N records
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
-    /// The endpoint, if not that of AWS; a plain http:// endpoint gets test credentials
-    #[arg(long, value_name = "URL")]
-    endpoint: Option<String>,
-    /// The AWS region
-    #[arg(long, value_name = "REGION")]
-    region: Option<String>,
     /// Read a stream of earthquakes from an emulator in this process
     #[arg(long, conflicts_with_all = ["stream", "endpoint", "region"])]
     demo: bool,
 }
 
-/// An error that ends the program.
-type Failure = Box<dyn Error + Send + Sync>;
-
 #[tokio::main]
 async fn main() -> ExitCode {
-    let options = Options::parse();
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
-    match run(options).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: {}", chain(&*error));
-            ExitCode::FAILURE
-        }
-    }
+    exit_code("warn", run(Options::parse())).await
 }
 
-async fn run(options: Options) -> Result<(), Failure> {
-    let emulator = options.demo.then(Emulator::start);
-    let mut broker = KinesisBroker::new();
-    if let Some(endpoint) = emulator.as_ref().map(|emulator| emulator.endpoint()).or(options.endpoint) {
-        if endpoint.starts_with("http://") {
-            broker = broker.test_credentials();
-        }
-        broker = broker.endpoint(endpoint);
-    }
-    if let Some(region) = options.region {
-        broker = broker.region(region);
-    }
-    let broker = broker.connect().await?;
-
-    let name = options.stream.unwrap_or_else(|| "earthquakes".to_owned());
-    let mut stream = KinesisStream::new(&name).start_at(options.from).ack_on_drop();
-    if options.demo {
-        stream = stream.create_if_missing(4);
-    }
+async fn run(mut options: Options) -> Result<(), Failure> {
+    let _emulator = options.kinesis.emulate().await;
+    let (broker, name) = (options.kinesis.broker().connect().await?, options.kinesis.stream());
+    let stream = KinesisStream::new(name).start_at(options.from).ack_on_drop();
     let subscription = broker.subscribe(stream).await?;
     let printing = subscription
         .close_on(signal::ctrl_c().map(drop))
@@ -88,7 +52,7 @@ async fn run(options: Options) -> Result<(), Failure> {
         .try_for_each(|delivery| future::ready(print(&delivery).map_err(Failure::from)));
     let ended = select! {
         ended = printing => ended,
-        ended = trickle(broker.publisher(), &name), if options.demo => ended,
+        ended = trickle(broker.publisher(), name, Duration::from_millis(100)), if options.demo => ended,
     };
     broker.shutdown().await;
     match ended {
@@ -100,15 +64,6 @@ async fn run(options: Options) -> Result<(), Failure> {
 /// Whether the reader of the output closed the pipe, as in `tail | head`.
 fn is_closed_pipe(failure: &Failure) -> bool {
     failure.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::BrokenPipe)
-}
-
-/// Publishes ten earthquakes a second, in an endless loop.
-async fn trickle(publisher: Publisher, stream: &str) -> Result<(), Failure> {
-    for (network, event) in iter::repeat_with(earthquakes::by_network).flatten() {
-        publisher.publish(stream, Outgoing::new(network, event)).await?;
-        sleep(Duration::from_millis(100)).await;
-    }
-    Ok(())
 }
 
 /// Prints a record as one line.

@@ -13,7 +13,7 @@ COLUMNS = ["id", "timestamp", "extractedFields", "log_group", "date", "hour"]
 
 
 def expected_row(event):
-    """What logs.rs makes. An empty partition value is read as null."""
+    """What samples/logs.rs of the support crate makes. An empty partition value is read as null."""
     millis = 1_767_225_600_000 + event * 500
     time = datetime.fromtimestamp(millis / 1000, timezone.utc)
     log_group = ["/shop/checkout", "München", None][event // 30 % 3]

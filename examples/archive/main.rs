@@ -10,31 +10,21 @@
 //! ```
 
 use std::{
-    env,
-    error::Error,
-    fs, io,
+    env, fs,
     num::{NonZeroU64, NonZeroUsize},
     path::PathBuf,
     process::ExitCode,
 };
 
 use clap::{Parser, Subcommand};
-use kinesis_stream_support::{chain, unique};
-use tracing_subscriber::EnvFilter;
+use kinesis_stream_support::{
+    programs::{Failure, exit_code},
+    unique,
+};
 
-use crate::{place::Place, reader::Reader, trial::Trial, worker::Work};
+use crate::{place::Place, worker::Work};
 
-#[cfg(unix)]
-#[path = "../exactly_once/chaos.rs"]
-mod chaos;
-#[cfg(unix)]
-#[path = "../exactly_once/fleet.rs"]
-mod fleet;
-mod logs;
-#[path = "../exactly_once/lookup.rs"]
-mod lookup;
 mod place;
-mod reader;
 mod trial;
 mod worker;
 
@@ -72,17 +62,9 @@ enum Child {
     Worker(Work),
 }
 
-/// An error that ends the program.
-type Failure = Box<dyn Error + Send + Sync>;
-
 #[tokio::main]
 async fn main() -> ExitCode {
-    let filter =
-        EnvFilter::try_from_default_env().unwrap_or_else(|_| "error,dynoxide=off,kinesis_stream::archive=warn".into());
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
-    let Err(failure) = run(Options::parse()).await else { return ExitCode::SUCCESS };
-    eprintln!("error: {}", chain(&*failure));
-    ExitCode::FAILURE
+    exit_code("error,dynoxide=off,kinesis_stream::archive=warn", run(Options::parse())).await
 }
 
 async fn run(options: Options) -> Result<(), Failure> {
@@ -96,24 +78,12 @@ async fn run(options: Options) -> Result<(), Failure> {
     let store = if options.s3 {
         env::var("KINESIS_STREAM_S3_ENDPOINT").map_err(|_| "--s3 needs a server: run this under .ci/with-seaweedfs")?
     } else {
-        options.out.unwrap_or_else(|| temporary.display().to_string())
+        options.out.clone().unwrap_or_else(|| temporary.display().to_string())
     };
     for round in 0..options.storms.map_or(1, NonZeroU64::get) {
         // Each round has a new stream, which needs its own prefix.
         let place = Place { store: store.clone(), prefix: unique("logs"), parquet: options.parquet };
-        let trial = Trial::new(&place).await?;
-        let expected = match options.storms.map(|_| options.seed.wrapping_add(round)) {
-            #[cfg(unix)]
-            Some(seed) => trial.storm(seed).await?,
-            #[cfg(not(unix))]
-            Some(_) => return Err("--storms needs Unix signals; use --kill-after".into()),
-            None => trial.backlog(options.kill_after).await?,
-        };
-        let mut reader = Reader::new(&place)?;
-        println!("{} under {}/data in {store}", reader.check(&expected).await?, place.prefix);
-        if let Some(folder) = &options.download {
-            reader.save(folder, &expected)?;
-        }
+        trial::run(&options, &place, options.storms.map(|_| options.seed.wrapping_add(round))).await?;
     }
     if temporary.exists() {
         fs::remove_dir_all(temporary)?;

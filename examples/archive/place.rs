@@ -3,8 +3,7 @@
 use std::{fs, sync::Arc};
 
 use kinesis_stream::archive::object_store::{ObjectStore, local::LocalFileSystem};
-
-use crate::Failure;
+use kinesis_stream_support::programs::Failure;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Place {

@@ -8,8 +8,9 @@ use kinesis_stream::{
     payload::{self, LogEvent},
     prelude::*,
 };
+use kinesis_stream_support::programs::{Failure, samples::looked_up, short_times};
 
-use crate::{Failure, lookup::looked_up, place::Place};
+use crate::place::Place;
 
 /// The name of the stream.
 pub(crate) const STREAM: &str = "logs";
@@ -71,11 +72,7 @@ pub(crate) async fn run(work: Work) -> Result<(), Failure> {
     let leases = DynamoDbLeaseStore::new("leases")?.endpoint(dynamodb).test_credentials().create_if_missing();
     let broker = KinesisBroker::new().endpoint(kinesis).test_credentials().owner_id(owner).lease_store(leases);
     let broker = broker.connect().await?;
-    // Short leases, so that a storm takes seconds. A service leaves the defaults.
-    let second = Duration::from_secs(1);
-    let logs = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).poll_interval(second / 4);
-    let logs = logs.list_interval(second).renew_interval(second).lease_ttl(3 * second).drain_timeout(3 * second / 2);
-    let logs = logs.retry_backoff(second / 10..=second);
+    let logs = short_times(KinesisStream::new(STREAM)).initial_position(KinesisPosition::horizon());
     let logs = if stop_at_tip { logs.stop_at_tip() } else { logs };
     let target = Archive::new(place.open()?, place.prefix);
     let archived = match place.parquet {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use kinesis_stream::Batch;
+use kinesis_stream_support::programs::record_id;
 use rusqlite::{Connection, Result};
 
 /// `id` grows with every row, so it shows the order of arrival. Each transaction adds a row to `transactions`: how many
@@ -27,14 +28,6 @@ const INSERT: &str = "
 /// The database.
 #[derive(Debug)]
 pub(crate) struct Table(Connection);
-
-/// The identity of a record, and its key.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Row {
-    pub(crate) shard: String,
-    pub(crate) sequence_number: String,
-    pub(crate) key: String,
-}
 
 impl Table {
     /// Opens the database, and creates the table if it is missing. SQLite rolls back what a killed process left half
@@ -62,12 +55,11 @@ impl Table {
         Ok(inserted)
     }
 
-    /// All rows, in order of arrival.
-    pub(crate) fn rows(&self) -> Result<Vec<Row>> {
+    /// The identity and the key of all rows, in order of arrival.
+    pub(crate) fn rows(&self) -> Result<Vec<String>> {
         let mut select = self.0.prepare("SELECT shard, sequence_number, key FROM quakes ORDER BY id")?;
-        let rows = select
-            .query_map((), |row| Ok(Row { shard: row.get(0)?, sequence_number: row.get(1)?, key: row.get(2)? }))?;
-        rows.collect()
+        let rows = select.query_map((), |row| <(String, String, String)>::try_from(row))?;
+        rows.map(|row| row.map(|(shard, sequence_number, key)| record_id(shard, sequence_number, &key))).collect()
     }
 
     /// How many redelivered records were already in the table.

@@ -1,69 +1,67 @@
 //! The consumer: reads the stream and writes the file.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    path::Path,
+    sync::Arc,
+};
 
-use kinesis_stream::{CloseReport, ShardStats, StatsHandle, prelude::*};
-use tokio::time::sleep;
+use kinesis_stream::prelude::*;
+use kinesis_stream_support::programs::{Failure, Journal};
+use serde::de::IgnoredAny;
+use tokio::task::spawn_blocking;
 
-use crate::{archive::Archive, failure::Failure, producer, quake::Quake};
+/// The header with the run to which a record belongs. The stream may hold the records of other programs.
+pub(crate) const RUN: &str = "run";
 
-/// If nothing arrives for this long, the missing events are lost.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// An event as a line of the file.
+type Line = Delivery<Vec<u8>>;
 
-/// The pipeline: decode, append, commit. It shuts down gracefully once `closing` completes.
-pub(crate) async fn archive_all(
-    subscription: Subscription,
-    run: &Arc<str>,
-    archive: &Arc<Archive>,
-    closing: impl Future<Output = ()> + Send,
-) -> Result<CloseReport, Failure> {
-    let (file, committer, run) = (Arc::clone(archive), Arc::clone(archive), Arc::clone(run));
-    let closer = subscription.closer();
-    let pipeline = subscription
+/// The pipeline: decode, append, commit. The journal is for the checks.
+pub(crate) async fn archive(quakes: Subscription, run: &str, to: &Path, journal: &Journal) -> Result<(), Failure> {
+    let file = Arc::new(reopen(to).map_err(|error| format!("{}: {error}", to.display()))?);
+    quakes
         .tolerant()
+        .filter_acking(|quake| quake.headers().get(RUN).is_some_and(|value| value == run))
         // Decode up to 64 events at a time, and keep their order.
-        .map(move |delivery| {
-            let run = Arc::clone(&run);
-            async move { decode(delivery?, &run) }
-        })
+        .map(async |quake| decode(quake?))
         .buffered(64)
-        .try_filter_map(future::ok)
         // Append all events that are ready, 64 at most, in one write. Appends run one after the other, so the file
         // keeps the order of the shards.
         .try_ready_chunks(64)
         .map_err(|failed| failed.1)
-        .and_then(move |quakes| Arc::clone(&file).append(quakes))
-        .map_ok(|quakes| stream::iter(quakes).map(Ok))
+        .and_then(|lines| append(Arc::clone(&file), lines, journal))
+        .map_ok(|lines| stream::iter(lines).map(Ok))
         .try_flatten()
         // Commits that wait at the same time share one write to the lease store.
-        .map_ok(move |quake| Arc::clone(&committer).settle(quake))
-        .try_buffer_unordered(64)
-        .try_for_each(future::ok);
-    let closing = async {
-        closing.await;
-        Ok(closer.close().await)
-    };
-    future::try_join(pipeline, closing).await.map(|((), report)| report)
+        .try_for_each_concurrent(64, async |line| {
+            journal.about(&line).settled(line.commit().await?);
+            Ok(())
+        })
+        .await
 }
 
-/// Decodes the event in a record. Acknowledges and skips a record of another run.
-fn decode(delivery: Delivery, run: &str) -> Result<Option<Delivery<Quake>>, Failure> {
-    if delivery.headers().get(producer::RUN).is_none_or(|value| value != run) {
-        delivery.ack();
-        return Ok(None);
-    }
-    Ok(Some(delivery.try_map(|json| Quake::parse(json)).map_err(Box::new)?))
+/// Fails unless the record is JSON.
+fn decode(quake: Delivery) -> Result<Line, Failure> {
+    Ok(quake.try_map(|json| serde_json::from_slice(json).map(|IgnoredAny| [json.as_ref(), b"\n"].concat()))?)
 }
 
-/// Waits until every shard is read up to its tip and all its records are settled. After a restart, only then do we
-/// know whether records were redelivered.
-pub(crate) async fn caught_up(stats: &StatsHandle) {
-    let done = |shard: &ShardStats| shard.behind == Some(Duration::ZERO) && shard.in_flight == 0;
-    loop {
-        let now = stats.snapshot();
-        if now.bytes_held == 0 && now.shards.iter().all(done) {
-            return;
-        }
-        sleep(Duration::from_millis(20)).await;
+/// When this returns the lines are on the disk, so the caller may settle them.
+async fn append(file: Arc<File>, lines: Vec<Line>, journal: &Journal) -> Result<Vec<Line>, Failure> {
+    let bytes: Vec<&[u8]> = lines.iter().map(|line| line.payload().as_slice()).collect();
+    (&*file).write_all(&bytes.concat())?;
+    for line in &lines {
+        journal.about(line).done();
     }
+    spawn_blocking(move || file.sync_data()).await??;
+    Ok(lines)
+}
+
+/// Opens the file to append. A killed consumer may have left half a line at its end; this cuts it off.
+fn reopen(path: &Path) -> io::Result<File> {
+    let file = File::options().append(true).open(path)?;
+    let whole = fs::read(path)?.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+    file.set_len(whole as u64)?;
+    Ok(file)
 }

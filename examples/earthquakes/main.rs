@@ -6,165 +6,109 @@
 //! in a child process, with its leases in a file, and kills that process; `--stream`, `--endpoint` and `--region`
 //! select another Kinesis. The exit code is not 0 if a promise was broken.
 
-use std::{fs, process::ExitCode, sync::Arc};
+use std::{
+    env,
+    fs::File,
+    num::NonZeroUsize,
+    path::PathBuf,
+    process::{self, ExitCode},
+};
 
 use clap::Parser;
-use kinesis_stream::{ConnectedKinesisBroker, prelude::*};
-use kinesis_stream_support::{Emulator, chain, unique};
-use tokio::{signal, sync::Notify, time::Instant};
-use tokio_util::sync::CancellationToken;
-
-mod archive;
-mod consumer;
-mod failure;
-mod kills;
-mod options;
-mod producer;
-mod progress;
-mod quake;
-mod restarts;
-mod status;
-mod summary;
-mod tracker;
-
-use crate::{
-    archive::Archive,
-    failure::Failure,
-    options::Options,
-    progress::Counts,
-    summary::{Consumed, Summary},
-    tracker::EventTracker,
+use kinesis_stream::{EmbeddedLeaseStore, MemoryLeaseStore, prelude::*};
+use kinesis_stream_support::{
+    earthquakes,
+    programs::{Failure, Journal, Kinesis, Redeliveries, Scratch, clean, exit_code, stop_signal},
+    unique,
 };
+
+mod consumer;
+
+/// A week of earthquakes through Kinesis and into a file.
+///
+/// Without `--stream`, `--endpoint` and `--region`, an emulator in this process has the stream. With any of them the
+/// stream is a real one, and the AWS settings of the environment and the profile supply the rest. If the stream is
+/// missing, it is created with four shards. Records of other programs in it are read and skipped.
+#[derive(Debug, Parser)]
+struct Options {
+    /// The file to write [default: earthquakes-<process id>.ndjson in the directory for temporary files]
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    /// Drop the subscription after N settled records, and subscribe again
+    #[arg(long, value_name = "N")]
+    restart_after: Option<NonZeroUsize>,
+    /// Consume in a child process, kill it after N settled records, and start another
+    #[arg(long, value_name = "N", conflicts_with = "restart_after")]
+    kill_after: Option<NonZeroUsize>,
+    /// Keep leases and checkpoints in this file, so that a killed run resumes at its checkpoints
+    ///
+    /// By default they are in memory; with `--kill-after`, in a temporary file.
+    #[arg(long, value_name = "FILE")]
+    leases: Option<PathBuf>,
+    #[command(flatten)]
+    kinesis: Kinesis,
+    /// Consume the records of this run, as the child process
+    #[arg(long, value_name = "RUN", hide = true, requires = "leases", requires = "out")]
+    consume: Option<String>,
+}
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let options = Options::parse();
-    options.log();
-    let done = match &options.consume {
-        Some(run) => consume(&options, run).await,
-        None => run(&options).await.map(|summary| {
-            println!("{summary}");
-            summary.is_good()
-        }),
-    };
-    match done {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(failure) => {
-            eprintln!("error: {}", chain(&failure));
-            ExitCode::FAILURE
-        }
-    }
+    // A restart drops deliveries on purpose, so this hides the warning about that.
+    exit_code(if options.restart_after.is_some() { "error" } else { "warn" }, run(options)).await
 }
 
-/// Runs as the child process.
-async fn consume(options: &Options, run: &str) -> Result<bool, Failure> {
-    let broker = options.broker(None)?.connect().await?;
-    let done = kills::consume(&broker, options, run, &interrupted()).await;
+async fn run(options: Options) -> Result<(), Failure> {
+    let Options { out, restart_after, kill_after, leases, mut kinesis, consume: child } = options;
+    let (stop, _emulator) = (stop_signal()?, kinesis.emulate().await);
+    let out = out.unwrap_or_else(|| env::temp_dir().join(format!("earthquakes-{}.ndjson", process::id())));
+    let run = child.clone().unwrap_or_else(|| unique("run"));
+    if child.is_none() {
+        File::create(&out).map_err(|error| format!("{}: {error}", out.display()))?;
+        stop.run_until_cancelled(Box::pin(publish(&kinesis, &run))).await.ok_or("interrupted")??;
+    }
+    let checks = Redeliveries::new(&out, earthquakes::by_network().collect(), &stop);
+
+    if let Some(after) = kill_after {
+        let scratch = Scratch::new()?;
+        let leases = leases.unwrap_or_else(|| scratch.file("leases.redb"));
+        let child = ["--consume".into(), run.into(), "--leases".into(), leases.into(), "--out".into(), (&out).into()];
+        return checks.with_kills(after, &kinesis.arguments(child)).await;
+    }
+    let broker = match leases {
+        // One process at a time opens the file, so it can use a fixed id. The next one gets its leases at once.
+        Some(leases) => kinesis.broker().lease_store(EmbeddedLeaseStore::open(leases)?).owner_id("earthquakes"),
+        None => kinesis.broker().lease_store(MemoryLeaseStore::new()),
+    };
+    let broker = broker.connect().await?;
+    // The leases stay with the broker, so each subscription resumes at the checkpoint of the previous one.
+    let consume = async |journal: &Journal| {
+        // `stop_at_tip` ends the stream once it has read everything. A service leaves that out.
+        let quakes = KinesisStream::new(kinesis.stream()).initial_position(KinesisPosition::horizon()).stop_at_tip();
+        let quakes = broker.subscribe(quakes).await?.close_on(stop.clone().cancelled_owned());
+        let closer = quakes.closer();
+        consumer::archive(quakes, &run, &out, journal).await?;
+        clean(&closer.close().await)
+    };
+    let consumed = match child {
+        Some(owner) => consume(&Journal::printed(owner)).await,
+        None => checks.with_restarts(restart_after, consume).await,
+    };
     broker.shutdown().await;
-    done
+    consumed
 }
 
-async fn run(options: &Options) -> Result<Summary, Failure> {
-    let emulator = options.is_embedded().then(Emulator::start);
-    let counts = Arc::new(Counts::new());
-    let tracker = Arc::new(EventTracker::new(Arc::clone(&counts)));
-    let updated = Arc::clone(&tracker);
-    let archive = Arc::new(Archive::create(&options.out(), move |status| updated.update(status))?);
-    let interrupted = interrupted();
-    let run =
-        Run { options, emulator, id: Arc::from(unique("run")), counts: &counts, tracker: &tracker, archive: &archive };
-
-    let begun = Instant::now();
-    let consumed = match options.kill_after {
-        Some(kill_after) => run.with_kills(kill_after.get(), &interrupted).await?,
-        None => run.in_this_process(&interrupted).await?,
-    };
-    Ok(Summary {
-        networks: summary::networks(&archive.written()?),
-        took: begun.elapsed(),
-        interrupted: interrupted.is_cancelled(),
-        archive,
-        tracker,
-        counts,
-        consumed,
-    })
-}
-
-/// What both ways to consume share.
-struct Run<'a> {
-    options: &'a Options,
-    emulator: Option<Emulator>,
-    /// Marks the records of this run, because the stream may hold others.
-    id: Arc<str>,
-    counts: &'a Arc<Counts>,
-    tracker: &'a EventTracker,
-    archive: &'a Arc<Archive>,
-}
-
-impl Run<'_> {
-    async fn in_this_process(&self, interrupted: &CancellationToken) -> Result<Consumed, Failure> {
-        let broker = self.options.broker(self.emulator.as_ref())?.connect().await?;
-        let job = restarts::Job {
-            broker: &broker,
-            options: self.options,
-            archive: self.archive,
-            tracker: self.tracker,
-            run: &self.id,
-            interrupted,
-        };
-        let subscription = job.subscribe().await?;
-        let work = future::try_join(self.publish(&broker, interrupted), Box::pin(job.consume(subscription)));
-        let done = progress::shown(self.counts, work).await;
-        broker.shutdown().await;
-        done.map(|((), consumed)| consumed)
-    }
-
-    async fn with_kills(&self, kill_after: usize, interrupted: &CancellationToken) -> Result<Consumed, Failure> {
-        let broker = self.options.producer(self.emulator.as_ref()).connect().await?;
-        let (ready, leases) = (Notify::new(), self.options.leases_of_consumer());
-        let job = kills::Job {
-            options: self.options,
-            endpoint: self.options.endpoint(self.emulator.as_ref()),
-            archive: self.archive,
-            tracker: self.tracker,
-            leases: leases.clone(),
-            run: &self.id,
-            ready: &ready,
-            interrupted,
-        };
-        let publishing = async {
-            interrupted.run_until_cancelled(ready.notified()).await;
-            self.publish(&broker, interrupted).await
-        };
-        let done = progress::shown(self.counts, future::try_join(publishing, job.consume(kill_after))).await;
-        broker.shutdown().await;
-        if self.options.leases.is_none() {
-            // It is no longer needed. If it cannot be removed, it stays among the temporary files.
-            let _ = fs::remove_file(leases);
-        }
-        done.map(|((), consumed)| consumed)
-    }
-
-    /// Publishes all events. Returns `Ok` if interrupted.
-    async fn publish(&self, broker: &ConnectedKinesisBroker, interrupted: &CancellationToken) -> Result<(), Failure> {
-        let publisher = broker.publisher();
-        let publishing = producer::publish(&publisher, self.options.stream(), &self.id, self.counts);
-        interrupted.run_until_cancelled(publishing).await.unwrap_or(Ok(()))
-    }
-}
-
-/// A token that Ctrl-C cancels. A second Ctrl-C ends the program at once.
-fn interrupted() -> CancellationToken {
-    let interrupted = CancellationToken::new();
-    let token = interrupted.clone();
-    tokio::spawn(async move {
-        while signal::ctrl_c().await.is_ok() {
-            if token.is_cancelled() {
-                std::process::exit(130);
-            }
-            token.cancel();
-        }
-    });
-    interrupted
+/// Publishes all events in order of time, many per request. The sink keeps the order of each network.
+async fn publish(kinesis: &Kinesis, run: &str) -> Result<(), Failure> {
+    let broker = kinesis.broker().lease_store(MemoryLeaseStore::new()).connect().await?;
+    // A subscription can create its stream.
+    broker.subscribe(KinesisStream::new(kinesis.stream()).create_if_missing(4)).await?.closer().close().await;
+    let sink = broker.publisher().sink(kinesis.stream())?;
+    let record = |(network, event)| Outgoing::new(network, event).header(consumer::RUN, run.to_owned());
+    let records: Vec<Outgoing> = earthquakes::by_network().map(record).collect();
+    let stored: Vec<_> = stream::iter(records).map(|record| sink.publish(record)).buffered(1_000).try_collect().await?;
+    println!("{} records published", stored.len());
+    broker.shutdown().await;
+    Ok(())
 }

@@ -8,55 +8,39 @@
 //! checks that every record was enriched exactly once, in the order of its key, or is a dead letter.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
-    error::Error,
-    io,
+    collections::{HashMap, HashSet},
     pin::pin,
     process::ExitCode,
     time::Duration,
 };
 
 use clap::Parser;
-use kinesis_stream::{DeadLetter, SequenceNumber, ShardId, StatsHandle, prelude::*};
-use kinesis_stream_support::{Emulator, chain};
+use kinesis_stream::{DeadLetter, prelude::*};
+use kinesis_stream_support::programs::{
+    Breach, Failure, Kinesis, Published, clean, exit_code, id_of, record_id,
+    samples::{Gazetteer, by_square},
+};
 use tokio::{
     sync::Mutex,
     time::{sleep, timeout},
 };
-use tracing_subscriber::EnvFilter;
-
-mod producer;
-mod service;
-
-use self::service::Service;
 
 /// Enrich a stream of earthquakes, many at once, in the order of each key.
 ///
-/// Without `--stream` and `--endpoint`, an emulator in this process has the streams.
+/// Without `--stream`, `--endpoint` and `--region`, an emulator in this process has the streams. Another stream must
+/// exist. It receives the earthquakes; other records that arrive are enriched, too.
 #[derive(Debug, Parser)]
+#[command(mut_arg("stream", |stream| stream.requires("dead_letter")))]
 struct Options {
     /// How many records to enrich at once
     #[arg(long, value_name = "N", default_value_t = 32)]
     at_once: usize,
-    /// The name of an existing stream. It receives the earthquakes; other records that arrive are enriched, too
-    #[arg(long, value_name = "NAME", requires = "dead_letter")]
-    stream: Option<String>,
+    #[command(flatten)]
+    kinesis: Kinesis,
     /// The name of an existing stream for dead letters
     #[arg(long, value_name = "NAME", requires = "stream")]
     dead_letter: Option<String>,
-    /// The endpoint, if not that of AWS; a plain http:// endpoint gets test credentials
-    #[arg(long, value_name = "URL")]
-    endpoint: Option<String>,
 }
-
-/// An error that ends the program.
-type Failure = Box<dyn Error + Send + Sync>;
-
-/// Identifies a record.
-type Place = (ShardId, SequenceNumber);
-
-/// The records of each key, in order.
-type ByKey = BTreeMap<String, Vec<Place>>;
 
 /// The longest time that a run may take, also on AWS.
 const PATIENCE: Duration = Duration::from_mins(3);
@@ -64,32 +48,41 @@ const PATIENCE: Duration = Duration::from_mins(3);
 /// How often a record is delivered at most.
 const ATTEMPTS: u32 = 4;
 
+/// Stands for a table of enriched events: the id of each record, and its nearest town.
+type Table = Mutex<Vec<(String, String)>>;
+
 #[tokio::main]
 async fn main() -> ExitCode {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
     // Without a timeout, a lost record would block the program without end.
-    match timeout(PATIENCE, run(Options::parse())).await.unwrap_or_else(|late| Err(late.into())) {
-        Ok(()) => ExitCode::SUCCESS,
+    exit_code("warn", async { timeout(PATIENCE, run(Options::parse())).await? }).await
+}
+
+/// Enriches one record. `buffer_by_key` starts the next record of its key once this one is settled or spent. Returns
+/// its id, unless it will be retried.
+async fn enrich(quake: Delivery, service: &Gazetteer, table: &Table) -> Result<Option<String>, KinesisError> {
+    let id = id_of(&quake);
+    match service.nearest_town(quake.payload(), quake.attempt()).await {
+        Ok(town) => {
+            table.lock().await.push((id.clone(), town));
+            quake.commit().await?;
+            Ok(Some(id))
+        }
         Err(failure) => {
-            eprintln!("error: {}", chain(&*failure));
-            ExitCode::FAILURE
+            let is_last = quake.attempt() >= ATTEMPTS;
+            // After the last attempt, the dead letter states this reason.
+            quake.nack_because(failure);
+            Ok(is_last.then_some(id))
         }
     }
 }
 
-async fn run(options: Options) -> Result<(), Failure> {
-    let emulator = (options.stream.is_none() && options.endpoint.is_none()).then(Emulator::start);
-    let name = options.stream.as_deref().unwrap_or("earthquakes");
-    let dead_letter = options.dead_letter.as_deref().unwrap_or("earthquakes-dead");
+async fn run(Options { at_once, mut kinesis, dead_letter }: Options) -> Result<(), Failure> {
+    let (emulator, dead_letter) = (kinesis.emulate().await, dead_letter.as_deref().unwrap_or("earthquakes-dead"));
     if let Some(emulator) = &emulator {
-        emulator.create_stream(name, 4).await;
         emulator.create_stream(dead_letter, 1).await;
     }
-    let endpoint = emulator.as_ref().map(|emulator| emulator.endpoint()).or(options.endpoint);
-    let broker = broker(endpoint).consumer("enrich").connect().await?;
-
-    let quakes = KinesisStream::new(name)
+    let broker = kinesis.broker().consumer("enrich").connect().await?;
+    let quakes = KinesisStream::new(kinesis.stream())
         .retry_backoff(Duration::from_millis(200)..=Duration::from_secs(2))
         .max_attempts(ATTEMPTS)
         .pause_on_outage()
@@ -97,104 +90,51 @@ async fn run(options: Options) -> Result<(), Failure> {
     // The subscription reads every record that is published after `subscribe` returned.
     let quakes = broker.subscribe(quakes).await?;
     let (closer, stats) = (quakes.closer(), quakes.stats_handle());
-    let published = producer::publish(&broker.publisher(), name).await?;
+    let published = Published::new(&broker, kinesis.stream(), by_square()).await?;
 
-    let (service, table) = (Service::default(), Table::default());
+    let (service, table) = (Gazetteer::default(), Table::default());
     let mut results =
-        pin!(quakes.tolerant().buffer_by_key(options.at_once, async |quake| enrich(quake, &service, &table).await));
-    let mut open = published.places();
-    let mut given_back = 0;
+        pin!(quakes.tolerant().buffer_by_key(at_once, async |quake| enrich(quake, &service, &table).await));
+    let (mut open, mut given_back) = (published.ids().collect::<HashSet<_>>(), 0);
     while !open.is_empty()
         && let Some(result) = results.try_next().await?
     {
         match result {
-            Enriched::Done(place) | Enriched::GivenUp(place) => drop(open.remove(&place)),
-            Enriched::GivenBack => given_back += 1,
+            Some(id) => drop(open.remove(&id)),
+            None => given_back += 1,
         }
     }
-    dead_letters_are_written(&stats, published.truncated.len()).await;
-    let report = closer.close().await;
-
+    // The library writes dead letters in the background.
+    let is_truncated = |event: &[u8]| !event.ends_with(b"}");
+    let truncated = by_square().filter(|(_, event)| is_truncated(event.as_bytes())).count();
+    while stats.snapshot().shards.iter().map(|shard| shard.dead_letters).sum::<u64>() < truncated as u64 {
+        sleep(Duration::from_millis(20)).await;
+    }
+    clean(&closer.close().await)?;
     let letters = KinesisStream::new(dead_letter).initial_position(KinesisPosition::horizon()).stop_at_tip();
-    let dead = read_dead_letters(broker.subscribe(letters).await?).await?;
+    let mut dead = read_dead_letters(broker.subscribe(letters).await?).await?;
     broker.shutdown().await;
 
-    let rows = table.lock().await;
-    let towns: HashSet<&str> = rows.iter().map(|row| row.nearest_town.as_str()).collect();
-    println!("{} records published, with {} keys", published.places().len(), published.by_key.len());
+    let (rows, towns): (Vec<String>, HashSet<String>) = table.lock().await.drain(..).unzip();
+    println!("{} records published", published.ids().len());
     println!("{} rows, near {} towns, up to {} enriched at once", rows.len(), towns.len(), service.most());
     println!("{given_back} given back for a retry, {} dead letters", dead.len());
-    if !report.is_clean() {
-        return Err(format!("closing left something behind: {report:?}").into());
-    }
-    published.check(&rows, &dead)?;
+    published.check_only(|event| !is_truncated(event), rows, &[])?;
+    published.check_only(is_truncated, dead.keys(), &[Breach::Reordered])?;
+    dead.retain(|_, reason| reason.starts_with("not an event"));
+    let with_reason = published.check_only(is_truncated, dead.keys(), &[Breach::Reordered]);
+    with_reason.map_err(|_| "a dead letter does not state the reason")?;
     println!("every record was enriched exactly once, in the order of its key, or is a dead letter");
     Ok(())
 }
 
-/// The result for a record.
-enum Enriched {
-    Done(Place),
-    GivenBack,
-    /// Given back for the last time.
-    GivenUp(Place),
-}
-
-/// Stands for a table of enriched events.
-type Table = Mutex<Vec<Row>>;
-
-/// An enriched event.
-#[derive(Debug)]
-struct Row {
-    key: String,
-    place: Place,
-    /// The result of the lookup.
-    nearest_town: String,
-}
-
-/// Enriches one record. `buffer_by_key` starts the next record of its key once this one is settled or spent.
-async fn enrich(quake: Delivery, service: &Service, table: &Table) -> Result<Enriched, KinesisError> {
-    let place = (quake.shard().clone(), quake.sequence_number().clone());
-    match service.nearest_town(quake.payload(), quake.attempt()).await {
-        Ok(nearest_town) => {
-            let key = quake.partition_key().unwrap_or_default().to_owned();
-            table.lock().await.push(Row { key, place: place.clone(), nearest_town });
-            quake.commit().await?;
-            Ok(Enriched::Done(place))
-        }
-        Err(failure) => {
-            let is_last = quake.attempt() >= ATTEMPTS;
-            // After the last attempt, the dead letter states this reason.
-            quake.nack_because(failure);
-            Ok(if is_last { Enriched::GivenUp(place) } else { Enriched::GivenBack })
-        }
-    }
-}
-
-/// Waits until the library has written `expected` dead letters. It does so in the background.
-async fn dead_letters_are_written(stats: &StatsHandle, expected: usize) {
-    let written = || stats.snapshot().shards.iter().map(|shard| shard.dead_letters).sum::<u64>();
-    while written() < expected as u64 {
-        sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// Reads all dead letters: the original records, and why they failed.
-async fn read_dead_letters(letters: Subscription) -> Result<HashMap<Place, String>, KinesisError> {
+/// Reads all dead letters: the ids of the original records, and why they failed.
+async fn read_dead_letters(letters: Subscription) -> Result<HashMap<String, String>, KinesisError> {
     let read = async |delivery: Delivery| {
         let letter = DeadLetter::try_from(&delivery)?;
         let (record, reason) = (letter.record(), letter.reason().to_owned());
         delivery.ack();
-        Ok(((record.shard().clone(), record.sequence_number().clone()), reason))
+        Ok((record_id(record.shard(), record.sequence_number(), record.partition_key().unwrap_or_default()), reason))
     };
     letters.tolerant().and_then(read).try_collect().await
-}
-
-/// Region and credentials come from the environment and the profile, except for a local endpoint.
-fn broker(endpoint: Option<String>) -> KinesisBroker {
-    match endpoint {
-        Some(url) if url.starts_with("http://") => KinesisBroker::new().endpoint(url).test_credentials(),
-        Some(url) => KinesisBroker::new().endpoint(url),
-        None => KinesisBroker::new(),
-    }
 }

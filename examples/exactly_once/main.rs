@@ -9,10 +9,9 @@
 //! starts a server from Debian's packages. `--postgres URL` uses one that runs already. It has the leases, too.
 //!
 //! Three workers share a stream. This program publishes events, kills workers with `SIGKILL`, pauses them with
-//! `SIGSTOP` for longer than their leases live, and splits and merges shards, all at random. Then it has the database
-//! count: every event must be there once. The table has no unique key that would hide a repeat. In front of the
-//! sink, a lookup reorders the events and fails for some (`lookup.rs`). The server of `with-postgres` also gets a new
-//! password, and crashes.
+//! `SIGSTOP` for longer than their leases live, and splits and merges shards, all at random. Then every event must be
+//! in the database once. The table has no unique key that would hide a repeat. In front of the sink, a lookup reorders
+//! the events and fails for some. The server of `with-postgres` also gets a new password, and crashes.
 //!
 //! Three parts make this work. `PostgresSink` has them built in, `sqlite.rs` writes them out, and `tests.rs` shows what
 //! happens without each of them:
@@ -25,22 +24,17 @@
 
 use std::{
     env,
-    error::Error,
-    io,
     process::{self, ExitCode},
 };
 
 use clap::{Parser, Subcommand};
-use kinesis_stream_support::{Rng, chain, unique};
-use tracing_subscriber::EnvFilter;
+use kinesis_stream_support::{
+    Rng,
+    programs::{Failure, SERVER_VARIABLE, Tables, exit_code},
+};
 
-use crate::{sink::Place, worker::Work};
+use crate::worker::Work;
 
-mod chaos;
-mod fleet;
-mod lookup;
-mod postgres;
-mod sink;
 mod sqlite;
 mod storm;
 #[cfg(test)]
@@ -77,41 +71,25 @@ enum Role {
     Worker(Work),
 }
 
-/// The environment variable with the URL of a PostgreSQL server.
-const SERVER_VARIABLE: &str = "EXACTLY_ONCE_POSTGRES";
-
-/// An error that ends the program.
-type Failure = Box<dyn Error + Send + Sync>;
-
 #[tokio::main]
 async fn main() -> ExitCode {
-    let options = Options::parse();
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("error,dynoxide=off"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
-    let done = match &options.role {
-        Some(Role::Worker(work)) => worker::run(work).await,
-        None => run(&options).await,
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("error: {}", chain(&*failure));
-            ExitCode::FAILURE
-        }
-    }
+    exit_code("error,dynoxide=off", run(Options::parse())).await
 }
 
 /// Plays the storms. The first one that lost or repeated an event ends the program with an error.
-async fn run(options: &Options) -> Result<(), Failure> {
-    let server = options.postgres.clone().or_else(|| env::var(SERVER_VARIABLE).ok()).filter(|_| !options.sqlite);
+async fn run(options: Options) -> Result<(), Failure> {
+    if let Some(Role::Worker(work)) = &options.role {
+        return worker::run(work).await;
+    }
+    let server = options.postgres.or_else(|| env::var(SERVER_VARIABLE).ok()).filter(|_| !options.sqlite);
     if server.is_none() && !options.sqlite {
         return Err("name a PostgreSQL server with --postgres, or use a file with --sqlite".into());
     }
     let first = options.seed.unwrap_or_else(|| process::id().into());
-    for seed in first..first + options.rounds {
-        let place = Place::new(server.as_deref(), &unique("exactly_once"));
-        let outcome = storm::play(&place, Rng(seed), options.actions).await;
-        place.remove().await?;
+    for seed in (0..options.rounds).map(|round| first.wrapping_add(round)) {
+        let tables = Tables::new(server.as_deref());
+        let outcome = storm::play(&tables, Rng(seed), options.actions).await;
+        tables.remove().await?;
         println!("seed {seed}: {}", outcome.map_err(|failure| format!("seed {seed}: {failure}"))?);
     }
     println!("every event is in the database exactly once");

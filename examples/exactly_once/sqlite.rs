@@ -6,13 +6,9 @@ use std::{
 };
 
 use kinesis_stream::{Batch, Delivery, ShardId, SinkClaim, SinkPosition};
+use kinesis_stream_support::programs::Failure;
 use rusqlite::{Connection, OptionalExtension};
 use tokio::task::block_in_place;
-
-use crate::{
-    Failure,
-    sink::{Counts, Place, ROWS},
-};
 
 /// `events` has no unique key, so that a repeated event shows. The file is of one consumer and one stream: otherwise
 /// these belong into the key of `positions`.
@@ -56,8 +52,8 @@ pub(crate) struct Sqlite {
 }
 
 impl Sqlite {
-    pub(crate) fn open(place: &Place) -> Result<Self, Failure> {
-        let connection = Connection::open(&place.database)?;
+    pub(crate) fn open(file: &str) -> Result<Self, Failure> {
+        let connection = Connection::open(file)?;
         connection.busy_timeout(PATIENCE)?;
         connection.execute_batch(SCHEMA)?;
         Ok(Self { connection: Mutex::new(connection), statements: STATEMENTS })
@@ -113,20 +109,6 @@ impl Sqlite {
         }
         connection.execute_batch(self.statements.commit)?;
         Ok(())
-    }
-
-    pub(crate) fn count(&self) -> Result<Counts, Failure> {
-        let count = "SELECT count(*), count(DISTINCT event) FROM events";
-        let read = |row: &rusqlite::Row<'_>| Ok(Counts { events: row.get(0)?, distinct: row.get(1)? });
-        self.step(|connection| Ok(connection.query_row(count, (), read)?))
-    }
-
-    pub(crate) fn rows(&self) -> Result<Vec<String>, Failure> {
-        self.step(|connection| {
-            let mut rows = connection.prepare(ROWS)?;
-            let rows = rows.query_map((), |row| row.get(0))?;
-            Ok(rows.collect::<Result<_, _>>()?)
-        })
     }
 }
 

@@ -3,16 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use kinesis_stream::{MemoryLeaseStore, prelude::*};
-use kinesis_stream_support::{Emulator, unique};
+use kinesis_stream_support::{Emulator, programs::Tables};
 
 use crate::{
-    sink::{Counts, Place},
     sqlite::{Sqlite, Statements},
     worker::STREAM,
 };
 
-const NO_REPEAT: Counts = Counts { events: 4, distinct: 4 };
-const TWO_REPEATS: Counts = Counts { events: 6, distinct: 4 };
+const NO_REPEAT: [&str; 4] = ["one", "two", "three", "four"];
 
 /// A stream with four events in one shard, and the workers that read it one after another.
 struct Workers {
@@ -25,7 +23,7 @@ impl Workers {
     async fn new() -> Self {
         let kinesis = Emulator::start();
         kinesis.create_stream(STREAM, 1).await;
-        for event in ["one", "two", "three", "four"] {
+        for event in NO_REPEAT {
             kinesis.put(STREAM, "key", event).await;
         }
         Self { kinesis, leases: MemoryLeaseStore::new(), started: 0 }
@@ -48,34 +46,30 @@ impl Workers {
 }
 
 /// A sink with the statements of the recipe after this change.
-fn open(place: &Place, change: impl FnOnce(&mut Statements)) -> Arc<Sqlite> {
-    let mut sink = Sqlite::open(place).unwrap();
+fn open(tables: &Tables, change: impl FnOnce(&mut Statements)) -> Arc<Sqlite> {
+    let mut sink = Sqlite::open(&tables.database).unwrap();
     change(&mut sink.statements);
     Arc::new(sink)
 }
 
-fn place() -> Place {
-    Place::new(None, &unique("exactly_once"))
-}
-
-/// Counts the events, and removes the file.
-async fn count(sink: &Sqlite, place: Place) -> Counts {
-    let counts = sink.count().unwrap();
-    place.remove().await.unwrap();
-    counts
+/// The events in the file, which is then removed.
+async fn events(tables: Tables) -> Vec<String> {
+    let events = tables.events().await.unwrap();
+    tables.remove().await.unwrap();
+    events
 }
 
 /// A worker is paused before its transaction, and another one takes the shard.
-async fn overtaken(change: fn(&mut Statements)) -> Counts {
-    let (place, mut workers) = (place(), Workers::new().await);
-    let sink = open(&place, change);
+async fn overtaken(change: fn(&mut Statements)) -> Vec<String> {
+    let (tables, mut workers) = (Tables::new(None), Workers::new().await);
+    let sink = open(&tables, change);
     let old = workers.read(&sink, 2).await;
     sink.write(&old[0]).unwrap();
     let new = workers.read(&sink, 1).await;
     // The old worker goes on. Whether its transaction takes effect is what the test is about.
     drop(sink.write(&old[1]));
     sink.write(&new[0]).unwrap();
-    count(&sink, place).await
+    events(tables).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,31 +80,31 @@ async fn a_worker_that_was_overtaken_writes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_the_claim_events_are_repeated() {
     // The first transaction of the new worker stores its epoch, and that is too late.
-    let counts = overtaken(|statements| {
+    let events = overtaken(|statements| {
         statements.claim = "INSERT INTO positions (shard, epoch) VALUES (?1, 0 * ?2)
                             ON CONFLICT (shard) DO UPDATE SET epoch = epoch RETURNING epoch, position";
         statements.lock = "SELECT position FROM positions WHERE shard = ?1 AND epoch <= ?2";
     });
-    assert_eq!(counts.await, TWO_REPEATS);
+    assert_eq!(events.await, ["one", "two", "three", "four", "three", "four"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_the_epoch_check_events_are_repeated() {
-    let counts = overtaken(|statements| statements.lock = "SELECT position FROM positions WHERE shard = ?1 AND ?2 > 0");
-    assert_eq!(counts.await, TWO_REPEATS);
+    let events = overtaken(|statements| statements.lock = "SELECT position FROM positions WHERE shard = ?1 AND ?2 > 0");
+    assert_eq!(events.await, ["one", "two", "three", "four", "three", "four"]);
 }
 
 /// A worker dies between writing events and writing the position.
-async fn killed_halfway(change: fn(&mut Statements)) -> Counts {
-    let (place, mut workers) = (place(), Workers::new().await);
-    let sink = open(&place, change);
+async fn killed_halfway(change: fn(&mut Statements)) -> Vec<String> {
+    let (tables, mut workers) = (Tables::new(None), Workers::new().await);
+    let sink = open(&tables, change);
     let old = workers.read(&sink, 1).await;
     let dies = |dying: &mut Statements| *dying = Statements { advance: "this is no statement", ..sink.statements };
-    open(&place, dies).write(&old[0]).unwrap_err();
+    open(&tables, dies).write(&old[0]).unwrap_err();
     for batch in workers.read(&sink, 2).await {
         sink.write(&batch).unwrap();
     }
-    count(&sink, place).await
+    events(tables).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,21 +114,22 @@ async fn a_worker_that_dies_halfway_leaves_nothing_behind() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_the_transaction_events_are_repeated() {
-    assert_eq!(killed_halfway(|statements| (statements.begin, statements.commit) = ("", "")).await, TWO_REPEATS);
+    let events = killed_halfway(|statements| (statements.begin, statements.commit) = ("", ""));
+    assert_eq!(events.await, ["one", "two", "one", "two", "three", "four"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_without_a_position_is_written_and_fenced() {
-    let (place, mut workers) = (place(), Workers::new().await);
-    let sink = open(&place, |_| ());
-    let events = workers.read(&sink, 1).await.remove(0);
-    let parts = events.into_iter().flat_map(|event| event.split(|text| [text.slice(..1), text.slice(1..)]));
+    let (tables, mut workers) = (Tables::new(None), Workers::new().await);
+    let sink = open(&tables, |_| ());
+    let batch = workers.read(&sink, 1).await.remove(0);
+    let parts = batch.into_iter().flat_map(|event| event.split(|text| [text.slice(..1), text.slice(1..)]));
     let (initials, rests): (Batch, Batch) = parts.partition(|part| part.payload().len() == 1);
     assert_eq!(initials.sink_positions(), []);
     sink.write(&initials).unwrap();
-    assert!(sink.rows().unwrap()[0].ends_with("position none"));
+    assert!(tables.positions().await.unwrap()[0].ends_with("position none"));
     workers.read(&sink, 1).await;
     assert_eq!(rests.sink_positions(), []);
     sink.write(&rests).unwrap_err();
-    assert_eq!(count(&sink, place).await, Counts { events: 2, distinct: 2 });
+    assert_eq!(events(tables).await, ["o", "t"]);
 }

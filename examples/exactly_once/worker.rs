@@ -2,25 +2,25 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, prelude::*};
-use tokio::signal::unix::{SignalKind, signal};
+use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, PostgresSink, prelude::*};
+use kinesis_stream_support::programs::{Failure, Tables, samples::looked_up, short_times, stop_signal};
 
-use crate::{Failure, lookup::looked_up, postgres::Postgres, sink::Place, sqlite::Sqlite};
+use crate::sqlite::Sqlite;
 
 /// What a worker needs to know.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Work {
     /// The name of the worker
     #[arg(long)]
-    pub(crate) owner: String,
+    owner: String,
     /// The endpoint of Kinesis
     #[arg(long)]
-    pub(crate) kinesis: String,
+    kinesis: String,
     /// The endpoint of DynamoDB, if the sink is a file
     #[arg(long)]
-    pub(crate) dynamodb: Option<String>,
+    dynamodb: Option<String>,
     #[command(flatten)]
-    pub(crate) place: Place,
+    tables: Tables,
 }
 
 /// The name of the stream.
@@ -28,24 +28,27 @@ pub(crate) const STREAM: &str = "events";
 
 /// Copies events to the sink until SIGTERM.
 pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
-    let mut stop = signal(SignalKind::terminate())?;
-    let leases = leases(&work.place, work.dynamodb.as_deref())?;
+    let (stop, tables) = (stop_signal()?, &work.tables);
+    let leases = leases(tables, work.dynamodb.as_deref())?;
     let broker = KinesisBroker::new().endpoint(&work.kinesis).test_credentials();
     let broker = broker.owner_id(&*work.owner).lease_store(leases).connect().await?;
-    let events = quick(KinesisStream::new(STREAM)).initial_position(KinesisPosition::horizon());
+    let events = short_times(KinesisStream::new(STREAM)).initial_position(KinesisPosition::horizon());
     let subscribe = async |events: KinesisStream| {
-        let stopped = async move {
-            stop.recv().await;
-        };
-        Ok::<_, KinesisError>(looked_up(broker.subscribe(events).await?.close_on(stopped).tolerant()))
+        let events = broker.subscribe(events).await?.close_on(stop.cancelled_owned());
+        Ok::<_, KinesisError>(looked_up(events.tolerant()))
     };
-    let written = if work.place.is_postgres() {
-        let postgres = Postgres(work.place.clone());
-        let sink = postgres.sink()?;
+    let written = if tables.is_postgres() {
+        let (sink, insert) =
+            (sink(tables)?, format!("INSERT INTO {}.events SELECT $1, unnest($2::text[])", tables.schema));
         let events = subscribe(sink.resume(events)).await?;
-        sink.write(events, async |transaction, events| postgres.insert(transaction, events).await).await
+        let writing = sink.write(events, async |transaction, events| {
+            let texts = events.iter().map(|event| str::from_utf8(event.payload())).collect::<Result<Vec<_>, _>>()?;
+            transaction.execute(&insert, &[&events[0].shard().as_str(), &texts]).await?;
+            Ok::<_, Failure>(())
+        });
+        writing.await
     } else {
-        let sink = Arc::new(Sqlite::open(&work.place)?);
+        let sink = Arc::new(Sqlite::open(&tables.database)?);
         let claims = Arc::clone(&sink);
         let events =
             subscribe(events.resume_from(move |shard, epoch| future::ready(claims.claim(&shard, epoch)))).await?;
@@ -59,22 +62,23 @@ pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
     Ok(written?)
 }
 
-/// The leases are in the database of the sink. Workers that write to a file keep them in DynamoDB.
-pub(crate) fn leases(place: &Place, dynamodb: Option<&str>) -> Result<Arc<dyn LeaseStore>, Failure> {
-    Ok(match dynamodb {
-        None => Arc::new(Postgres(place.clone()).leases()?),
-        Some(url) => Arc::new(DynamoDbLeaseStore::new("leases")?.endpoint(url).test_credentials().create_if_missing()),
-    })
+/// The sink in PostgreSQL. It reads the password, which may change, for each new connection.
+fn sink(tables: &Tables) -> Result<PostgresSink, Failure> {
+    let sink = PostgresSink::from_config(tables.login()?, &format!("{}.positions", tables.schema))?;
+    // A worker that is paused in a transaction keeps its shard for this long.
+    let sink = sink.batch_size(50)?.timeout(Duration::from_secs(3))?;
+    let Some(file) = tables.password_file() else { return Ok(sink) };
+    Ok(sink.password(move || tokio::fs::read(file.clone())))
 }
 
-/// Short times, so that a storm takes seconds. A service leaves the defaults.
-fn quick(stream: KinesisStream) -> KinesisStream {
-    let millis = Duration::from_millis;
-    stream
-        .poll_interval(millis(100))
-        .list_interval(millis(1_000))
-        .renew_interval(millis(1_000))
-        .lease_ttl(millis(3_000))
-        .drain_timeout(millis(1_500))
-        .retry_backoff(millis(100)..=millis(1_000))
+/// The leases are in the database of the sink. Workers that write to a file keep them in DynamoDB.
+pub(crate) fn leases(tables: &Tables, dynamodb: Option<&str>) -> Result<Arc<dyn LeaseStore>, Failure> {
+    if let Some(url) = dynamodb {
+        return Ok(Arc::new(DynamoDbLeaseStore::new("leases")?.endpoint(url).test_credentials().create_if_missing()));
+    }
+    let leases = PostgresLeaseStore::from_config(tables.login()?, &format!("{}.leases", tables.schema))?;
+    Ok(Arc::new(match tables.password_file() {
+        Some(file) => leases.create_if_missing().password(move || tokio::fs::read(file.clone())),
+        None => leases.create_if_missing(),
+    }))
 }

@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, fmt, pin::pin};
 
 use kinesis_stream::{DeadLetter, prelude::*};
+use kinesis_stream_support::programs::Failure;
 
-use crate::{Failure, filter::Filter};
+use crate::filter::Filter;
 
 /// How many keys are published at once.
 const AT_ONCE: usize = 64;

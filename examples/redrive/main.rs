@@ -7,12 +7,11 @@
 //! `cargo run --example redrive -- --demo` needs no AWS account: it makes dead letters on an emulator, publishes some
 //! of them again, and checks the result.
 
-use std::{error::Error, io, path::PathBuf, process::ExitCode};
+use std::{path::PathBuf, process::ExitCode};
 
 use clap::Parser;
 use kinesis_stream::{EmbeddedLeaseStore, Held, LeaseStore, MemoryLeaseStore, StoreError, Take, Write, prelude::*};
-use kinesis_stream_support::chain;
-use tracing_subscriber::EnvFilter;
+use kinesis_stream_support::programs::{Failure, Kinesis, exit_code};
 
 mod demo;
 mod filter;
@@ -24,10 +23,10 @@ use self::{filter::Filter, letters::Summary};
 ///
 /// Handlers must be idempotent: all consumers of these streams get the records again, behind newer ones of their key.
 #[derive(Debug, Parser)]
+#[command(mut_arg("stream", |stream| stream.help("The stream of dead letters").required_unless_present("demo")))]
 struct Options {
-    /// The stream of dead letters
-    #[arg(long, value_name = "NAME", required_unless_present = "demo")]
-    stream: Option<String>,
+    #[command(flatten)]
+    kinesis: Kinesis,
     #[command(flatten)]
     filter: Filter,
     /// Publish them. Without this, only count them
@@ -36,48 +35,20 @@ struct Options {
     /// The file that holds how far the program came; it is made if it does not exist
     #[arg(long, value_name = "FILE", default_value = "redrive.redb")]
     leases: PathBuf,
-    /// The endpoint, if not that of AWS; a plain http:// endpoint gets test credentials
-    #[arg(long, value_name = "URL")]
-    endpoint: Option<String>,
-    /// The AWS region
-    #[arg(long, value_name = "REGION")]
-    region: Option<String>,
     /// Make dead letters on an emulator in this process, and publish some of them again
     #[arg(long, conflicts_with_all = ["stream", "endpoint", "region", "publish"])]
     demo: bool,
 }
 
-/// An error that ends the program.
-type Failure = Box<dyn Error + Send + Sync>;
-
 #[tokio::main]
 async fn main() -> ExitCode {
-    let options = Options::parse();
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
-    match run(options).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("error: {}", chain(&*failure));
-            ExitCode::FAILURE
-        }
-    }
+    exit_code("warn", run(Options::parse())).await
 }
 
 async fn run(options: Options) -> Result<(), Failure> {
-    let Some(stream) = &options.stream else { return demo::run().await };
-    let mut broker = KinesisBroker::new();
-    if let Some(endpoint) = &options.endpoint {
-        if endpoint.starts_with("http://") {
-            broker = broker.test_credentials();
-        }
-        broker = broker.endpoint(endpoint);
-    }
-    if let Some(region) = &options.region {
-        broker = broker.region(region);
-    }
+    let Some(stream) = &options.kinesis.stream else { return demo::run().await };
     let leases = EmbeddedLeaseStore::open(&options.leases)?;
-    let summary = redrive(broker, stream, &options.filter, &leases, options.publish).await?;
+    let summary = redrive(options.kinesis.broker(), stream, &options.filter, &leases, options.publish).await?;
     print!("{summary}");
     println!("{}", if options.publish { "published again" } else { "nothing was published: add --publish" });
     Ok(())

@@ -9,28 +9,15 @@
 //! The program fails unless every record was settled. It prints the memory over time, and whether it grew between the
 //! first and the last third of the run.
 
-use std::{error::Error, io, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
-use clap::Parser;
+use clap::{Parser, value_parser};
 use kinesis_stream::prelude::*;
-use kinesis_stream_support::{Harness, chain};
-use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
-
-use self::{memory::MemorySampler, phase::Phase, server::Server, tracker::RecordTracker, traffic::Soak};
-
-mod memory;
-mod phase;
-mod picture;
-mod server;
-mod tracker;
-mod traffic;
-
-const STREAM: &str = "soak";
-
-/// How long the consumer may take to settle the rest once nothing new arrives.
-const PATIENCE: Duration = Duration::from_mins(2);
+use kinesis_stream_support::programs::{
+    Failure, clean, exit_code,
+    soak::{self, Phase, STREAM, Soak},
+};
+use tokio::time::sleep;
 
 /// Read a stream for a long time, and see whether memory grows.
 #[derive(Debug, Parser)]
@@ -42,7 +29,7 @@ struct Options {
     #[arg(long, value_name = "RECORDS", default_value_t = 200)]
     rate: u32,
     /// The initial number of shards
-    #[arg(long, value_name = "SHARDS", default_value_t = 4)]
+    #[arg(long, value_name = "SHARDS", default_value_t = 4, value_parser = value_parser!(u32).range(1..))]
     shards: u32,
     /// Neither split nor merge shards, because each shard that ever existed takes a little memory
     #[arg(long)]
@@ -55,61 +42,29 @@ struct Options {
     serve: bool,
 }
 
-/// An error that ends the program.
-type Failure = Box<dyn Error + Send + Sync>;
-
 #[tokio::main]
 async fn main() -> ExitCode {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("error"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
-    let options = Options::parse();
-    let done = if options.serve { server::serve().map_err(Failure::from) } else { run(&options).await };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("error: {}", chain(&*failure));
-            ExitCode::FAILURE
-        }
-    }
+    exit_code("error", run(Options::parse())).await
 }
 
-async fn run(options: &Options) -> Result<(), Failure> {
-    let length = Duration::try_from_secs_f64(options.minutes * 60.0)?;
-    let server = Server::start()?;
-    let harness = Harness::at(server.endpoint());
-    harness.create_stream(STREAM, options.shards).await;
-    let broker = KinesisBroker::new().endpoint(server.endpoint()).test_credentials().connect().await?;
-    let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon());
-    let subscription = broker.subscribe(stream).await?;
-    let (stats, closer) = (subscription.stats_handle(), subscription.closer());
+async fn run(options: Options) -> Result<(), Failure> {
+    if options.serve {
+        return soak::serve();
+    }
+    let (_process, kinesis) = soak::server().await?;
+    kinesis.create_stream(STREAM, options.shards).await;
+    let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().connect().await?;
+    let records = broker.subscribe(KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon())).await?;
+    let (stats, closer) = (records.stats_handle(), records.closer());
 
-    let end = Instant::now() + length;
-    let soak = Arc::new(Soak::new(options.rate, length));
-    let consumer = tokio::spawn(consume(subscription, Arc::clone(&soak)));
-    let enough = CancellationToken::new();
-    let sampling = tokio::spawn(MemorySampler::start(stats, soak.clock.clone(), length).run(enough.clone()));
-    let until = if options.keep_shards { Instant::now() } else { end };
-    let resharding = tokio::spawn(traffic::reshard(harness, soak.clock.clone(), until));
-    traffic::produce(&broker.publisher(), &soak, end).await?;
-
-    resharding.await?;
-    let caught_up = timeout(PATIENCE, soak.all_settled()).await.is_ok();
-    enough.cancel();
-    let sampler = sampling.await?;
+    let soak = Arc::new(Soak::new(options.rate, Duration::try_from_secs_f64(options.minutes * 60.0)?)?);
+    let consumer = tokio::spawn(consume(records, Arc::clone(&soak)));
+    let reshard_on = (!options.keep_shards).then_some(&kinesis);
+    let measured = soak.measure(&broker.publisher(), stats, reshard_on, options.picture.as_deref()).await;
     let report = closer.close().await;
     consumer.await??;
     broker.shutdown().await;
-
-    sampler.print();
-    println!("{}", soak.tracker());
-    if let Some(path) = &options.picture {
-        picture::draw(path, sampler.samples())?;
-    }
-    if !caught_up || !report.is_clean() {
-        return Err(format!("records were lost, or are still open: {report:?}").into());
-    }
-    println!("{}", sampler.growth());
-    Ok(())
+    measured.and(clean(&report))
 }
 
 /// Consumes 64 records at a time, until the subscription is closed.
@@ -119,9 +74,9 @@ async fn consume(subscription: Subscription, soak: Arc<Soak>) -> Result<(), Kine
 
 /// Handles a record as the current phase demands.
 async fn treat(delivery: Delivery, soak: &Soak) -> Result<(), KinesisError> {
-    let number = RecordTracker::number(delivery.payload());
+    let number = soak::number(delivery.payload());
     let chance = number.unwrap_or_default().wrapping_mul(2_654_435_761) % 100;
-    match soak.clock.phase() {
+    match soak.phase() {
         Phase::Steady | Phase::CatchingUp => delivery.ack(),
         Phase::Slow => {
             sleep(Duration::from_millis(600)).await;
@@ -142,6 +97,6 @@ async fn treat(delivery: Delivery, soak: &Soak) -> Result<(), KinesisError> {
             }
         }
     }
-    soak.tracker().settle(number);
+    soak.settled(number);
     Ok(())
 }

@@ -4,9 +4,10 @@ use std::{future, time::Duration};
 
 use clap::Args;
 use kinesis_stream::{Delivery, KinesisError};
+use kinesis_stream_support::programs::{Failure, Journal};
 use tokio::time::sleep;
 
-use crate::{Failure, timings::seconds};
+use crate::timings::seconds;
 
 /// What this worker does in place of real work.
 #[derive(Clone, Debug, Args)]
@@ -25,18 +26,21 @@ pub(crate) struct Handler {
 
 impl Handler {
     /// Works on a record, and settles it.
-    pub(crate) async fn handle(&self, delivery: Delivery) -> Result<(), KinesisError> {
+    pub(crate) async fn handle(&self, delivery: Delivery, journal: &Journal) -> Result<(), KinesisError> {
+        let steps = journal.about(&delivery);
+        steps.begun();
         match self.work(delivery.payload()).await {
-            Ok(()) => delivery.commit().await.map(drop),
-            // It is redelivered after a pause. With `--dead-letter` it becomes a dead letter in the end.
-            Err(failure) => {
-                delivery.nack_because(failure);
-                Ok(())
+            Ok(()) => {
+                steps.done();
+                steps.settled(delivery.commit().await?);
             }
+            // It is redelivered after a pause. With `--dead-letter` it becomes a dead letter in the end.
+            Err(failure) => delivery.nack_because(failure),
         }
+        Ok(())
     }
 
-    pub(crate) async fn work(&self, payload: &[u8]) -> Result<(), Failure> {
+    async fn work(&self, payload: &[u8]) -> Result<(), Failure> {
         sleep(self.work).await;
         let text = String::from_utf8_lossy(payload);
         let contains = |part: &Option<String>| part.as_ref().is_some_and(|part| text.contains(part));

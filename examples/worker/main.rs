@@ -12,28 +12,26 @@
 //! It shuts down gracefully on SIGTERM and Ctrl-C. The exit code is not 0 after a fatal error, or if closing left
 //! something behind.
 //!
-//! Your work goes into `handler.rs`. You do not need `demo.rs` and `journal.rs`: the latter prints every record as
-//! JSON, for tests.
+//! Your work goes into `handler.rs`. You do not need the journal: it prints every record as JSON, for tests.
 
-use std::{process::ExitCode, sync::Arc};
+use std::{process::ExitCode, sync::Arc, time::Duration};
 
 use clap::Parser;
-use kinesis_stream::{CloseReport, prelude::*};
-use kinesis_stream_support::chain;
-use tokio::{select, sync::Notify};
+use kinesis_stream::prelude::*;
+use kinesis_stream_support::{
+    chain,
+    programs::{Failure, Journal, Monitor, clean, exit_code, stop_signal, trickle},
+    unique,
+};
+use tokio::select;
+use tokio_util::sync::CancellationToken;
 
-mod demo;
 mod handler;
-mod journal;
-mod monitor;
 mod options;
-mod page;
 mod server;
-mod status;
-mod stop_signal;
 mod timings;
 
-use crate::{demo::Demo, journal::Journal, monitor::Monitor, options::Options, stop_signal::StopSignal};
+use crate::options::Options;
 
 /// How many records the worker handles at the same time, at most one of each partition key.
 const AT_ONCE: usize = 64;
@@ -41,74 +39,55 @@ const AT_ONCE: usize = 64;
 #[tokio::main]
 async fn main() -> ExitCode {
     let options = Options::parse();
-    options::log();
-    let journal = Journal::new(options.owner(), options.journal);
-    match run(options, &journal).await {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(failure) => {
-            journal.error(&*failure);
-            eprintln!("error: {}", chain(&*failure));
-            ExitCode::FAILURE
-        }
-    }
+    let owner = options.owner.clone().unwrap_or_else(|| unique("worker"));
+    let journal = if options.journal { Journal::printed(owner.clone()) } else { Journal::default() };
+    let running = run(options, &owner, &journal).inspect_err(|failure| journal.error(&**failure));
+    // This hides the emulator's warning that the table is missing.
+    exit_code("warn,dynoxide=error", async { running.await?.iter().try_for_each(clean) }).await
 }
 
-/// An error that ends the program.
-type Failure = Box<dyn std::error::Error + Send + Sync>;
-
-/// Consumes until a stop signal. Returns whether closing left nothing behind.
-async fn run(mut options: Options, journal: &Journal) -> Result<bool, Failure> {
-    let mut stop = StopSignal::listen()?;
-    let demo = if options.is_demo() { Some(Demo::start(&mut options).await?) } else { None };
+/// Consumes until a stop signal. Returns what closing left behind.
+async fn run(mut options: Options, owner: &str, journal: &Journal) -> Result<Vec<CloseReport>, Failure> {
+    let stop = stop_signal()?;
+    let emulators = options.emulate().await;
     // Before the subscription, which looks the recorder of metrics up when it starts.
     let monitor = Arc::new(Monitor::default());
     let page = format!("http://{}/", server::start(options.listen, Arc::clone(&monitor)).await?);
     eprintln!("status page: {page}");
 
-    let broker = options.broker(journal.owner())?.connect().await?;
-    let subscription = select! {
-        subscription = broker.subscribe(options.descriptor()) => subscription?,
-        () = stop.received() => {
-            // This releases the leases taken so far.
-            broker.shutdown().await;
-            return Ok(true);
-        }
+    let broker = options.broker(owner)?.connect().await?;
+    let Some(subscription) = stop.run_until_cancelled(broker.subscribe(options.descriptor())).await.transpose()? else {
+        // This releases the leases taken so far.
+        broker.shutdown().await;
+        return Ok(Vec::new());
     };
     monitor.watch(subscription.stats_handle(), !options.journal);
     journal.ready(&page);
 
-    let enough = Arc::new(Notify::new());
-    let limit_reached = Arc::clone(&enough);
     // The stream then ends, and `consume` returns once all records in flight are done.
-    let subscription = subscription.close_on(async move {
-        select! {
-            () = stop.received() => {}
-            () = limit_reached.notified() => {}
-        }
-    });
+    let subscription = subscription.close_on(stop.clone().cancelled_owned());
+    let pause = Duration::from_millis(50);
     let ended = select! {
-        ended = consume(subscription, &options, journal, &enough) => ended,
-        ended = demo::publish(demo.as_ref()) => ended,
+        ended = consume(subscription, &options, journal, &stop) => ended,
+        ended = trickle(broker.publisher(), options.kinesis.stream(), pause), if emulators.is_some() => ended,
     };
     let reports = broker.shutdown().await;
     ended?;
     for report in &reports {
         journal.closed(report);
     }
-    Ok(reports.iter().all(CloseReport::is_clean))
+    Ok(reports)
 }
 
 /// Handles records, each key in order, until the stream ends.
-async fn consume(records: Subscription, options: &Options, journal: &Journal, enough: &Notify) -> Result<(), Failure> {
+async fn consume(
+    records: Subscription,
+    options: &Options,
+    journal: &Journal,
+    stop: &CancellationToken,
+) -> Result<(), Failure> {
     let records = records.tolerant_with(|error| journal.error(error));
-    let mut done = records.buffer_by_key(AT_ONCE, async |delivery| {
-        if journal.is_on() {
-            journal.handle(delivery, &options.handler).await
-        } else {
-            options.handler.handle(delivery).await
-        }
-    });
+    let mut done = records.buffer_by_key(AT_ONCE, |delivery| options.handler.handle(delivery, journal));
     let mut left = options.limit.unwrap_or(usize::MAX);
     while let Some(outcome) = done.next().await {
         match outcome {
@@ -121,7 +100,7 @@ async fn consume(records: Subscription, options: &Options, journal: &Journal, en
             }
         }
         if left == 0 {
-            enough.notify_one();
+            stop.cancel();
         }
     }
     Ok(())

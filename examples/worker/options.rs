@@ -1,11 +1,10 @@
 //! The command line options, and the library settings that follow from them.
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
 use clap::Parser;
 use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, prelude::*};
-use kinesis_stream_support::unique;
-use tracing_subscriber::EnvFilter;
+use kinesis_stream_support::{DynamoDb, Emulator, programs::Kinesis};
 
 use crate::{handler::Handler, timings::Timings};
 
@@ -22,21 +21,14 @@ const ATTEMPTS: u32 = 5;
 /// share the work.
 #[derive(Debug, Parser)]
 pub(crate) struct Options {
-    /// The name of the stream [default: earthquakes]
-    #[arg(long, value_name = "NAME")]
-    stream: Option<String>,
-    /// The endpoint of Kinesis, if not that of AWS; a plain http:// endpoint gets test credentials
-    #[arg(long, value_name = "URL")]
-    pub(crate) endpoint: Option<String>,
-    /// The AWS region
-    #[arg(long, value_name = "REGION")]
-    region: Option<String>,
+    #[command(flatten)]
+    pub(crate) kinesis: Kinesis,
     /// The table of leases
     #[arg(long, value_name = "NAME", default_value = "kinesis-stream-leases")]
     table: String,
     /// The endpoint of DynamoDB, if not that of AWS; a plain http:// endpoint gets test credentials
     #[arg(long, value_name = "URL")]
-    pub(crate) dynamodb_endpoint: Option<String>,
+    dynamodb_endpoint: Option<String>,
     /// Keep the table in this PostgreSQL database, such as `postgres://user@localhost/database`
     #[arg(long, value_name = "URL", conflicts_with = "dynamodb_endpoint")]
     postgres: Option<String>,
@@ -45,7 +37,7 @@ pub(crate) struct Options {
     consumer: String,
     /// The name of this instance; no other instance may use it [default: a random one]
     #[arg(long, value_name = "NAME")]
-    owner: Option<String>,
+    pub(crate) owner: Option<String>,
     /// Share the shards by their throughput instead of their number
     #[arg(long)]
     balance_by_throughput: bool,
@@ -68,18 +60,16 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Whether emulators in this process have the stream and the table.
-    pub(crate) fn is_demo(&self) -> bool {
-        let places = [&self.stream, &self.endpoint, &self.dynamodb_endpoint, &self.postgres, &self.region];
-        places.iter().all(|place| place.is_none())
-    }
-
-    pub(crate) fn stream(&self) -> &str {
-        self.stream.as_deref().unwrap_or("earthquakes")
-    }
-
-    pub(crate) fn owner(&self) -> String {
-        self.owner.clone().unwrap_or_else(|| unique("worker"))
+    /// Unless an option selects a service: starts emulators, and selects those. They run until they are dropped.
+    pub(crate) async fn emulate(&mut self) -> Option<(Emulator, DynamoDb)> {
+        if self.dynamodb_endpoint.is_some() || self.postgres.is_some() {
+            return None;
+        }
+        let (kinesis, dynamodb) = (self.kinesis.emulate().await?, DynamoDb::start());
+        let (endpoint, leases) = (kinesis.endpoint(), self.dynamodb_endpoint.insert(dynamodb.endpoint()));
+        eprintln!("To start a second worker, run in another terminal:");
+        eprintln!("cargo run --example worker -- --endpoint {endpoint} --dynamodb-endpoint {leases}");
+        Some((kinesis, dynamodb))
     }
 
     fn leases(&self) -> Result<Arc<dyn LeaseStore>, KinesisError> {
@@ -89,33 +79,24 @@ impl Options {
         let mut leases = DynamoDbLeaseStore::new(self.table.as_str())?.create_if_missing();
         if let Some(endpoint) = &self.dynamodb_endpoint {
             leases = leases.endpoint(endpoint);
-            if is_local(endpoint) {
+            if endpoint.starts_with("http://") {
                 leases = leases.test_credentials();
             }
         }
-        if let Some(region) = &self.region {
+        if let Some(region) = &self.kinesis.region {
             leases = leases.region(region);
         }
         Ok(Arc::new(leases))
     }
 
     pub(crate) fn broker(&self, owner: &str) -> Result<KinesisBroker, KinesisError> {
-        let mut broker = KinesisBroker::new().consumer(&*self.consumer).owner_id(owner);
-        if let Some(endpoint) = &self.endpoint {
-            broker = broker.endpoint(endpoint);
-            if is_local(endpoint) {
-                broker = broker.test_credentials();
-            }
-        }
-        if let Some(region) = &self.region {
-            broker = broker.region(region);
-        }
-        Ok(broker.lease_store(self.leases()?))
+        Ok(self.kinesis.broker().consumer(&*self.consumer).owner_id(owner).lease_store(self.leases()?))
     }
 
     pub(crate) fn descriptor(&self) -> KinesisStream {
-        let mut stream =
-            KinesisStream::new(self.stream()).create_if_missing(SHARDS).initial_position(KinesisPosition::horizon());
+        let mut stream = KinesisStream::new(self.kinesis.stream())
+            .create_if_missing(SHARDS)
+            .initial_position(KinesisPosition::horizon());
         if let Some(dead_letter) = &self.dead_letter {
             stream =
                 stream.max_attempts(ATTEMPTS).pause_on_outage().dead_letter(&**dead_letter).dead_letter_if_missing(1);
@@ -125,14 +106,4 @@ impl Options {
         }
         self.timings.set(stream)
     }
-}
-
-/// Logs to stderr, at the level of `RUST_LOG`. The default hides the emulator's warning that the table is missing.
-pub(crate) fn log() {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn,dynoxide=error"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
-}
-
-fn is_local(endpoint: &str) -> bool {
-    endpoint.starts_with("http://")
 }

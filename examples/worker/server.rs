@@ -15,11 +15,10 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{Router, extract::State, http::StatusCode, response::Html, routing::get};
 use kinesis_stream::SubscriptionState;
+use kinesis_stream_support::programs::{Failure, Monitor};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use metrics_util::MetricKindMask;
 use tokio::{net::TcpListener, time::sleep};
-
-use crate::{Failure, monitor::Monitor, page};
 
 /// The buckets of the histograms in seconds, as OpenTelemetry has them.
 const BUCKETS: [f64; 14] = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0];
@@ -35,7 +34,7 @@ pub(crate) async fn start(address: SocketAddr, monitor: Arc<Monitor>) -> Result<
         .install_recorder()?;
     tokio::spawn(keep_small(metrics.clone()));
     let router = Router::new()
-        .route("/", get(async |State(monitor): State<Arc<Monitor>>| Html(page::render(monitor.status().as_ref()))))
+        .route("/", get(async |State(monitor): State<Arc<Monitor>>| Html(monitor.page())))
         .route("/metrics", get(async move || metrics.render()))
         .route("/health", get(health))
         .route("/ready", get(ready))
@@ -56,7 +55,7 @@ async fn keep_small(metrics: PrometheusHandle) {
 }
 
 async fn health(State(monitor): State<Arc<Monitor>>) -> (StatusCode, String) {
-    match monitor.status().map(|status| status.health) {
+    match monitor.stats().map(|stats| stats.health()) {
         Some(health) if health.is_ok() => (StatusCode::OK, health.to_string()),
         Some(health) => (StatusCode::SERVICE_UNAVAILABLE, health.to_string()),
         None => (StatusCode::SERVICE_UNAVAILABLE, "starting".to_owned()),
@@ -64,7 +63,7 @@ async fn health(State(monitor): State<Arc<Monitor>>) -> (StatusCode, String) {
 }
 
 async fn ready(State(monitor): State<Arc<Monitor>>) -> (StatusCode, &'static str) {
-    match monitor.status().map(|status| status.stats.state) {
+    match monitor.stats().map(|stats| stats.state) {
         Some(SubscriptionState::Running) => (StatusCode::OK, "consuming"),
         Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "closing"),
         None => (StatusCode::SERVICE_UNAVAILABLE, "starting"),

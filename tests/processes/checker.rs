@@ -52,8 +52,8 @@ struct LeaseTerm {
 struct Checker<'a> {
     puts: &'a Puts,
     shards: BTreeMap<&'a str, CheckedShard<'a>>,
-    /// How many records of each key were started for the first time.
-    keys: BTreeMap<&'a str, usize>,
+    /// The payloads of the records, in the order in which they were started for the first time.
+    started: Vec<&'a str>,
     takeovers: Takeovers,
     verdict: Verdict,
 }
@@ -62,7 +62,7 @@ pub(crate) fn check(entries: &[Entry], puts: &Puts) -> Verdict {
     let mut checker = Checker {
         puts,
         shards: BTreeMap::new(),
-        keys: BTreeMap::new(),
+        started: Vec::new(),
         takeovers: Takeovers::default(),
         verdict: Verdict::default(),
     };
@@ -141,22 +141,14 @@ impl<'a> Checker<'a> {
         self.verdict.begun += 1;
         self.verdict.late += usize::from(late);
         if first {
-            return self.in_order(entry);
+            self.started.push(entry.text("payload"));
+            return Ok(());
         }
         self.verdict.again += usize::from(!late);
         if let Some(takeover) = takeover.filter(|_| !late) {
             self.takeovers.again(takeover);
         }
         Ok(())
-    }
-
-    /// Records of a key must be started for the first time in the order in which they were put.
-    fn in_order(&mut self, entry: &'a Entry) -> Result<(), String> {
-        let (key, n) = entry.text("payload").split_once(' ').ok_or("it says something else than was put")?;
-        let next = self.keys.entry(key).or_default();
-        let expected = *next;
-        *next += 1;
-        if n == expected.to_string() { Ok(()) } else { Err(format!("{key} {expected} should be next")) }
     }
 
     fn done(&mut self, entry: &'a Entry) -> Result<(), String> {
@@ -189,6 +181,9 @@ impl<'a> Checker<'a> {
                 self.verdict.violations.push(format!("{shard}: of {put} records {done} were done, {covered} stored"));
             }
         }
+        self.verdict
+            .violations
+            .extend(self.puts.ledger.audit(self.started).check(&[]).err().map(|why| why.to_string()));
         self.verdict.takeovers = self.takeovers.done();
         self.verdict
     }

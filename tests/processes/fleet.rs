@@ -3,16 +3,20 @@
 use std::{
     env, fs,
     path::{Path, PathBuf},
+    process::ExitStatus,
     sync::Arc,
     thread,
 };
 
-use kinesis_stream_support::{DynamoDb, Server, unique};
-use rustix::process::Signal;
+use kinesis_stream_support::{
+    DynamoDb, Harness, Server,
+    programs::{Crew, Failure, Journal, Scene, Signal},
+    unique,
+};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     task::AbortHandle,
-    time::Duration,
+    time::{Duration, timeout},
 };
 
 use crate::{
@@ -21,7 +25,7 @@ use crate::{
     postgres::Watched,
     row::{Place, Row},
     source::{STREAM, Source},
-    worker::{self, Worker},
+    worker,
 };
 
 /// Short enough for a test, and long enough for a busy machine.
@@ -77,7 +81,9 @@ pub(crate) struct Fleet {
     pub(crate) kind: Kind,
     pub(crate) source: Arc<Source>,
     pub(crate) recorder: Recorder,
-    pub(crate) workers: Vec<Worker>,
+    pub(crate) crew: Crew,
+    /// The workers that are of the last release.
+    pub(crate) old: Vec<String>,
     pub(crate) work: Duration,
     table: Table,
     folder: PathBuf,
@@ -98,13 +104,15 @@ impl Fleet {
         worker::program();
         let turn = TURNS.acquire().await.unwrap();
         let recorder = Recorder::start();
+        let pen = recorder.pen();
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(unique(name));
         fs::create_dir_all(&folder).unwrap();
         Self {
             kind,
             table: Table::start(kind, &recorder).await,
             source: Arc::new(Source::new(shards).await),
-            workers: Vec::new(),
+            crew: Crew::noted_in(Journal::to(move |line| pen(&line))),
+            old: Vec::new(),
             work: Duration::from_millis(20),
             started: 0,
             pulse: recorder.pulse(),
@@ -114,15 +122,9 @@ impl Fleet {
         }
     }
 
-    /// Starts a worker with a new name.
-    pub(crate) fn join(&mut self) -> String {
-        self.started += 1;
-        let name = format!("w{}", self.started);
-        self.join_as(&name, &name)
-    }
-
     /// Starts a worker with the owner id `owner`.
-    pub(crate) fn join_as(&mut self, name: &str, owner: &str) -> String {
+    pub(crate) fn join_as(&mut self, name: &str, owner: &str) {
+        self.started += 1;
         let seconds = |time: Duration| time.as_secs_f64().to_string();
         let arguments = [
             ("--stream", STREAM.to_owned()),
@@ -135,39 +137,35 @@ impl Fleet {
             ("--poll", "0.1".to_owned()),
             ("--list", "1".to_owned()),
         ];
-        let arguments = arguments.into_iter().chain(self.table.options(name));
-        let mut arguments: Vec<String> = arguments.flat_map(|(option, value)| [option.to_owned(), value]).collect();
-        arguments.push("--journal".to_owned());
         let is_old = self.kind.is_mixed() && self.started % 2 == 1;
-        if !is_old && self.kind == (Kind::Mixed { by_throughput: true }) {
-            arguments.push("--balance-by-throughput".to_owned());
+        let mut command = worker::command(is_old, self.recorder.stdout(), &self.folder.join(format!("{name}.log")));
+        for (option, value) in arguments.into_iter().chain(self.table.options(name)) {
+            command.args([option, &value]);
         }
-        self.recorder.action("start", name);
-        let log = self.folder.join(format!("{name}.log"));
-        self.workers.push(Worker::start(name, is_old, &arguments, self.recorder.stdout(), &log));
-        name.to_owned()
+        if is_old {
+            self.old.push(name.to_owned());
+        } else if self.kind == (Kind::Mixed { by_throughput: true }) {
+            command.arg("--balance-by-throughput");
+        }
+        self.crew.start(name, &mut command).unwrap();
     }
 
-    /// Starts a worker, and waits until it reads.
+    /// Starts a worker with a new name, and waits until it reads.
     pub(crate) async fn joined(&mut self) -> String {
-        let name = self.join();
+        let name = self.crew.next_name();
+        self.join_as(&name, &name);
         self.recorder.event("ready", &name).await;
         name
     }
 
-    pub(crate) fn worker(&mut self, name: &str) -> &mut Worker {
-        self.workers.iter_mut().find(|worker| worker.name == name).unwrap()
+    pub(crate) fn signal(&mut self, name: &str, signal: Signal) {
+        self.crew.signal(name, signal).unwrap();
     }
 
-    pub(crate) fn signal(&mut self, name: &str, signal: Signal) {
-        let action = match signal {
-            Signal::KILL => "kill",
-            Signal::STOP => "stop",
-            Signal::CONT => "continue",
-            _ => "close",
-        };
-        self.recorder.action(action, name);
-        self.worker(name).signal(signal);
+    /// Waits for the end of a worker.
+    pub(crate) async fn end(&mut self, name: &str) -> ExitStatus {
+        let ended = timeout(PATIENCE, self.crew.process(name).unwrap().end()).await;
+        ended.unwrap_or_else(|_| panic!("{name} has not ended in {PATIENCE:?}")).unwrap()
     }
 
     /// How many unfinished shards each of these workers holds.
@@ -205,10 +203,24 @@ impl Fleet {
     }
 }
 
+impl Scene for Fleet {
+    fn crew(&mut self) -> &mut Crew {
+        &mut self.crew
+    }
+
+    fn stream(&self) -> (&Harness, &str) {
+        (&self.source.kinesis, STREAM)
+    }
+
+    async fn reinforce(&mut self) -> Result<String, Failure> {
+        Ok(self.joined().await)
+    }
+}
+
 impl Drop for Fleet {
     fn drop(&mut self) {
         self.pulse.abort();
-        self.workers.clear();
+        self.crew = Crew::default();
         // Keep the files of a seed that was set explicitly.
         if thread::panicking() || env::var_os("KINESIS_STREAM_SEEDS").is_some() {
             drop(fs::write(self.folder.join("history"), self.recorder.history().to_string()));

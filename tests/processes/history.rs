@@ -107,11 +107,6 @@ impl Recorder {
         self.writer.try_clone().unwrap().into()
     }
 
-    /// Records an action on a worker.
-    pub(crate) fn action(&self, action: &str, owner: &str) {
-        enter(&self.writer, &json!({ "event": action, "owner": owner }));
-    }
-
     /// A function that records lines.
     pub(crate) fn pen(&self) -> impl Fn(&Value) + Send + Sync + use<> {
         let writer = self.writer.try_clone().unwrap();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rustix::process::Signal;
+use kinesis_stream_support::programs::Signal;
 use tokio::time::Duration;
 
 use crate::{
@@ -48,18 +48,18 @@ async fn one_ends(signal: Signal) -> Verdict {
     fleet.signal(&first, signal);
     share(&fleet, &[&first, &second], &[0, 4]).await;
     producer.await.unwrap();
-    let status = fleet.worker(&first).end().await;
-    assert_eq!(status.success(), signal == Signal::TERM, "{status}");
+    let status = fleet.end(&first).await;
+    assert_eq!(status.success(), signal == Signal::Close, "{status}");
     let verdict = verdict(&fleet).await;
-    fleet.signal(&second, Signal::TERM);
-    assert!(fleet.worker(&second).end().await.success());
+    fleet.signal(&second, Signal::Close);
+    assert!(fleet.end(&second).await.success());
     verdict
 }
 
 // L6, L9
 #[tokio::test(flavor = "multi_thread")]
 async fn shards_of_a_closing_worker_are_taken_within_a_renewal_interval_and_a_second() {
-    let verdict = one_ends(Signal::TERM).await;
+    let verdict = one_ends(Signal::Close).await;
     let [one, other] = &verdict.takeovers[2..] else { panic!("{:?}", verdict.takeovers) };
     assert_eq!((one.cause, other.cause, verdict.again, verdict.late), (Cause::Closed, Cause::Closed, 0, 0));
     assert!(in_time(one, Duration::ZERO) && in_time(other, Duration::ZERO), "{one:?}, {other:?}");
@@ -68,7 +68,7 @@ async fn shards_of_a_closing_worker_are_taken_within_a_renewal_interval_and_a_se
 // E3, E5
 #[tokio::test(flavor = "multi_thread")]
 async fn shards_of_a_killed_worker_are_taken_within_the_ttl_and_two_renewal_intervals() {
-    let verdict = one_ends(Signal::KILL).await;
+    let verdict = one_ends(Signal::Kill).await;
     let [one, other] = &verdict.takeovers[2..] else { panic!("{:?}", verdict.takeovers) };
     assert_eq!((one.cause, other.cause), (Cause::Killed, Cause::Killed));
     assert!(in_time(one, SLACK) && in_time(other, SLACK), "{one:?}, {other:?}");
@@ -101,10 +101,10 @@ async fn one_of_two_workers_with_the_same_owner_id_ends_with_an_error_that_says_
     fleet.join_as("w2", "twin");
     let error = fleet.recorder.event("error", "twin").await;
     assert!(error.text("error").contains("another live process uses the owner id twin"), "{}", error.line);
-    assert_eq!(fleet.worker("w1").end().await.code(), Some(1));
+    assert_eq!(fleet.end("w1").await.code(), Some(1));
     fleet.source.put_steadily(20, 10, Duration::from_millis(10)).await;
     fleet.settled().await;
-    assert_eq!(fleet.worker("w2").ended(), None);
+    assert_eq!(fleet.crew.process("w2").unwrap().ended().unwrap(), None);
     let history = fleet.recorder.history();
     assert!(history.rows.values().all(|row| row.epoch == 2), "every shard has moved once: {:?}", history.rows);
 }
@@ -117,7 +117,7 @@ async fn settlements_of_a_worker_that_was_stopped_past_its_ttl_change_nothing() 
     let first = fleet.joined().await;
     fleet.source.put("key").await;
     fleet.recorder.event("begun", &first).await;
-    fleet.signal(&first, Signal::STOP);
+    fleet.signal(&first, Signal::Stop);
     fleet.work = Duration::ZERO;
     let second = fleet.joined().await;
     fleet.source.put("key").await;
@@ -125,7 +125,7 @@ async fn settlements_of_a_worker_that_was_stopped_past_its_ttl_change_nothing() 
     let row = |history: &History| history.rows.values().next().cloned().unwrap();
     let before = row(&fleet.recorder.history());
     assert_eq!((before.owner.as_ref(), before.epoch), (Some(&second), 2));
-    fleet.signal(&first, Signal::CONT);
+    fleet.signal(&first, Signal::Continue);
     let settled = fleet.recorder.event("settled", &first).await;
     assert_eq!((settled.text("commit"), settled.epoch()), ("superseded", 1));
     let after = row(&fleet.recorder.history());

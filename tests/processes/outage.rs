@@ -4,14 +4,17 @@ use std::{env, fs, path::Path, sync::Arc};
 
 use axum::{Router, routing::get};
 use kinesis_stream::prelude::*;
-use kinesis_stream_support::{Emulator, Server, unique};
+use kinesis_stream_support::{
+    Emulator, Server,
+    programs::{SERVER_VARIABLE, connect_postgres, control_postgres},
+    unique,
+};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::{
-    process::Command,
     sync::Mutex,
     time::{Duration, Instant, interval, sleep, timeout},
 };
-use tokio_postgres::{Client, Error, NoTls};
+use tokio_postgres::{Client, Error};
 
 use crate::prometheus::{Prometheus, firing};
 
@@ -28,8 +31,7 @@ impl Quakes {
         if let Some(client) = kept.clone().filter(|client| !client.is_closed()) {
             return Ok(client);
         }
-        let (client, connection) = tokio_postgres::connect(&env::var("EXACTLY_ONCE_POSTGRES").unwrap(), NoTls).await?;
-        tokio::spawn(connection);
+        let client = connect_postgres(&env::var(SERVER_VARIABLE).unwrap()).await?;
         Ok(Arc::clone(kept.insert(Arc::new(client))))
     }
 
@@ -47,11 +49,6 @@ impl Quakes {
             sleep(Duration::from_millis(50)).await;
         }
     }
-}
-
-async fn control(action: &str) {
-    let command = format!("{} {action}", env::var("EXACTLY_ONCE_POSTGRES_CTL").unwrap());
-    assert!(Command::new("bash").args(["-c", &command]).status().await.unwrap().success());
 }
 
 async fn produce(kinesis: &Emulator) {
@@ -96,12 +93,12 @@ async fn a_minute_without_postgres_loses_nothing_and_health_and_an_alert_say_why
     });
     let outage = async {
         table.reaches(100).await;
-        control("stop").await;
+        control_postgres("stop").await.unwrap();
         sleep(Duration::from_mins(1)).await;
-        let (health, alerts) = (stats.snapshot().health().to_string(), firing(&prometheus.1, "archive").await);
+        let (health, alerts) = (stats.snapshot().health().to_string(), firing(&prometheus.url, "archive").await);
         assert!(health.contains("the sink has been unavailable") && health.contains("connecting"), "{health}");
         assert_eq!(alerts.as_deref(), Some("KinesisConsumerSinkFails"));
-        control("start").await;
+        control_postgres("start").await.unwrap();
         let (returned, rows) = (Instant::now(), table.rows().await);
         timeout(Duration::from_secs(10), table.reaches(RECORDS.min(rows + 1))).await.expect("writing resumes");
         println!("{health}; writing resumed after {:?}", returned.elapsed());

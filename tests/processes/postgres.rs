@@ -6,7 +6,10 @@
 use std::{env, io, net::SocketAddr, sync::Arc};
 
 use kinesis_stream::{LeaseStore, PostgresLeaseStore};
-use kinesis_stream_support::unique;
+use kinesis_stream_support::{
+    programs::{SERVER_VARIABLE, connect_postgres},
+    unique,
+};
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -14,7 +17,6 @@ use tokio::{
     sync::Mutex,
     task::JoinSet,
 };
-use tokio_postgres::NoTls;
 
 /// The notice is a line of the history. `owner` is the process that wrote.
 const TRIGGER: &str = "
@@ -39,11 +41,10 @@ pub(crate) struct Watched {
 
 impl Watched {
     pub(crate) async fn start(enter: impl Fn(&Value) + Send + Sync + 'static) -> Self {
-        let url = env::var("EXACTLY_ONCE_POSTGRES").expect("examples/exactly_once/with-postgres starts a server");
+        let url = env::var(SERVER_VARIABLE).expect("examples/exactly_once/with-postgres starts a server");
         let table = unique("leases").replace('-', "_").to_lowercase();
         PostgresLeaseStore::new(&url, &table).unwrap().create_if_missing().leases("", "").await.unwrap();
-        let (client, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
-        tokio::spawn(connection);
+        let client = connect_postgres(&url).await.unwrap();
         client.batch_execute(&TRIGGER.replace("{table}", &table)).await.unwrap();
 
         let server: SocketAddr = url.split(['@', '/']).nth(3).unwrap().parse().unwrap();

@@ -3,9 +3,10 @@
 use std::{
     fs,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
+use kinesis_stream_support::programs::Subprocess;
 use serde_json::Value;
 use tokio::time::{Duration, sleep};
 
@@ -22,7 +23,10 @@ pub(crate) async fn firing(prometheus: &str, consumer: &str) -> Option<String> {
 }
 
 /// A Prometheus that scrapes the workers. Dropping this kills it.
-pub(crate) struct Prometheus(Child, pub(crate) String);
+pub(crate) struct Prometheus {
+    pub(crate) url: String,
+    _process: Subprocess,
+}
 
 impl Prometheus {
     /// `pages` has the address of each worker, with its consumer.
@@ -41,29 +45,19 @@ impl Prometheus {
         );
         let (file, log) = (folder.join("prometheus.yml"), folder.join("prometheus.log"));
         fs::write(&file, config).unwrap();
-        let process = Command::new("prometheus")
+        let mut command = Command::new("prometheus");
+        command
             .arg(format!("--config.file={}", file.display()))
             .arg(format!("--storage.tsdb.path={}", folder.join("tsdb").display()))
             .arg("--web.listen-address=127.0.0.1:0")
             .stderr(fs::File::create(&log).unwrap())
-            .stdout(Stdio::null())
-            .spawn()
-            .expect("Prometheus is installed");
-        let mut prometheus = Self(process, String::new());
-        while prometheus.1.is_empty() {
-            let text = fs::read_to_string(&log).unwrap();
-            if let Some((_, rest)) = text.split_once("msg=\"Listening on\" address=") {
-                prometheus.1 = format!("http://{}", rest.split_whitespace().next().unwrap());
-            }
+            .stdout(Stdio::null());
+        let process = Subprocess::start(&mut command).expect("Prometheus is installed");
+        loop {
             sleep(Duration::from_millis(50)).await;
+            if let Some((_, rest)) = fs::read_to_string(&log).unwrap().split_once("msg=\"Listening on\" address=") {
+                return Self { url: format!("http://{}", rest.split_whitespace().next().unwrap()), _process: process };
+            }
         }
-        prometheus
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
     }
 }

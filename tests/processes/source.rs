@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Mutex};
 
-use kinesis_stream_support::{Emulator, Rng, Shard};
+use kinesis_stream_support::{Emulator, Shard, programs::Ledger};
 use tokio::time::{Duration, sleep};
 
 use crate::row::Place;
@@ -21,13 +21,23 @@ pub(crate) struct Source {
 pub(crate) struct Puts {
     /// The sequence numbers of each shard, in order: there is one producer.
     pub(crate) shards: BTreeMap<String, Vec<String>>,
-    /// How many records each key has. The payload is `key number`.
-    pub(crate) keys: BTreeMap<String, usize>,
+    /// How many records each key has.
+    keys: BTreeMap<String, usize>,
+    /// The payloads, each `key number`.
+    pub(crate) ledger: Ledger,
 }
 
 impl Puts {
-    pub(crate) fn count(&self) -> usize {
-        self.keys.values().sum()
+    /// The payload of the next record of a key.
+    fn next(&self, key: &str) -> String {
+        format!("{key} {}", self.keys.get(key).unwrap_or(&0))
+    }
+
+    /// The next record of a key is stored in this shard, under this sequence number.
+    pub(crate) fn add(&mut self, key: &str, shard: String, number: String) {
+        self.ledger.add(key, self.next(key));
+        *self.keys.entry(key.to_owned()).or_default() += 1;
+        self.shards.entry(shard).or_default().push(number);
     }
 }
 
@@ -40,11 +50,9 @@ impl Source {
 
     /// Puts the next record of a key.
     pub(crate) async fn put(&self, key: &str) {
-        let n = self.puts.lock().unwrap().keys.get(key).copied().unwrap_or_default();
-        let (shard, number) = self.kinesis.put(STREAM, key, format!("{key} {n}")).await;
-        let mut puts = self.puts.lock().unwrap();
-        puts.keys.insert(key.to_owned(), n + 1);
-        puts.shards.entry(shard).or_default().push(number);
+        let payload = self.puts.lock().unwrap().next(key);
+        let (shard, number) = self.kinesis.put(STREAM, key, payload).await;
+        self.puts.lock().unwrap().add(key, shard, number);
     }
 
     /// Puts `records` records that take turns with `keys` keys, with a pause after each.
@@ -67,18 +75,5 @@ impl Source {
             Some((shard.id, Place::After(last)))
         };
         shards.into_iter().filter_map(end).collect()
-    }
-
-    /// Splits a shard, or merges two.
-    pub(crate) async fn reshard(&self, rng: &mut Rng) {
-        let mut open = self.kinesis.shards(STREAM).await;
-        open.retain(|shard| !shard.closed);
-        open.sort_by_key(|shard| shard.hash_keys);
-        let n = rng.index(open.len() - 1);
-        if rng.one_in(2) || open.len() > 8 {
-            self.kinesis.merge(STREAM, &open[n].id, &open[n + 1].id).await;
-        } else {
-            self.kinesis.split(STREAM, &open[n].id).await;
-        }
     }
 }

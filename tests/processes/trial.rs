@@ -10,8 +10,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kinesis_stream_support::{AwsError, DynamoDb, Emulator, Faults, Op, Server, unique};
-use rustix::process::Signal;
+use kinesis_stream_support::{
+    AwsError, DynamoDb, Emulator, Faults, Op, Server,
+    programs::{Signal, Subprocess},
+    unique,
+};
 use tokio::{
     task::JoinSet,
     time::{Duration, Instant, sleep},
@@ -21,7 +24,7 @@ use crate::{
     history::Recorder,
     page,
     prometheus::{Prometheus, firing},
-    worker::Worker,
+    worker,
 };
 
 const STREAM: &str = "stream";
@@ -77,7 +80,7 @@ struct Site {
     dynamodb: DynamoDb,
     table_faults: Faults,
     _table: Server,
-    worker: Worker,
+    worker: Subprocess,
     log: PathBuf,
     /// The URL of the worker's pages.
     page: String,
@@ -119,15 +122,15 @@ impl Site {
             ("--owner", &name),
         ];
         let options = options.into_iter().flat_map(|(option, value)| [option, value]);
-        let options: Vec<String> =
-            options.chain(["--journal"]).chain(fault.options().iter().copied()).map(str::to_owned).collect();
         let log = folder.join(format!("{name}.log"));
-        let worker = Worker::start(&name, false, &options, recorder.stdout(), &log);
+        let worker =
+            Subprocess::start(worker::command(false, recorder.stdout(), &log).args(options).args(fault.options()))
+                .unwrap();
         let page = recorder.event("ready", &name).await.text("page").to_owned();
         Self { fault, kinesis, dynamodb, table_faults, _table: table, worker, log, page }
     }
 
-    async fn strike(&self) {
+    async fn strike(&mut self) {
         let kinesis = self.kinesis.faults();
         match self.fault {
             Fault::TableMissing => {
@@ -149,7 +152,7 @@ impl Site {
                     self.table_faults.on(op).delay(Duration::from_millis(1_500));
                 }
             }
-            Fault::InstanceKilled => self.worker.signal(Signal::KILL),
+            Fault::InstanceKilled => self.worker.signal(Signal::Kill).unwrap(),
         }
     }
 
@@ -170,7 +173,9 @@ impl Site {
     }
 
     /// Waits until an alert fires.
-    async fn watch(self, prometheus: String) -> (Fault, Seen) {
+    async fn watch(mut self, prometheus: String) -> (Fault, Seen) {
+        let struck = Instant::now();
+        self.strike().await;
         // So that there is traffic, and a rate.
         let traffic = async {
             loop {
@@ -181,8 +186,6 @@ impl Site {
                 }
             }
         };
-        let struck = Instant::now();
-        self.strike().await;
         let watching = async {
             let mut seen = Seen::default();
             while seen.alert.is_none() && struck.elapsed() < LONGEST {
@@ -217,7 +220,7 @@ async fn trial_every_fault_gets_an_alert() {
     let prometheus = Prometheus::start(&folder, pages).await;
     // Alerts on increases need some values from before.
     sleep(Duration::from_secs(20)).await;
-    let mut watching: JoinSet<_> = sites.into_iter().map(|site| site.watch(prometheus.1.clone())).collect();
+    let mut watching: JoinSet<_> = sites.into_iter().map(|site| site.watch(prometheus.url.clone())).collect();
     let mut seen = BTreeMap::new();
     while let Some(done) = watching.join_next().await {
         let (fault, what) = done.unwrap();

@@ -41,8 +41,9 @@ fn history(script: &str) -> Vec<Entry> {
 /// The first violation in a history, if the stream holds two records at the end.
 fn fault(script: &str) -> String {
     let mut puts = Puts::default();
-    puts.keys.insert("key".to_owned(), 2);
-    puts.shards.insert(SHARD.to_owned(), vec!["10".to_owned(), "11".to_owned()]);
+    for number in ["10", "11"] {
+        puts.add("key", SHARD.to_owned(), number.to_owned());
+    }
     check(&history(script), &puts).violations.into_iter().next().unwrap_or_default()
 }
 
@@ -77,5 +78,6 @@ fn the_checker_names_the_violation_in_a_faulty_history() {
         let fault = fault(&format!("{FIRST}, {script}"));
         assert!(fault.contains(expected), "{script}: {fault}");
     }
-    assert!(fault("takes a 1, begun a 1 1").contains("key 0 should be next"));
+    let overtaken = "takes a 1, begun a 1 1, begun a 1 0, done a 1 0, done a 1 1, saves a 1 1";
+    assert_eq!(fault(overtaken), "Reordered: 1, first `key 0`");
 }

@@ -1,73 +1,21 @@
-//! Workers: the example `worker`, each in a separate process.
+//! The example `worker` as a program.
 
 use std::{
     env,
     fs::File,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, Stdio},
     sync::OnceLock,
-    time::Duration,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
 
-use crate::PATIENCE;
-
-/// A worker process. Dropping this kills it.
-#[derive(Debug)]
-pub(crate) struct Worker {
-    pub(crate) name: String,
-    /// It is of the last release.
-    pub(crate) is_old: bool,
-    child: Child,
-}
-
-impl Worker {
-    /// Starts a worker.
-    pub(crate) fn start(name: &str, is_old: bool, arguments: &[String], stdout: Stdio, log: &Path) -> Self {
-        let child = Command::new(if is_old { old_program() } else { program().to_owned() })
-            .args(arguments)
-            .env("RUST_LOG", "kinesis_stream=info")
-            .env_remove("AWS_ENDPOINT_URL")
-            .stdin(Stdio::null())
-            .stdout(stdout)
-            .stderr(File::create(log).unwrap())
-            .spawn()
-            .unwrap();
-        Self { name: name.to_owned(), is_old, child }
-    }
-
-    pub(crate) fn signal(&self, signal: Signal) {
-        // The process was not reaped yet, so the id is still valid.
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
-    }
-
-    /// The exit status, if it ended.
-    pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().unwrap()
-    }
-
-    /// Waits for its end.
-    pub(crate) async fn end(&mut self) -> ExitStatus {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            match self.ended() {
-                Some(status) => return status,
-                None => assert!(Instant::now() < end, "{} has not ended in {PATIENCE:?}", self.name),
-            }
-            sleep(Duration::from_millis(5)).await;
-        }
-    }
-}
-
-impl Drop for Worker {
-    fn drop(&mut self) {
-        // It may have ended already.
-        drop(self.child.kill());
-        drop(self.child.wait());
-    }
+/// The command of a worker that prints its journal. An old one is of the last release.
+pub(crate) fn command(is_old: bool, stdout: Stdio, log: &Path) -> Command {
+    let mut command = Command::new(if is_old { old_program() } else { program().to_owned() });
+    command.arg("--journal").env("RUST_LOG", "kinesis_stream=info").env_remove("AWS_ENDPOINT_URL");
+    command.stdin(Stdio::null()).stdout(stdout).stderr(File::create(log).unwrap());
+    command
 }
 
 fn old_program() -> PathBuf {

@@ -4,6 +4,7 @@
 //! - [`CapacityMeter`]: the capacity units that a DynamoDB reports;
 //! - [`chain()`]: an error with its causes, as one line;
 //! - [`earthquakes`]: real data to put into a stream;
+//! - `programs`: options, processes, storms and checks for the examples and `tests/processes`;
 //! - [`Rng`] and [`seeds()`]: randomized tests that can be replayed;
 //! - [`tls`]: TLS and HTTP/2 in front of an emulator.
 //!
@@ -13,6 +14,8 @@ pub mod canned;
 mod capacity;
 mod chain;
 pub mod earthquakes;
+#[cfg(feature = "programs")]
+pub mod programs;
 mod rng;
 mod seeds;
 pub mod tls;
