@@ -89,7 +89,12 @@ async fn run(options: Options) -> Result<(), Failure> {
         let quakes = broker.subscribe(quakes).await?.close_on(stop.clone().cancelled_owned());
         let closer = quakes.closer();
         consumer::archive(quakes, &run, &out, journal).await?;
-        clean(&closer.close().await)
+        let mut report = closer.close().await;
+        if stop.is_cancelled() {
+            // An interrupted read does not reach the tip.
+            report.unfinished.clear();
+        }
+        clean(&report)
     };
     let consumed = match child {
         Some(owner) => consume(&Journal::printed(owner)).await,
