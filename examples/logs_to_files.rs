@@ -5,7 +5,6 @@
 //! anyhow = "1"
 //! kinesis-stream = { path = "../kinesis-stream", features = ["cloudwatch-logs", "embedded", "object-store"] }
 //! tokio = { version = "1", features = ["full"] }
-//! tracing = "0.1"
 //! tracing-subscriber = "0.3"
 //! ```
 //!
@@ -47,8 +46,6 @@ async fn main() -> anyhow::Result<()> {
     let leases = EmbeddedLeaseStore::open("archive/leases.redb")?;
     let broker = KinesisBroker::new().consumer("log-files").lease_store(leases).connect().await?;
     let consumed = consume(&broker).await;
-    for report in broker.shutdown().await {
-        tracing::info!("{report}");
-    }
+    broker.shutdown().await;
     consumed
 }

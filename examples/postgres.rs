@@ -29,10 +29,13 @@ async fn look_up(order: Delivery<Order>) -> Result<Option<Delivery<(i64, String)
     // Your call to a service goes here.
     let call = async { anyhow::Ok(format!("customer {}", order.payload().customer)) };
     match tokio::time::timeout(Duration::from_secs(5), call).await.unwrap_or_else(|late| Err(late.into())) {
-        Ok(name) => return Ok(Some(order.map(|order| (order.id, name)))),
-        Err(error) => order.nack_because(format!("{error:#}")),
+        Ok(name) => Ok(Some(order.map(|order| (order.id, name)))),
+        Err(error) => {
+            tracing::warn!(order = order.payload().id, "the lookup failed: {error:#}");
+            order.nack_because(error);
+            Ok(None)
+        }
     }
-    Ok(None)
 }
 
 async fn insert(transaction: &Transaction<'_>, orders: &[Delivery<(i64, String)>]) -> anyhow::Result<()> {
@@ -60,8 +63,6 @@ async fn main() -> anyhow::Result<()> {
     let (sink, leases) = (PostgresSink::new(&url, "positions")?, PostgresLeaseStore::new(&url, "leases")?);
     let broker = KinesisBroker::new().consumer("order-table").lease_store(leases.create_if_missing()).connect().await?;
     let consumed = consume(&broker, sink).await;
-    for report in broker.shutdown().await {
-        tracing::info!("{report}");
-    }
+    broker.shutdown().await;
     consumed
 }

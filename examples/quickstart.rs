@@ -45,6 +45,6 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let broker = KinesisBroker::new().consumer("quake-archive").connect().await?;
     let consumed = consume(&broker).await;
-    broker.shutdown().await.iter().for_each(|report| eprintln!("{report}"));
+    broker.shutdown().await;
     consumed
 }

@@ -33,7 +33,10 @@ async fn handle(event: Delivery<serde_json::Value>) -> Result<(), KinesisError> 
     };
     match tokio::time::timeout(Duration::from_secs(5), work).await.unwrap_or_else(|late| Err(late.into())) {
         Ok(()) => event.ack(),
-        Err(error) => event.nack_because(format!("{error:#}")),
+        Err(error) => {
+            tracing::warn!("the work failed: {error:#}");
+            event.nack_because(error);
+        }
     }
     Ok(())
 }
@@ -59,8 +62,6 @@ async fn main() -> anyhow::Result<()> {
     let leases = EmbeddedLeaseStore::open("leases.redb")?;
     let broker = KinesisBroker::new().consumer("event-log").lease_store(leases).connect().await?;
     let consumed = consume(&broker).await;
-    for report in broker.shutdown().await {
-        tracing::info!("{report}");
-    }
+    broker.shutdown().await;
     consumed
 }
