@@ -2,11 +2,9 @@
 
 use std::{env, fs, path::PathBuf, time::Duration};
 
-use kinesis_stream::{
-    LeaseStore, PostgresConfig,
-    tokio_postgres::{self, Client, NoTls},
-};
+use kinesis_stream::{Lease, LeaseStore};
 use tokio::{process::Command, time::sleep};
+use tokio_postgres::{Client, Config, NoTls};
 
 use super::Failure;
 use crate::{Rng, unique};
@@ -74,8 +72,8 @@ impl Tables {
     }
 
     /// How a worker logs in to PostgreSQL.
-    pub fn login(&self) -> Result<PostgresConfig, Failure> {
-        let mut config: PostgresConfig = self.database.parse()?;
+    pub fn login(&self) -> Result<Config, Failure> {
+        let mut config: Config = self.database.parse()?;
         if self.password_file().is_some() {
             config.user(ROLE);
         }
@@ -124,7 +122,7 @@ impl Tables {
     /// What the database and the lease table know of each shard. It shows where events are missing.
     pub async fn state(&self, leases: &dyn LeaseStore, stream: &str) -> Result<String, Failure> {
         let mut lines = self.positions().await?;
-        for kinesis_stream::Lease { key, epoch, owner, checkpoint, .. } in leases.leases("default", stream).await? {
+        for Lease { key, epoch, owner, checkpoint, .. } in leases.leases("default", stream).await? {
             lines.push(format!("{} lease epoch {epoch} owner {owner:?} checkpoint {checkpoint:?}", key.shard));
         }
         lines.sort();
