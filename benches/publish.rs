@@ -18,7 +18,7 @@
 //!
 //! CPU time (user plus system) is that of this process alone. Read the table like that of `read`.
 
-use std::{io, iter};
+use std::{io, iter, num::NonZeroUsize};
 
 use aws_sdk_kinesis::{Client, primitives::Blob, types::PutRecordsRequestEntry};
 use bytes::Bytes;
@@ -40,8 +40,8 @@ mod floor;
 const RECORDS_A_CALL: usize = 500;
 const CALLS: usize = 8;
 
-/// A sink holds about 26,000 records, so most of them wait behind another one of their key.
-const KEYS: usize = 10_000;
+/// How many calls of `publish` are in flight.
+const IN_FLIGHT: usize = 10_000;
 
 #[derive(Clone, Parser)]
 struct Options {
@@ -54,6 +54,9 @@ struct Options {
     /// How many records each round puts.
     #[arg(long, default_value_t = 200_000)]
     records: u32,
+    /// How many keys take turns. A sink holds about 26,000 records, so by default most wait behind one of their key.
+    #[arg(long, default_value = "10000")]
+    keys: NonZeroUsize,
     /// The threads of the runtime.
     #[arg(long, default_value_t = 2)]
     threads: usize,
@@ -92,7 +95,7 @@ fn main() -> Result<()> {
 /// Puts records of one size in every way, in turns, and prints the costs.
 async fn compare(options: &Options, record_bytes: usize) -> Result<()> {
     let &Options { records, rounds, .. } = options;
-    let setup = Setup::start(records, record_bytes).await?;
+    let setup = Setup::start(records, record_bytes, options.keys).await?;
     let ways = options.only.clone().unwrap_or_else(|| Way::value_variants().to_vec());
     let mut costs = vec![Vec::new(); ways.len()];
     for round in 0..=rounds {
@@ -119,13 +122,13 @@ struct Setup {
 }
 
 impl Setup {
-    async fn start(records: u32, record_bytes: usize) -> Result<Self> {
+    async fn start(records: u32, record_bytes: usize, keys: NonZeroUsize) -> Result<Self> {
         let process = Canned::default().spawn()?;
         let (client, broker) = clients(process.endpoint()).await?;
         Ok(Self {
             records,
             payload: vec![7; record_bytes].into(),
-            keys: (0..KEYS).map(|key| format!("key-{key:06}")).collect(),
+            keys: (0..keys.get()).map(|key| format!("key-{key:06}")).collect(),
             client,
             broker,
             _process: process,
@@ -210,7 +213,7 @@ impl Setup {
 
     async fn each(&self) -> Result<u64> {
         let sink = self.broker.publisher().sink(STREAM)?;
-        let published = stream::iter(self.outgoing()).map(|record| sink.publish(record)).buffered(KEYS);
+        let published = stream::iter(self.outgoing()).map(|record| sink.publish(record)).buffered(IN_FLIGHT);
         Ok(published.try_fold(0, async |sum, _| Ok(sum + 1)).await?)
     }
 }

@@ -33,6 +33,8 @@ pub(crate) struct Stored<'a> {
 pub(crate) struct PutResults {
     response: Bytes,
     rows: Vec<Row>,
+    /// The buffer of the request, for the next one. It may be empty.
+    pub(crate) spare: Vec<u8>,
 }
 
 #[derive(Debug)]
@@ -78,7 +80,7 @@ impl Put {
 impl PutResults {
     /// No results yet, of those in this response.
     pub(super) fn of(response: Bytes) -> Self {
-        Self { rows: Vec::with_capacity(response.len() / 100), response }
+        Self { rows: Vec::with_capacity(response.len() / 100), response, spare: Vec::new() }
     }
 
     /// Adds a stored entry by the places of its shard and its sequence number in the response.
@@ -118,6 +120,6 @@ impl PutResults {
 
 impl FromIterator<Result<Put, ServiceFailure>> for PutResults {
     fn from_iter<I: IntoIterator<Item = Result<Put, ServiceFailure>>>(all: I) -> Self {
-        Self { response: Bytes::new(), rows: all.into_iter().map(|result| Row::Other(Box::new(result))).collect() }
+        Self { rows: all.into_iter().map(|result| Row::Other(Box::new(result))).collect(), ..Self::default() }
     }
 }

@@ -11,7 +11,7 @@ use std::{env, error::Error, sync::Arc, time::Duration};
 use aws_config::SdkConfig;
 use aws_sdk_kinesis::{
     Client,
-    config::{Builder, http::HttpResponse, retry::RetryConfig},
+    config::{Builder, SharedInterceptor, http::HttpResponse, retry::RetryConfig},
     error::{ProvideErrorMetadata, SdkError},
     operation::get_shard_iterator::builders::GetShardIteratorFluentBuilder,
     primitives::DateTime,
@@ -91,7 +91,8 @@ impl SdkService {
         let own_clients = OwnClients::new(&config);
         let (config, credentials) = credentials::in_background(&config);
         let timeouts = timeouts(&config, ATTEMPT_TIMEOUT);
-        let mut builder = Builder::from(&config).timeout_config(timeouts).interceptor(DeadConnections);
+        let mut builder = Builder::from(&config).timeout_config(timeouts);
+        builder.push_interceptor(SharedInterceptor::permanent(DeadConnections));
         if let Some(pool) = own_clients.pool() {
             builder = builder.http_client(pool);
         }

@@ -12,7 +12,7 @@
 //!
 //! `request` builds the next request from the `ready` entries: `packed` says what fits, and a `bundle` is one of its
 //! Kinesis records. `response` decides which entries are sent again. `backoff` says how long an entry waits, and
-//! `entry` is what waits. `keys` has a `queue` of the records behind it. `pacer` holds ready entries back while their
+//! `entry` is what waits. `keys` has the queue of the records behind it. `pacer` holds ready entries back while their
 //! shard throttles, with a `window` and a `backlog` for each such shard. `busy_key` notices that order limits the rate.
 //!
 //! It does no I/O and has no clock: the caller passes the time. An *entry* is a record, or several aggregated records
@@ -42,7 +42,7 @@ use tokio::time::Instant;
 
 use crate::{
     error::KinesisError,
-    kinesis::{Put, PutBatch},
+    kinesis::Put,
     publishing::{
         accumulator::{
             backlog::Backlog, bundle::Bundle, busy_key::BusyKey, entry::QueuedEntry, keys::KeyTable, pacer::Pacer,
@@ -68,7 +68,6 @@ mod entry;
 mod keys;
 mod pacer;
 mod packed;
-mod queue;
 mod ready;
 mod request;
 mod response;
@@ -127,7 +126,6 @@ struct Flight<T> {
     sent_at: Instant,
     bytes: usize,
     bundles: Vec<Bundle<T>>,
-    batch: PutBatch,
     /// The [age](QueuedEntry::age) of its oldest entry.
     oldest: Option<(u64, Instant)>,
 }
@@ -213,6 +211,11 @@ impl<T> Accumulator<T> {
     #[inline]
     pub(super) fn route(&self, record: &Prepared) -> (Route, usize) {
         self.keys.route(record, self.map.is_some())
+    }
+
+    /// Brings the keys of these records into the cache.
+    pub(super) fn preload_keys(&self, records: &[Box<PendingRecord<T>>]) {
+        self.keys.preload_new(records.iter().map(|held| &held.record));
     }
 
     /// The bytes of room that the open records of a key take.

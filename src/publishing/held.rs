@@ -20,6 +20,8 @@ pub(super) struct PendingRecord<T> {
     pub(super) ticket: u64,
     pub(super) record: Prepared,
     pub(super) route: Route,
+    /// Where the key table has its key. That holds while the record is open.
+    pub(super) key_place: usize,
     pub(super) accepted: Instant,
     /// Since when it may be sent: since it was accepted, or since the service stored or refused the record before it in
     /// its key. The delivery timeout counts from then on. Waiting for a shard that stores others postpones it.
@@ -27,12 +29,10 @@ pub(super) struct PendingRecord<T> {
     /// Whether anybody waits for its shard and sequence number.
     pub(super) wants_receipt: bool,
     pub(super) completion: T,
-    /// The link of the queue in which it waits behind its key.
-    pub(super) next: Option<Box<Self>>,
 }
 
 impl<T> PendingRecord<T> {
-    /// The accumulator sets the ticket and the times when it accepts the record.
+    /// The accumulator sets the ticket, the place and the times when it accepts the record.
     #[expect(clippy::unnecessary_box_returns, reason = "it lives in its box")]
     pub(super) fn new(record: Prepared, route: Route, completion: T) -> Box<Self> {
         let now = Instant::now();
@@ -40,11 +40,11 @@ impl<T> PendingRecord<T> {
             ticket: 0,
             record,
             route,
+            key_place: 0,
             accepted: now,
             since: now,
             wants_receipt: true,
             completion,
-            next: None,
         })
     }
 }
@@ -69,9 +69,11 @@ pub(super) fn preload_bytes<'r, T: 'r>(records: impl Iterator<Item = &'r Pending
 #[derive(Debug, Default)]
 pub(super) struct Spares<T>(VecDeque<Box<PendingRecord<T>>>);
 
-impl<T> Spares<T> {
-    pub(super) fn take(&mut self) -> Option<Box<PendingRecord<T>>> {
-        self.0.pop_front()
+impl<T: Default> Spares<T> {
+    #[expect(clippy::unnecessary_box_returns, reason = "it lives in its box")]
+    #[inline]
+    pub(super) fn take(&mut self) -> Box<PendingRecord<T>> {
+        self.0.pop_front().unwrap_or_else(|| PendingRecord::new(Prepared::default(), Route::default(), T::default()))
     }
 
     /// Keeps as many of these as it has room for, and leaves the others.

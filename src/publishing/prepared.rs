@@ -11,6 +11,9 @@ const OVERHEAD: usize = 256;
 /// much of it as one of this size.
 pub(super) const LEAST_COST: usize = 1 << 10;
 
+/// The largest buffer that serves a later record. The room of any record covers it.
+const PLAIN_BYTES: usize = LEAST_COST + OVERHEAD / 4;
+
 /// A record that is within its limits, in the form in which it waits.
 #[derive(Debug, Default)]
 pub(super) struct Prepared {
@@ -31,38 +34,43 @@ struct Extras {
 }
 
 impl Prepared {
+    /// Checks a record, and copies it.
     pub(super) fn new(record: &Outgoing) -> Result<Self, KinesisError> {
-        let mut prepared = Self::default();
-        prepared.replace(record).map(|()| prepared)
-    }
-
-    /// Checks a record, and copies it into the buffer of this one.
-    #[inline]
-    pub(super) fn replace(&mut self, record: &Outgoing) -> Result<(), KinesisError> {
         let Outgoing { partition_key, payload, headers, explicit_hash_key, .. } = record;
-        let wrapped = if envelope::is_needed(headers, payload) {
-            Some(envelope::encode(headers, payload.clone())?)
-        } else {
-            None
-        };
-        let data = wrapped.as_ref().unwrap_or(payload);
-        record.check(data)?;
-        self.bytes.clear();
-        self.bytes.reserve_exact(partition_key.len() + data.len());
-        self.bytes.extend_from_slice(partition_key.as_bytes());
-        self.bytes.extend_from_slice(data);
-        self.data_at = partition_key.len();
+        let data = envelope::encode(headers, payload.clone())?;
+        record.check(&data)?;
         let payload_at = data.len() - payload.len();
-        self.extras = (payload_at > 0 || explicit_hash_key.is_some()).then(|| {
+        let extras = (payload_at > 0 || explicit_hash_key.is_some()).then(|| {
             let headers = headers.iter().map(|(name, value)| (name.clone(), Bytes::copy_from_slice(value))).collect();
             Box::new(Extras { headers, payload_at, explicit_hash_key: *explicit_hash_key })
         });
-        Ok(())
+        Ok(Self { bytes: [partition_key.as_bytes(), &data].concat(), data_at: partition_key.len(), extras })
     }
 
-    /// Frees its memory, unless that is only a buffer which the room of any record covers.
+    /// Whether a record is valid, small, and only a key and a payload.
+    #[inline]
+    pub(super) fn is_plain(record: &Outgoing) -> bool {
+        let Outgoing { partition_key, payload, headers, explicit_hash_key, .. } = record;
+        partition_key.len() + payload.len() <= PLAIN_BYTES
+            && explicit_hash_key.is_none()
+            && !envelope::is_needed(headers, payload)
+            && record.check(payload).is_ok()
+    }
+
+    /// Copies a [plain](Self::is_plain) record into the buffer of one that has [shrunk](Self::shrink).
+    #[inline]
+    pub(super) fn copy(&mut self, Outgoing { partition_key, payload, .. }: &Outgoing) {
+        self.bytes.clear();
+        self.bytes.reserve_exact(partition_key.len() + payload.len());
+        self.bytes.extend_from_slice(partition_key.as_bytes());
+        self.bytes.extend_from_slice(payload);
+        self.data_at = partition_key.len();
+    }
+
+    /// Frees its memory, except for a buffer that a plain record can use.
+    #[inline]
     pub(super) fn shrink(&mut self) {
-        if self.bytes.capacity() > LEAST_COST + OVERHEAD / 4 || self.extras.is_some() {
+        if self.bytes.capacity() > PLAIN_BYTES || self.extras.is_some() {
             *self = Self::default();
         }
     }
@@ -122,7 +130,12 @@ mod tests {
         ];
         for (before, record) in records.iter().flat_map(|before| records.iter().map(move |record| (before, record))) {
             let mut prepared = Prepared::new(before).unwrap();
-            prepared.replace(record).unwrap();
+            prepared.shrink();
+            if Prepared::is_plain(record) {
+                prepared.copy(record);
+            } else {
+                prepared = Prepared::new(record).unwrap();
+            }
             assert_eq!(&prepared.into_outgoing(), record);
         }
     }

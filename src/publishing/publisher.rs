@@ -15,7 +15,7 @@ use crate::{
         options::PublishTo,
         record::{Outgoing, Published},
         sender,
-        shared::{SinkShared, Spare},
+        shared::SinkShared,
         single,
         sink::PublishSink,
     },
@@ -103,11 +103,10 @@ impl Publisher {
             Err(cause) => return records.map(|record| Err(PublishError::new(record, 0, cause.clone()))).collect(),
         };
         let submitting = async {
-            let (mut answers, mut spare) = (Vec::new(), Spare::default());
+            let mut answers = Vec::new();
             for record in records {
                 let (caller, answer) = oneshot::channel();
-                let submitted =
-                    shared.submit(record, Completion::Caller(caller), &mut spare).map(|submitted| submitted.waiting);
+                let submitted = shared.submit(record, Completion::Caller(caller)).map(|submitted| submitted.waiting);
                 if let Ok(Some(waiting)) = submitted {
                     shared.admitted(waiting).await;
                 }

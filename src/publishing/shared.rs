@@ -8,20 +8,18 @@
 use std::{
     fmt, mem,
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
 
+use futures::FutureExt;
 use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
 };
 
-use super::{
-    admission::WaitingTicket, error::PublishError, held::PendingRecord, prepared::Prepared, shard_map::Route,
-    stats::PublishStats,
-};
+use super::{admission::WaitingTicket, error::PublishError, prepared::Prepared, stats::PublishStats};
 use crate::{
     connection::Connection,
     error::{KinesisError, chain::Chain},
@@ -30,7 +28,7 @@ use crate::{
         completion::Completion,
         options::PublishTo,
         record::{Outgoing, Published},
-        shared::state::{Held, Pending, SinkState},
+        shared::state::SinkState,
     },
     util::{mutex::lock, watched::Watched},
 };
@@ -47,8 +45,6 @@ pub(super) struct SinkShared {
     state: Mutex<SinkState>,
     /// The service of the first record: accepted records are sent even if the connection closes meanwhile.
     service: OnceLock<Arc<dyn Service>>,
-    /// For callers without a handle of their own.
-    spare: Mutex<Spare>,
     /// Wakes the sender: there may be something to send.
     work: Notify,
     /// Wakes flushes and senders that wait for room. Everything before this ticket is settled. No code changes it while
@@ -57,10 +53,6 @@ pub(super) struct SinkShared {
     /// How many failed records no handle was left to report.
     unreported: AtomicU64,
 }
-
-/// Memory for the next record, so that it is copied outside the lock of the state.
-#[derive(Default)]
-pub(super) struct Spare(Option<Held>);
 
 /// A record that the sink took.
 pub(super) struct Submitted {
@@ -79,7 +71,6 @@ impl SinkShared {
             stream,
             connection,
             service: OnceLock::new(),
-            spare: Mutex::default(),
             work: Notify::new(),
             settled: Watched::new(0),
             unreported: AtomicU64::new(0),
@@ -87,38 +78,46 @@ impl SinkShared {
     }
 
     /// Takes a record, or returns it with the cause. If there is no room for it, the record waits: see
-    /// [`admitted`](Self::admitted). The record goes into `spare`, which then has memory for the next one.
+    /// [`admitted`](Self::admitted).
     #[inline]
-    pub(super) fn submit(
-        &self,
-        record: Outgoing,
-        mut completion: Completion,
-        spare: &mut Spare,
-    ) -> Result<Submitted, PublishError> {
+    pub(super) fn submit(&self, record: Outgoing, mut completion: Completion) -> Result<Submitted, PublishError> {
         completion.detach();
-        let new = || PendingRecord::new(Prepared::default(), Route::default(), Pending::default());
-        let mut held = spare.0.take().unwrap_or_else(new);
-        if let Err(cause) = held.record.replace(&record) {
-            let refused = PublishError::new(record, 0, cause);
-            return completion.fail(refused).map(|()| Submitted { waiting: None, has_failures: true });
-        }
-        held.wants_receipt = matches!(completion, Completion::Caller(_));
-        held.completion.completion = completion;
+        // Only a plain record is copied under the lock, into the memory that an earlier one left.
+        let prepared = match (!Prepared::is_plain(&record)).then(|| Prepared::new(&record)).transpose() {
+            Ok(prepared) => prepared,
+            Err(cause) => {
+                let refused = PublishError::new(record, 0, cause);
+                return completion.fail(refused).map(|()| Submitted { waiting: None, has_failures: true });
+            }
+        };
         let (connected, now) = (self.connect(), Instant::now());
         let mut state = lock(&self.state);
         if connected.is_err() || state.is_over {
             drop(state);
-            held.completion.completion.give_back();
+            completion.give_back();
             return Err(PublishError::new(record, 0, connected.err().unwrap_or_else(|| self.interrupted())));
         }
+        let mut held = state.spares.take();
+        match prepared {
+            Some(prepared) => held.record = prepared,
+            None => held.record.copy(&record),
+        }
+        held.wants_receipt = matches!(completion, Completion::Caller(_));
+        held.completion.completion = completion;
         let (waiting, is_news) = state.submit(held, now);
         let has_failures = !state.failures.is_empty();
-        spare.0 = state.spares.take();
         drop(state);
         if is_news {
             self.work.notify_one();
         }
         Ok(Submitted { waiting, has_failures })
+    }
+
+    /// The state, for anything but a new record.
+    fn state(&self) -> MutexGuard<'_, SinkState> {
+        let mut state = lock(&self.state);
+        state.accept_collected();
+        state
     }
 
     /// Whether the connection takes another record.
@@ -137,26 +136,30 @@ impl SinkShared {
     ///
     /// Cancel safe: the record stays where it is.
     pub(super) async fn admitted(&self, waiting: WaitingTicket) {
-        self.settled.wait_for(|_| (!lock(&self.state).admission.is_waiting(waiting)).then_some(())).await;
+        self.settled.wait_for(|_| (!self.state().admission.is_waiting(waiting)).then_some(())).await;
     }
 
-    /// Publishes one record and waits for its result.
+    /// Takes a record at once, and returns the wait for its result.
     ///
     /// # Cancel safety
     ///
     /// A dropped future takes its record back if the record still waits for room. Otherwise the record is sent.
-    pub(super) async fn publish(&self, record: Outgoing) -> Result<Published, PublishError> {
+    pub(super) fn publish(
+        &self,
+        record: Outgoing,
+    ) -> Result<impl Future<Output = Result<Published, PublishError>>, PublishError> {
         let (caller, outcome) = oneshot::channel();
-        let mut spare = mem::take(&mut *lock(&self.spare));
-        let waiting = self.submit(record, Completion::Caller(caller), &mut spare)?.waiting;
-        *lock(&self.spare) = spare;
-        let _withdraws = waiting.map(|waiting| WithdrawOnDrop { shared: self, waiting });
-        outcome.await.expect("the sender resolves every record, also when it is dropped")
+        let waiting = self.submit(record, Completion::Caller(caller))?.waiting;
+        let withdraws = waiting.map(|waiting| WithdrawOnDrop { shared: self, waiting });
+        Ok(outcome.map(|outcome| {
+            drop(withdraws);
+            outcome.expect("the sender resolves every record, also when it is dropped")
+        }))
     }
 
     /// Sends all accepted records without lingering.
     fn skip_linger(&self) -> u64 {
-        let upto = lock(&self.state).accumulator.skip_linger();
+        let upto = self.state().accumulator.skip_linger();
         self.work.notify_one();
         upto
     }
@@ -167,8 +170,8 @@ impl SinkShared {
     ///
     /// Cancel safe: sending continues.
     pub(super) async fn flush(&self) {
-        let submitted = lock(&self.state).admission.next_ticket();
-        let is_admitted = || lock(&self.state).admission.waiting_from() >= submitted;
+        let submitted = self.state().admission.next_ticket();
+        let is_admitted = || self.state().admission.waiting_from() >= submitted;
         self.settled.wait_for(|_| is_admitted().then_some(())).await;
         let upto = self.skip_linger();
         self.settled.wait_for(|settled| (*settled >= upto).then_some(())).await;
@@ -176,12 +179,12 @@ impl SinkShared {
 
     /// The next failure that the sink has not reported yet.
     pub(super) fn failure(&self) -> Option<PublishError> {
-        lock(&self.state).failures.pop_front()
+        self.state().failures.pop_front()
     }
 
     /// The last handle is gone.
     pub(super) fn close(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         state.is_closed = true;
         state.accumulator.skip_linger();
         let unheard = mem::take(&mut state.failures);
@@ -191,7 +194,7 @@ impl SinkShared {
     }
 
     pub(super) fn stats(&self) -> PublishStats {
-        lock(&self.state).stats(Instant::now())
+        self.state().stats(Instant::now())
     }
 
     fn interrupted(&self) -> KinesisError {
@@ -228,7 +231,7 @@ struct WithdrawOnDrop<'a> {
 
 impl Drop for WithdrawOnDrop<'_> {
     fn drop(&mut self) {
-        let withdrawn = lock(&self.shared.state).withdraw(self.waiting, Instant::now());
+        let withdrawn = self.shared.state().withdraw(self.waiting, Instant::now());
         if withdrawn.is_some() {
             // The records behind it may have room now.
             self.shared.work.notify_one();

@@ -25,7 +25,7 @@ use crate::{
         completion::Completion,
         record::{Outgoing, Published},
         sender,
-        shared::{SinkShared, Spare, Submitted},
+        shared::{SinkShared, Submitted},
     },
 };
 
@@ -105,7 +105,6 @@ use crate::{
 #[must_use = "a sink does nothing until records are sent"]
 pub struct PublishSink {
     handle: Arc<Handle>,
-    spare: Spare,
     /// The last record of this handle waits for room.
     room_wait: Option<Waiting>,
     /// This handle has put a record since its flush under way began.
@@ -133,7 +132,7 @@ impl PublishSink {
     }
 
     fn of(handle: Arc<Handle>) -> Self {
-        Self { handle, spare: Spare::default(), room_wait: None, put_since_flush: false, flush_wait: None }
+        Self { handle, room_wait: None, put_since_flush: false, flush_wait: None }
     }
 
     /// Publishes one record in a request with others. Waits until the record is stored or has failed. The same failures
@@ -163,7 +162,8 @@ impl PublishSink {
     ///
     /// Never: every accepted record gets a result.
     pub async fn publish(&self, record: Outgoing) -> Result<Published, PublishError> {
-        self.handle.0.publish(record).await
+        let outcome = self.handle.0.publish(record)?;
+        outcome.await
     }
 
     /// Sends everything at once. Waits until every record accepted so far, through any clone, is settled.
@@ -217,7 +217,7 @@ impl PublishSink {
     #[inline]
     fn put(&mut self, record: Outgoing, completion: Completion) -> Result<(), PublishError> {
         self.put_since_flush = true;
-        let Submitted { waiting, has_failures } = self.handle.0.submit(record, completion, &mut self.spare)?;
+        let Submitted { waiting, has_failures } = self.handle.0.submit(record, completion)?;
         if let Some(waiting) = waiting {
             let shared = Arc::clone(&self.handle.0);
             self.room_wait = Some(Box::pin(async move { shared.admitted(waiting).await }));

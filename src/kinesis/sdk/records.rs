@@ -6,7 +6,7 @@
 use std::{borrow::Cow, error::Error};
 
 use aws_sdk_kinesis::{
-    config::http::HttpResponse,
+    config::{Builder, Intercept, SharedInterceptor, http::HttpResponse},
     error::{BuildError, ProvideErrorMetadata, SdkError},
     operation::{
         get_records::{GetRecordsError, GetRecordsOutput},
@@ -64,7 +64,7 @@ impl SdkService {
         let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::GetRecords).with_buffers(&self.buffers);
-            let call = call.clone().customize().interceptor(exchange.clone());
+            let call = call.clone().customize().config_override(with(exchange.clone()));
             let sent = call.send().await;
             if let Some(fetched) = self.mended(&sent, Some(Refusal::Plain)) {
                 return Ok(fetched);
@@ -84,7 +84,7 @@ impl SdkService {
             }
         }
         let reader = ResponseReader::new(&self.buffers);
-        let sent = call.customize().interceptor(reader.clone()).send().await;
+        let sent = call.customize().config_override(with(reader.clone())).send().await;
         if let Some(fetched) = self.mended(&sent, refusal) {
             return Ok(fetched);
         }
@@ -119,7 +119,7 @@ impl SdkService {
         let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::PutRecord(entry.clone()));
-            let call = call.clone().customize().interceptor(exchange.clone());
+            let call = call.clone().customize().config_override(with(exchange.clone()));
             match self.exchanged(Action::PutRecord, call.send().await, &exchange)? {
                 Exchanged::Cbor(put) => return Ok(put),
                 Exchanged::Json(output) => return self.put_in_json(output),
@@ -144,27 +144,33 @@ impl SdkService {
 
     pub(super) async fn put_records(&self, stream: &str, batch: PutBatch) -> Result<PutResults, ServiceFailure> {
         self.ready(Action::PutRecords).await?;
-        let results = self.put_entries(stream, &batch).await?;
-        if results.len() != batch.len() {
+        let (entries, results) = (batch.len(), self.put_entries(stream, batch).await?);
+        if results.len() != entries {
             return Err(self.incomplete(Action::PutRecords, "result for each record"));
         }
         Ok(results.at(&self.target))
     }
 
-    async fn put_entries(&self, stream: &str, batch: &PutBatch) -> Result<PutResults, ServiceFailure> {
+    async fn put_entries(&self, stream: &str, batch: PutBatch) -> Result<PutResults, ServiceFailure> {
         let Named { name, arn } = Named::new(stream);
         let call = self.once.put_records().set_stream_name(name).set_stream_arn(arn);
         let mut refusal = None;
         if self.format.is_cbor() {
             let exchange = Exchange::new(cbor::PutRecords(batch.clone()));
-            let call = call.clone().customize().interceptor(exchange.clone());
+            let call = call.clone().customize().config_override(with(exchange.clone()));
             match self.exchanged(Action::PutRecords, call.send().await, &exchange)? {
-                Exchanged::Cbor(results) => return Ok(results),
+                Exchanged::Cbor(mut results) => {
+                    drop(exchange);
+                    results.spare = batch.into_spare();
+                    return Ok(results);
+                }
                 Exchanged::Json(output) => return Ok(results(output)),
                 Exchanged::Refused(how) => refusal = Some(how),
             }
         }
         let entries = batch.entries().into_iter().map(request_entry).collect::<Result<Vec<_>, _>>();
+        // So the buffer is freed as soon as the SDK has written its JSON.
+        drop(batch);
         let entries = entries.map_err(|error| failure(Action::PutRecords, invalid_request(error)))?;
         let call = call.set_records(Some(entries));
         let output = call.send().await.map_err(|error| self.failed(Action::PutRecords, error))?;
@@ -197,6 +203,13 @@ impl SdkService {
             }
         }
     }
+}
+
+/// Adds an interceptor to one call. `interceptor` would search the configuration for a switch at each of 19 hooks.
+fn with(interceptor: impl Intercept + 'static) -> Builder {
+    let mut overrides = Builder::new();
+    overrides.push_interceptor(SharedInterceptor::permanent(interceptor));
+    overrides
 }
 
 /// The response in JSON.

@@ -98,11 +98,6 @@ impl<T> QueuedEntry<T> {
         (self.ticket, self.first.accepted)
     }
 
-    /// The id of its partition key.
-    pub(super) fn key(&self) -> u64 {
-        self.first.route.key
-    }
-
     pub(super) fn hash(&self) -> u64 {
         self.first.route.hash_key.upper
     }

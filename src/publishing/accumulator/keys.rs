@@ -1,34 +1,37 @@
 //! What a sink holds of each partition key: the room that its records take, and those that wait for their turn.
 //!
-//! It is one table, so that a record costs one cache miss when it is accepted and one when it is settled. The table
-//! also remembers the MD5 of each key, which would otherwise be a tenth of a sink's CPU.
+//! Only a new record looks its key up by hash. From then on it knows the *place* of its key, so settling a response
+//! probes no table. A key also remembers its MD5, which would otherwise be a tenth of a sink's CPU.
 
-use std::{
-    collections::{HashMap, hash_map},
-    hash::BuildHasher,
-    num::NonZeroU64,
-};
+use std::{collections::VecDeque, hash::BuildHasher, hint::black_box, num::NonZeroU64};
 
-use foldhash::{fast::RandomState, quality};
+use foldhash::quality::RandomState;
+use hashbrown::{HashTable, hash_table::OccupiedEntry};
 use md5::{Digest, Md5};
+use slab::Slab;
 
-use super::queue::Queue;
 use crate::publishing::{
     held::{PendingRecord, preload},
     prepared::Prepared,
     shard_map::{HashKey, Route},
 };
 
-/// The keys that have open records, by their ids.
+/// The records that wait behind the entry of their key, in order.
+type Queue<T> = VecDeque<Box<PendingRecord<T>>>;
+
+/// The keys that have open records.
 #[derive(Debug)]
 pub(super) struct KeyTable<T> {
-    table: HashMap<u64, Key<T>, RandomState>,
+    keys: Slab<Key<T>>,
+    /// The places in `keys`, by id. Without the ids it is small enough to stay in the cache.
+    places: HashTable<u32>,
     /// Makes the id of a key. Two keys with one id wait for each other, and share their room.
-    ids: quality::RandomState,
+    ids: RandomState,
 }
 
 #[derive(Debug)]
 struct Key<T> {
+    id: u64,
     room: usize,
     /// The upper half of its MD5, once a record without an explicit hash key has needed it.
     upper: Option<NonZeroU64>,
@@ -37,11 +40,11 @@ struct Key<T> {
 
 impl<T> KeyTable<T> {
     pub(super) fn new() -> Self {
-        Self { table: HashMap::default(), ids: quality::RandomState::default() }
+        Self { keys: Slab::new(), places: HashTable::new(), ids: RandomState::default() }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.table.len()
+        self.keys.len()
     }
 
     /// Where a record goes, and the room that its key has. Unless the hash key must be exact, it may lack its lower
@@ -49,7 +52,7 @@ impl<T> KeyTable<T> {
     #[inline]
     pub(super) fn route(&self, record: &Prepared, is_exact: bool) -> (Route, usize) {
         let key = self.ids.hash_one(record.partition_key());
-        let known = self.table.get(&key);
+        let known = self.get(key);
         let hash_key = match (record.explicit_hash_key(), known.and_then(|known| known.upper)) {
             (Some(explicit), _) => explicit.into(),
             (None, Some(upper)) if !is_exact => HashKey { upper: upper.get(), lower: 0 },
@@ -59,8 +62,8 @@ impl<T> KeyTable<T> {
     }
 
     /// The bytes of room that the records of a key take.
-    pub(super) fn room_of(&self, key: u64) -> usize {
-        self.table.get(&key).map_or(0, |key| key.room)
+    pub(super) fn room_of(&self, id: u64) -> usize {
+        self.get(id).map_or(0, |key| key.room)
     }
 
     /// Adds a record. Returns it, unless order is kept and it has to wait behind another one.
@@ -70,7 +73,9 @@ impl<T> KeyTable<T> {
         mut item: Box<PendingRecord<T>>,
         keeps_order: bool,
     ) -> Option<Box<PendingRecord<T>>> {
-        let key = self.table.entry(item.route.key).or_insert_with(|| Key { room: 0, upper: None, queue: Queue::new() });
+        let id = item.route.key;
+        item.key_place = self.place_of(id).unwrap_or_else(|| self.insert(id));
+        let key = &mut self.keys[item.key_place];
         if item.record.explicit_hash_key().is_none() {
             key.upper = NonZeroU64::new(item.route.hash_key.upper);
         }
@@ -84,26 +89,51 @@ impl<T> KeyTable<T> {
     }
 
     /// Brings these keys and their next records into the cache.
-    pub(super) fn preload(&self, keys: impl Iterator<Item = u64>) {
-        let tops: Vec<_> = keys.filter_map(|key| self.table.get(&key)).map(|key| key.queue.top()).collect();
-        preload(tops.iter().flatten().copied());
-        preload(tops.iter().flatten().filter_map(|top| top.next.as_deref()));
+    pub(super) fn preload(&self, places: impl Iterator<Item = usize>) {
+        preload(places.filter_map(|place| self.keys[place].queue.front()).map(Box::as_ref));
     }
 
-    /// Takes back the room of settled records. Returns the next record of their key if it is its turn.
-    #[inline]
-    pub(super) fn leave(&mut self, key: u64, room: usize, is_free: bool) -> Option<Box<PendingRecord<T>>> {
-        let hash_map::Entry::Occupied(mut key) = self.table.entry(key) else { return None };
-        key.get_mut().room -= room;
-        if key.get().room == 0 {
-            key.remove();
-            return None;
+    /// The same for the keys of new records, and the ends of their queues.
+    pub(super) fn preload_new<'r>(&self, records: impl Iterator<Item = &'r Prepared>) {
+        let ids: Vec<_> = records.map(|record| self.ids.hash_one(record.partition_key())).collect();
+        for key in ids.into_iter().filter_map(|id| self.get(id)) {
+            black_box((key.room, key.queue.back().map(|last| &raw const **last)));
         }
-        key.into_mut().queue.pop_front_if(|_| is_free)
     }
 
-    pub(super) fn queue(&mut self, key: u64) -> Option<&mut Queue<T>> {
-        self.table.get_mut(&key).map(|key| &mut key.queue)
+    /// Takes back the room of settled records. Returns the id of their key, and its next record if it is its turn.
+    #[inline]
+    pub(super) fn leave(&mut self, place: usize, room: usize, is_free: bool) -> (u64, Option<Box<PendingRecord<T>>>) {
+        let key = &mut self.keys[place];
+        key.room -= room;
+        let (id, next) = (key.id, key.queue.pop_front_if(|_| is_free));
+        if key.room == 0 {
+            self.keys.remove(place);
+            _ = self.places.find_entry(id, |known| *known as usize == place).map(OccupiedEntry::remove);
+        }
+        (id, next)
+    }
+
+    /// The queue of the key of an open record.
+    pub(super) fn queue(&mut self, open: &PendingRecord<T>) -> &mut Queue<T> {
+        &mut self.keys[open.key_place].queue
+    }
+
+    #[inline]
+    fn get(&self, id: u64) -> Option<&Key<T>> {
+        self.place_of(id).map(|place| &self.keys[place])
+    }
+
+    #[inline]
+    fn place_of(&self, id: u64) -> Option<usize> {
+        self.places.find(id, |place| self.keys[*place as usize].id == id).map(|place| *place as usize)
+    }
+
+    fn insert(&mut self, id: u64) -> usize {
+        let place = self.keys.insert(Key { id, room: 0, upper: None, queue: Queue::new() });
+        let short = u32::try_from(place).expect("four billion records do not fit into memory");
+        self.places.insert_unique(id, short, |place| self.keys[*place as usize].id);
+        place
     }
 }
 

@@ -63,9 +63,8 @@ impl<T> Accumulator<T> {
         for bundle in &bundles {
             bundle.write(&mut writer);
         }
-        let batch = writer.finish();
-        self.flights.insert(flight, Flight { sent_at: now, bytes, bundles, batch: batch.clone(), oldest });
-        Some(Request { flight, batch })
+        self.flights.insert(flight, Flight { sent_at: now, bytes, bundles, oldest });
+        Some(Request { flight, batch: writer.finish() })
     }
 
     /// When to check again if nothing happens before.
@@ -82,7 +81,8 @@ impl<T> Accumulator<T> {
     }
 
     /// Whether the ready entries fill a request. With a map, an aggregate for each shard counts as that.
-    pub(super) fn is_full(&self) -> bool {
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
         let shards = self.map.as_ref().map_or(0, ListedMap::open_shards).min(self.rules.request_records);
         let has_all_records = match self.rules.aggregate {
             Some(bytes) if shards > 0 => self.ready.bytes() >= shards * bytes,
@@ -194,7 +194,7 @@ impl<T> Accumulator<T> {
         if self.map.as_ref().is_some_and(|map| !map.is_blank() && map.predict(entry.hash_key()).is_none()) {
             return;
         }
-        let Some(queue) = self.keys.queue(entry.key()) else { return };
+        let queue = self.keys.queue(&entry.first);
         while let Some(mut next) = queue.pop_front_if(|next| entry.can_add(next, limit.min(room))) {
             next.since = next.since.max(entry.first.since);
             entry.add(next);

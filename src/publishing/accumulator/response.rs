@@ -7,7 +7,7 @@
 //! **An aggregate with a record that belongs to another shard is resent whole.** The KCL drops all of it, also the
 //! records that are in the right shard. The keys stay blocked until then, so their order holds.
 
-use std::{collections::BTreeMap, iter, mem, slice, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem, slice, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
@@ -51,7 +51,7 @@ pub(super) enum Turn {
 /// A key of which records are settled.
 #[derive(Debug)]
 pub(super) struct FreedKey {
-    key: u64,
+    place: usize,
     room: usize,
     /// When the delivery timeout of its next record begins, at the earliest. None if it is not that record's turn.
     since: Option<Instant>,
@@ -62,13 +62,13 @@ pub(super) struct FreedKey {
 impl<T> Accumulator<T> {
     /// Takes the response to a request.
     pub(crate) fn answer(&mut self, flight: u64, answer: Answer, now: Instant) {
-        let Some(Flight { sent_at, bytes, bundles, batch, .. }) = self.flights.remove(&flight) else { return };
-        self.spare = batch.into_spare();
+        let Some(Flight { sent_at, bytes, bundles, .. }) = self.flights.remove(&flight) else { return };
         self.counts.answered += 1;
         let took = now.saturating_duration_since(sent_at);
         self.counts.call_time += took;
         match answer {
-            Ok(results) => {
+            Ok(mut results) => {
+                self.spare = mem::take(&mut results.spare);
                 if took < SLOW {
                     self.window = self.window.saturating_mul(2);
                 }
@@ -223,9 +223,8 @@ impl<T> Accumulator<T> {
         self.counts.retries += entry.len() as u64;
         entry.attempts -= 1;
         entry.history().misplaced += 1;
-        if let Some(queue) = self.keys.queue(entry.key()) {
-            entry.take_rest().into_iter().rev().for_each(|item| queue.push_front(item));
-        }
+        let queue = self.keys.queue(&entry.first);
+        entry.take_rest().into_iter().rev().for_each(|item| queue.push_front(item));
         self.ready.push(entry);
     }
 
@@ -294,32 +293,29 @@ impl<T> Accumulator<T> {
             Turn::Unanswered => Some(entry.first.since),
             Turn::Answered(now) => Some(now),
         };
-        self.freed.push(FreedKey { key: entry.key(), room: entry.room(), since, was_unhindered });
+        self.freed.push(FreedKey { place: entry.first.key_place, room: entry.room(), since, was_unhindered });
     }
 
     /// Makes the next record of each freed key ready.
     fn advance_keys(&mut self) {
-        let mut freed = mem::take(&mut self.freed);
-        self.keys.preload(freed.iter().map(|key| key.key));
-        let mut next: Vec<_> =
-            freed.iter().map(|key| self.keys.leave(key.key, key.room, key.since.is_some())).collect();
-        let watches = self.rules.order == PublishOrder::ByKey;
-        for (key, next) in iter::zip(freed.drain(..), &mut next) {
+        let (mut freed, watches) = (mem::take(&mut self.freed), self.rules.order == PublishOrder::ByKey);
+        self.keys.preload(freed.iter().map(|key| key.place));
+        let mut ready = Vec::with_capacity(freed.len());
+        for key in freed.drain(..) {
+            let (id, next) = self.keys.leave(key.place, key.room, key.since.is_some());
             let Some(since) = key.since.filter(|_| watches) else { continue };
             let is_limited_by_order = next.is_some() && key.was_unhindered && self.has_too_few_keys();
-            if self.busy_key.settled(key.key, is_limited_by_order.then_some(since)) {
+            if self.busy_key.settled(id, is_limited_by_order.then_some(since)) {
                 self.warning = Some(Warning::BusyKeys);
             }
-            if let Some(next) = next {
+            if let Some(mut next) = next {
                 next.since = next.since.max(since);
+                ready.push(QueuedEntry::new(next));
             }
         }
         self.freed = freed;
-        next.retain(Option::is_some);
-        next.sort_unstable_by_key(|next| next.as_ref().map(|next| next.ticket));
-        for next in next.into_iter().flatten() {
-            self.ready.push(QueuedEntry::new(next));
-        }
+        ready.sort_unstable_by_key(|entry| entry.ticket);
+        ready.into_iter().for_each(|entry| self.ready.push(entry));
     }
 
     /// Whether one record of each key leaves room in the requests that may be under way.

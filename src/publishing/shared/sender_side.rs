@@ -12,7 +12,6 @@ use crate::{
         completion::Completion,
         shard_map::{ListAnswer, ListRequest},
     },
-    util::mutex::lock,
 };
 
 /// The sender's next step.
@@ -29,7 +28,7 @@ impl SinkShared {
     /// What to send now, and when to check again.
     pub(in crate::publishing) fn step(&self) -> SenderStep {
         let now = Instant::now();
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         state.accumulator.pass(now);
         let settled = state.settled(now);
         let listing = state.accumulator.take_listing(now);
@@ -55,13 +54,13 @@ impl SinkShared {
 
     /// Takes the answer to a listing of the shards.
     pub(in crate::publishing) fn listed(&self, answer: ListAnswer) {
-        lock(&self.state).accumulator.listed(answer, Instant::now());
+        self.state().accumulator.listed(answer, Instant::now());
     }
 
     /// Takes a response. The next step tells the results, once it has built the next requests: those who wait for room
     /// would otherwise wake up only to wait for the lock.
     pub(in crate::publishing) fn answered(&self, flight: u64, answer: Answer) {
-        lock(&self.state).accumulator.answer(flight, answer, Instant::now());
+        self.state().accumulator.answer(flight, answer, Instant::now());
     }
 
     /// Waits until there may be something to send.
@@ -76,7 +75,7 @@ impl SinkShared {
     /// The sender has ended: no open record will be sent.
     pub(in crate::publishing) fn abandon(&self) {
         let now = Instant::now();
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         state.is_over = true;
         state.admit_all(now);
         state.accumulator.abandon(&self.interrupted());
@@ -99,7 +98,7 @@ impl SinkShared {
             held.record.shrink();
             spares.push(held);
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         state.spares.keep(&mut spares);
         // An idle sink keeps none. They are freed after the lock is released.
         let _unused = state.accumulator.is_empty().then(|| mem::take(&mut state.spares));
