@@ -13,13 +13,11 @@
 //!     Ok(quake.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 //! }
 //!
-//! #[tokio::main]
-//! async fn main() -> Result<(), KinesisError> {
-//!     let broker = KinesisBroker::new().consumer("quake-archive").connect().await?;
-//!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon());
+//! async fn consume(broker: &ConnectedKinesisBroker) -> Result<(), KinesisError> {
+//!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
 //!     let quakes = broker.subscribe(quakes).await?.close_on(tokio::signal::ctrl_c().map(drop));
 //!     let mut chunks = quakes
-//!         .tolerant() // Drops the errors that the library handles.
+//!         .tolerant() // Drops the errors that the library logs and handles.
 //!         .map(async |quake| enrich(quake?).await)
 //!         .buffer_unordered(64)
 //!         .chunks_timeout(500, Duration::from_millis(50));
@@ -28,8 +26,16 @@
 //!         rows.iter().for_each(|row| println!("{}", row.payload()));
 //!         commit_all(rows).await?; // A checkpoint never passes an unsettled record.
 //!     }
-//!     broker.shutdown().await;
 //!     Ok(())
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), KinesisError> {
+//!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+//!     let broker = KinesisBroker::new().consumer("quake-archive").connect().await?;
+//!     let consumed = consume(&broker).await;
+//!     broker.shutdown().await;
+//!     consumed
 //! }
 //! ```
 //!

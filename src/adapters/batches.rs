@@ -194,6 +194,9 @@ impl<S, T, E> Batches<S, T, E> {
     /// warning says so once. With [`in_order`](crate::Process::in_order) under
     /// [`resume_from`](crate::KinesisStream::resume_from), a batch ends at each change of key instead.
     ///
+    /// The circuit breaker covers the whole subscription, so a batch that is `unavailable` delays all other keys. Nack
+    /// it instead if only the sink of its key is down.
+    ///
     /// ```
     /// # use kinesis_stream::prelude::*;
     /// fn by_tenant(orders: Subscription) -> Result<Batches, KinesisError> {

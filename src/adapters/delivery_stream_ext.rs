@@ -193,7 +193,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     }
 
     /// [Splits](Delivery::split) each delivery into the items that `split` decodes from its payload: the `flat_map` of
-    /// deliveries. An error [rejects](Delivery::reject) the record with that reason.
+    /// deliveries. An error [rejects](Delivery::reject) the record with that reason. Bounds in bytes count an item by
+    /// its share of the stored record, and not by its decoded size.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
