@@ -10,12 +10,13 @@
 use std::{
     collections::{HashMap, VecDeque},
     fmt,
-    hash::{BuildHasher, RandomState},
+    hash::BuildHasher,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
 };
 
+use foldhash::quality::RandomState;
 use futures::{
     Stream, StreamExt,
     stream::{FusedStream, FuturesUnordered},
@@ -147,7 +148,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
             amid_redelivery: None,
             watch: OutcomeWatch::default(),
             queue_by,
-            hasher: RandomState::new(),
+            hasher: RandomState::default(),
             n: n.max(1),
             max_waiting: MAX_WAITING,
         };
@@ -242,7 +243,7 @@ where
     fn accept(&mut self, delivery: Delivery<T>) {
         let queue = match &self.queue_by {
             QueueBy::Key(key) => Some(key.of(&delivery)[0]),
-            QueueBy::PartitionKey => delivery.partition_key().map(|key| self.hasher.hash_one(key)),
+            QueueBy::PartitionKey => delivery.partition_key_bytes().map(|key| self.hasher.hash_one(key)),
             QueueBy::Shard => Some(self.hasher.hash_one((delivery.stream(), delivery.shard()))),
         };
         let Some(queue) = queue else {

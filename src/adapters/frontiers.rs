@@ -4,7 +4,7 @@
 //! has begun makes the next holder repeat finished work. So gaps are filled, for half of the drain time; all later
 //! records are nacked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use tokio::time::Instant;
 
@@ -27,8 +27,9 @@ impl Frontiers {
     /// Whether work on this record begins.
     pub(super) fn begins<T>(&mut self, delivery: &Delivery<T>) -> bool {
         let record = delivery.handle().key();
-        let is_begun = self.0.get(&record.shard).is_some_and(|frontier| frontier.last_begun == record);
-        let frontier = self.0.entry(record.shard).or_insert(Frontier { last_begun: record, fills_until: None });
+        let entry = self.0.entry(record.shard);
+        let is_begun = matches!(&entry, Entry::Occupied(frontier) if frontier.get().last_begun == record);
+        let frontier = entry.or_insert(Frontier { last_begun: record, fills_until: None });
         let is_gap = is_begun || record.precedes(&frontier.last_begun);
         let assignment = delivery.handle().assignment();
         if !assignment.starts_work() {

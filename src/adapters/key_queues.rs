@@ -7,14 +7,16 @@
 //! and the other keys have to make progress meanwhile. `max_in_flight` and `max_buffered_bytes` bound them. Records
 //! behind work in progress are bounded, and need no poll to become fewer.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque, hash_map::Entry};
+
+use foldhash::fast::RandomState;
 
 use crate::delivery::holder::RecordKey;
 
 /// All queues. `I` is what they hold.
 #[derive(Debug)]
 pub(super) struct KeyQueues<I> {
-    by_id: HashMap<u64, KeyQueue<I>>,
+    by_id: HashMap<u64, KeyQueue<I>, RandomState>,
     /// In the order in which they became ready.
     ready: VecDeque<u64>,
     /// How many queues wait for a redelivery.
@@ -52,7 +54,7 @@ pub(super) enum WorkEnd {
 
 impl<I> KeyQueues<I> {
     pub(super) fn new() -> Self {
-        Self { by_id: HashMap::new(), ready: VecDeque::new(), awaiting: 0, len: 0, behind_work: 0 }
+        Self { by_id: HashMap::default(), ready: VecDeque::new(), awaiting: 0, len: 0, behind_work: 0 }
     }
 
     /// A record arrives, for the first time or `again`. If its queue is free for it, this returns it and the queue is
@@ -173,11 +175,11 @@ impl<I> KeyQueues<I> {
 
     /// The queue becomes ready for its next record, or is removed if there is none.
     fn release(&mut self, id: u64) {
-        let Some(queue) = self.by_id.get_mut(&id) else { return };
-        if queue.records.is_empty() {
-            self.by_id.remove(&id);
+        let Entry::Occupied(mut queue) = self.by_id.entry(id) else { return };
+        if queue.get().records.is_empty() {
+            queue.remove();
         } else {
-            queue.state = QueueState::Ready;
+            queue.get_mut().state = QueueState::Ready;
             self.ready.push_back(id);
         }
     }

@@ -137,6 +137,11 @@ impl<T> Delivery<T> {
         self.acker.delivered.record.partition_key()
     }
 
+    /// The same without a check for UTF-8.
+    pub(crate) fn partition_key_bytes(&self) -> Option<&[u8]> {
+        self.acker.delivered.record.partition_key.as_deref()
+    }
+
     /// The name of its stream.
     pub fn stream(&self) -> &str {
         &self.acker.delivered.handle.state.context.stream

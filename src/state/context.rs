@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::FutureExt;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{
     budget::{Budget, ReturnedBytes},
@@ -181,7 +181,7 @@ impl SubscriptionContext {
     pub(crate) async fn answer<T>(&self, name: &'static str, call: StoreFuture<'_, T>) -> Result<T, StoreError> {
         let (sent_at, limit) = (Instant::now(), self.settings.renew_interval);
         let late = |_| Err(StoreError::new(format!("no answer within {limit:?}")));
-        let answer = timeout(limit, call).await.unwrap_or_else(late);
+        let answer = timeout_at(sent_at + limit, call).await.unwrap_or_else(late);
         self.meter.store_call(name, sent_at.elapsed(), answer.is_ok());
         answer
     }

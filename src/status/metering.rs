@@ -2,7 +2,16 @@
 //!
 //! Everything else that the feature exports comes from the statistics: see `telemetry.rs`.
 
+#[cfg(feature = "metrics")]
+use std::{collections::HashMap, sync::Mutex};
 use std::{sync::Arc, time::Duration};
+
+#[cfg(feature = "metrics")]
+use {
+    crate::util::mutex::lock,
+    foldhash::fast::RandomState,
+    metrics::{Key, Label, Level, Metadata},
+};
 
 /// Histogram of the time of calls on the lease store.
 #[cfg(feature = "metrics")]
@@ -11,34 +20,45 @@ pub(crate) const STORE_CALLS: &str = "kinesis_consumer_store_call_seconds";
 #[cfg(feature = "metrics")]
 pub(crate) const READS: &str = "kinesis_consumer_read_seconds";
 
+/// The name of a call on the lease store, or none for a read, and whether it succeeded.
+#[cfg(feature = "metrics")]
+type CallKind = (Option<&'static str>, bool);
+
 /// Records the times of calls under the names of a stream and a consumer.
 #[derive(Debug)]
 pub(crate) struct Meter {
     #[cfg(feature = "metrics")]
     names: [(&'static str, Arc<str>); 2],
+    #[cfg(feature = "metrics")]
+    keys: Mutex<HashMap<CallKind, Arc<Key>, RandomState>>,
 }
 
 #[cfg(feature = "metrics")]
 impl Meter {
     pub(crate) fn new(stream: &Arc<str>, consumer: &Arc<str>) -> Self {
-        Self { names: [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))] }
+        Self { names: [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))], keys: Mutex::default() }
     }
 
     /// Records a call on the lease store.
     pub(crate) fn store_call(&self, call: &'static str, took: Duration, succeeded: bool) {
-        let outcome = if succeeded { "ok" } else { "error" };
-        metrics::histogram!(STORE_CALLS, self.labels([("call", call), ("outcome", outcome)])).record(took);
+        self.record(Some(call), took, succeeded);
     }
 
     /// Records a GetRecords call.
     pub(crate) fn read(&self, took: Duration, succeeded: bool) {
-        let outcome = if succeeded { "ok" } else { "error" };
-        metrics::histogram!(READS, self.labels([("outcome", outcome)])).record(took);
+        self.record(None, took, succeeded);
     }
 
-    fn labels<const N: usize>(&self, more: [(&'static str, &'static str); N]) -> Vec<metrics::Label> {
-        let names = self.names.iter().map(|(key, name)| metrics::Label::new(*key, Arc::clone(name)));
-        names.chain(more.map(|(key, value)| metrics::Label::new(key, value))).collect()
+    /// It keeps keys and not histograms, since the recorder may be installed later, or drop idle ones.
+    fn record(&self, call: Option<&'static str>, took: Duration, succeeded: bool) {
+        static METADATA: Metadata<'_> = Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
+        let key = Arc::clone(lock(&self.keys).entry((call, succeeded)).or_insert_with(|| {
+            let names = self.names.iter().map(|(key, name)| Label::new(*key, Arc::clone(name)));
+            let more = [("call", call), ("outcome", Some(if succeeded { "ok" } else { "error" }))];
+            let labels = names.chain(more.into_iter().filter_map(|(key, value)| Some(Label::new(key, value?))));
+            Arc::new(Key::from_parts(call.map_or(READS, |_| STORE_CALLS), labels.collect::<Vec<_>>()))
+        }));
+        metrics::with_recorder(|recorder| recorder.register_histogram(&key, &METADATA)).record(took);
     }
 }
 
