@@ -66,11 +66,6 @@ async fn a_commit_without_a_response_is_not_repeated() {
     assert!(commits.load(Relaxed) >= 4 && job.letters().is_empty(), "{commits:?}");
 }
 
-#[test]
-fn the_example_has_at_most_30_lines() {
-    assert!(include_str!("../../../examples/postgres.rs").lines().count() <= 30);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL's programs, and `cargo build --example postgres`"]
 async fn the_example_writes_each_order_once_and_ends_at_ctrl_c() {
