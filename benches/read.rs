@@ -181,7 +181,9 @@ impl Setup {
             match way {
                 Way::Bare => bare(client, STREAM, canned, Duration::ZERO).await,
                 Way::Floor => floor(client, canned).await,
-                Way::Readme => subscribed(broker, stream().deaggregate(), canned, |subscription| readme(subscription, all)).await,
+                Way::Readme => {
+                    subscribed(broker, stream().deaggregate(), canned, |subscription| readme(subscription, all)).await
+                }
                 Way::Ack => subscribed(broker, stream(), canned, |subscription| ack(subscription, all)).await,
                 Way::Commit => subscribed(broker, stream(), canned, |subscription| commit(subscription, all)).await,
                 Way::Batches => {

@@ -67,6 +67,7 @@ impl SingleRecord {
             if let Some(Request { flight, batch }) = self.accumulator.take(now)
                 && let Some(entry) = batch.entries().pop()
             {
+                drop(batch);
                 let call = match &self.previous {
                     Some(previous) => service.put_after(stream, entry, previous),
                     None => service.put(stream, entry),

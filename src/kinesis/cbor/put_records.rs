@@ -1,6 +1,10 @@
 //! Writes the request of PutRecord, and reads the responses of PutRecord and PutRecords.
 
-use std::{error::Error as StdError, ops::Range};
+use std::{
+    error::Error as StdError,
+    ops::Range,
+    sync::{Arc, Mutex},
+};
 
 use aws_sdk_kinesis::operation::{
     put_record::{PutRecordError, PutRecordOutput},
@@ -16,10 +20,13 @@ use super::{
     items::{is_null, list, map, text, write_members},
     put_batch::{ENTRY_OVERHEAD, PutBatch, write_entry},
 };
-use crate::kinesis::{Put, PutEntry, PutResults, put_result::PutResult};
+use crate::{
+    kinesis::{Put, PutEntry, PutResults, put_result::PutResult},
+    util::mutex::lock,
+};
 
-/// PutRecord, with its record.
-pub(in crate::kinesis) struct PutRecord(pub(in crate::kinesis) PutEntry);
+/// PutRecord, with its record. Once the request is written, the data is a slice of it, so that a call holds one copy.
+pub(in crate::kinesis) struct PutRecord(pub(in crate::kinesis) Arc<Mutex<PutEntry>>);
 
 /// PutRecords, with its entries.
 pub(in crate::kinesis) struct PutRecords(pub(in crate::kinesis) PutBatch);
@@ -28,11 +35,15 @@ impl Operation for PutRecord {
     type Answer = Put;
 
     fn write(&self, json: &[u8]) -> Result<Bytes, Box<dyn StdError + Send + Sync>> {
-        let PutEntry { partition_key, explicit_hash_key, data } = &self.0;
+        let PutEntry { partition_key, explicit_hash_key, data } = &mut *lock(&self.0);
         let mut e = Encoder::new(Vec::with_capacity(json.len() + data.len() + partition_key.len() + ENTRY_OVERHEAD));
         write_members(&mut e, &serde_json::from_slice(json)?, 2 + u64::from(explicit_hash_key.is_some()))?;
+        let entry_at = e.writer().len();
         write_entry(e.writer_mut(), partition_key.as_bytes(), *explicit_hash_key, data);
-        Ok(e.into_writer().into())
+        let body = Bytes::from(e.into_writer());
+        let mut written = Decoder::new(&body[entry_at..]);
+        *data = body.slice_ref(written.skip().and_then(|()| written.bytes())?);
+        Ok(body)
     }
 
     fn read(body: &Bytes) -> Result<Put, Error> {
@@ -148,7 +159,10 @@ mod tests {
     #[test]
     fn a_record_is_written_as_members_of_its_request() {
         let body = b"\xa4\x6aStreamName\x61s\x64Data\x43abc\x6cPartitionKey\x61k\x6fExplicitHashKey\x617";
-        assert_eq!(PutRecord(entry("k", Some(7))).write(IN_JSON).unwrap(), body[..]);
+        let call = PutRecord(Arc::new(entry("k", Some(7)).into()));
+        let written = call.write(IN_JSON).unwrap();
+        assert_eq!((&written[..], &*lock(&call.0)), (&body[..], &entry("k", Some(7))));
+        assert!(written.as_ptr_range().contains(&lock(&call.0).data.as_ptr()), "its own copy is freed");
     }
 
     // P3

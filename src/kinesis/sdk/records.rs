@@ -3,7 +3,11 @@
 //! A call in CBOR is the call of the SDK with an [`Exchange`]: the SDK's own input names only the stream or the
 //! iterator, and its own output is empty. A server that does not understand CBOR gets the call again in JSON.
 
-use std::{borrow::Cow, error::Error};
+use std::{
+    borrow::Cow,
+    error::Error,
+    sync::{Arc, Mutex},
+};
 
 use aws_sdk_kinesis::{
     config::{Builder, Intercept, SharedInterceptor, http::HttpResponse},
@@ -29,6 +33,7 @@ use crate::{
         put_result::PutResult,
     },
     types::id::SequenceNumber,
+    util::mutex::lock,
 };
 
 /// What came of a call in CBOR.
@@ -109,7 +114,7 @@ impl SdkService {
     pub(super) async fn put_record(
         &self,
         stream: &str,
-        entry: PutEntry,
+        mut entry: PutEntry,
         previous: Option<&SequenceNumber>,
     ) -> Result<Put, ServiceFailure> {
         self.ready(Action::PutRecord).await?;
@@ -118,12 +123,13 @@ impl SdkService {
         let call = call.set_sequence_number_for_ordering(previous.map(ToString::to_string));
         let mut refusal = None;
         if self.format.is_cbor() {
-            let exchange = Exchange::new(cbor::PutRecord(entry.clone()));
+            let record = Arc::new(Mutex::new(entry));
+            let exchange = Exchange::new(cbor::PutRecord(Arc::clone(&record)));
             let call = call.clone().customize().config_override(with(exchange.clone()));
             match self.exchanged(Action::PutRecord, call.send().await, &exchange)? {
                 Exchanged::Cbor(put) => return Ok(put),
                 Exchanged::Json(output) => return self.put_in_json(output),
-                Exchanged::Refused(how) => refusal = Some(how),
+                Exchanged::Refused(how) => (refusal, entry) = (Some(how), lock(&record).clone()),
             }
         }
         let PutEntry { partition_key, explicit_hash_key, data } = entry;

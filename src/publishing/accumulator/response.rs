@@ -315,7 +315,9 @@ impl<T> Accumulator<T> {
         }
         self.freed = freed;
         ready.sort_unstable_by_key(|entry| entry.ticket);
-        ready.into_iter().for_each(|entry| self.ready.push(entry));
+        for entry in ready {
+            self.ready.push(entry);
+        }
     }
 
     /// Whether one record of each key leaves room in the requests that may be under way.
