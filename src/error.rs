@@ -278,6 +278,7 @@ pub enum KinesisError {
     ///
     /// [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate) delivers the user records instead. With it,
     /// this error means that a user record refers to a key that the aggregated record lacks: its producer is faulty.
+    /// Such a record becomes a [dead letter](crate::KinesisStream::dead_letter) instead if the subscription has them.
     #[error(
         "stream {stream}, shard {shard}, sequence number {sequence_number}: a record aggregated by the Kinesis Producer \
          Library ({} bytes) {}",

@@ -229,7 +229,8 @@ impl KinesisStream {
     /// no user record comes again that the checkpoint covers. Plain records are delivered as ever.
     ///
     /// If a user record refers to a key that its aggregated record lacks, nobody can tell whose it is. The stream then
-    /// yields [`KinesisError::AggregatedRecord`] with all bytes, and delivers no part of the record.
+    /// yields [`KinesisError::AggregatedRecord`] with all bytes, or makes a [dead letter](Self::dead_letter) of them,
+    /// and delivers no part of the record.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;

@@ -100,16 +100,21 @@ impl Merge {
                 shard.settle_spent(ticket, None);
                 Poll::Pending
             }
-            PageEntry::Aggregated { sequence_number, partition_key, data, lacks_keys } => {
+            PageEntry::Aggregated { record, lacks_keys: true } if shard.context.settings.retries.has_dead_letters() => {
+                let reason = "the aggregated record lacks the keys of its user records; correct its producer";
+                Delivery::new(shard, ticket, epoch, record, 1).reject(reason);
+                Poll::Pending
+            }
+            PageEntry::Aggregated { record, lacks_keys } => {
                 shard.settle_spent(ticket, None);
                 let (stream, shard_id) = (Arc::clone(&shard.context.stream), shard.id.clone());
-                let partition_key = partition_key.map(Arc::from);
+                let partition_key = record.partition_key().map(Arc::from);
                 let error = KinesisError::AggregatedRecord {
                     stream,
                     shard: shard_id,
-                    sequence_number,
+                    sequence_number: record.sequence_number,
                     partition_key,
-                    data,
+                    data: record.payload,
                     lacks_keys,
                 };
                 shard.context.count_error(&error);

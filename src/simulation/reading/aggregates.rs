@@ -4,6 +4,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use crate::{
+    dead_letters::dead_letter::DeadLetter,
     delivery::Delivery,
     error::KinesisError,
     lease::{LeaseKey, Take, Write},
@@ -198,6 +199,25 @@ async fn an_aggregated_record_that_lacks_a_key_is_reported_whole() {
     assert!(reported.to_string().ends_with("lacks the keys of its user records; correct its producer"), "{reported}");
     assert!(matches!(reported, KinesisError::AggregatedRecord { data, lacks_keys: true, .. } if data == faulty));
     assert_eq!(positions(&[next(&mut subscription).await]), ["a1"]);
+}
+
+// R12, A7
+#[tokio::test(start_paused = true)]
+async fn an_aggregated_record_that_lacks_a_key_becomes_a_dead_letter() {
+    let harness = Harness::new(&["a"]);
+    let faulty = seal(b"\x0a\x01k\x1a\x05\x08\x00\x1a\x01x\x1a\x05\x08\x01\x1a\x01y");
+    harness.kinesis.put_data("a", faulty.clone());
+    harness.kinesis.put_data("a", aggregated(&["0"]));
+    let mut subscription = harness.instance("me").subscribe(split().dead_letter("dead")).await;
+    let behind = next(&mut subscription).await;
+    assert_eq!(behind.extended_sequence_number().to_string(), "a1");
+    behind.ack();
+    assert!(within(&mut subscription, seconds(15)).await.is_empty());
+    let [put] = &harness.kinesis.written()[..] else { panic!("not one dead letter") };
+    let letter = DeadLetter::parse(&put.key, put.data.clone()).unwrap();
+    assert_eq!(letter.record().payload(), &faulty);
+    assert!(letter.reason().contains("lacks the keys"), "{}", letter.reason());
+    assert_eq!(harness.checkpoint("a").await, "after a1");
 }
 
 // R12
