@@ -1,5 +1,6 @@
 //! Publishes the JSON of `POST /events/KEY` with the caller's trace headers. It answers 204 once the event is stored,
 //! 400 if it never can be, or else 503 within 3 s. An event may be stored despite a 503, so a retry can repeat it.
+//! Headers travel in this library's envelope, which all consumers of the stream must know.
 //!
 //! ```toml
 //! anyhow = "1"
@@ -44,7 +45,9 @@ async fn publish(sink: State<PublishSink>, key: Path<String>, headers: HeaderMap
 }
 
 async fn serve(broker: &ConnectedKinesisBroker) -> anyhow::Result<()> {
-    let sink = broker.publisher().sink(PublishTo::new("events").delivery_timeout(DEADLINE))?;
+    // In order, a busy key would send one event per round trip. A client that waits for each 204 keeps its order.
+    let events = PublishTo::new("events").order(PublishOrder::Relaxed).delivery_timeout(DEADLINE);
+    let sink = broker.publisher().sink(events)?;
     let routes = axum::Router::new().route("/events/{key}", axum::routing::post(publish)).with_state(sink);
     let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let stop = async move {

@@ -44,7 +44,7 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     std::fs::create_dir_all("archive")?;
     let leases = EmbeddedLeaseStore::open("archive/leases.redb")?;
-    let broker = KinesisBroker::new().consumer("log-files").lease_store(leases).connect().await?;
+    let broker = KinesisBroker::new().consumer("log-files").lease_store(leases).owner_id("only").connect().await?;
     let consumed = consume(&broker).await;
     broker.shutdown().await;
     consumed

@@ -60,7 +60,7 @@ async fn consume(broker: &ConnectedKinesisBroker) -> anyhow::Result<()> {
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     let leases = EmbeddedLeaseStore::open("leases.redb")?;
-    let broker = KinesisBroker::new().consumer("event-log").lease_store(leases).connect().await?;
+    let broker = KinesisBroker::new().consumer("event-log").lease_store(leases).owner_id("only").connect().await?;
     let consumed = consume(&broker).await;
     broker.shutdown().await;
     consumed

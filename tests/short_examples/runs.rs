@@ -177,6 +177,11 @@ async fn the_publisher_answers_400_to_a_bad_record_and_503_in_an_outage() {
     let stored = kinesis.records("events", FIRST_SHARD).await;
     assert_eq!(stored.iter().map(|it| (&*it.key, &*it.data)).collect::<Vec<_>>(), [("ada", &b"[1]"[..])]);
 
+    let round_trip = kinesis.faults().on(Op::PutRecords).delay(std::time::Duration::from_millis(100));
+    let of_a_busy_key = futures::future::join_all((0..50).map(|_| post(&address, "busy", "", "{}"))).await;
+    assert_eq!(of_a_busy_key, [204; 50]);
+    round_trip.lift();
+
     let denial = kinesis.faults().on(Op::PutRecords).fail(AwsError::ACCESS_DENIED);
     assert_eq!(post(&address, "denied", "", "{}").await, 503);
     folder.line("http_publisher.out", "cannot publish an event").await;
