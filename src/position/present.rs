@@ -103,6 +103,13 @@ impl Present {
         }
     }
 
+    /// How much of the time from this position on has expired, in a stream that was created at this time.
+    pub(crate) fn expired(self, position: KinesisPosition, created: i64, retention: Duration) -> Option<Duration> {
+        let Position::Timestamp(from) = self.resolve(position) else { return None };
+        let age = u64::try_from(self.about.saturating_sub(from.max(created))).ok()?;
+        Duration::from_millis(age).checked_sub(retention).filter(|expired| !expired.is_zero())
+    }
+
     /// The plan for the positions that the user asks for: `start_at` and `initial_position`.
     pub(crate) fn plan(
         self,

@@ -16,7 +16,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use crate::{
     ConnectedKinesisBroker, KinesisBroker, KinesisPosition, KinesisStream, MemoryLeaseStore, Subscription,
     aws::canned::Canned,
-    simulation::model::harness::{CapturedLogs, seconds},
+    simulation::model::harness::{CapturedLogs, Harness, seconds},
     util::mutex::lock,
     wire::aggregate::encode_with_keys,
 };
@@ -171,5 +171,27 @@ async fn a_fleet_that_starts_at_once_fails_no_subscribe() {
         assert_eq!(started.iter().filter(|started| !**started).count(), 0, "{seen}");
         // The quota alone takes half a second for each.
         assert!(took < all as u64 && calls.len() < 6 * all && of_dead_letters < all / 2, "{seen}");
+    }
+}
+
+// R6
+#[tokio::test(start_paused = true)]
+async fn a_replay_from_before_the_retention_warns() {
+    let (stream, ago) = (|| KinesisStream::new("s"), |hours| KinesisPosition::ago(Duration::from_hours(hours)));
+    // The subscription, the age of the stream in hours, and whether it warns.
+    let table = [
+        (stream().start_at(ago(25)), 30, true),
+        (stream().start_at(ago(23)), 30, false),
+        (stream().start_at(ago(25)), 23, false),
+        (stream().start_at(KinesisPosition::horizon()), 30, false),
+        (stream().initial_position(ago(25)).stop_at(ago(1)), 30, true),
+        (stream().initial_position(ago(25)), 30, false),
+    ];
+    for (row, (stream, age, warns)) in table.into_iter().enumerate() {
+        let (logged, harness) = (CapturedLogs::new(), Harness::new(&["a"]));
+        harness.kinesis.change_retention(Duration::from_hours(24));
+        sleep(Duration::from_hours(age)).await;
+        let _subscription = harness.instance("me").subscribe(stream).await;
+        assert_eq!(logged.with("the start is older than the retention").len(), usize::from(warns), "row {row}");
     }
 }

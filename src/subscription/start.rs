@@ -107,10 +107,20 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
     let described = usable(context, quota, &context.stream, create, first).await;
     let described = described.map_err(|failure| KinesisError::refused(&context.stream, failure))?;
     context.distribution.note(&context.stream, &described);
-    let Described { arn, created, now, max_record_kib, .. } = described;
+    let Described { arn, created, now, max_record_kib, retention, .. } = described;
     context.arn.get_or_init(|| Arc::clone(&arn));
     let present = Present::new(now.map(|now| now.0), clock::unix_millis());
     context.service_clock.note(present.at_least, Instant::now());
+    // The initial position of a service grows old while its checkpoints advance.
+    let initial = context.settings.stop_at.as_ref().and(context.settings.initial_position.as_ref());
+    if let Some((start, retention)) = context.settings.start_at.as_ref().or(initial).zip(retention)
+        && let Some(expired) = present.expired(start.clone(), created.unwrap_or(0), retention)
+    {
+        tracing::warn!(
+            stream = %context.stream, ?retention, ?expired,
+            "the start is older than the retention, so its first records have expired"
+        );
+    }
     if let Some(dead_letter) = &context.settings.retries.dead_letter
         && let Some(described) = check_dead_letter(context, quota, dead_letter).await?
         && let Some((dead_letter_kib, stream_kib)) = described.max_record_kib.zip(max_record_kib)
