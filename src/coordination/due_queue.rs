@@ -15,12 +15,17 @@ pub(super) struct DueQueue {
 }
 
 impl DueQueue {
-    /// Makes the shard due at this time, unless it is due earlier. A check that comes too early only finds the right
-    /// time again, which costs less than moving the time with each write of a busy shard.
-    pub(super) fn by(&mut self, shard: &ShardId, at: Option<Instant>) {
-        let Some(at) = at.filter(|at| self.by_shard.get(shard).is_none_or(|before| at < before)) else { return };
-        self.in_order.insert((at, shard.clone()));
-        if let Some(before) = self.by_shard.insert(shard.clone(), at) {
+    /// Sets when the shard is due, and forgets its earlier due time. With none it is not due at all.
+    pub(super) fn set(&mut self, shard: &ShardId, at: Option<Instant>) {
+        let before = match at {
+            Some(at) if self.by_shard.get(shard) == Some(&at) => return,
+            Some(at) => {
+                self.in_order.insert((at, shard.clone()));
+                self.by_shard.insert(shard.clone(), at)
+            }
+            None => self.by_shard.remove(shard),
+        };
+        if let Some(before) = before {
             self.in_order.remove(&(before, shard.clone()));
         }
     }
@@ -53,14 +58,14 @@ mod tests {
 
     // A4, E1
     #[test]
-    fn each_shard_is_due_once_at_the_earliest_time_that_was_set() {
+    fn each_shard_is_due_once_at_the_time_that_was_set_last() {
         let (mut due, start) = (DueQueue::default(), Instant::now());
         let at = |n| start + Duration::from_secs(n);
-        for (shard, seconds) in [("a", 3), ("b", 5), ("a", 1), ("b", 6), ("a", 2), ("b", 5)] {
-            due.by(&shard.into(), Some(at(seconds)));
+        for (shard, seconds) in [("a", 3), ("b", 1), ("c", 2), ("a", 1), ("b", 5), ("b", 5)] {
+            due.set(&shard.into(), Some(at(seconds)));
         }
-        due.by(&"b".into(), None);
-        due.by(&"d".into(), None);
+        due.set(&"c".into(), None);
+        due.set(&"d".into(), None);
         assert_eq!((due.next(), due.take_due(at(0))), (Some(at(1)), vec![]));
         assert_eq!((due.take_due(at(4)), due.next()), (vec!["a".into()], Some(at(5))));
         assert_eq!((due.take_due(at(5)), due.next()), (vec!["b".into()], None));

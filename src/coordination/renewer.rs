@@ -19,10 +19,8 @@
 
 use std::{
     collections::BTreeSet,
-    future::poll_fn,
     pin::pin,
     sync::{Arc, atomic::Ordering},
-    task::Poll,
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -48,7 +46,7 @@ use crate::{
         traces,
     },
     types::{close_report::CloseReport, id::ShardId},
-    util::{cut::cut, timer::Timer},
+    util::{cut::cut, timer::sleep_until_some},
 };
 
 /// How many renewals, and writes for leases that are being given up, are under way at once, unless they are late.
@@ -136,10 +134,8 @@ impl LeaseRenewer {
         let context = Arc::clone(&self.context);
         let mut rounds = interval(context.settings.round());
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut timer = Timer::default();
         // With a call in flight it cannot be done. Testing that first spares checking every shard after each call.
         while !(self.in_flight.is_empty() && done(&self.shards)) {
-            let due = self.due.next();
             select! {
                 biased;
                 // Rounds go before responses: a busy user can produce responses without an end, and renewals depend on
@@ -147,7 +143,7 @@ impl LeaseRenewer {
                 _ = rounds.tick() => self.round(),
                 Some(response) = self.in_flight.next() => self.complete(*response),
                 shards = context.wakeups.due_shards() => self.send_woken(&shards),
-                () = poll_fn(|cx| due.map_or(Poll::Pending, |at| timer.poll(at, cx))) => self.send_due(),
+                () = sleep_until_some(self.due.next()) => self.send_due(),
             }
         }
     }
@@ -185,13 +181,14 @@ impl LeaseRenewer {
     fn send(&mut self, shard: &Arc<Shard>) {
         let now = Instant::now();
         let op = match shard.next_op(now, self.bounded >= BOUNDED_CALLS_AT_ONCE) {
-            NextOp::None => return self.due.by(&shard.id, shard.next_op_at(now)),
+            NextOp::None => return self.due.set(&shard.id, shard.next_op_at(now)),
             NextOp::WaitsUntil(until) => {
                 self.waiting.insert(shard.id.clone());
-                return self.due.by(&shard.id, Some(until));
+                return self.due.set(&shard.id, Some(until));
             }
             NextOp::Send(op) => op,
         };
+        self.due.set(&shard.id, None);
         self.bounded += usize::from(op.is_bounded);
         let (context, shard) = (Arc::clone(&self.context), Arc::clone(shard));
         self.in_flight.push(

@@ -118,7 +118,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
     {
         tracing::warn!(
             stream = %context.stream, ?retention, ?expired,
-            "the start is older than the retention, so its first records have expired"
+            "the start is older than the retention: its first records have expired"
         );
     }
     if let Some(dead_letter) = &context.settings.retries.dead_letter
