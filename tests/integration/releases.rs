@@ -29,6 +29,9 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
+pub(crate) mod fixed_stream;
+pub(crate) mod sinks;
+
 /// The releases with a file for each format. Later ones have only what they added.
 const RELEASES: [&str; 2] = ["170130a", "17a39a2"];
 const STREAM: &str = "stream";
@@ -38,7 +41,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 type Item = HashMap<String, AttributeValue>;
 
-fn path(release: &str, file: &str) -> PathBuf {
+pub(crate) fn path(release: &str, file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/releases").join(release).join(file)
 }
 
@@ -247,7 +250,7 @@ async fn lease_tables_are_taken_over() {
     }
 }
 
-/// Checks every field of the row that a2508d8 stored, and that a take keeps the checkpoint.
+/// Checks every field of the row that 0.1.2 stored, and that a take keeps the checkpoint.
 async fn take_over_idle_shard(store: impl LeaseStore, weight: Option<u64>) {
     let row = Lease::new(LeaseKey::new("default", STREAM, shard(0)), Seen::new(1, 2))
         .with_checkpoint(Some(Checkpoint::Since(1_700_000_000_123)))
@@ -274,6 +277,23 @@ async fn a_lease_table_with_a_quiet_mark_and_a_weight_is_taken_over() {
     take_over_idle_shard(store, Some(4_096)).await;
 }
 
+async fn bucket_with(objects: &BTreeMap<String, Vec<u8>>) -> Arc<InMemory> {
+    let bucket = Arc::new(InMemory::new());
+    for (path, content) in objects {
+        bucket.put(&ObjectPath::parse(path).unwrap(), content.clone().into()).await.unwrap();
+    }
+    bucket
+}
+
+async fn objects(bucket: &InMemory) -> BTreeMap<String, Vec<u8>> {
+    let (mut objects, mut listing) = (BTreeMap::new(), bucket.list(None));
+    while let Some(object) = listing.try_next().await.unwrap() {
+        let content = bucket.get(&object.location).await.unwrap().bytes().await.unwrap();
+        objects.insert(object.location.to_string(), content.to_vec());
+    }
+    objects
+}
+
 #[tokio::test]
 async fn an_archive_is_continued_after_its_position_and_keeps_its_files() {
     let (kinesis, broker) = start(1, MemoryLeaseStore::new()).await;
@@ -288,21 +308,14 @@ async fn an_archive_is_continued_after_its_position_and_keeps_its_files() {
     let number = position(commit).extended_sequence_number().sequence_number().clone();
     *commit = str::from_utf8(commit).unwrap().replace(number.as_str(), &archived).into();
     let resumed_at = position(commit);
-    let bucket = Arc::new(InMemory::new());
-    for (path, content) in &old {
-        bucket.put(&ObjectPath::parse(path).unwrap(), content.clone().into()).await.unwrap();
-    }
+    let bucket = bucket_with(&old).await;
 
     let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
     let all = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).stop_at_tip();
     let texts = broker.subscribe(archive.resume(all)).await.unwrap().split_each(payload::json_lines::<String>);
     timeout(PATIENCE, archive.write(texts, Files::new(JsonLines::plain))).await.unwrap().unwrap();
 
-    let (mut objects, mut listing) = (BTreeMap::new(), bucket.list(None));
-    while let Some(object) = listing.try_next().await.unwrap() {
-        let content = bucket.get(&object.location).await.unwrap().bytes().await.unwrap();
-        objects.insert(object.location.to_string(), content.to_vec());
-    }
+    let mut objects = objects(&bucket).await;
     for (path, content) in old {
         assert_eq!(objects.remove(&path), Some(content), "{path}");
     }
@@ -316,7 +329,7 @@ async fn an_archive_is_continued_after_its_position_and_keeps_its_files() {
     assert_eq!(committed.extended_sequence_number().sequence_number().as_str(), added);
 }
 
-/// A lease that 170130a holds, of a shard without parents.
+/// A lease that 0.1.0 holds, of a shard without parents.
 fn held_by_170130a(key: String) -> Item {
     let mut item = items("170130a").swap_remove(0);
     item.retain(|name, _| name != "parentShardId" && name != "streamCreated");
@@ -359,7 +372,7 @@ async fn a_lease_of_170130a_stays_foreign_where_the_kcl_may_have_taken_it() {
     assert!(rows(&store.bare_shard_ids()).await[0].is_foreign);
 }
 
-/// As programs for 170130a have it.
+/// As programs for 0.1.0 have it.
 mod source {
     use kinesis_stream::prelude::StreamTimeoutExt;
 

@@ -190,6 +190,28 @@ mod tests {
         }
     }
 
+    /// The key of each letter is its last mark.
+    #[test]
+    fn the_file_of_a_release_says_which_of_its_letters_are_due() {
+        let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/releases/61715a1");
+        let journal = Journal::read(&release.join("redrive-dead.log")).unwrap();
+        let letters: HashMap<String, String> =
+            serde_json::from_slice(&fs::read(release.join("letters-json.json")).unwrap()).unwrap();
+        let table = [
+            ("published", false, false),
+            ("refused", true, false),
+            ("sending", true, true),
+            ("untouched", true, false),
+        ];
+        for (key, is_due, was_in_flight) in table {
+            let data = aws_smithy_types::base64::decode(&letters[key]).unwrap();
+            let letter = kinesis_stream::DeadLetter::parse(key, data).unwrap();
+            let id = Id::of(letter.record(), "stream", Some(1_767_225_600_250));
+            assert_eq!((journal.is_due(id), journal.was_in_flight(id)), (is_due, was_in_flight), "{key}");
+            assert_eq!(journal.marks.get(&id).map_or("untouched", |mark| mark.word()), key);
+        }
+    }
+
     #[test]
     fn a_file_that_is_cut_off_anywhere_keeps_its_whole_lines() {
         let id = format!("{:032x}", 7);

@@ -1,13 +1,18 @@
 //! The stored format. `tests/data/postgres-v1.sql` is a dump of what [`write_rows`] wrote: never write it again.
 
-use std::time::Duration;
+use std::{fs, sync::Mutex, time::Duration};
 
 use kinesis_stream::{
-    Checkpoint, ExtendedSequenceNumber, Lease, LeaseStore, PostgresLeaseStore, Renewal, Seen, StoreErrorKind, Take,
-    Write,
+    Checkpoint, DeliveryStreamExt, ExtendedSequenceNumber, KinesisStream, Lease, LeaseKey, LeaseStore,
+    PostgresLeaseStore, PostgresSink, Renewal, Seen, StoreErrorKind, Take, Write, payload,
 };
+use tokio::time::timeout;
 
-use super::{Site, key, taken};
+use super::{PATIENCE, Site, key, taken, url};
+use crate::releases::{
+    self, fixed_stream,
+    sinks::{RecordId, missing_from_the_sink},
+};
 
 const VERSION_1: &str = include_str!("../../data/postgres-v1.sql");
 
@@ -74,6 +79,63 @@ async fn a_table_of_version_1_opens_whole_and_is_what_this_version_writes() {
     }
     let checkpoints = |rows: Vec<Lease>| rows.into_iter().map(|row| row.checkpoint).collect::<Vec<_>>();
     assert_eq!(checkpoints(sorted(&old.store).await), checkpoints(rows()));
+}
+
+/// The leases of 0.1.3 in the site's table, and the positions of its sink in `{table}_positions`.
+async fn of_release() -> Site {
+    let site = Site::new().await;
+    for (table, new_name) in [("leases", "{table}"), ("positions", "{table}_positions")] {
+        let dump = fs::read_to_string(releases::path("61715a1", &format!("postgres-{table}.sql"))).unwrap();
+        // The index of a primary key has its name, which must be unique too.
+        let dump = dump.replace(&format!("{table}_pkey"), &format!("{new_name}_pkey"));
+        site.run(&dump.replace(&format!("public.{table}"), new_name)).await;
+    }
+    site
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn each_kind_of_checkpoint_of_a_release_opens_with_every_column() {
+    let number = fixed_stream::sequence_number(0, 1);
+    let row = |shard, counter, checkpoint| {
+        Lease::new(LeaseKey::new("kinds", "stream", shard), Seen::new(1, counter))
+            .with_checkpoint(checkpoint)
+            .with_owner(Some("owner".into()))
+            .with_parents(vec!["p1".into(), "p2".into()])
+            .with_stream_created(Some(1_767_225_600_000))
+            .with_ttl(Some(Duration::from_millis(12_345)))
+            .with_weight(Some(4_096))
+    };
+    let after = Checkpoint::After(ExtendedSequenceNumber::new(number.as_str(), 7));
+    let expected = [
+        row("after", 3, Some(after)).with_wanted_by(Some("peer".into())),
+        row("at", 2, Some(Checkpoint::At(number.as_str().into()))),
+        row("end", 2, Some(Checkpoint::ShardEnd)),
+        row("none", 2, None),
+        row("since", 2, Some(Checkpoint::Since(1_700_000_000_123))),
+    ];
+    let mut rows = of_release().await.store.leases("kinds", "stream").await.unwrap();
+    rows.sort_by(|one, other| one.key.cmp(&other.key));
+    assert_eq!(rows, expected);
+}
+
+// R14, Z1
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_sink_resumes_where_the_positions_and_marks_of_a_release_say() {
+    let site = of_release().await;
+    let sink = PostgresSink::new(&url(), &format!("{}_positions", site.name)).unwrap();
+    let (_server, broker) = fixed_stream::start(5, site.store).await;
+    let records = broker.subscribe(sink.resume(KinesisStream::new("stream").stop_at_tip())).await.unwrap();
+    let written = Mutex::new(Vec::new());
+    let writing = sink.write(records.decode_each(payload::json::<RecordId>), async |_, rows| {
+        written.lock().unwrap().extend(rows.iter().map(|row| *row.payload()));
+        Ok::<_, tokio_postgres::Error>(())
+    });
+    timeout(PATIENCE, writing).await.unwrap().unwrap();
+    let mut written = written.into_inner().unwrap();
+    written.sort_unstable();
+    assert_eq!(written, missing_from_the_sink());
 }
 
 // X3

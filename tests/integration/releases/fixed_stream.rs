@@ -1,0 +1,102 @@
+//! A server with the stream that the fixtures of 0.1.3 were written from. The emulator cannot serve it, because it
+//! chooses its own sequence numbers and times.
+
+use axum::{Router, http::HeaderMap, routing::post};
+use kinesis_stream::{ConnectedKinesisBroker, KinesisBroker, LeaseStore, WireFormat};
+use kinesis_stream_support::{Op, Server};
+use serde_json::{Value, json};
+
+use super::{STREAM, shard};
+
+/// 2026-01-01T00:00:00Z in Unix seconds. Record N of each shard arrives 10 N minutes later.
+const CREATED: u64 = 1_767_225_600;
+/// The service's clock. A quiet mark counts for 23 hours.
+const NOW: &str = "Thu, 01 Jan 2026 02:00:00 GMT";
+/// The fixtures know the records 1 to 6.
+const LAST_RECORD: u64 = 7;
+/// The digits of the shard and of the record follow.
+const NUMBER_PREFIX: &str = "495903382714902566085596925383615710959215759891365888";
+
+/// Serves the first `shards` shards. The payload of a record is `[SHARD, RECORD]`.
+pub(crate) async fn start(shards: usize, store: impl LeaseStore) -> (Server, ConnectedKinesisBroker) {
+    let handler = async move |headers: HeaderMap, body: String| {
+        let op = Op::named(headers["x-amz-target"].to_str().unwrap());
+        ([("date", NOW)], answer(shards, op, &serde_json::from_str(&body).unwrap()).to_string())
+    };
+    let server = Server::start("fixed-stream", Router::new().route("/", post(handler))).unwrap();
+    let broker = KinesisBroker::new().endpoint(server.endpoint()).region("us-east-1").test_credentials();
+    (server, broker.wire_format(WireFormat::Json).lease_store(store).connect().await.unwrap())
+}
+
+pub(crate) fn sequence_number(shard: usize, record: u64) -> String {
+    format!("{NUMBER_PREFIX}{shard}{record}")
+}
+
+fn arrival(record: u64) -> u64 {
+    CREATED + record * 600
+}
+
+/// An iterator is the digit of its shard and that of its next record.
+fn answer(shards: usize, op: Op, request: &Value) -> Value {
+    match op {
+        Op::DescribeStreamSummary => json!({ "StreamDescriptionSummary": {
+            "StreamName": STREAM,
+            "StreamARN": format!("arn:aws:kinesis:us-east-1:000000000000:stream/{STREAM}"),
+            "StreamStatus": "ACTIVE",
+            "RetentionPeriodHours": 24,
+            "StreamCreationTimestamp": CREATED,
+            "EnhancedMonitoring": [],
+            "OpenShardCount": shards,
+        } }),
+        Op::ListShards => json!({ "Shards": (0..shards).map(|index| listed(index, shards)).collect::<Vec<_>>() }),
+        Op::GetShardIterator => {
+            let index = (0..shards).find(|index| request["ShardId"] == shard(*index)).unwrap();
+            json!({ "ShardIterator": format!("{index}{}", first_record(request)) })
+        }
+        Op::GetRecords => {
+            let (index, next) = request["ShardIterator"].as_str().unwrap().split_at(1);
+            let records = (next.parse().unwrap()..=LAST_RECORD).map(|number| record(index.parse().unwrap(), number));
+            json!({
+                "Records": records.collect::<Vec<_>>(),
+                "NextShardIterator": format!("{index}{}", LAST_RECORD + 1),
+                "MillisBehindLatest": 0,
+            })
+        }
+        _ => panic!("the fixed stream does not serve {op:?}"),
+    }
+}
+
+fn listed(index: usize, shards: usize) -> Value {
+    let width = u128::MAX / shards as u128;
+    let first = width * index as u128;
+    let last = if index + 1 == shards { u128::MAX } else { first + width - 1 };
+    json!({
+        "ShardId": shard(index),
+        "HashKeyRange": { "StartingHashKey": first.to_string(), "EndingHashKey": last.to_string() },
+        "SequenceNumberRange": { "StartingSequenceNumber": sequence_number(index, 0) },
+    })
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a time in seconds has far fewer than 52 bits")]
+fn first_record(request: &Value) -> u64 {
+    let named = || request["StartingSequenceNumber"].as_str().unwrap()[NUMBER_PREFIX.len() + 1..].parse().unwrap();
+    match request["ShardIteratorType"].as_str().unwrap() {
+        "TRIM_HORIZON" => 1,
+        "AT_SEQUENCE_NUMBER" => u64::max(named(), 1),
+        "AFTER_SEQUENCE_NUMBER" => named() + 1,
+        "AT_TIMESTAMP" => {
+            let time = request["Timestamp"].as_f64().unwrap();
+            (1..=LAST_RECORD).find(|record| arrival(*record) as f64 >= time).unwrap_or(LAST_RECORD + 1)
+        }
+        _ => LAST_RECORD + 1,
+    }
+}
+
+fn record(shard: usize, number: u64) -> Value {
+    json!({
+        "SequenceNumber": sequence_number(shard, number),
+        "ApproximateArrivalTimestamp": arrival(number),
+        "PartitionKey": "key",
+        "Data": aws_smithy_types::base64::encode(format!("[{shard},{number}]")),
+    })
+}

@@ -1,0 +1,86 @@
+//! Exactly-once sinks resume where 0.1.3 left them. `postgres/format.rs` has the same for PostgreSQL.
+
+use std::{collections::BTreeMap, convert::Infallible, fs, future::ready, sync::Arc};
+
+use kinesis_stream::{
+    EmbeddedLeaseStore, LeaseStore, MemoryLeaseStore, SinkPosition,
+    archive::{Archive, Files, JsonLines},
+    payload,
+    prelude::*,
+};
+use tokio::time::timeout;
+
+use super::{PATIENCE, STREAM, bucket_with, fixed_stream, items, json, objects, stored, table, unpacked};
+
+const RELEASE: &str = "61715a1";
+
+/// The shard and the number of a record in the fixed stream.
+pub(crate) type RecordId = (usize, u64);
+
+/// The records that the sink of the fixtures lacks. The README of the fixtures says why.
+pub(crate) fn missing_from_the_sink() -> Vec<RecordId> {
+    let resumes_at = [7, 7, 3, 1, 7];
+    resumes_at.into_iter().enumerate().flat_map(|(shard, first)| (first..=7).map(move |n| (shard, n))).collect()
+}
+
+/// What is delivered with these leases, to a sink with the positions that go with `file`.
+async fn resumed(store: impl LeaseStore, file: &str) -> Vec<RecordId> {
+    let positions = json::<BTreeMap<String, Vec<SinkPosition>>>(RELEASE, "sink-positions.json").remove(file).unwrap();
+    let (_server, broker) = fixed_stream::start(5, store).await;
+    let stream = KinesisStream::new(STREAM).stop_at_tip().ack_on_drop().resume_from(move |shard, _| {
+        ready(Ok::<_, Infallible>(positions.iter().find(|position| *position.shard() == shard).cloned()))
+    });
+    let records = broker.subscribe(stream).await.unwrap().map_ok(|record| record.json::<RecordId>().unwrap());
+    let records = records.map_ok(|record| *record.payload()).try_collect::<Vec<_>>();
+    let mut records = timeout(PATIENCE, records).await.unwrap().unwrap();
+    records.sort_unstable();
+    broker.shutdown().await;
+    records
+}
+
+// R14, Z1
+#[tokio::test]
+async fn the_marks_in_a_lease_file_say_where_a_sink_resumes() {
+    let copy = unpacked(RELEASE, "leases.redb.gz");
+    assert_eq!(resumed(EmbeddedLeaseStore::open(&copy).unwrap(), "leases.redb.gz").await, missing_from_the_sink());
+    fs::remove_file(copy).unwrap();
+}
+
+// R14, Z1
+#[tokio::test]
+async fn the_marks_in_a_lease_table_say_where_a_sink_resumes() {
+    let (_server, store) = table(items(RELEASE)).await;
+    assert_eq!(resumed(store, "dynamodb.json").await, missing_from_the_sink());
+}
+
+#[tokio::test]
+async fn an_interrupted_archive_publishes_its_last_commit_and_keeps_its_hive_names() {
+    let old = stored(RELEASE, "archive.json");
+    let bucket = bucket_with(&old).await;
+    let (_server, broker) = fixed_stream::start(2, MemoryLeaseStore::new()).await;
+    let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
+    let records = broker.subscribe(archive.resume(KinesisStream::new(STREAM).stop_at_tip())).await.unwrap();
+    let files = Files::new(JsonLines::plain).partition_by("city", |_| "München".to_owned()).daily("day");
+    timeout(PATIENCE, archive.write(records.decode_each(payload::json::<RecordId>), files)).await.unwrap().unwrap();
+
+    let mut new = objects(&bucket).await;
+    let (staged, kept): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        old.into_iter().partition(|(path, _)| path.starts_with("archive/_staging/"));
+    let commit = "000000000003-212bbb15f9c4471483936cc47257d843";
+    for (index, city) in ["__HIVE_DEFAULT_PARTITION__", "München", "a%2Fb"].into_iter().enumerate() {
+        let published =
+            format!("archive/data/city={city}/day=2026-01-01/shardId-000000000000-{commit}-{index}.parquet");
+        let upload = &staged[&format!("archive/_staging/shardId-000000000000/{commit}-{index}")];
+        assert_eq!(new.get(&published), Some(upload), "{published}");
+        new.retain(|path, _| *path != published || kept.contains_key(path));
+    }
+    for (path, content) in kept {
+        assert_eq!(new.remove(&path), Some(content), "{path}");
+    }
+    let mut added = Vec::new();
+    for (path, content) in new.iter().filter(|(path, _)| !path.starts_with("archive/_log/")) {
+        assert!(path.starts_with("archive/data/city=München/day=2026-01-01/"), "{path}");
+        added.extend(payload::json_lines::<RecordId>(content).unwrap());
+    }
+    assert_eq!(added, [(0, 7), (1, 4), (1, 5), (1, 6), (1, 7)]);
+}
