@@ -20,7 +20,7 @@ pub(super) struct Entry {
     pub(super) position: Option<SinkPosition>,
     /// The committed files, relative to `data/`. A claim has none.
     pub(super) files: Vec<String>,
-    /// Set if the folders have [`FolderNames::Hive`]. Release a2508d8 ignores it.
+    /// Set if the folders have [`FolderNames::Hive`]. Release 0.1.2 ignores it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     hive_names: bool,
 }

@@ -29,7 +29,7 @@ fn escaped(text: &str) -> impl Display {
 /// How a partition becomes the name of a folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FolderNames {
-    /// As release a2508d8 does: all of UTF-8 is escaped, and an empty value stays empty.
+    /// As release 0.1.2 does: all of UTF-8 is escaped, and an empty value stays empty.
     Escaped,
     /// Only ASCII is escaped, because Hive and Spark unescape each byte as a character of its own.
     Hive,

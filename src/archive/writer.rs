@@ -48,7 +48,7 @@ impl Archive {
 
     /// Gives the folders of an older prefix the names that a new one has. Call it before [`resume`](Self::resume).
     ///
-    /// A prefix that release a2508d8 began keeps its names by default: all of UTF-8 is percent-encoded, and an empty
+    /// A prefix that release 0.1.2 began keeps its names by default: all of UTF-8 is percent-encoded, and an empty
     /// value stays empty. Spark misreads both. With this setting, each shard changes for good at its next claim.
     /// Existing files stay where they are, so such a value then has two folders.
     #[must_use]

@@ -4,7 +4,7 @@
 //! if the producer used the same names. A record that dies twice shows both origins, the newest one first. The reason
 //! is the last of them, so the headers after it are those of the record.
 //!
-//! **Release 170130a put the added headers last.** The format has no version, so that order is tried second.
+//! **Release 0.1.0 put the added headers last.** The format has no version, so that order is tried second.
 
 use std::{iter::Peekable, str};
 

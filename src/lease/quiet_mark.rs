@@ -6,7 +6,7 @@
 //! | `sink/1 EPOCH.DELIVERY` | That stretch counts for a sink from this position on. |
 //! | `move/1 EPOCH.DELIVERY CHECKPOINT` | A sink with an earlier position resumes at this checkpoint (Z1). |
 //!
-//! They share one text, so that no store needs another column and a2508d8 still reads the row.
+//! They share one text, so that no store needs another column and 0.1.2 still reads the row.
 
 use std::fmt;
 

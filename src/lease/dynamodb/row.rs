@@ -53,7 +53,7 @@ impl<'a> Row<'a> {
     /// Whether this library made the current owner the owner, or there is none. The KCL takes a row and keeps the
     /// attributes of this library, so their presence says nothing: the take id names the owner that it made.
     ///
-    /// The take ids of release 170130a name no owner. They count only under keys that the KCL cannot use.
+    /// The take ids of release 0.1.0 name no owner. They count only under keys that the KCL cannot use.
     fn is_free_or_ours(&self) -> bool {
         let Some(AttributeValue::S(owner)) = self.item.get(OWNER) else { return true };
         self.item.get(TAKE_ID).is_some_and(|id| id.as_s().is_ok_and(|id| !self.has_kcl_key || take_id::made(id, owner)))

@@ -101,7 +101,7 @@ async fn a_subscription_that_closes_during_a_shared_read_leaves_its_siblings_the
     assert!(last.stats().failing.is_empty(), "{:?}", last.stats().failing);
 }
 
-/// Instances with random streams, some of which know nothing of their siblings, as in release 17a39a2.
+/// Instances with random streams, some of which know nothing of their siblings, as in release 0.1.1.
 async fn play(rng: &mut Rng) {
     let shards = &["a", "b", "c"][..=rng.index(3)];
     let (harness, streams, is_uniform) = (Harness::new(shards), 2 + rng.index(6), rng.one_in(2));
