@@ -2,7 +2,7 @@
 //! files in memory.
 //!
 //! ```sh
-//! cargo bench --all-features --bench archive
+//! cargo bench --workspace --all-features --bench archive
 //! ```
 //!
 //! - **bare**: one task with one file for each shard. It compresses as the lines come, or fills the columns by hand.

@@ -2,8 +2,8 @@
 //!
 //! ```sh
 //! cargo install gungraun-runner --version 0.20.1 --locked    # once; it also needs valgrind
-//! cargo bench --bench instructions                           # all, and the table
-//! cargo bench --bench instructions -- '**::settling::**'     # one group
+//! cargo bench --workspace --bench instructions                           # all, and the table
+//! cargo bench --workspace --bench instructions -- '**::settling::**'     # one group
 //! ```
 //!
 //! The pieces of work are those of `parts`, in `work/`. They run in one thread, on a Kinesis in this process without

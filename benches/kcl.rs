@@ -1,7 +1,7 @@
 //! This library beside the Kinesis Client Library (KCL) for Java.
 //!
 //! ```sh
-//! .ci/with-kcl cargo bench --bench kcl
+//! .ci/with-kcl cargo bench --workspace --bench kcl
 //! ```
 //!
 //! Both make at most five reads a second from each shard. The KCL reads no faster, so the other tables cannot have it.

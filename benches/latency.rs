@@ -1,8 +1,8 @@
 //! The latency from put to delivery, and the number of reads that it costs.
 //!
 //! ```sh
-//! cargo bench --bench latency                                              # the table
-//! cargo bench --bench latency -- --intervals 200 --seconds 20              # one interval
+//! cargo bench --workspace --bench latency                                              # the table
+//! cargo bench --workspace --bench latency -- --intervals 200 --seconds 20              # one interval
 //! ```
 //!
 //! An emulator in this process has one stream per rate: now and then, 20 records per second and shard, 500 records per

@@ -1,8 +1,8 @@
 //! What a fleet costs in DynamoDB: the capacity units that the table server reports, and dollars a month on demand.
 //!
 //! ```sh
-//! cargo bench --bench leases
-//! .ci/with-kcl cargo bench --bench leases -- --kcl --fleets 20x3
+//! cargo bench --workspace --bench leases
+//! .ci/with-kcl cargo bench --workspace --bench leases -- --kcl --fleets 20x3
 //! ```
 //!
 //! The instances run in this process with the default intervals, and the workers of the KCL as processes with theirs.

@@ -1,8 +1,8 @@
 //! The memory that reading needs: the bound, a page during parsing, an unsettled delivery.
 //!
 //! ```sh
-//! cargo bench --bench memory                          # all four
-//! cargo bench --bench memory -- --only bound          # one of them
+//! cargo bench --workspace --bench memory                          # all four
+//! cargo bench --workspace --bench memory -- --only bound          # one of them
 //! ```
 //!
 //! Each part runs in a separate process, against a canned Kinesis in another process:

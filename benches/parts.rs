@@ -1,9 +1,9 @@
 //! The CPU time of the parts of the library, each compared with a baseline.
 //!
 //! ```sh
-//! cargo bench --bench parts                # all, and the table
-//! cargo bench --bench parts -- settling    # one group
-//! cargo test --bench parts                 # each piece of work once, to check that it works
+//! cargo bench --workspace --bench parts                # all, and the table
+//! cargo bench --workspace --bench parts -- settling    # one group
+//! cargo test --workspace --bench parts                 # each piece of work once, to check that it works
 //! ```
 //!
 //! The pieces of work are those that `instructions` counts, in `work/`: in one thread, on a Kinesis in this process

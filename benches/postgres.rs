@@ -1,7 +1,7 @@
 //! The rows a second of `PostgresSink`, beside a bare loop that reads the same pages and makes the same inserts.
 //!
 //! ```sh
-//! examples/exactly_once/with-postgres cargo bench --bench postgres
+//! examples/exactly_once/with-postgres cargo bench --workspace --bench postgres
 //! ```
 //!
 //! - **bare**: a task and a connection for each shard. It calls GetRecords with the SDK and inserts the page in one

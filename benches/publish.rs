@@ -1,8 +1,8 @@
 //! The cost of publishing: this library and a bare loop over the SDK that batches by hand put the same records.
 //!
 //! ```sh
-//! cargo bench --bench publish                                                 # the table
-//! cargo bench --bench publish -- --only sink --record-bytes 100 --rounds 30   # one row, for a profiler
+//! cargo bench --workspace --bench publish                                                 # the table
+//! cargo bench --workspace --bench publish -- --only sink --record-bytes 100 --rounds 30   # one row, for a profiler
 //! ```
 //!
 //! A canned Kinesis answers from another process, as fast as it can count. A round puts all records in each of

@@ -1,8 +1,8 @@
 //! The cost of reading: this library and a bare loop over the SDK read the same pages in one run.
 //!
 //! ```sh
-//! cargo bench --bench read                                                                # the tables
-//! cargo bench --bench read -- --only ack --record-bytes 100 --shards 4 --rounds 30        # one row, for a profiler
+//! cargo bench --workspace --bench read                                                              # the tables
+//! cargo bench --workspace --bench read -- --only ack --record-bytes 100 --shards 4 --rounds 30      # one row
 //! ```
 //!
 //! A canned Kinesis answers from another process, as fast as bytes can be copied. With `--formatted` it formats each

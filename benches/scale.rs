@@ -1,8 +1,8 @@
 //! The cost of many idle shards: how long `subscribe` takes, and the CPU time of waiting afterwards.
 //!
 //! ```sh
-//! cargo bench --bench scale
-//! cargo bench --bench scale -- --shards 10000 --poll-millis 1000 --seconds 30
+//! cargo bench --workspace --bench scale
+//! cargo bench --workspace --bench scale -- --shards 10000 --poll-millis 1000 --seconds 30
 //! ```
 //!
 //! A canned Kinesis answers from another process: its shards are open and empty.

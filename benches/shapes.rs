@@ -1,7 +1,7 @@
 //! The cost of a split part and of a decoded record beside a plain delivery, and the memory of a fold at two sizes.
 //!
 //! ```sh
-//! cargo bench --bench shapes
+//! cargo bench --workspace --bench shapes
 //! ```
 //!
 //! Everything runs in one thread that never waits, so its time is its CPU time. The allocator counts in all rows.

@@ -32,5 +32,5 @@ pub(crate) mod resequence;
 mod resequencer;
 pub(crate) mod shard_folds;
 pub(crate) mod split;
-#[cfg(feature = "postgres")]
+#[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
 pub(crate) mod transactions;

@@ -276,8 +276,17 @@ pub use crate::{
 #[cfg(feature = "postgres")]
 pub use crate::{lease::PostgresLeaseStore, postgres_sink::PostgresSink};
 
-/// The programs in the manual, as tests.
-#[cfg(doctest)]
+#[cfg(all(
+    test,
+    not(all(feature = "cloudwatch-logs", feature = "kpl", feature = "object-store", feature = "testing"))
+))]
+compile_error!(
+    "the unit tests need features that other members of the workspace turn on: leave out `--package kinesis-stream`, \
+     or add `--all-features`"
+);
+
+/// The programs in the manual, as tests. They need the features that `cargo test --workspace` has.
+#[cfg(all(doctest, feature = "dynamodb", feature = "postgres"))]
 mod manual {
     #[doc = include_str!("../README.md")]
     struct Readme;

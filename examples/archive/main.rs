@@ -1,12 +1,13 @@
 //! Archives CloudWatch Logs events to compressed files, each exactly once. The pipeline is in `worker.rs`. In front of
 //! the archive, a lookup reorders the events and fails for some.
 //!
-//! `cargo run --example archive` publishes 1,000 gzip records to an emulator, archives their events to a folder, reads
-//! the files back, and fails unless each event is there once. `--kill-after 1000` kills the consumer again and again.
-//! `--storms 1` runs three consumers under `SIGKILL`, `SIGSTOP`, splits and merges. On an S3-compatible server:
+//! `cargo run -p store-examples --example archive` publishes 1,000 gzip records to an emulator, archives their events
+//! to a folder, reads the files back, and fails unless each event is there once. `--kill-after 1000` kills the consumer
+//! again and again. `--storms 1` runs three consumers under `SIGKILL`, `SIGSTOP`, splits and merges. On an
+//! S3-compatible server:
 //!
 //! ```text
-//! .ci/with-seaweedfs cargo run --features object-store-aws --example archive -- --s3 --storms 1
+//! .ci/with-seaweedfs cargo run -p store-examples --features object-store-aws --example archive -- --s3 --storms 1
 //! ```
 
 use std::{

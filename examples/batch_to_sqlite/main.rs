@@ -1,6 +1,6 @@
 //! Writes batches to a SQLite table. Each record has its effect exactly once, even if the consumer is killed.
 //!
-//! `cargo run --features embedded --example batch_to_sqlite -- --kill-after 100` proves it. It publishes 1,707
+//! `cargo run -p store-examples --example batch_to_sqlite -- --kill-after 100` proves it. It publishes 1,707
 //! earthquakes and runs the consumer in a child process, which it kills with `SIGKILL` whenever that has inserted 100
 //! rows. At the end it checks that every record is in the table once, in the order of its key. Without `--kill-after`
 //! the consumer runs undisturbed in this process.

@@ -1,9 +1,10 @@
 //! Writes events to a database, each one exactly once, although the processes that do it are killed and paused.
 //!
-//! `cargo run --example exactly_once -- --sqlite` needs no server: the database is a file. With PostgreSQL:
+//! `cargo run -p store-examples --example exactly_once -- --sqlite` needs no server: the database is a file. With
+//! PostgreSQL:
 //!
 //! ```text
-//! examples/exactly_once/with-postgres cargo run --example exactly_once
+//! examples/exactly_once/with-postgres cargo run -p store-examples --example exactly_once
 //! ```
 //!
 //! starts a server from Debian's packages. `--postgres URL` uses one that runs already. It has the leases, too.

@@ -2,9 +2,10 @@
 //! many as you like, on any host: each one reads its share of the shards. Kill one, and the others take over its
 //! shards.
 //!
-//! `cargo run --example worker` needs nothing else. It starts a Kinesis and a DynamoDB emulator in this process,
-//! publishes 20 earthquakes a second, and prints the command for a second worker. `--stream`, `--endpoint`,
-//! `--dynamodb-endpoint` and `--region` select real services. `--postgres` keeps the leases in PostgreSQL.
+//! `cargo run -p store-examples --example worker` needs nothing else. It starts a Kinesis and a DynamoDB emulator in
+//! this process, publishes 20 earthquakes a second, and prints the command for a second worker. `--stream`,
+//! `--endpoint`, `--dynamodb-endpoint` and `--region` select real services. `--postgres` keeps the leases in
+//! PostgreSQL.
 //!
 //! It prints one line a second that says how it is, and the address of its status page. The page's server also has
 //! `/metrics` for Prometheus, and `/health`, `/ready` and `/live` for whoever watches it: see `server.rs`.

@@ -68,7 +68,7 @@ impl Options {
         let (kinesis, dynamodb) = (self.kinesis.emulate().await?, DynamoDb::start());
         let (endpoint, leases) = (kinesis.endpoint(), self.dynamodb_endpoint.insert(dynamodb.endpoint()));
         eprintln!("To start a second worker, run in another terminal:");
-        eprintln!("cargo run --example worker -- --endpoint {endpoint} --dynamodb-endpoint {leases}");
+        eprintln!("cargo run -p store-examples --example worker -- --endpoint {endpoint} --dynamodb-endpoint {leases}");
         Some((kinesis, dynamodb))
     }
 

@@ -322,7 +322,7 @@ impl Error for LoadError {
 #[cfg(test)]
 mod tests {
     use aws_config::{retry::RetryConfig, timeout::TimeoutConfig};
-    use kinesis_stream_support::ScriptedCredentials;
+    use kinesis_stream_testing::ScriptedCredentials;
     use tokio::time::sleep;
 
     use super::*;

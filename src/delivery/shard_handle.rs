@@ -172,7 +172,7 @@ impl ShardHandle {
         &self.state.context.stream
     }
 
-    #[cfg(feature = "postgres")]
+    #[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
     pub(crate) fn sink_key(&self) -> crate::position::resume::SinkKey {
         self.state.sink_key()
     }

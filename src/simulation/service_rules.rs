@@ -10,7 +10,7 @@ use aws_smithy_runtime_api::client::{
     orchestrator::HttpResponse,
 };
 use futures::{StreamExt, future::join_all};
-use kinesis_stream_support::{AwsError, Emulator, Op, Rule};
+use kinesis_stream_testing::{AwsError, Emulator, Op, Rule};
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use crate::{

@@ -295,7 +295,7 @@ async fn an_interrupted_archive_of_version_1_is_completed() {
     let kinesis = Emulator::start();
     kinesis.create_stream("numbers", 1).await;
     let job = Job { kinesis: &kinesis, stream: "numbers".into(), bucket: Arc::default() };
-    let fixture = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/archive-v1.json")).unwrap();
+    let fixture = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/data/archive-v1.json")).unwrap();
     for (path, content) in payload::json::<BTreeMap<String, String>>(&fixture).unwrap() {
         job.put(&path, content).await;
     }

@@ -98,7 +98,7 @@ fn holders_of_records_know_nothing_of_the_engine() {
         ["budget", "state"]
     );
     assert_eq!(engine_paths("// state::Shard\nlet state = source.context();"), ["context()"]);
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("src");
     let mut holders = sources(&src);
     holders.retain(|file| ["adapters", "archive", "postgres_sink"].contains(&module(file, &src).as_str()));
     assert!(holders.len() > 20, "{holders:?}");
@@ -109,7 +109,7 @@ fn holders_of_records_know_nothing_of_the_engine() {
 
 #[test]
 fn every_module_imports_only_from_lower_layers() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("src");
     let rank = |name: &str| ORDER.iter().position(|module| *module == name);
     let mut upwards = Vec::new();
     for file in sources(&src).into_iter().filter(|file| !file.ends_with("lib.rs")) {

@@ -9,7 +9,7 @@ use std::{
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use walkdir::WalkDir;
 
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// The files of the repository with one of these extensions, and their text.
 fn files(extensions: &[&str]) -> Vec<(PathBuf, String)> {

@@ -295,7 +295,6 @@ async fn every_record_arrives_with_relaxed_order() {
 }
 
 // P3, R12
-#[cfg(feature = "kpl")]
 #[tokio::test]
 async fn an_aggregate_is_reported_as_one_and_a_single_record_stays_plain() {
     let kinesis = kinesis(1).await;
@@ -316,7 +315,6 @@ async fn an_aggregate_is_reported_as_one_and_a_single_record_stays_plain() {
 }
 
 // P5
-#[cfg(feature = "kpl")]
 #[tokio::test]
 async fn ten_thousand_keys_on_four_shards_take_at_most_a_hundred_kinesis_records() {
     let kinesis = kinesis(4).await;
@@ -335,7 +333,6 @@ async fn ten_thousand_keys_on_four_shards_take_at_most_a_hundred_kinesis_records
 }
 
 // P5
-#[cfg(feature = "kpl")]
 #[tokio::test]
 async fn aggregates_across_keys_reach_a_filtering_reader_in_order_across_a_split_and_a_merge() {
     let kinesis = kinesis(1).await;

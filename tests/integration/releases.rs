@@ -42,7 +42,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 type Item = HashMap<String, AttributeValue>;
 
 pub(crate) fn path(release: &str, file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/releases").join(release).join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("data/releases").join(release).join(file)
 }
 
 fn json<T: DeserializeOwned>(release: &str, file: &str) -> T {

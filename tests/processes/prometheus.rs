@@ -36,7 +36,7 @@ impl Prometheus {
             format!("      - {{ targets: ['{address}'], labels: {{ consumer: {consumer} }} }}\n")
         };
         let targets: Vec<String> = pages.into_iter().map(target).collect();
-        let rules = Path::new(env!("CARGO_MANIFEST_DIR")).join("ops/alerts.yml");
+        let rules = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("ops/alerts.yml");
         let config = format!(
             "global: {{ scrape_interval: 1s, evaluation_interval: 5s }}\nrule_files: ['{}']\nscrape_configs:\n  \
              - job_name: kinesis-consumer\n    static_configs:\n{}",

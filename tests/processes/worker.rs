@@ -22,7 +22,7 @@ fn old_program() -> PathBuf {
     env::var_os("KINESIS_STREAM_OLD_WORKER").expect("KINESIS_STREAM_OLD_WORKER names the worker of a release").into()
 }
 
-/// The up-to-date example: `cargo test --test processes` alone does not build it. The whole workspace has the features
+/// The up-to-date example: `--test processes` alone does not build it. The whole workspace has the features
 /// of its tests, so no dependency is compiled again. `KINESIS_STREAM_WORKER` names one that is built already.
 pub(crate) fn program() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();

@@ -60,7 +60,7 @@ async fn address(folder: &Folder) -> String {
 }
 
 #[tokio::test]
-#[ignore = "needs `cargo build --examples`"]
+#[ignore = "needs `cargo build --workspace --examples`"]
 async fn the_quickstart_prints_every_record_and_logs_when_kinesis_goes_away() {
     let (kinesis, folder) = (kinesis_with("quakes").await, Folder::new());
     put(&kinesis, "quakes", 0..300, Value::from).await;
@@ -77,7 +77,7 @@ async fn the_quickstart_prints_every_record_and_logs_when_kinesis_goes_away() {
 }
 
 #[tokio::test]
-#[ignore = "needs `cargo build --examples`"]
+#[ignore = "needs `cargo build --workspace --examples`"]
 async fn the_quickstart_shuts_down_after_an_error() {
     let (kinesis, folder) = (kinesis_with("quakes").await, Folder::new());
     let mut example = folder.command("quickstart", &kinesis).stdout(std::process::Stdio::piped()).spawn().unwrap();
@@ -89,7 +89,7 @@ async fn the_quickstart_shuts_down_after_an_error() {
 }
 
 #[tokio::test]
-#[ignore = "needs `cargo build --examples`"]
+#[ignore = "needs `cargo build --workspace --examples`"]
 async fn each_log_event_is_in_the_files_once_after_a_kill_a_split_and_restarts() {
     let (kinesis, folder) = (kinesis_with("logs").await, Folder::new());
     let message = |id: i64| {
@@ -127,7 +127,7 @@ async fn each_log_event_is_in_the_files_once_after_a_kill_a_split_and_restarts()
 }
 
 #[tokio::test]
-#[ignore = "needs `cargo build --examples`, and a server from examples/exactly_once/with-postgres"]
+#[ignore = "needs `cargo build --workspace --examples`, and a server from examples/exactly_once/with-postgres"]
 async fn each_order_is_a_row_once_after_a_kill_a_split_and_an_outage() {
     let (kinesis, folder) = (kinesis_with("orders").await, Folder::new());
     let url = env::var("EXACTLY_ONCE_POSTGRES").unwrap();
@@ -160,7 +160,7 @@ async fn each_order_is_a_row_once_after_a_kill_a_split_and_an_outage() {
 }
 
 #[tokio::test]
-#[ignore = "needs `cargo build --examples`"]
+#[ignore = "needs `cargo build --workspace --examples`"]
 async fn the_publisher_answers_400_to_a_bad_record_and_503_in_an_outage() {
     let (kinesis, folder) = (kinesis_with("events").await, Folder::new());
     let example = folder.command("http_publisher", &kinesis).env("LISTEN", "127.0.0.1:0").spawn().unwrap();
@@ -195,7 +195,7 @@ async fn the_publisher_answers_400_to_a_bad_record_and_503_in_an_outage() {
 }
 
 #[tokio::test]
-#[ignore = "needs `cargo build --examples`"]
+#[ignore = "needs `cargo build --workspace --examples`"]
 async fn the_consumer_continues_the_trace_of_the_request_and_resumes_after_a_restart() {
     const LOG: &str = "traced_consumer.out";
     let (trace, parent) = ("4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7");

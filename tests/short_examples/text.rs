@@ -24,7 +24,7 @@ fn crates<'a>(lines: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
 
 /// The crates that an example names, out of all that it can name in this package.
 fn imports(example: &str) -> BTreeSet<String> {
-    let tables = include_str!("../../Cargo.toml").split("\n[");
+    let tables = include_str!("../../examples/Cargo.toml").split("\n[");
     let tables = tables.filter(|table| table.starts_with("dependencies]") || table.starts_with("dev-dependencies]"));
     let available = crates(tables.flat_map(str::lines));
     let code: Vec<&str> = example.lines().filter(|line| !line.trim_start().starts_with("//")).collect();

@@ -238,7 +238,7 @@ impl fmt::Debug for ClientSource {
 
 #[cfg(test)]
 mod tests {
-    use kinesis_stream_support::ScriptedCredentials;
+    use kinesis_stream_testing::ScriptedCredentials;
     use tokio::time::Instant;
 
     use super::*;

@@ -14,7 +14,7 @@ use tokio::{
     time::{Duration, Instant},
 };
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use super::{
     clock::Clock,

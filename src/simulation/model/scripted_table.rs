@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::{FutureExt, future::join_all};
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use super::{
     script::{Fault, Rule, Script},

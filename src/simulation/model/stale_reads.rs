@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 use tokio::time::{Duration, Instant};
 
 use crate::{lease::Leases, util::mutex::lock};

@@ -4,7 +4,7 @@ use std::{convert::Infallible, future::ready, sync::Mutex};
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::join};
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 use tokio::time::{sleep, timeout};
 
 use super::steps::{Bucket, EACH_ONCE, Item, files, folds, items, parts, split, take_out, tally, to_end};

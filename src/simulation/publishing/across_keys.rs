@@ -331,7 +331,7 @@ async fn throttled_shards_get_aggregates_at_the_rate_of_their_bytes() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(kinesis_stream_seeds::cases(128)))]
 
     // P5
     #[test]

@@ -46,7 +46,7 @@ pub(super) fn outcome(planned_outcome: Option<&PlannedOutcome>, entries: &[PutEn
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(kinesis_stream_seeds::cases(128)))]
 
     // P3
     #[test]

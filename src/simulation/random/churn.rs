@@ -8,7 +8,7 @@ use std::{
 
 use tokio::time::Duration;
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use self::retention::Retention;
 use crate::{

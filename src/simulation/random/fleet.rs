@@ -18,7 +18,7 @@ use std::{
 
 use tokio::task::JoinHandle;
 
-use kinesis_stream_support::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 
 use crate::{
     position::KinesisPosition,

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex, OnceLock};
 
 use futures::StreamExt;
-use kinesis_stream_support::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 use tokio::{
     runtime::Builder,
     task::JoinHandle,

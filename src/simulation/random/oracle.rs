@@ -19,7 +19,7 @@ use std::{
     thread,
 };
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use crate::simulation::model::clock::Clock;
 

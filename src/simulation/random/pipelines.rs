@@ -12,7 +12,7 @@
 
 use std::panic::catch_unwind;
 
-use kinesis_stream_support::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 
 use self::{fleet::Fleet, plan::Plan};
 

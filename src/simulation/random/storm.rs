@@ -15,7 +15,7 @@ use tokio::{
     time::{Duration, Instant, sleep},
 };
 
-use kinesis_stream_support::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 
 use crate::{
     FanOut,

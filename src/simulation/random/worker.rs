@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::{sleep, timeout};
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use crate::{
     adapters::{batch::Batch, delivery_stream_ext::DeliveryStreamExt},

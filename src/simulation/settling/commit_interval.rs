@@ -1,7 +1,7 @@
 //! How many writes commits cost (A4).
 
 use futures::{StreamExt, TryStreamExt};
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 use tokio::time::{Duration, sleep};
 
 use crate::{

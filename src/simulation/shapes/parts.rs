@@ -9,7 +9,7 @@ use std::{
 
 use flate2::{Compression, write::GzEncoder};
 use futures::TryStreamExt;
-use kinesis_stream_support::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use futures::future::{join, join3};
-use kinesis_stream_support::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 use tokio::runtime::Builder;
 
 use super::database::{Database, Shape, dead, during, produce};

@@ -67,7 +67,7 @@ async fn a_commit_without_a_response_is_not_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL's programs, and `cargo build --example postgres`"]
+#[ignore = "needs PostgreSQL's programs, and `cargo build --workspace --example postgres`"]
 async fn the_example_writes_each_order_once_and_ends_at_ctrl_c() {
     let server = Server::primary();
     let mut job = Job::at(server.url(), 1, 0..0).await;

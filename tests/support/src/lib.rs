@@ -16,15 +16,13 @@ mod chain;
 pub mod earthquakes;
 #[cfg(feature = "programs")]
 pub mod programs;
-mod rng;
-mod seeds;
+#[cfg(feature = "servers")]
 pub mod tls;
 
+pub use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 pub use kinesis_stream_testing::*;
 
 pub use self::{
     capacity::{CapacityMeter, Units},
     chain::chain,
-    rng::Rng,
-    seeds::{ReplayHint, seeds},
 };

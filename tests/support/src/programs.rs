@@ -21,6 +21,7 @@ mod ending;
 mod journal;
 mod kinesis;
 mod ledger;
+#[cfg(feature = "servers")]
 mod monitor;
 mod published;
 mod redeliveries;
@@ -29,6 +30,7 @@ mod scratch;
 pub mod soak;
 mod storm;
 mod subprocess;
+#[cfg(feature = "servers")]
 mod tables;
 mod trial;
 
@@ -39,12 +41,15 @@ pub use self::{
     journal::{Journal, Steps},
     kinesis::Kinesis,
     ledger::{Audit, Breach, Ledger},
-    monitor::Monitor,
     published::{Published, id_of, record_id, trickle},
     redeliveries::Redeliveries,
     scratch::Scratch,
     storm::{Action, Scene, Storm},
     subprocess::{Signal, Subprocess, kill_until_done},
-    tables::{SERVER_VARIABLE, Tables, connect_postgres, control_postgres},
     trial::{Trial, short_times},
+};
+#[cfg(feature = "servers")]
+pub use self::{
+    monitor::Monitor,
+    tables::{SERVER_VARIABLE, Tables, connect_postgres, control_postgres},
 };

@@ -175,7 +175,7 @@ fn number(payload: &Bytes) -> usize {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(kinesis_stream_seeds::cases(512)))]
 
     // P3
     #[test]

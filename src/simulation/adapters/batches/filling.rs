@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{FutureExt, StreamExt};
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::{Rng, seeds};
 use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use super::{LONG, batch_names, batches, next, timed};
@@ -157,7 +157,7 @@ async fn a_dropped_next_loses_no_record_and_does_not_extend_the_wait() {
 // R7, A1
 #[tokio::test(start_paused = true)]
 async fn random_arrivals_put_every_record_into_one_batch_in_shard_order() {
-    for seed in 0..60 {
+    for seed in seeds(60) {
         let mut rng = Rng(seed);
         let shards = &["a", "b", "c", "d"][..=rng.index(4)];
         let harness = Harness::new(shards);

@@ -82,7 +82,7 @@ async fn play(records: &[(u8, Work)], n: usize, max_waiting: usize, max_in_fligh
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
+    #![proptest_config(ProptestConfig::with_cases(kinesis_stream_seeds::cases(256)))]
     // A7
     #[test]
     fn random_failures_and_durations_keep_the_order_of_each_key_and_complete_every_record(

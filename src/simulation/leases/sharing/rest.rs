@@ -1,6 +1,6 @@
 //! A fleet at rest reads the table less often, and eventually consistently (E9).
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 use tokio::time::{Duration, Instant, sleep};
 
 use crate::{

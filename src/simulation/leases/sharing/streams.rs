@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kinesis_stream_support::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 use tokio::time::sleep;
 
 use crate::{

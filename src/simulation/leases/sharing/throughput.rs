@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt};
-use kinesis_stream_support::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 use tokio::{
     task::JoinHandle,
     time::{Duration, sleep},

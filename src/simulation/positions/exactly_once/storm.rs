@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use kinesis_stream_support::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 use tokio::{
     runtime::Builder,
     task::{JoinHandle, LocalSet, spawn_local},

@@ -4,7 +4,7 @@ use std::{iter, mem};
 
 use tokio::time::Duration;
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use super::Churn;
 use crate::util::mutex::lock;

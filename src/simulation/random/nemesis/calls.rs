@@ -1,6 +1,6 @@
 //! Single calls that fail, hang, run late, or lose their responses.
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use super::no_answer;
 use crate::simulation::model::{

@@ -1,6 +1,6 @@
 //! Iterators that hang while an instance starts (L5).
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use crate::{
     error::service::FailureKind,

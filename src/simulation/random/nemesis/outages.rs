@@ -1,6 +1,6 @@
 //! A service that is away for longer than a lease lives, for one instance or for all.
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use super::no_answer;
 use crate::simulation::model::{

@@ -1,6 +1,6 @@
 //! Reads of the lease table that take longer than a renewal interval, as those of a large or throttled table do.
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use crate::{
     error::service::StoreError,

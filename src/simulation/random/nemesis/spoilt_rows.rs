@@ -1,6 +1,6 @@
 //! Rows of the lease table that a person or another program edits (E6).
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use crate::simulation::model::spoilable_table::SpoiltRows;
 

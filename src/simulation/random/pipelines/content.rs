@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use super::item::RecordId;
 use crate::{

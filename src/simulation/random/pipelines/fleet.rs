@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 use tokio::time::sleep;
 
 use super::{

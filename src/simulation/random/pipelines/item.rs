@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use futures::stream::BoxStream;
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use crate::{Delivery, KinesisError, types::extended_sequence_number::ExtendedSequenceNumber};
 

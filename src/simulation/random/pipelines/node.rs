@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use futures::{StreamExt, future::join_all, stream::select_all};
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
 
 use super::{

@@ -1,6 +1,6 @@
 //! What a seed draws: the pipeline, its settings, and the kinds of faults. All processes of a run share it.
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 
 use super::item::MOST_STEPS;
 use crate::TooOld;

@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use kinesis_stream_support::Rng;
+use kinesis_stream_seeds::Rng;
 use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
