@@ -13,6 +13,10 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
+env:
+  # Pinned, because each new clippy has new pedantic lints, and they are errors. weekly.yml tries the newest compiler.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
   step:
     name: ${{ matrix.steps }}
@@ -21,34 +25,39 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
+        # A job with `cache` restores the cache of the job of that name, and saves none. A repository has 10 GB for all.
         include:
           - steps: format lint
           - steps: published features
           - steps: msrv
-          - steps: docs
+          - { steps: docs, cache: format lint }
+          - steps: packages
           - steps: api
           - steps: fuzz
           - steps: dependencies
           - steps: tests
-          - steps: examples
-          - steps: benches
+          - { steps: examples, cache: tests }
+          - { steps: benches, cache: tests }
           - steps: peers
-          - steps: kinesis-mock
-          - steps: moto
-          - steps: postgres
-          - steps: mixed
-          - steps: seaweedfs
-          - steps: kcl
-          - steps: ops outage
+          - { steps: kinesis-mock, cache: tests }
+          - { steps: moto, cache: tests }
+          - { steps: postgres, cache: tests }
+          - { steps: mixed, cache: tests }
+          - { steps: seaweedfs, cache: tests }
+          - { steps: kcl, cache: tests }
+          - { steps: ops outage, cache: tests }
     steps:
       - uses: actions/checkout@v4
         with:
           # The steps `api` and `mixed` need the commit of the last release.
           fetch-depth: 0
       - name: Rust
-        run: |
-          rustup toolchain install stable --profile minimal --component clippy --component rustfmt
-          rustup default stable
+        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy --component rustfmt
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: ${{ matrix.cache || matrix.steps }}
+          save-if: ${{ !matrix.cache && github.ref == 'refs/heads/main' }}
+          cache-directories: ~/.cache/kinesis-stream-ci
       - run: .ci/run ${{ matrix.steps }}
 
   check:
@@ -62,7 +71,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - name: Rust
-        run: |
-          rustup toolchain install stable --profile minimal
-          rustup default stable
+        run: rustup toolchain install ${{ env.RUSTUP_TOOLCHAIN }} --profile minimal
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo check --locked --package kinesis-stream --all-features
