@@ -20,7 +20,7 @@ type Getter<T, V> = Box<dyn Fn(&Delivery<T>) -> V + Send + Sync>;
 ///
 /// use kinesis_stream::{Delivery, archive::{Files, JsonLines}, payload::LogEvent};
 ///
-/// let files = Files::new(JsonLines::zstd)
+/// let files = Files::new(JsonLines::gzip)
 ///     .partition_by("log_group", |event: &Delivery<LogEvent>| event.payload().log_group.to_string())
 ///     .time_by(|event| event.payload().timestamp)
 ///     .daily("day")

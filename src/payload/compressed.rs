@@ -14,10 +14,14 @@ pub const DECOMPRESSION_LIMIT: usize = 32 << 20;
 /// at a time.
 ///
 /// ```
+/// use std::io::Write;
+///
+/// use flate2::{Compression, write::GzEncoder};
 /// use kinesis_stream::payload;
 ///
-/// let compressed = zstd::encode_all(&b"M 4.2"[..], 0)?;
-/// assert_eq!(payload::decompress(&compressed)?, "M 4.2");
+/// let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
+/// gzip.write_all(b"M 4.2")?;
+/// assert_eq!(payload::decompress(&gzip.finish()?)?, "M 4.2");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///

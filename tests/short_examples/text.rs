@@ -22,9 +22,14 @@ fn crates<'a>(lines: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
     lines.into_iter().filter_map(|line| Some(line.split_once(" = ")?.0.replace('-', "_"))).collect()
 }
 
-/// The crates that an example names, out of all that it can name in this package.
+/// The crates that an example names, out of the dependencies of the library and of the examples.
 fn imports(example: &str) -> BTreeSet<String> {
-    let tables = include_str!("../../examples/Cargo.toml").split("\n[");
+    let manifests = [
+        include_str!("../../Cargo.toml"),
+        include_str!("../../examples/Cargo.toml"),
+        include_str!("../../examples/stores/Cargo.toml"),
+    ];
+    let tables = manifests.into_iter().flat_map(|manifest| manifest.split("\n["));
     let tables = tables.filter(|table| table.starts_with("dependencies]") || table.starts_with("dev-dependencies]"));
     let available = crates(tables.flat_map(str::lines));
     let code: Vec<&str> = example.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
