@@ -57,7 +57,11 @@ jobs:
         with:
           shared-key: ${{ matrix.cache || matrix.steps }}
           save-if: ${{ !matrix.cache && github.ref == 'refs/heads/main' }}
-          cache-directories: ~/.cache/kinesis-stream-ci
+      - name: Cache the tools that the steps install
+        uses: actions/cache@v4
+        with:
+          path: ~/.cache/kinesis-stream-ci
+          key: tools-${{ matrix.steps }}-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('.ci/run', '.ci/with-*') }}
       - run: .ci/run ${{ matrix.steps }}
 
   check:

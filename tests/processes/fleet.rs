@@ -222,7 +222,7 @@ impl Drop for Fleet {
         self.pulse.abort();
         self.crew = Crew::default();
         // Keep the files of a seed that was set explicitly.
-        if thread::panicking() || env::var_os("KINESIS_STREAM_SEEDS").is_some() {
+        if thread::panicking() || env::var_os("KINESIS_STREAM_SEEDS").is_some_and(|seeds| seeds != "all") {
             drop(fs::write(self.folder.join("history"), self.recorder.history().to_string()));
             eprintln!("the history and the logs of the workers are in {}", self.folder.display());
         } else {
