@@ -217,7 +217,8 @@ async fn a_hanging_call_is_retried_after_a_second() {
     // The timeout starts before the first call is signed and logged.
     let begun = Instant::now();
     assert_eq!(store.leases(CONSUMER, STREAM).await.unwrap(), []);
-    let [_, second] = &faults.calls(Op::Scan)[..] else { panic!("two calls") };
+    // A server that takes more than a second to answer the retry gets further calls.
+    let [_, second, ..] = &faults.calls(Op::Scan)[..] else { panic!("no retry") };
     assert!(second.at() - begun >= Duration::from_secs(1));
 }
 
