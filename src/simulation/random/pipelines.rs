@@ -3,9 +3,12 @@
 //! dead letters hold:
 //!
 //! 1. Every item is in the sink or in a dead letter, or was filtered. An exactly-once sink has it once, seeks aside.
-//! 2. After the last fault the pipeline finishes. While nothing moves for long, health is not ok.
+//! 2. After the last fault the pipeline finishes. A chunk that cannot fill is reported, and repairing the program
+//!    loses nothing.
 //! 3. `is_complete()` and an `Ok` of a bounded write imply the first rule.
 //! 4. What the pipeline holds stays within the documented bounds.
+//! 5. If a record keeps failing or holds up an exactly-once sink, then within 30 s health is not ok, and the log names
+//!    the shard and the reason ([`obstruction`]).
 //!
 //! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..2000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run. A seed replays exactly.
@@ -22,6 +25,7 @@ mod endings;
 mod fleet;
 mod item;
 mod node;
+mod obstruction;
 mod oracle;
 mod plain_sinks;
 mod plan;

@@ -2,12 +2,18 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{fleet::Fleet, node::Node, plan::Setting};
-use crate::{HealthLimits, SubscriptionStats, simulation::model::harness::seconds, util::mutex::lock};
+use super::{fleet::Fleet, node::Node, obstruction, plan::Setting, world::World};
+use crate::util::mutex::lock;
 
 /// Without faults, nothing makes no progress for longer than this, in milliseconds: a lease expires, a call times out,
 /// a reader that gave up is replaced, and a dead letter is retried.
 const STUCK_AFTER: u64 = 150_000;
+
+/// How long health tolerates a record that has never failed, before a sink without positions.
+const UNSETTLED: u64 = 300_000;
+
+/// How long an operator watches a stall before repairing the program.
+const REPAIR_AFTER: u64 = 30_000;
 
 impl Fleet {
     pub(super) fn finish(&mut self) {
@@ -17,15 +23,16 @@ impl Fleet {
         self.nodes.iter_mut().chain(self.leaving.iter_mut().map(|(node, _)| node)).for_each(Node::heal);
         self.until_all_has_arrived();
         if self.world.plan.has(Setting::Bounded) {
-            self.until("the bounded read is never complete", |fleet| {
-                fleet.keep_one_running();
-                lock(&fleet.world.complete).len() == fleet.world.streams.len()
+            self.until_none_is_left(|world| {
+                let left = world.streams.len() - lock(&world.complete).len();
+                (left, "streams whose bounded read is not complete".to_owned())
             });
         } else {
-            // Without a limit on attempts and age, nothing moves while the sink is full.
-            let source = &self.world.plan.source;
-            if source.max_attempts.is_none() && source.too_old.is_none() && self.rng.one_in(6) {
-                self.stall();
+            if let Some(obstruction) = self.world.plan.obstruction {
+                self.until_healthy();
+                obstruction::play(self, obstruction);
+                self.until_all_has_arrived();
+                self.until_healthy();
             }
             // A position that lies before the last rows shows only at the next start.
             self.close();
@@ -35,17 +42,11 @@ impl Fleet {
         self.close();
     }
 
-    fn keep_one_running(&mut self) {
-        if self.nodes.is_empty() {
-            self.join();
-        }
-    }
-
     /// Lets time pass until the condition holds.
     fn until(&mut self, failure: &str, mut is_so: impl FnMut(&mut Self) -> bool) {
         let begun = self.world.clock.millis();
         while !is_so(self) {
-            assert!(self.world.clock.millis() < begun + STUCK_AFTER, "stuck: {failure}");
+            assert!(self.world.clock.millis() < begun + STUCK_AFTER, "stuck: {failure}; {}", self.describe());
             self.pass(1_000);
         }
     }
@@ -54,47 +55,52 @@ impl Fleet {
     fn until_all_has_arrived(&mut self) {
         self.pass(1);
         let before = self.world.clock.millis();
-        let (mut left, mut since) = (usize::MAX, before);
+        self.until_none_is_left(|world| {
+            let missing = world.missing(before);
+            (missing.len(), format!("items, first {:?}", missing.first()))
+        });
+    }
+
+    /// Lets time pass while a number of things falls to 0. A chunk that cannot fill may stop that, once it is reported.
+    fn until_none_is_left(&mut self, count: impl Fn(&World) -> (usize, String)) {
+        let (mut least, mut since) = (usize::MAX, self.world.clock.millis());
         loop {
-            let (missing, now) = (self.world.missing(before), self.world.clock.millis());
-            let Some(first) = missing.first() else { return };
-            if missing.len() < left {
-                (left, since) = (missing.len(), now);
+            let ((left, what), now) = (count(&self.world), self.world.clock.millis());
+            if left == 0 {
+                return;
             }
-            assert!(now < since + STUCK_AFTER, "missing: {left} items, first {first:?}; {}", self.describe());
+            if left < least {
+                (least, since) = (left, now);
+            }
+            let (has_chunks, resumes) = (self.world.needs_traffic(), self.world.plan.resumes());
+            let limit = STUCK_AFTER + if has_chunks && !resumes { UNSETTLED } else { 0 };
+            assert!(now < since + limit, "missing: {left} {what}; {}", self.describe());
+            if has_chunks && now >= since + REPAIR_AFTER && self.reports_a_stall() {
+                self.note("the program is repaired");
+                self.world.is_repaired.store(true, Ordering::Relaxed);
+                self.close();
+                since = self.world.clock.millis();
+            }
             self.keep_one_running();
-            if self.world.plan.needs_traffic() {
+            if has_chunks {
                 self.trickle();
             }
             self.pass(1_000);
         }
     }
 
-    /// Makes the sink refuse the rows of one shard, or of all, for a minute. Beyond its limits, health is never ok
-    /// (L8).
-    fn stall(&mut self) {
-        let mut shards: Vec<_> = self.world.streams.iter().flat_map(|content| lock(content).open_shards()).collect();
-        if self.rng.one_in(2) {
-            shards.truncate(1);
-        }
-        self.note(&format!("the sink is full for the shards {shards:?}"));
-        self.world.down_until.fetch_max(1, Ordering::Relaxed);
-        *lock(&self.world.full) = shards;
-        self.keep_one_running();
-        let (begun, limits) = (self.world.clock.millis(), HealthLimits::default().unsettled(seconds(15)));
-        for round in 0..30 {
-            self.trickle();
-            self.pass(2_000);
-            // A process that starts again has no health yet.
-            let stats = self.stats();
-            let is_ok = stats.len() == self.nodes.len() * self.world.streams.len()
-                && stats.iter().all(|stats| stats.health_within(&limits).is_ok());
-            let waits = round >= 25 && !self.world.missing(begun + 10_000).is_empty();
-            assert!(!(waits && is_ok), "health: ok, although rows have waited for {} s", 2 * round - 10);
-        }
-        self.note("the sink has room again");
-        lock(&self.world.full).clear();
-        self.until_all_has_arrived();
+    fn reports_a_stall(&self) -> bool {
+        let is_logged = |text| !self.logs.with(text).is_empty();
+        !self.is_healthy() && (is_logged("the shard is stalled") || is_logged("a record is not settled for long"))
+    }
+
+    /// Checks that no alarm outlasts its cause. A chunk may rightly keep one on.
+    fn until_healthy(&mut self) {
+        self.until("health does not become ok", |fleet| {
+            fleet.keep_one_running();
+            fleet.trickle();
+            fleet.world.needs_traffic() || fleet.is_healthy()
+        });
     }
 
     fn close(&mut self) {
@@ -106,19 +112,11 @@ impl Fleet {
         self.until("a pipeline does not end at a close", |fleet| fleet.leaving.is_empty());
     }
 
-    fn stats(&self) -> Vec<SubscriptionStats> {
-        let of_node = |node: &Node| {
-            let _entered = node.host.runtime.enter();
-            node.program.handles().iter().map(|handles| handles.stats.snapshot()).collect::<Vec<_>>()
-        };
-        self.nodes.iter().flat_map(of_node).collect()
-    }
-
     /// Tells items that are lost from those that are stuck.
     fn describe(&self) -> String {
         let stats = self.stats();
         let in_flight: usize = stats.iter().flat_map(|stats| &stats.shards).map(|shard| shard.in_flight).sum();
-        let health: Vec<_> = stats.iter().map(|stats| stats.health().as_str()).collect();
+        let health: Vec<_> = stats.iter().map(|stats| stats.health().to_string()).collect();
         format!("{in_flight} records in flight, health {health:?}")
     }
 }

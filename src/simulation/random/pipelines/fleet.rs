@@ -11,7 +11,7 @@ use super::{
     plan::{Plan, Setting, Weather},
     world::World,
 };
-use crate::{KinesisPosition, MemoryLeaseStore, simulation::model::harness::millis, util::mutex::lock};
+use crate::{KinesisPosition, MemoryLeaseStore, SubscriptionStats, simulation::model::harness::{CapturedLogs, millis}, util::mutex::lock};
 
 /// The most processes at a time.
 const MOST: usize = 3;
@@ -32,13 +32,15 @@ pub(super) struct Fleet {
     started: usize,
     /// When a process last ran.
     last_alive: Option<u64>,
+    /// The last field, so that it outlives the spans of the processes.
+    pub(super) logs: CapturedLogs,
 }
 
 impl Fleet {
     pub(super) fn begin(plan: Plan, mut rng: Rng) -> Self {
         let (world, leases) = (World::new(plan, &mut rng), Arc::new(MemoryLeaseStore::new()));
-        let mut fleet =
-            Self { nodes: Vec::new(), leaving: Vec::new(), world, rng, leases, started: 0, last_alive: None };
+        let (nodes, leaving, logs) = (Vec::new(), Vec::new(), CapturedLogs::new());
+        let mut fleet = Self { nodes, leaving, world, rng, leases, started: 0, last_alive: None, logs };
         fleet.put();
         fleet.join();
         fleet
@@ -48,8 +50,7 @@ impl Fleet {
         let (weather, stream) = (self.world.plan.weather, self.rng.index(self.world.streams.len()));
         match self.rng.below(28) {
             0..10 => self.put(),
-            // The last records of a shard would stay in a chunk, while the children wait for them.
-            10..12 if !self.world.plan.needs_traffic() => {
+            10..12 => {
                 let what = lock(&self.world.streams[stream]).reshard(&mut self.rng);
                 self.note(&what);
             }
@@ -189,6 +190,27 @@ impl Fleet {
             }
             None => true,
         });
+    }
+
+    pub(super) fn keep_one_running(&mut self) {
+        if self.nodes.is_empty() {
+            self.join();
+        }
+    }
+
+    /// The statistics of each subscription that runs.
+    pub(super) fn stats(&self) -> Vec<SubscriptionStats> {
+        let of_node = |node: &Node| {
+            let _entered = node.host.runtime.enter();
+            node.program.handles().iter().map(|handles| handles.stats.snapshot()).collect::<Vec<_>>()
+        };
+        self.nodes.iter().flat_map(of_node).collect()
+    }
+
+    /// Whether the health of every subscription is ok. A process that starts again has no health yet.
+    pub(super) fn is_healthy(&self) -> bool {
+        let stats = self.stats();
+        stats.len() == self.nodes.len() * self.world.streams.len() && stats.iter().all(|stats| stats.health().is_ok())
     }
 
     pub(super) fn note(&self, what: &str) {

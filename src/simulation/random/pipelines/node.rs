@@ -12,6 +12,7 @@ use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
 use super::{
     archive,
     item::{Flow, STREAMS},
+    obstruction,
     oracle::Place,
     plain_sinks,
     plan::{Setting, Sink, Weather},
@@ -150,11 +151,13 @@ impl Program {
             flows.push(source::flow(world, index, subscription));
         }
         lock(&self.handles).clone_from(&handles);
+        lock(&world.obstructed).restart();
         if self.is_closing() {
             drop(flows);
         } else {
             let source = if flows.len() == 1 { flows.remove(0) } else { select_all(flows).boxed() };
-            let flow = (0..world.plan.steps.len()).fold(source, |flow, at| steps::apply(world, flow, at));
+            let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
+            let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
             let result = self.sink(flow, archive.as_ref(), &own).await;
             self.judge_end(&result);
         }
@@ -193,7 +196,7 @@ impl Program {
         let plan = &self.world.plan;
         let is_backfill = plan.has(Setting::Bounded) && matches!(plan.sink, Sink::Archive(_) | Sink::Transactions(_));
         match result {
-            Err(error @ KinesisError::Invalid { .. }) if !is_backfill => {
+            Err(error @ KinesisError::Invalid { .. }) if !is_backfill && !plan.explains(error) => {
                 self.world.oracle().violate(format!("error: {}", Chain(error)));
             }
             Err(error) => self.world.oracle().note(&format!("{} ends: {error}", self.owner)),

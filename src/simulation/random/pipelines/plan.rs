@@ -2,8 +2,13 @@
 
 use kinesis_stream_seeds::Rng;
 
-use super::item::MOST_STEPS;
-use crate::TooOld;
+use super::{item::MOST_STEPS, world::Failure};
+use crate::{KinesisError, TooOld};
+
+/// The most parts of one record, after all splits.
+const MOST_PARTS: u64 = 30;
+
+const VERDICTS: [Verdict; 5] = [Verdict::Nack, Verdict::NackAfter, Verdict::Unavailable, Verdict::Drop, Verdict::Reject];
 
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -11,6 +16,18 @@ pub(super) struct Plan {
     pub(super) sink: Sink,
     pub(super) source: Source,
     pub(super) weather: Weather,
+    pub(super) obstruction: Option<Obstruction>,
+}
+
+/// What stops a shard for a minute, once the other faults are over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Obstruction {
+    /// A function before the step with this index always settles one item like this. Dead letters fail meanwhile.
+    Fails { at: usize, verdict: Verdict },
+    /// A lookup on `n` items at once, before the step with this index, takes 40 s for one item.
+    Holds { at: usize, n: usize },
+    /// The sink fails the rows of one shard, or of all.
+    Sink { failure: Failure, is_alone: bool },
 }
 
 /// A step between the source and the sink. Times are in milliseconds.
@@ -169,8 +186,10 @@ impl Plan {
     pub(super) fn draw(rng: &mut Rng) -> Self {
         loop {
             let source = Source::draw(rng);
+            let steps = Step::draw_all(rng, source.max_in_flight);
             let plan = Self {
-                steps: (0..rng.index(MOST_STEPS + 1)).map(|_| Step::draw(rng, source.max_in_flight)).collect(),
+                obstruction: rng.one_in(3).then(|| Obstruction::draw(rng, steps.len())),
+                steps,
                 sink: Sink::draw(rng, source.max_in_flight),
                 source,
                 weather: *rng.pick(&[
@@ -181,35 +200,32 @@ impl Plan {
                     Weather::FaultsAndSeeks,
                 ]),
             };
-            if plan.is_meant() {
+            if plan.is_valid() {
                 return plan;
             }
         }
     }
 
-    /// Whether the library promises anything for this pipeline.
-    fn is_meant(&self) -> bool {
+    /// Whether the program keeps the rules of the API. One that breaks them loses records or is refused, as documented.
+    fn is_valid(&self) -> bool {
         let fits_sink = match self.sink {
             Sink::Archive(_) => self.source.streams == 1,
-            // Its probes after an outage would not fill a chunk.
-            Sink::Transactions(_) => !self.needs_traffic(),
+            // The position of a part must not be stored (Z4).
             Sink::ByShard => !self.any(|step| matches!(step, Step::Split(_) | Step::Tee(_) | Step::TeeToSet(_))),
             Sink::InOrder(Recipe::Old, batching) => batching.group_by != Some(GroupBy::Part),
             _ => true,
         };
-        // A chunk that is not full hangs behind whatever stops the traffic until its items are settled.
-        let stops_traffic = self.source.max_in_flight < 40
-            || self.has(Setting::PauseOnOutage)
-            || self.sink == Sink::ByShard
-            || self.any(|step| matches!(step, Step::BufferBy { .. } | Step::Fail(Verdict::Unavailable, _)));
         // A step that holds items drops them when the pipeline ends at an error.
         let drops = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::ByShard)
+            || matches!(
+                self.obstruction,
+                Some(Obstruction::Holds { .. } | Obstruction::Fails { verdict: Verdict::Drop, .. })
+            )
             || self.any(|step| match step {
                 Step::Fail(verdict, _) => verdict == Verdict::Drop,
                 _ => !matches!(step, Step::Split(_) | Step::Filter | Step::Decode(_) | Step::Resequence),
             });
-        let parts: u64 = self.steps.iter().map(|step| if let Step::Split(most) = step { *most } else { 1 }).product();
-        fits_sink && parts <= 30 && !(self.needs_traffic() && stops_traffic || self.has(Setting::AckOnDrop) && drops)
+        fits_sink && !(self.has(Setting::AckOnDrop) && drops)
     }
 
     pub(super) fn has(&self, setting: Setting) -> bool {
@@ -220,9 +236,14 @@ impl Plan {
         self.steps.iter().copied().any(is_so)
     }
 
-    /// Whether items move on only when later ones come.
-    pub(super) fn needs_traffic(&self) -> bool {
+    /// Whether a step holds items until later ones come.
+    pub(super) fn has_chunks(&self) -> bool {
         self.any(|step| matches!(step, Step::Chunks(_)))
+    }
+
+    /// Whether the error is the documented end of a wait for a chunk that cannot fill (A12).
+    pub(super) fn explains(&self, error: &KinesisError) -> bool {
+        self.has_chunks() && matches!(error, KinesisError::Invalid { what: "pipeline", .. })
     }
 
     /// Whether the sink says where a shard resumes.
@@ -257,7 +278,7 @@ impl Plan {
                     | Step::BufferBy { fails: true, .. }
             )
         };
-        self.weather == Weather::Calm && !self.any(fails)
+        self.weather == Weather::Calm && !self.any(fails) && self.obstruction.is_none()
     }
 }
 
@@ -284,10 +305,34 @@ impl Source {
     }
 }
 
+impl Obstruction {
+    fn draw(rng: &mut Rng, steps: usize) -> Self {
+        let at = rng.index(steps + 1);
+        match rng.below(5) {
+            0..2 => Self::Fails { at, verdict: *rng.pick(&VERDICTS) },
+            2 => Self::Holds { at, n: *rng.pick(&[1, 8]) },
+            _ => Self::Sink { failure: *rng.pick(&[Failure::Down, Failure::Bug]), is_alone: rng.one_in(2) },
+        }
+    }
+}
+
 impl Step {
+    /// Later splits make fewer parts once a record has many, which keeps a run short.
+    fn draw_all(rng: &mut Rng, max_in_flight: usize) -> Vec<Self> {
+        let (count, mut parts) = (rng.index(MOST_STEPS + 1), 1);
+        let draw = |_| match Self::draw(rng, max_in_flight) {
+            Self::Split(most) => {
+                let most = most.min(MOST_PARTS / parts);
+                parts *= most;
+                Self::Split(most)
+            }
+            other => other,
+        };
+        (0..count).map(draw).collect()
+    }
+
     fn draw(rng: &mut Rng, max_in_flight: usize) -> Self {
-        let (n, slow) = (*rng.pick(&[2, 8, 64]), *rng.pick(&[300, 1_500, 5_000]));
-        let verdicts = [Verdict::Nack, Verdict::NackAfter, Verdict::Unavailable, Verdict::Drop, Verdict::Reject];
+        let (n, slow) = (*rng.pick(&[2, 8, 64]), *rng.pick(&[300, 1_500, 5_000, 40_000]));
         match rng.below(23) {
             0..5 => Self::Split(*rng.pick(&[2, 3, 9])),
             5 => Self::Filter,
@@ -300,7 +345,7 @@ impl Step {
             12 => Self::ChunksTimeout(n),
             13 => Self::Batches(Batching::draw(rng, max_in_flight)),
             14 => Self::Resequence,
-            15..19 => Self::Fail(*rng.pick(&verdicts), *rng.pick(&[6, 25])),
+            15..19 => Self::Fail(*rng.pick(&VERDICTS), *rng.pick(&[6, 25])),
             19 => Self::Tee(slow.min(4_000)),
             20 => Self::TeeToSet(slow.min(4_000)),
             21 => Self::Decode(*rng.pick(&[6, 25])),

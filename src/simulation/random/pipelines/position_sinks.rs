@@ -70,6 +70,7 @@ pub(super) async fn transactions(
             Failure::Down => &[Fault::Outage, Fault::Denied],
             Failure::NoResponse => &[Fault::Outage, Fault::Slow],
             Failure::Refused => &[Fault::Row, Fault::Unknown],
+            Failure::Bug => &[Fault::Unknown],
             Failure::Overtaken => &[Fault::Stale],
         };
         let fault = faults[usize::try_from(world.below(2)).unwrap() % faults.len()];

@@ -11,7 +11,7 @@ use super::{
     item::{Flow, Item, Payload, RecordId, STREAMS, generation},
     oracle::MAX_AGE,
     plan::{Letters, Setting, Sink},
-    world::{STOP, World},
+    world::{Failure, STOP, World},
 };
 use crate::{
     DeadLetter, Delivery, ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, Subscription,
@@ -23,6 +23,7 @@ use crate::{
         harness::{millis, seconds},
         kinesis::EPOCH,
     },
+    util::mutex::lock,
 };
 
 /// The settings of a subscription to one of the streams. Those that the plan leaves open differ from one to the next.
@@ -69,7 +70,12 @@ fn with_dead_letters(world: Arc<World>, index: usize, stream: KinesisStream) -> 
             world.oracle().given_up(record);
             Ok(())
         };
-        async move { world.call(Vec::new(), write).await }
+        async move {
+            if lock(&world.obstructed).fails_letters() {
+                return Err(Failure::Down);
+            }
+            world.call(Vec::new(), write).await
+        }
     })
 }
 
@@ -133,7 +139,7 @@ impl Watch {
             self.world.oracle().given_up(RecordId::new(self.index, &record.extended_sequence_number()));
             return self.world.plan.source.letters != Letters::FilteredErrors;
         }
-        if error.class() != ErrorClass::Lasting {
+        if error.class() != ErrorClass::Lasting && !self.world.plan.explains(error) {
             self.world.oracle().violate(format!("error: {}", Chain(error)));
         }
         true

@@ -46,8 +46,8 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffered(n).boxed()
         }
         Step::BufferBy { queue, n, fails } => buffer_by(world, flow, (queue, n), fails),
-        Step::Chunks(n) => flow.chunks(n).flat_map(stream::iter).boxed(),
-        Step::ChunksTimeout(n) => flow.chunks_timeout(n, millis(400)).flat_map(stream::iter).boxed(),
+        Step::Chunks(n) if world.needs_traffic() => flow.chunks(n).flat_map(stream::iter).boxed(),
+        Step::Chunks(n) | Step::ChunksTimeout(n) => flow.chunks_timeout(n, millis(400)).flat_map(stream::iter).boxed(),
         Step::Batches(batching) => {
             batches(flow, batching).map_ok(|batch| stream::iter(batch).map(Ok::<_, KinesisError>)).try_flatten().boxed()
         }
@@ -103,6 +103,11 @@ fn fail(world: &World, delivery: Delivery<Payload>, verdict: Verdict, odds: u64)
     if !world.fails(odds) {
         return Some(delivery);
     }
+    give_back(world, delivery, verdict);
+    None
+}
+
+pub(super) fn give_back(world: &World, delivery: Delivery<Payload>, verdict: Verdict) {
     world.oracle().note(&format!("a step settles {:?}: {verdict:?}", delivery.payload().item));
     match verdict {
         Verdict::Nack => delivery.nack(),
@@ -111,7 +116,6 @@ fn fail(world: &World, delivery: Delivery<Payload>, verdict: Verdict, odds: u64)
         Verdict::Drop => drop(delivery),
         Verdict::Reject => delivery.reject("malformed"),
     }
-    None
 }
 
 fn buffer_by(world: Arc<World>, flow: Flow, (queue, n): (Queue, usize), fails: bool) -> Flow {

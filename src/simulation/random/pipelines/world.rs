@@ -18,6 +18,7 @@ use super::{
     archive::Bucket,
     content::Content,
     item::{Item, shards},
+    obstruction::Obstructed,
     oracle::{Oracle, Place},
     plan::{Plan, Setting, Weather},
     table::Table,
@@ -37,6 +38,8 @@ pub(super) enum Failure {
     Down,
     #[error("the sink refuses the write")]
     Refused,
+    #[error("the function of the sink has a bug")]
+    Bug,
     #[error("no response")]
     NoResponse,
     #[error("another transaction came first")]
@@ -56,8 +59,9 @@ pub(super) struct World {
     pub(super) complete: Mutex<BTreeSet<usize>>,
     /// The sink is down until this time.
     pub(super) down_until: AtomicU64,
-    /// The sink refuses the rows of the shards with these numbers, but answers their claims.
-    pub(super) full: Mutex<Vec<u64>>,
+    pub(super) obstructed: Mutex<Obstructed>,
+    /// The program was given `chunks_timeout` in place of `chunks`.
+    pub(super) is_repaired: AtomicBool,
     pub(super) faults_are_over: AtomicBool,
     oracle: Mutex<Oracle>,
     rng: Mutex<Rng>,
@@ -74,7 +78,8 @@ impl World {
             names: Mutex::default(),
             complete: Mutex::default(),
             down_until: AtomicU64::new(0),
-            full: Mutex::default(),
+            obstructed: Mutex::default(),
+            is_repaired: AtomicBool::new(false),
             faults_are_over: AtomicBool::new(false),
             oracle: Mutex::new(Oracle::new(plan.clone(), clock.clone())),
             rng: Mutex::new(Rng(rng.below(u64::MAX))),
@@ -112,6 +117,11 @@ impl World {
         self.oracle().missing(if self.plan.has(Setting::Bounded) { before.min(STOP) } else { before })
     }
 
+    /// Whether items move on only when later ones come.
+    pub(super) fn needs_traffic(&self) -> bool {
+        self.plan.has_chunks() && !self.is_repaired.load(Ordering::Relaxed)
+    }
+
     /// Whether the sink was ever down.
     pub(super) fn has_had_an_outage(&self) -> bool {
         self.down_until.load(Ordering::Relaxed) > 0
@@ -119,8 +129,8 @@ impl World {
 
     /// Fails if the sink is down, and now and then by chance.
     fn admit(&self, shards: &[u64]) -> Result<(), Failure> {
-        let is_full = lock(&self.full).iter().any(|shard| shards.contains(shard));
-        if is_full || self.clock.millis() < self.down_until.load(Ordering::Relaxed) {
+        lock(&self.obstructed).admit(shards, self.clock.millis())?;
+        if self.clock.millis() < self.down_until.load(Ordering::Relaxed) {
             return Err(Failure::Down);
         }
         if self.fails(25) { Err(Failure::Refused) } else { Ok(()) }
@@ -156,8 +166,8 @@ impl World {
         self.call(shards, insert).await
     }
 
-    /// Whether a pipeline may answer a failure with `unavailable`. Its probes would not fill a chunk.
+    /// Whether a pipeline may answer a failure with `unavailable`.
     pub(super) fn declares(&self, failure: Failure) -> bool {
-        failure == Failure::Down && !self.plan.needs_traffic() && self.below(2) == 0
+        failure == Failure::Down && self.below(2) == 0
     }
 }

@@ -1,0 +1,180 @@
+//! A shard never waits in silence (L10). Once the faults are over, one [`Obstruction`] stops a shard for a minute.
+//!
+//! The rule: if a record keeps failing, or holds up an exactly-once sink, then within 30 s health is not ok, and the
+//! log names the shard and the reason. A slow record before another sink raises no alarm.
+
+use std::sync::Arc;
+
+use futures::{StreamExt, TryStreamExt, future::ready};
+use tokio::time::sleep;
+
+use super::{
+    fleet::Fleet,
+    item::{Flow, Item, Payload},
+    plan::{Obstruction, Verdict},
+    steps::give_back,
+    world::{Failure, World},
+};
+use crate::{
+    Delivery, FailureKind, KinesisError,
+    simulation::model::{harness::millis, script::Rule, scripted_service::ServiceOp},
+    util::mutex::lock,
+};
+
+/// Times of the outer clock, in milliseconds: how long the obstruction lasts, how long it holds a record, and when the
+/// alarm is due.
+const DURATION: u64 = 60_000;
+const HOLD: u64 = 40_000;
+const ALARM_WITHIN: u64 = 30_000;
+
+/// How long after the failure that makes a record one that keeps failing the alarm may come: one check of the watchdog,
+/// and one read of the leases.
+const SLACK: u64 = 5_000;
+
+/// The state of the obstruction, which all processes share.
+#[derive(Default)]
+pub(super) struct Obstructed {
+    active: Option<Obstruction>,
+    /// The shards whose rows the sink fails. The sink still answers their claims.
+    shards: Vec<u64>,
+    victim: Option<Victim>,
+}
+
+/// What the obstruction has hit first.
+struct Victim {
+    shard: u64,
+    /// None if the sink fails the whole shard.
+    item: Option<Item>,
+    /// When it was hit, since the last start of a pipeline.
+    hits: Vec<u64>,
+}
+
+impl Obstructed {
+    /// Fails a call on the sink that has rows of an obstructed shard.
+    pub(super) fn admit(&mut self, shards: &[u64], now: u64) -> Result<(), Failure> {
+        let Some(Obstruction::Sink { failure, .. }) = self.active else { return Ok(()) };
+        let Some(shard) = self.shards.iter().find(|shard| shards.contains(shard)) else { return Ok(()) };
+        let victim = self.victim.get_or_insert(Victim { shard: *shard, item: None, hits: Vec::new() });
+        victim.hits.extend(shards.contains(&victim.shard).then_some(now));
+        Err(failure)
+    }
+
+    /// How often this item has been hit, if it is the victim. The first item that comes is.
+    fn hit(&mut self, item: Item, now: u64) -> Option<usize> {
+        self.active?;
+        let victim = self.victim.get_or_insert(Victim { shard: item.record.shard, item: Some(item), hits: Vec::new() });
+        (victim.item == Some(item)).then(|| {
+            victim.hits.push(now);
+            victim.hits.len()
+        })
+    }
+
+    pub(super) fn fails_letters(&self) -> bool {
+        matches!(self.active, Some(Obstruction::Fails { verdict: Verdict::Reject, .. }))
+    }
+
+    /// A new subscription knows nothing of earlier failures.
+    pub(super) fn restart(&mut self) {
+        self.victim = None;
+    }
+}
+
+/// Puts the obstruction behind a flow, if its place is before the step with this index.
+pub(super) fn gate(world: &Arc<World>, flow: Flow, index: usize) -> Flow {
+    let world = Arc::clone(world);
+    let hit = |world: &World, delivery: &Delivery<Payload>| {
+        lock(&world.obstructed).hit(delivery.payload().item, world.clock.millis())
+    };
+    match world.plan.obstruction {
+        Some(Obstruction::Fails { at, verdict }) if at == index => {
+            let fail = move |delivery| {
+                if hit(&world, &delivery).is_none() {
+                    return ready(Ok(Some(delivery)));
+                }
+                give_back(&world, delivery, verdict);
+                ready(Ok(None))
+            };
+            flow.try_filter_map(fail).boxed()
+        }
+        Some(Obstruction::Holds { at, n }) if at == index => {
+            let hold = move |result: Result<_, KinesisError>| {
+                let is_held = result.as_ref().is_ok_and(|delivery| hit(&world, delivery) == Some(1));
+                async move {
+                    if is_held {
+                        sleep(millis(HOLD)).await;
+                    }
+                    result
+                }
+            };
+            flow.map(hold).buffer_unordered(n).boxed()
+        }
+        _ => flow,
+    }
+}
+
+/// Obstructs the pipelines for a minute, and checks health and log each second.
+pub(super) fn play(fleet: &mut Fleet, obstruction: Obstruction) {
+    let world = Arc::clone(&fleet.world);
+    let mut shards: Vec<_> = world.streams.iter().flat_map(|content| lock(content).open_shards()).collect();
+    if let Obstruction::Sink { is_alone: true, .. } = obstruction {
+        shards.truncate(1);
+    }
+    fleet.note(&format!("the obstruction begins; a sink fails the shards {shards:?}"));
+    *lock(&world.obstructed) = Obstructed { active: Some(obstruction), shards, victim: None };
+    let links = || fleet.nodes.iter().flat_map(|node| &node.program.links);
+    if lock(&world.obstructed).fails_letters() {
+        links().for_each(|link| link.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Throttled));
+    }
+    // A chunk may have stalled its shard before, and a stall is logged once.
+    let earlier_lines = if world.needs_traffic() { 0 } else { fleet.logs.with(STALLED).len() };
+    for second in 0..DURATION / 1_000 {
+        if second % 2 == 0 {
+            fleet.trickle();
+        }
+        fleet.pass(1_000);
+        check(fleet, obstruction, earlier_lines);
+    }
+    fleet.note("the obstruction ends");
+    *lock(&world.obstructed) = Obstructed::default();
+    fleet.nodes.iter().flat_map(|node| &node.program.links).for_each(|link| link.service.script.heal());
+}
+
+const STALLED: &str = "the shard is stalled";
+
+fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
+    let (world, now) = (&fleet.world, fleet.world.clock.millis());
+    let (plan, is_held) = (&world.plan, matches!(obstruction, Obstruction::Holds { .. }));
+    if is_held && !plan.resumes() {
+        assert!(world.needs_traffic() || fleet.is_healthy(), "false alarm: a slow record has not failed");
+        return;
+    }
+    let Some((shard, item, hits)) =
+        lock(&world.obstructed).victim.as_ref().map(|victim| (victim.shard, victim.item, victim.hits.clone()))
+    else {
+        return;
+    };
+    // The victim may have been given up, or be filtered further down.
+    let is_victim = |owed: &Item| owed.record.shard == shard && item.is_none_or(|item| item.record == owed.record);
+    let waits = world.missing(hits[0]).iter().any(|(owed, _)| is_victim(owed));
+    let (needed_hits, reason) = match obstruction {
+        Obstruction::Holds { .. } => (1, "has not reached the sink"),
+        Obstruction::Fails { verdict: Verdict::Reject, .. } => (1, "dead letter"),
+        Obstruction::Fails { verdict: Verdict::NackAfter, .. } => (3, "error=\"given back\""),
+        Obstruction::Fails { verdict: Verdict::Nack, .. } => (2, "error=\"given back\""),
+        Obstruction::Fails { verdict: Verdict::Drop, .. } => (2, "error=\"dropped\""),
+        Obstruction::Fails { verdict: Verdict::Unavailable, .. } => (2, "error=\"the lookup is down\""),
+        Obstruction::Sink { .. } => (2, "error="),
+    };
+    // Older records may still advance through a chunk, which is no stall.
+    let within = if world.needs_traffic() { HOLD + SLACK } else { ALARM_WITHIN };
+    let is_due = hits.get(needed_hits - 1).is_some_and(|last| now >= (hits[0] + within).max(last + SLACK));
+    let is_over = is_held && (hits.len() > 1 || now >= hits[0] + HOLD * 9 / 10);
+    if !waits || !is_due || is_over {
+        return;
+    }
+    let waited = (now - hits[0]) / 1_000;
+    assert!(!fleet.is_healthy(), "health: ok, although shard {shard} has waited for {waited} s");
+    let names = |line: &String| line.contains(&format!("shard={shard}-")) && line.contains(reason);
+    let lines = fleet.logs.with(STALLED).split_off(earlier_lines);
+    assert!(lines.iter().any(names), "log: no line names shard {shard} and {reason} after {waited} s: {lines:?}");
+}
