@@ -29,7 +29,8 @@ async fn consume(broker: &ConnectedKinesisBroker) -> anyhow::Result<()> {
     // For S3, use `broker.s3_store("bucket")?` and the feature `object-store-aws`.
     let archive = Archive::new(Arc::new(LocalFileSystem::new_with_prefix("archive")?.with_fsync(true)), "logs");
     let logs = KinesisStream::new("logs").initial_position(KinesisPosition::horizon()).deaggregate();
-    let logs = broker.subscribe(archive.resume(logs.dead_letter("logs-dead").dead_letter_if_missing(1))).await?;
+    let logs = logs.dead_letter("logs-dead").dead_letter_if_missing(1).stop_after_rejections(100);
+    let logs = broker.subscribe(archive.resume(logs)).await?;
     let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let logs = logs.close_on(async move {
         tokio::select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} }

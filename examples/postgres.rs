@@ -6,7 +6,6 @@
 //! kinesis-stream = { path = "../kinesis-stream", features = ["json", "postgres"] }
 //! serde = { version = "1", features = ["derive"] }
 //! tokio = { version = "1", features = ["full"] }
-//! tracing = "0.1"
 //! tracing-subscriber = "0.3"
 //! ```
 //!
@@ -31,8 +30,7 @@ async fn look_up(order: Delivery<Order>) -> Result<Option<Delivery<(i64, String)
     match tokio::time::timeout(Duration::from_secs(5), call).await.unwrap_or_else(|late| Err(late.into())) {
         Ok(name) => Ok(Some(order.map(|order| (order.id, name)))),
         Err(error) => {
-            tracing::warn!(order = order.payload().id, "the lookup failed: {error:#}");
-            order.nack_because(error);
+            order.nack_because(error.context("the lookup failed"));
             Ok(None)
         }
     }
@@ -47,7 +45,7 @@ async fn insert(transaction: &Transaction<'_>, orders: &[Delivery<(i64, String)>
 async fn consume(broker: &ConnectedKinesisBroker, sink: PostgresSink) -> anyhow::Result<()> {
     let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).deaggregate();
     let orders = orders.max_attempts(5).pause_on_outage().dead_letter("orders-dead").dead_letter_if_missing(1);
-    let orders = broker.subscribe(sink.resume(orders)).await?;
+    let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?;
     let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let orders = orders.close_on(async move {
         tokio::select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} }

@@ -43,7 +43,8 @@ async fn handle(event: Delivery<serde_json::Value>) -> Result<(), KinesisError> 
 
 async fn consume(broker: &ConnectedKinesisBroker) -> anyhow::Result<()> {
     let events = KinesisStream::new("events").initial_position(KinesisPosition::horizon()).deaggregate();
-    let events = events.max_attempts(5).pause_on_outage().dead_letter("events-dead").dead_letter_if_missing(1);
+    let events = events.max_attempts(5).pause_on_outage().stop_after_rejections(100);
+    let events = events.dead_letter("events-dead").dead_letter_if_missing(1);
     let events = broker.subscribe(events).await?;
     let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let events = events.close_on(async move {

@@ -6,6 +6,7 @@
 //! - `position_sink`: which sink stores the positions.
 //! - `fan_out`: which consumer of enhanced fan-out a subscription uses.
 //! - `settings`: all settings of one subscription, with their defaults.
+//! - `timing`: the waits and probes between the stream and the sink.
 //! - `stream_arn`: streams that are given by their ARN.
 //! - `wire_format`: the format in which records travel.
 //! - `limits`: the limits of Kinesis, and the checks that refuse a value before a request is sent.
@@ -21,4 +22,5 @@ pub(crate) mod position_sink;
 pub(crate) mod redelivery;
 pub(crate) mod settings;
 pub(crate) mod stream_arn;
+pub(crate) mod timing;
 pub(crate) mod wire_format;

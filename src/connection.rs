@@ -18,7 +18,7 @@ use futures::future::join_all;
 use crate::{
     config::stream_arn::check_region,
     error::KinesisError,
-    kinesis::{Service, describes::Describes},
+    kinesis::{Service, describes::Describes, put_outages::PutOutages},
     state::context::SubscriptionContext,
     types::close_report::CloseReport,
     util::mutex::lock,
@@ -33,6 +33,7 @@ pub(crate) struct Connection {
     /// `Publisher` is `UnwindSafe`, which tokio's mutexes are not. These guard a turn and whole answers, so a panic
     /// leaves nothing half written.
     pub(crate) describes: AssertUnwindSafe<Describes>,
+    pub(crate) put_outages: PutOutages,
     /// The warnings that were logged, by stream and topic.
     warned: Mutex<BTreeSet<(String, &'static str)>>,
     /// The configuration of the first broker that connects, as far as it applies to S3.

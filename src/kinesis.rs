@@ -4,6 +4,7 @@
 //! - `answers`: the values that its calls return.
 //! - `records`: the records of one response, in one buffer.
 //! - `put_result`: what a response says about the published records.
+//! - `put_outages`: the log of requests to publish that keep failing.
 //! - `sdk`: [`SdkService`], which makes the calls with the AWS SDK. Besides `aws`, `cbor` and `json`, no other code
 //!   knows the SDK's types for Kinesis.
 //! - `cbor`: the bodies of the calls that carry records, in CBOR instead of the SDK's JSON.
@@ -34,6 +35,7 @@ mod frames;
 mod json;
 pub(crate) mod listing_pages;
 mod malformed;
+pub(crate) mod put_outages;
 mod put_result;
 mod records;
 mod sdk;

@@ -12,6 +12,7 @@
 //! - [`events`] and [`dead_letter_queue`]: what goes back to the stream and to the dead-letter writer,
 //! - [`shard_queue`]: the queue of both, from which one shard's records can be dropped,
 //! - [`breaker`], [`sink_watch`] and [`pauses`]: whether the user's sink takes records,
+//! - [`watchdog`]: whether a shard waits, and why,
 //! - [`siblings`]: what it shares with the other subscriptions of its consumer,
 //! - [`read_health`]: whether this instance can read,
 //! - [`settlement`]: how `buffer_by_key` learns the outcome of a record,
@@ -51,3 +52,4 @@ pub(crate) mod traces;
 pub(crate) mod tracker;
 pub(crate) mod verdicts;
 pub(crate) mod wakeups;
+pub(crate) mod watchdog;

@@ -2,11 +2,13 @@
 //!
 //! - [`stats`] and [`health`]: the public snapshot, and one word on it.
 //! - [`failures`]: what fails and since when, and what was lost.
+//! - [`stall`]: what the wait of an unsettled record means.
 //! - [`warnings`]: one log line for a cause that many shards have.
 //! - [`metering`]: the times of calls.
 
 pub(crate) mod failures;
 pub(crate) mod health;
 pub(crate) mod metering;
+pub(crate) mod stall;
 pub(crate) mod stats;
 pub(crate) mod warnings;

@@ -76,10 +76,16 @@ const SHARD_GAUGES: [Reading<ShardStats, Option<f64>>; 5] = [
     ("kinesis_consumer_in_flight", |shard| Some(count(shard.in_flight))),
 ];
 
+const REJECTION_RUN: &str = "kinesis_consumer_rejection_run";
+
 /// The gauges of the subscription.
-const GAUGES: [Reading<SubscriptionStats, f64>; 6] = [
+const GAUGES: [Reading<SubscriptionStats, f64>; 7] = [
     ("kinesis_consumer_sink_failing_seconds", |stats| {
         stats.sink_failure.as_ref().map_or(0.0, |failure| failure.lasted.as_secs_f64())
+    }),
+    (REJECTION_RUN, |stats| {
+        let longest = stats.shards.iter().map(|shard| shard.rejection_run).max().unwrap_or_default();
+        count(usize::try_from(longest).unwrap_or(usize::MAX))
     }),
     ("kinesis_consumer_leases_held", |stats| {
         count(stats.shards.iter().filter(|shard| is_held(shard, &stats.owner)).count())
@@ -152,6 +158,7 @@ const METRICS: &[(&str, Kind, Unit, &str)] = &[
         "How long work on leases, listings or dead letters has failed.",
     ),
     ("kinesis_consumer_sink_failing_seconds", Kind::Gauge, Unit::Seconds, "How long the sink has failed every record."),
+    (REJECTION_RUN, Kind::Gauge, Unit::Count, "Records in the longest current run of rejections of a shard."),
     (HEALTH, Kind::Gauge, Unit::Count, "1 for the word that health() returns, 0 for the others."),
     (STORE_CALLS, Kind::Histogram, Unit::Seconds, "Time of a call on the lease store."),
     (READS, Kind::Histogram, Unit::Seconds, "Time of one GetRecords call."),

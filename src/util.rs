@@ -6,6 +6,7 @@
 //! - `clock`: wall time. Every other part measures time with tokio's monotonic clock.
 //! - `cut`: shortens texts that come from outside.
 //! - `flush`: how a stream asks the adapters above it to yield what they hold.
+//! - `linger`: how adapters tell a stream how long they hold its items.
 //! - `mutex`: how this crate locks a mutex.
 //! - `redacted`: what `Debug` shows of payloads and keys.
 //! - `serialized`: how shared texts are serialized, with the feature `serde`.
@@ -22,6 +23,7 @@ pub(crate) mod circuit;
 pub(crate) mod clock;
 pub(crate) mod cut;
 pub(crate) mod flush;
+pub(crate) mod linger;
 pub(crate) mod mutex;
 pub(crate) mod redacted;
 #[cfg(feature = "serde")]

@@ -86,7 +86,8 @@ async fn run(Options { at_once, mut kinesis, dead_letter }: Options) -> Result<(
         .retry_backoff(Duration::from_millis(200)..=Duration::from_secs(2))
         .max_attempts(ATTEMPTS)
         .pause_on_outage()
-        .dead_letter(dead_letter);
+        .dead_letter(dead_letter)
+        .stop_after_rejections(100);
     // The subscription reads every record that is published after `subscribe` returned.
     let quakes = broker.subscribe(quakes).await?;
     let (closer, stats) = (quakes.closer(), quakes.stats_handle());

@@ -98,8 +98,8 @@ impl Options {
             .create_if_missing(SHARDS)
             .initial_position(KinesisPosition::horizon());
         if let Some(dead_letter) = &self.dead_letter {
-            stream =
-                stream.max_attempts(ATTEMPTS).pause_on_outage().dead_letter(&**dead_letter).dead_letter_if_missing(1);
+            stream = stream.max_attempts(ATTEMPTS).pause_on_outage().stop_after_rejections(100);
+            stream = stream.dead_letter(&**dead_letter).dead_letter_if_missing(1);
         }
         if self.balance_by_throughput {
             stream = stream.balance_by_throughput();

@@ -20,16 +20,13 @@ use super::{
     measure::{KeyHash, Measure},
 };
 use crate::{
+    config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
         holder::{Assignment, Buffered, Notice, ShardHandle, Stage},
     },
     util::flush::FlushRequests,
 };
-
-/// A batch that may wait longer than this goes out early if a shard waits for its records. Shorter waits are not worth
-/// the look.
-const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// After this many small batches that a change of key has ended, a warning says so.
 const SMALL_GROUPS: u64 = 20;
@@ -85,7 +82,7 @@ impl<T> WaitingBatch<T> {
     /// Whether a bound, a hand-over, the end of a shard or the end of the stream waits for its records.
     fn is_awaited(&self, max_wait: Duration) -> bool {
         self.buffered.hold.is_awaited()
-            || max_wait > LONG_WAIT && self.shards().any(|shard| shard.assignment() != Assignment::Active)
+            || max_wait > ASSIGNMENT_RECHECK && self.shards().any(|shard| shard.assignment() != Assignment::Active)
     }
 }
 

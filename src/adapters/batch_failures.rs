@@ -56,8 +56,8 @@ impl RecordEnd {
 pub(super) enum AfterCall {
     /// Settle the records like this.
     Settle(Vec<RecordEnd>),
-    /// Call the handler with this many records, and then with the rest.
-    Halve(usize),
+    /// Call the handler with this many records, and then with the rest, because of this error.
+    Halve(usize, Reason),
 }
 
 impl AfterCall {
@@ -131,7 +131,11 @@ pub(super) fn after_call(
         Err(error) => error,
     };
     let cut = (1..len).filter(|at| may_cut(*at)).min_by_key(|at| at.abs_diff(len.div_ceil(2)));
-    cut.map_or_else(|| AfterCall::Settle(vec![RecordEnd::because(Nack::Retry(None), error); len]), AfterCall::Halve)
+    let reason = Reason::because(error);
+    match cut {
+        Some(first) => AfterCall::Halve(first, reason),
+        None => AfterCall::Settle(vec![RecordEnd::Failed(Nack::Retry(None), reason); len]),
+    }
 }
 
 impl From<()> for BatchFailures {
@@ -188,14 +192,17 @@ mod tests {
             (2, Ok(BatchFailures::all("away")), settled(vec![retry("away"); 2])),
             (2, Ok(vec![0, 2].into()), settled(vec![retry(outside); 2])),
             (1, Err("poison"), settled(vec![retry("poison")])),
-            (2, Err("poison"), AfterCall::Halve(1)),
-            (5, Err("poison"), AfterCall::Halve(3)),
+            (2, Err("poison"), AfterCall::Halve(1, Reason::because("poison"))),
+            (5, Err("poison"), AfterCall::Halve(3, Reason::because("poison"))),
             (0, Err("poison"), settled(Vec::new())),
         ];
         for (len, answer, expected) in table {
             assert_eq!(after_call(len, answer.clone(), |_| true), expected, "{len}, {answer:?}");
         }
-        assert_eq!(after_call(9, Err("poison"), |at| at == 1 || at == 7), AfterCall::Halve(7));
+        assert_eq!(
+            after_call(9, Err("poison"), |at| at == 1 || at == 7),
+            AfterCall::Halve(7, Reason::because("poison"))
+        );
         assert_eq!(after_call(2, Err("poison"), |_| false), settled(vec![retry("poison"); 2]));
     }
 
@@ -207,7 +214,7 @@ mod tests {
             calls.push(range.clone());
             let answer = if poison.range(range.clone()).next().is_some() { Err("poison") } else { Ok(().into()) };
             match after_call(range.len(), answer, |_| true) {
-                AfterCall::Halve(first) => {
+                AfterCall::Halve(first, _) => {
                     left.extend([range.start + first..range.end, range.start..range.start + first]);
                 }
                 AfterCall::Settle(ends) if ends.contains(&RecordEnd::Done) => {}

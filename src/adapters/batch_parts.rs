@@ -13,24 +13,16 @@ use super::{
     batch::Batch,
     batch_failures::{AfterCall, BatchFailures, RecordEnd, after_call},
 };
-use crate::delivery::{
-    Delivery,
-    holder::{
-        Assignment, Buffered, Hold, Notice, RecordKey, RetryPlace, SinkId, Stage, StopWait, ack_all, awaited,
-        next_look, sink_waits,
+use crate::{
+    config::timing::{ASSIGNMENT_RECHECK, CLONE_LIMIT, CLONE_RECHECK, LATE_CLONE_RECHECK},
+    delivery::{
+        Delivery,
+        holder::{
+            Assignment, Buffered, Hold, Notice, RecordKey, RetryPlace, SinkId, Stage, Waiter, ack_all, awaited,
+            next_recheck,
+        },
     },
 };
-
-/// How long a part that someone still holds is awaited after the handler's answer. A writer on another thread often
-/// answers just before it drops its clone. After that the handler has kept the part.
-const CLONE_LIMIT: Duration = Duration::from_millis(10);
-
-/// How often to check whether another thread has dropped its clone of the batch: until `CLONE_LIMIT`, and after it.
-pub(super) const CLONE_INTERVAL: Duration = Duration::from_millis(1);
-const LATE_CLONE_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How often a part looks whether its lease is held again, or its shard resumed.
-const LEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The parts of a batch that are not settled yet. Dropping it nacks them.
 pub(super) struct BatchParts<T> {
@@ -46,7 +38,7 @@ pub(super) struct BatchParts<T> {
     sink: Option<SinkId>,
     is_halved: bool,
     /// Since when the next part waits for records that are held elsewhere.
-    waits: Option<(Instant, StopWait)>,
+    waits_since: Option<Instant>,
     _work: Option<Hold>,
 }
 
@@ -56,7 +48,7 @@ pub(super) enum NextStep<T> {
     Call(Arc<Batch<T>>),
     /// Nothing, for this long.
     Pause(Duration),
-    /// The same, because earlier records are held elsewhere.
+    /// Nothing until then, because earlier records are held elsewhere.
     Await(Instant),
     /// All parts are settled, or settling them has no effect any more.
     Done,
@@ -75,7 +67,7 @@ impl<T> BatchParts<T> {
             rest: vec![Buffered::new(batch)],
             sink,
             is_halved: false,
-            waits: None,
+            waits_since: None,
             _work: work,
         }
     }
@@ -83,7 +75,7 @@ impl<T> BatchParts<T> {
     /// Call it once [`settle_call`](Self::settle_call) has the last part.
     pub(super) fn next(&mut self) -> NextStep<T> {
         if self.must_wait() {
-            return NextStep::Pause(LEASE_INTERVAL);
+            return NextStep::Pause(ASSIGNMENT_RECHECK);
         }
         let part = match self.retry.take() {
             Some((failed, _)) if failed.assignment() == Assignment::Revoked => failed,
@@ -117,16 +109,16 @@ impl<T> BatchParts<T> {
         NextStep::Call(Arc::clone(&self.called))
     }
 
-    /// When to look again, if the position of this part would pass records that are held elsewhere.
+    /// When to check again, if the position of this part would pass records that are held elsewhere.
     fn awaits(&mut self, part: &Batch<T>) -> Option<Instant> {
-        let waits = self.waits.take();
+        let since = self.waits_since.take();
         let sink = self.sink.filter(|_| is_for_position(part))?;
         let (obstacle, now) = (awaited(&part.deliveries)?, Instant::now());
-        let (since, stop) = self.waits.insert(waits.unwrap_or((now, StopWait::default())));
+        let since = *self.waits_since.insert(since.unwrap_or(now));
         let shard = part.deliveries.first()?.handle();
-        sink_waits(shard, sink);
-        stop.look_before_call(shard, &obstacle, now);
-        Some(next_look(*since, now))
+        shard.sink_waits(sink);
+        shard.awaits(&obstacle, Waiter::Sink, now);
+        Some(next_recheck(since, now))
     }
 
     /// Without `in_order`: the parts of records that failed in the last call, and the pause before their next attempt.
@@ -175,7 +167,7 @@ impl<T> BatchParts<T> {
                 let blocks = self.sink.is_some() && then.has_failed() && shared.assignment() != Assignment::Revoked;
                 if is_soon || blocks {
                     (self.called, self.answered) = (shared, Some((then, until)));
-                    return Some(if is_soon { CLONE_INTERVAL } else { LATE_CLONE_INTERVAL });
+                    return Some(if is_soon { CLONE_RECHECK } else { LATE_CLONE_RECHECK });
                 }
                 if let Some(last) = shared.deliveries.last().filter(|_| is_for_position(&shared)) {
                     last.handle().report(Notice::KeptBySink);
@@ -185,9 +177,10 @@ impl<T> BatchParts<T> {
         };
         match then {
             AfterCall::Settle(ends) => self.settle(part, ends),
-            AfterCall::Halve(first) => {
+            AfterCall::Halve(first, reason) => {
                 if let Some(record) = part.deliveries.first() {
                     record.handle().report(Notice::BatchHalved);
+                    record.handle().call_failed(&reason);
                 }
                 let second = part.split_off(first);
                 self.is_halved = true;

@@ -39,7 +39,7 @@ use crate::{
     },
     error::KinesisError,
     subscription::{Subscription, Tolerant, read_control::ReadControl},
-    util::{flush::FlushRequests, timer::Timer},
+    util::{flush::FlushRequests, linger::Lingering, timer::Timer},
 };
 
 /// How long a batch waits for more records by default: a quarter of the 200 ms between two reads of a shard at full
@@ -293,6 +293,7 @@ where
     ) -> Poll<Option<Result<Batch<T>, E>>> {
         let mut this = self.project();
         let (filling, flush) = (this.filling, FlushRequests::from_now());
+        let _lingering = Lingering::up_to(filling.builder.max_wait);
         let mut has_closed = filling.builder.has_closed(&is_free);
         filling.set_filling(false);
         let supply = loop {

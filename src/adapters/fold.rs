@@ -16,19 +16,16 @@ use tokio::time::{Duration, Instant};
 
 use super::shard_folds::{FoldLimits, Folded, ShardFolds};
 use crate::{
-    config::position_sink::PositionSink,
+    config::{
+        position_sink::PositionSink,
+        timing::{FOLD_RECHECK, REPEATS_WITHIN},
+    },
     delivery::{
         Delivery,
-        holder::{Assignment, SinkId},
+        holder::{Assignment, Notice, SinkId},
     },
     util::{flush::FlushRequests, timer::Timer},
 };
-
-/// How often open folds look whether they are due, and sealed ones whether they are complete.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A shard of which records come again twice within this time gets a fold for each record, until none has for as long.
-const REPEATS_WITHIN: Duration = Duration::from_mins(2);
 
 /// The stream of [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard).
 #[pin_project]
@@ -49,13 +46,13 @@ type FoldKey = (usize, u64);
 struct Folds<A> {
     limits: FoldLimits,
     sink: SinkId,
-    /// They are those of a sink of the library.
+    /// The folds are those of a sink of the library.
     is_own_sink: bool,
     shards: BTreeMap<FoldKey, ShardFolds<A>>,
     /// By the serial number of the shard: when a record last came again, and whether one had shortly before.
     repeats: BTreeMap<usize, (Instant, bool)>,
     closed: VecDeque<Folded<A>>,
-    look_at: Option<Instant>,
+    recheck_at: Option<Instant>,
     /// When the source has ended.
     ended: Option<Instant>,
 }
@@ -70,8 +67,9 @@ impl<A> Folds<A> {
         let record = delivery.handle().key();
         let folds = self.shards.entry((record.shard, record.ticket.generation())).or_insert_with(|| {
             let stores_positions = self.is_own_sink || delivery.handle().settings().position_sink == PositionSink::User;
-            let is_careful = self.repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
-            ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_careful)
+            let is_per_record = self.repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
+            delivery.handle().report(Notice::FoldWait(self.limits.max_wait));
+            ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_per_record)
         });
         if folds.stores_positions() && delivery.repeats() {
             let is_frequent = self.repeats.contains_key(&record.shard);
@@ -86,17 +84,17 @@ impl<A> Folds<A> {
                 folds.close(&mut self.closed, &self.limits, None);
             }
             let now = Instant::now();
-            let due = now + LOOK_INTERVAL.min(self.limits.max_wait);
-            self.look_at = Some(self.look_at.map_or(due, |at| at.min(due)));
+            let due = now + FOLD_RECHECK.min(self.limits.max_wait);
+            self.recheck_at = Some(self.recheck_at.map_or(due, |at| at.min(due)));
         }
     }
 
-    /// Seals the folds that are due, closes those that are complete, and sets the time of the next look.
-    fn look(&mut self, flush: Option<FlushRequests>, now: Instant) {
+    /// Seals the folds that are due, closes those that are complete, and sets the time of the next check.
+    fn recheck(&mut self, flush: Option<FlushRequests>, now: Instant) {
         let max_wait = self.limits.max_wait;
         self.repeats.retain(|_, (at, _)| now - *at < REPEATS_WITHIN);
         self.shards.retain(|(shard, _), folds| {
-            folds.is_careful &= self.repeats.contains_key(shard);
+            folds.is_per_record &= self.repeats.contains_key(shard);
             let is_flushed = flush.is_some_and(|flush| folds.shard.asks_to_flush(flush));
             let is_due = |since| {
                 is_flushed
@@ -111,7 +109,7 @@ impl<A> Folds<A> {
             folds.shard.assignment() != Assignment::Revoked
         });
         let deadlines = self.shards.values().filter_map(|folds| folds.open_since()?.checked_add(max_wait));
-        self.look_at = (self.len() > 0).then(|| deadlines.fold(now + LOOK_INTERVAL, Instant::min));
+        self.recheck_at = (self.len() > 0).then(|| deadlines.fold(now + FOLD_RECHECK, Instant::min));
     }
 
     fn len(&self) -> usize {
@@ -128,7 +126,7 @@ impl<S, A, I, F> FoldByShard<S, A, I, F> {
             shards: BTreeMap::new(),
             repeats: BTreeMap::new(),
             closed: VecDeque::new(),
-            look_at: None,
+            recheck_at: None,
             ended: None,
         };
         Self { source, init, add, folds, timer: Timer::default() }
@@ -148,8 +146,7 @@ impl<S, A, I, F> FoldByShard<S, A, I, F> {
         self
     }
 
-    /// How long after its first record a fold closes: 1 minute by default. Keep it below
-    /// [`HealthLimits::unsettled`](crate::HealthLimits::unsettled).
+    /// How long after its first record a fold closes: 1 minute by default.
     pub fn max_wait(mut self, wait: Duration) -> Self {
         self.folds.limits.max_wait = wait;
         self
@@ -169,8 +166,8 @@ where
         let mut this = self.project();
         let (folds, flush) = (this.folds, FlushRequests::from_now());
         // A busy shard may fill one fold after another, so that the source is never pending.
-        if folds.look_at.is_some_and(|at| at <= Instant::now()) {
-            folds.look(None, Instant::now());
+        if folds.recheck_at.is_some_and(|at| at <= Instant::now()) {
+            folds.recheck(None, Instant::now());
         }
         while folds.closed.is_empty() {
             let item = if folds.ended.is_none() { this.source.as_mut().poll_next(cx)? } else { Poll::Pending };
@@ -180,10 +177,10 @@ where
             }
             let now = Instant::now();
             folds.ended = folds.ended.or(item.is_ready().then_some(now));
-            if item.is_ready() || flush.any() || folds.look_at.is_some_and(|at| at <= now) {
-                folds.look(Some(flush), now);
+            if item.is_ready() || flush.any() || folds.recheck_at.is_some_and(|at| at <= now) {
+                folds.recheck(Some(flush), now);
             }
-            match folds.look_at {
+            match folds.recheck_at {
                 _ if !folds.closed.is_empty() => {}
                 Some(at) => ready!(this.timer.poll(at, cx)),
                 None if folds.ended.is_some() => break,

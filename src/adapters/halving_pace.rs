@@ -3,13 +3,9 @@
 //! If the sink is down, every half fails, and the search would call it twice for each record. Ending the search would
 //! charge good records for a run of poison ones. So it only slows down, until a call succeeds.
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
-/// How many calls follow a success at full speed.
-const BURST: u32 = 100;
-
-/// The time between later calls, of all shards together.
-const INTERVAL: Duration = Duration::from_millis(100);
+use crate::config::timing::{HALVING_BURST, HALVING_INTERVAL};
 
 /// The calls since the last success.
 #[derive(Debug, Default)]
@@ -25,7 +21,7 @@ impl HalvingPace {
             return Err(at);
         }
         self.calls = self.calls.saturating_add(1);
-        self.next_at = (self.calls >= BURST).then_some(now + INTERVAL);
+        self.next_at = (self.calls >= HALVING_BURST).then_some(now + HALVING_INTERVAL);
         Ok(())
     }
 }

@@ -13,7 +13,7 @@ use crate::delivery::{
 pub(super) struct HeldRecords<T> {
     pub(super) shard: ShardHandle,
     held: BTreeMap<Ticket, HeldRecord<T>>,
-    /// [`ShardHandle::failed_parts`] at the last look.
+    /// [`ShardHandle::failed_parts`] at the last check.
     failed_parts: usize,
     watch: GapWatch,
 }
@@ -68,7 +68,7 @@ impl<T> HeldRecords<T> {
     }
 
     /// Nacks what can never pass: failed attempts, and all behind a gap that this instance will not close.
-    pub(super) fn look(&mut self, now: Instant) {
+    pub(super) fn recheck(&mut self, now: Instant) {
         let failed_parts = self.shard.failed_parts();
         if std::mem::replace(&mut self.failed_parts, failed_parts) != failed_parts {
             self.held.retain(|_, record| !record.parts.records[0].has_failed_sibling());
@@ -78,7 +78,7 @@ impl<T> HeldRecords<T> {
             Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment().redelivers() => {
                 drop(self.held.split_off(&gap.ticket));
             }
-            Ok(Some(gap)) if gap.ticket <= *ticket => self.watch.look(&self.shard, &gap, now),
+            Ok(Some(gap)) if gap.ticket <= *ticket => self.watch.awaits(&self.shard, &gap, now),
             Ok(_) | Err(_) => {}
         }
     }

@@ -25,21 +25,19 @@ use super::{
     batch::Batch,
     batch_builder::Grouping,
     batch_failures::BatchFailures,
-    batch_parts::{BatchParts, CLONE_INTERVAL, NextStep},
+    batch_parts::{BatchParts, NextStep},
     batches::Batches,
     halving_pace::HalvingPace,
     part_retries::PartRetries,
 };
 use crate::{
+    config::timing::{ASSIGNMENT_RECHECK, CLONE_RECHECK},
     delivery::{
         Delivery,
         holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId},
     },
     util::timer::Timer,
 };
-
-/// How often to look whether a shard with waiting records is leaving this instance: a hand-over waits for open deliveries.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<S, T, E> Batches<S, T, E>
 where
@@ -71,6 +69,7 @@ where
     /// error as its reason. From there on the settings for single records apply: it is redelivered after a pause, and
     /// after [`max_attempts`](crate::KinesisStream::max_attempts) it becomes a
     /// [dead letter](crate::KinesisStream::dead_letter) or an error. The calls of one halving are one attempt.
+    /// The first error of each text is logged. Return one of `anyhow` or `eyre` to get its causes, too.
     ///
     /// A [part of a record](Delivery::split) that fails is retried alone, after the same pause and in a later batch.
     /// Each part has its own attempts, and the first one to spend them gives the whole record up.
@@ -132,7 +131,7 @@ where
             awaiting: Vec::new(),
             sink: None,
             last_shard: None,
-            look_at: None,
+            recheck_at: None,
             timer: Timer::default(),
         };
         Process { batches: self.grouped(Grouping::ByShard), calls, error: None }
@@ -179,8 +178,8 @@ struct Calls<T, F, Fut> {
     sink: Option<SinkId>,
     /// That of the last batch, for the settings of its subscription.
     last_shard: Option<ShardHandle>,
-    /// When to look for shards that are leaving.
-    look_at: Option<Instant>,
+    /// When to check for shards that are leaving.
+    recheck_at: Option<Instant>,
     timer: Timer,
 }
 
@@ -258,7 +257,7 @@ where
         }
         while let Some(pause) = this.of.as_mut().and_then(|(_, parts)| parts.settle_call())
             // A longer one is no part of the call: the next step of the batch waits for it.
-            && pause <= CLONE_INTERVAL
+            && pause <= CLONE_RECHECK
         {
             ready!(this.timer.poll(Instant::now() + pause, cx));
         }
@@ -339,7 +338,7 @@ where
         failed_at + shard.map_or(Duration::ZERO, |shard| shard.settings().drain_timeout)
     }
 
-    /// Waits until a rest or a pause is over, until it is time to look for shards that are leaving, or until
+    /// Waits until a rest or a pause is over, until it is time to check for shards that are leaving, or until
     /// `deadline`.
     fn poll_timer(
         &mut self,
@@ -352,9 +351,9 @@ where
         if !has_waiting && self.resting.is_empty() && due.is_none() {
             return Poll::Pending;
         }
-        let look_at = *self.look_at.get_or_insert(now + LOOK_INTERVAL);
+        let recheck_at = *self.recheck_at.get_or_insert(now + ASSIGNMENT_RECHECK);
         let rests = self.resting.iter().filter(|_| self.has_room()).map(|batch| batch.until);
-        let at = rests.chain(due).fold(look_at, Instant::min);
+        let at = rests.chain(due).fold(recheck_at, Instant::min);
         self.timer.poll(at, cx)
     }
 }
@@ -374,7 +373,7 @@ where
         let calls = this.calls;
         loop {
             let now = Instant::now();
-            if calls.look_at.take_if(|at| *at <= now).is_some() {
+            if calls.recheck_at.take_if(|at| *at <= now).is_some() {
                 this.batches.as_mut().nack_leaving();
                 calls.retries.nack_leaving();
                 calls.wake(|_, batch| batch.parts.is_leaving());

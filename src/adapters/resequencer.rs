@@ -3,7 +3,7 @@
 //! It stamps each arrival with a [`Stage`], and the shard's tracker says which record is the first that has not reached
 //! that stage. Records before this *gap* pass, and the others wait in their shard's lane, a [`HeldRecords`]. A record
 //! that is settled elsewhere, or nacked below, moves the gap without telling anybody. So while it holds records, it
-//! also looks on a timer.
+//! also checks on a timer.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{
         Delivery,
-        holder::{Buffered, Stage, StageArrival, next_look, wait_at_the_end},
+        holder::{Buffered, Stage, StageArrival, next_recheck, wait_at_the_end},
     },
     util::timer::Timer,
 };
@@ -69,9 +69,9 @@ pub(super) struct Resequencer<T> {
     /// The lanes whose first record may be able to pass.
     due: Vec<LaneKey>,
     source: Source,
-    /// When a record was last held, and when to look at the lanes. None before the next poll has read the clock.
+    /// When a record was last held, and when to check the lanes. None before the next poll has read the clock.
     held_at: Option<Instant>,
-    look_at: Option<Instant>,
+    recheck_at: Option<Instant>,
     timer: Timer,
 }
 
@@ -85,7 +85,7 @@ impl<T> Resequencer<T> {
             due: Vec::new(),
             source: Source::Open,
             held_at: None,
-            look_at: None,
+            recheck_at: None,
             timer: Timer::default(),
         }
     }
@@ -161,7 +161,7 @@ impl<T> Resequencer<T> {
                         continue;
                     }
                     Poll::Ready(None) => {
-                        (self.source, self.look_at) = (Source::Ended(Instant::now()), None);
+                        (self.source, self.recheck_at) = (Source::Ended(Instant::now()), None);
                         continue;
                     }
                     Poll::Pending if self.lanes.is_empty() => return Poll::Pending,
@@ -172,7 +172,7 @@ impl<T> Resequencer<T> {
                 self.lanes.clear();
                 return Poll::Ready(None);
             }
-            ready!(self.timer.poll(self.look_at.unwrap_or_else(Instant::now), cx));
+            ready!(self.timer.poll(self.recheck_at.unwrap_or_else(Instant::now), cx));
         }
     }
 
@@ -218,10 +218,10 @@ impl<T> Resequencer<T> {
         let now = Instant::now();
         if self.held_at.is_none() {
             self.held_at = Some(now);
-            self.look_at = Some(self.look_at.unwrap_or(now).min(next_look(now, now)));
+            self.recheck_at = Some(self.recheck_at.unwrap_or(now).min(next_recheck(now, now)));
         }
-        if self.look_at.is_none_or(|at| at <= now) {
-            self.look(now);
+        if self.recheck_at.is_none_or(|at| at <= now) {
+            self.recheck(now);
         }
         while let Some(key) = self.due.last().copied() {
             let parts = self.lanes.get_mut(&key).and_then(HeldRecords::pass);
@@ -241,10 +241,10 @@ impl<T> Resequencer<T> {
         None
     }
 
-    fn look(&mut self, now: Instant) {
-        self.lanes.values_mut().for_each(|lane| lane.look(now));
+    fn recheck(&mut self, now: Instant) {
+        self.lanes.values_mut().for_each(|lane| lane.recheck(now));
         self.due.clear();
         self.due.extend(self.lanes.keys());
-        self.look_at = Some(next_look(self.held_at.unwrap_or(now), now));
+        self.recheck_at = Some(next_recheck(self.held_at.unwrap_or(now), now));
     }
 }

@@ -12,15 +12,13 @@ use std::collections::VecDeque;
 use tokio::time::{Duration, Instant};
 
 use crate::{
+    config::timing::STRAGGLER_WAIT,
     delivery::{
         AckSet, Delivery,
-        holder::{GapWatch, Hold, Obstacle, Place, ShardHandle, SinkId, Stage, Ticket, sink_waits, wait_at_the_end},
+        holder::{GapWatch, Hold, Obstacle, Place, ShardHandle, SinkId, Stage, Ticket, wait_at_the_end},
     },
     types::sink_position::SinkPosition,
 };
-
-/// How long a sealed fold waits for its next record, if no sink stores its position.
-const STRAGGLERS: Duration = Duration::from_secs(1);
 
 /// The result of [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard) for some records of one shard.
 #[derive(Debug)]
@@ -49,7 +47,7 @@ pub(super) struct ShardFolds<A> {
     /// Set if the sink stores their positions.
     sink: Option<SinkId>,
     /// Each record has its own fold.
-    pub(super) is_careful: bool,
+    pub(super) is_per_record: bool,
     /// In the order of their last records.
     sealed: VecDeque<Fold<A>>,
     open: Option<Fold<A>>,
@@ -79,11 +77,11 @@ enum FoldReadiness {
 }
 
 impl<A> ShardFolds<A> {
-    pub(super) fn new<T>(first: &Delivery<T>, sink: Option<SinkId>, is_careful: bool) -> Self {
+    pub(super) fn new<T>(first: &Delivery<T>, sink: Option<SinkId>, is_per_record: bool) -> Self {
         Self {
             shard: first.handle().clone(),
             sink,
-            is_careful,
+            is_per_record,
             sealed: VecDeque::new(),
             open: None,
             yielded: None,
@@ -123,11 +121,11 @@ impl<A> ShardFolds<A> {
             let (value, acks) = (init(&delivery), AckSet::of_sink(sink));
             Fold { value, acks, weight: 0, first: ticket, last: ticket, since: Instant::now() }
         };
-        let is_sealed = self.is_careful || self.sealed.back().is_some_and(|fold| ticket <= fold.last);
+        let is_sealed = self.is_per_record || self.sealed.back().is_some_and(|fold| ticket <= fold.last);
         let begins = !is_sealed && self.open.is_none();
         let fold = if is_sealed {
             let at = self.sealed.partition_point(|fold| fold.last < ticket);
-            if self.is_careful && self.sealed.get(at).is_none_or(|fold| fold.last != ticket) {
+            if self.is_per_record && self.sealed.get(at).is_none_or(|fold| fold.last != ticket) {
                 self.sealed.insert(at, new());
             }
             self.sealed[at].since = Instant::now();
@@ -202,7 +200,7 @@ impl<A> ShardFolds<A> {
             return FoldReadiness::Complete(self.sink.and(reach.last));
         };
         if self.sink.is_none() {
-            let has_waited = ended.is_some() || now - fold.since >= STRAGGLERS;
+            let has_waited = ended.is_some() || now - fold.since >= STRAGGLER_WAIT;
             return if has_waited { FoldReadiness::Complete(None) } else { FoldReadiness::Waits(obstacle) };
         }
         let is_lost = obstacle.is_nacked && !self.shard.assignment().redelivers();
@@ -212,9 +210,9 @@ impl<A> ShardFolds<A> {
 
     fn wait(&mut self, obstacle: &Obstacle, now: Instant) {
         if let Some(sink) = self.sink {
-            sink_waits(&self.shard, sink);
+            self.shard.sink_waits(sink);
             if obstacle.stage.is_some_and(|stage| stage < Stage::SINK) {
-                self.watch.look(&self.shard, obstacle, now);
+                self.watch.awaits(&self.shard, obstacle, now);
             }
         }
     }

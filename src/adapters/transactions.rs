@@ -65,7 +65,7 @@ impl Fault {
 enum Remedy {
     /// Another transaction follows, and no attempt is spent.
     Wait,
-    /// The same, but only a person can end the failure.
+    /// Another transaction follows, but only an operator can end the failure.
     Escalate,
     /// It is halved. A single record spends an attempt.
     Halve,
@@ -110,9 +110,6 @@ impl<T> BatchWrite<T> {
     }
 }
 
-/// So many rejected records in a row suggest that the schema is wrong, and not they.
-const SUSPICIOUS: u32 = 10;
-
 #[derive(Default)]
 struct Writes {
     /// By the serial number of the shard: one generation, and the last position that it has committed.
@@ -120,7 +117,6 @@ struct Writes {
     /// The subscriptions of the items.
     reads: BTreeMap<ReadKey, Option<FinalReport>>,
     has_written: bool,
-    rejected_in_a_row: u32,
     /// It is returned even if a step of the pipeline drops errors.
     ended_by: Option<KinesisError>,
 }
@@ -154,7 +150,7 @@ impl Writes {
     }
 
     fn succeeded(&mut self, shard: &ShardHandle, to: SinkPosition) {
-        (self.has_written, self.rejected_in_a_row) = (true, 0);
+        self.has_written = true;
         shard.committed(&to);
         if let Some(committed) = self.of(shard) {
             *committed = Some(to);
@@ -167,28 +163,21 @@ impl Writes {
         let is_alone = batch.iter().all(|part| part.handle().key() == shard.key());
         match remedy(fault, is_alone, self.has_written) {
             Remedy::Halve => return Err(reason),
-            Remedy::Reject => return Ok(self.reject(shard, batch.len(), &reason)),
+            Remedy::Reject => {
+                let mut rejected = BatchFailures::none();
+                (0..batch.len()).for_each(|part| rejected.reject(part, &reason));
+                return Ok(rejected);
+            }
             Remedy::Wait => {}
             Remedy::Escalate => shard.sink_denied(&reason),
             Remedy::Rewind => {
                 tracing::warn!(stream = %shard.stream(), shard = %shard.id(), %reason, "the shard is claimed again");
+                shard.call_failed(&reason);
                 shard.rewind();
             }
             Remedy::End => self.end(shard, KinesisError::invalid("sink", reason.to_string())),
         }
         Ok(BatchFailures::unavailable(reason))
-    }
-
-    /// Many in a row only warn. A stop would be for good if a producer has sent as many bad records.
-    fn reject(&mut self, shard: &ShardHandle, parts: usize, reason: &Reason) -> BatchFailures {
-        self.rejected_in_a_row = self.rejected_in_a_row.saturating_add(1);
-        if self.rejected_in_a_row == SUSPICIOUS {
-            let reason = reason.to_string();
-            tracing::warn!(stream = %shard.stream(), ?reason, "the sink rejects every record: check its schema");
-        }
-        let mut rejected = BatchFailures::none();
-        (0..parts).for_each(|part| rejected.reject(part, reason));
-        rejected
     }
 
     fn end(&mut self, shard: &ShardHandle, error: KinesisError) {

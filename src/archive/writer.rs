@@ -24,7 +24,7 @@ use crate::{
     adapters::{delivery_stream_ext::DeliveryStreamExt, resequence::Resequence},
     config::position_sink::{OwnSink, PositionSink},
     delivery::{Delivery, holder::ShardHandle},
-    error::{KinesisError, service::StoreError},
+    error::{KinesisError, chain::Chain, service::StoreError},
     position::resume::{ResumeFrom, SinkKey},
     subscription::descriptor::KinesisStream,
 };
@@ -121,7 +121,8 @@ impl Archive {
                 items.poll_next_unpin(cx)
             });
             let open = |first: &Delivery<T>| OpenFiles::new(self.logs.names(first.handle().id()), &memory);
-            let folds = items.fold_by_shard(open, |open, item| open.add(&files, item));
+            let folds = items
+                .fold_by_shard(open, |open, item| open.add(&files, item).map_err(|error| Chain(&*error).to_string()));
             let folds = pin!(folds.of_own_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
             Commits::new(&self.logs, &files).commit_all(folds).await?;
             self.sink.completion(Vec::new())

@@ -11,6 +11,17 @@ use crate::{config::dead_letter_function::DeadLetterFunction, util::backoff::dou
 /// The most bytes of a reason that are kept: it travels in a header of the dead letter, whose size has a limit.
 const LONGEST_REASON: usize = 1 << 10;
 
+/// What stands before and after a value in the messages of serde and of PostgreSQL.
+const QUOTED_VALUES: [(&str, &str); 4] = [
+    ("invalid type: ", ", expected "),
+    ("invalid value: ", ", expected "),
+    ("unknown variant ", ", expected "),
+    ("invalid input ", " (SQLSTATE "),
+];
+
+/// How many records are given up before that counts as a run (A13).
+pub(crate) const SHORTEST_RUN: u32 = 20;
+
 /// The longest pause that a user may ask for, also by `retry_backoff`: the shortest time that Kinesis keeps a record.
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_hours(24);
 
@@ -20,6 +31,8 @@ pub(crate) struct Retries {
     pub(crate) first_pause: Duration,
     pub(crate) longest_pause: Duration,
     pub(crate) max_attempts: Option<u32>,
+    /// The length of a run of rejections that ends the subscription.
+    pub(crate) stop_after_rejections: Option<u32>,
     /// The stream that receives records whose attempts are spent.
     pub(crate) dead_letter: Option<Arc<str>>,
     /// How many shards that stream gets if it does not exist. None if it must exist.
@@ -64,6 +77,7 @@ impl Default for Retries {
             first_pause: Duration::from_secs(1),
             longest_pause: Duration::from_mins(1),
             max_attempts: None,
+            stop_after_rejections: None,
             dead_letter: None,
             create_dead_letter: None,
             format: DeadLetterFormat::default(),
@@ -86,12 +100,27 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    /// A reason in these words, cut to [`LONGEST_REASON`].
+    /// A reason in these words, cut to [`LONGEST_REASON`]. The alternate format makes `anyhow` and `eyre` print the
+    /// causes of an error.
     pub(crate) fn because(words: impl fmt::Display) -> Self {
         let mut kept = Cut(String::new());
         // Text beyond the limit ends the formatting with an error, as intended.
-        let _ = write!(kept, "{words}");
-        Self::Because(kept.0.into())
+        let _ = write!(kept, "{words:#}");
+        // The detail of an error of PostgreSQL quotes the row (X3).
+        Self::Because(kept.0.split("\nDETAIL: ").next().unwrap_or_default().into())
+    }
+
+    /// The text for a log or a status page, without the values that serde and PostgreSQL quote from a payload (X3).
+    pub(crate) fn redacted(&self) -> String {
+        let mut text = self.to_string();
+        for (before, after) in QUOTED_VALUES {
+            let Some(start) = text.find(before) else { continue };
+            let end = text.rfind(after).filter(|end| start < *end).unwrap_or(text.len());
+            if let Some(quote) = text[start..end].find(['"', '`']) {
+                text.replace_range(start + quote..end, "..");
+            }
+        }
+        text
     }
 }
 
@@ -139,6 +168,28 @@ mod tests {
         assert_eq!(reason(&"x".repeat(1_025)), "x".repeat(1_024));
         assert_eq!(reason(&"ß🦀".repeat(1_000)), "ß🦀".repeat(170) + "ß");
         assert_eq!(Reason::because(format_args!("{}{}", "x".repeat(2_000), "y")).to_string(), "x".repeat(1_024));
+    }
+
+    // X3
+    #[test]
+    fn a_reason_has_the_causes_of_its_error_and_its_log_no_value_of_a_payload() {
+        let cause = "ERROR: null value in column \"name\"\nDETAIL: Failing row contains (secret).";
+        let error = anyhow::anyhow!(cause).context("db error");
+        assert_eq!(Reason::because(error).to_string(), "db error: ERROR: null value in column \"name\"");
+        for (words, logged) in [
+            (r#"invalid type: string "a, expected b", expected i64"#, "invalid type: string .., expected i64"),
+            ("invalid value: integer `-7`, expected u8", "invalid value: integer .., expected u8"),
+            ("invalid type: null, expected `a`", "invalid type: null, expected `a`"),
+            ("unknown variant `secret`, expected `a` or `b`", "unknown variant .., expected `a` or `b`"),
+            (
+                r#"invalid input syntax for type date: "x" (SQLSTATE 22007)"#,
+                "invalid input syntax for type date: .. (SQLSTATE 22007)",
+            ),
+            (r#"invalid type: string "cut off"#, "invalid type: string .."),
+            ("missing field `id`", "missing field `id`"),
+        ] {
+            assert_eq!(Reason::because(words).redacted(), logged);
+        }
     }
 
     proptest! {

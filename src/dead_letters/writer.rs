@@ -131,7 +131,7 @@ impl DeadLetterWriter {
     fn written(shard: &Shard, spent: Nacked) {
         tracing::info!(
             shard = %spent.shard, sequence_number = %spent.record.sequence_number, attempts = spent.attempts,
-            rejected = spent.is_rejected, reason = %spent.reason,
+            rejected = spent.is_rejected, reason = %spent.reason.redacted().escape_debug(),
             "a record was given up and written as a dead letter"
         );
         shard.letter_written(spent.record.extended_sequence_number());

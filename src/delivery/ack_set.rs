@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, mem, sync::Arc, time::Duration};
 use crate::{
     config::redelivery::Reason,
     delivery::{acker::Acker, commit_all::stored, lease_handle::LeaseToken},
-    error::{KinesisError, work::Cure},
+    error::KinesisError,
     state::{
         assignment::Assignment,
         breaker::FailedAttempt,
@@ -106,8 +106,9 @@ impl ShardRange {
             let attempt = FailedAttempt { records, is_declared: false, is_last: false, pause, stage: Stage::SINK };
             context.sink.failed(attempt, &mut None, reason);
             let what = "a set of records was given back: its shard is read again from the checkpoint";
-            let severity = context.warnings.severity(Cause::of_consumer(what), Cure::Either);
-            log_failure!(severity, stream = %context.stream, shard = %shard.id, reason = ?reason.to_string(), "{what}");
+            let reason = reason.redacted();
+            let severity = context.warnings.severity(Cause::of_consumer(what).because(&reason));
+            log_failure!(severity, stream = %context.stream, shard = %shard.id, ?reason, "{what}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! What an acker knows of its record, and the way of a nack from there to the shard.
 
-use std::{ops::Deref, sync::Arc};
+use std::{ops::Deref, sync::Arc, time::Duration};
 
 use crate::{
     config::{max_age::TooOld, redelivery::Reason},
@@ -15,6 +15,7 @@ use crate::{
         settlement::Settlement,
         stage::Stage,
         verdicts::OpenVerdict,
+        watchdog::failed_records::Setback,
     },
     types::record::Kept,
     util::mutex::lock,
@@ -48,7 +49,7 @@ pub(crate) enum RetryPlace {
     Stream,
     /// With its holder, if this instance gives it another attempt.
     Holder,
-    /// The same, and also if it is left to the next owner: the holder then nacks it with all that is behind it.
+    /// With its holder, also if it is left to the next owner: the holder then nacks it with all that is behind it.
     HolderInOrder,
 }
 
@@ -83,9 +84,11 @@ impl DeliveredRecord {
     /// Every nack of a delivery. It stays unsettled if the record waits with its holder.
     pub(super) fn nack(&mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Disposition {
         if let Some(blocked) = self.kept(nack, place).filter(|kept| !kept.is_local()) {
+            self.tell_watchdog(nack, nack, &reason);
             return blocked;
         }
         let charged = self.charge(nack, &reason);
+        self.tell_watchdog(nack, charged, &reason);
         let kept = self.kept(charged, place);
         let is_retried_alone = kept.is_some() && matches!(self.record, RecordHolder::Part(..));
         OpenVerdict::nacked(&mut self.verdict, nack, &reason, is_retried_alone);
@@ -99,6 +102,16 @@ impl DeliveredRecord {
             settlement.settled();
         }
         disposition
+    }
+
+    /// Reports a failed attempt. `charged` is the nack with the pause of the breaker.
+    fn tell_watchdog(&self, nack: Nack, charged: Nack, reason: &Reason) {
+        if let Nack::Retry(_) | Nack::Unavailable | Nack::Dropped | Nack::Reject = nack {
+            let next = decide(charged, self.attempts, Assignment::Active, self.handle.settings());
+            let pause = if let Disposition::Redeliver(pause) = next { pause } else { Duration::ZERO };
+            let setback = Setback { reason, pause, is_deferral: nack.pause().is_some() };
+            self.handle.state.attempt_failed(self.handle.ticket, &setback, nack == Nack::Reject);
+        }
     }
 
     /// What becomes of the record, if it waits with its holder.

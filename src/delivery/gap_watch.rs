@@ -6,68 +6,53 @@
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    delivery::{shard_handle::ShardHandle, sink_wait::StopWait},
-    state::tracker::{Obstacle, Ticket},
+    config::timing::{
+        FIRST_GAP_PROBE, GAP_PROBE_INTERVAL, LARGEST_PROBE, LONGEST_RECHECK, SHORTEST_RECHECK, STRAGGLER_WAIT,
+    },
+    delivery::shard_handle::ShardHandle,
+    state::{
+        tracker::{Obstacle, Ticket},
+        watchdog::waits::Waiter,
+    },
 };
 
-/// How long a delivered record is awaited before the first probe, and the time between probes.
-const FIRST_PROBE: Duration = Duration::from_secs(1);
-const NEXT_PROBE: Duration = Duration::from_millis(500);
-
-/// The most records of a probe. A lookup that is merely slow then leaves most of the room to later attempts.
-const LARGEST_PROBE: usize = 64;
-
-/// The bounds of the time between two looks at what an adapter waits for.
-const SHORTEST_LOOK: Duration = Duration::from_millis(5);
-const LONGEST_LOOK: Duration = Duration::from_millis(200);
-
-/// When to look again at what another task may settle: the longer nothing has changed, the later.
-pub(crate) fn next_look(changed_at: Instant, now: Instant) -> Instant {
-    now + (now - changed_at).clamp(SHORTEST_LOOK, LONGEST_LOOK)
+/// When to check again on what another task may settle: the longer nothing has changed, the later.
+pub(crate) fn next_recheck(changed_at: Instant, now: Instant) -> Instant {
+    now + (now - changed_at).clamp(SHORTEST_RECHECK, LONGEST_RECHECK)
 }
 
 /// How long an adapter waits for other tasks once its source has ended. If the subscription still runs, the user has
 /// cut the stream off, and the missing record may never come.
 pub(crate) fn wait_at_the_end(shard: &ShardHandle) -> Duration {
-    if shard.is_running() { Duration::from_secs(1) } else { shard.settings().drain_timeout / 2 }
+    if shard.is_running() { STRAGGLER_WAIT } else { shard.settings().drain_timeout / 2 }
 }
 
-/// The wait for one gap after another.
+/// The probes for one gap after another.
 #[derive(Debug, Default)]
-pub(crate) struct GapWatch(Option<Wait>);
+pub(crate) struct GapWatch(Option<Probes>);
 
 #[derive(Debug)]
-struct Wait {
+struct Probes {
     gap: Ticket,
-    since: Instant,
-    probe_at: Instant,
+    next_at: Instant,
     size: usize,
     admitted: usize,
-    stop: StopWait,
 }
 
 impl GapWatch {
-    /// Notes that the gap is still there, and probes if it is time.
-    pub(crate) fn look(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
-        self.0.take_if(|wait| wait.gap != gap.ticket);
-        let probe_at = now + FIRST_PROBE;
-        let wait = self.0.get_or_insert(Wait {
-            gap: gap.ticket,
-            since: now,
-            probe_at,
-            size: 1,
-            admitted: 0,
-            stop: StopWait::default(),
-        });
-        wait.stop.look(shard, gap, now);
+    /// Tells the watchdog that the gap is still there, and probes if it is time.
+    pub(crate) fn awaits(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
+        shard.awaits(gap, Waiter::Resequencer, now);
+        self.0.take_if(|probes| probes.gap != gap.ticket);
+        let next_at = now + FIRST_GAP_PROBE;
+        let probes = self.0.get_or_insert(Probes { gap: gap.ticket, next_at, size: 1, admitted: 0 });
         if gap.is_nacked {
-            (wait.probe_at, wait.size) = (probe_at, 1);
+            (probes.next_at, probes.size) = (next_at, 1);
         }
-        let left = shard.settings().max_in_flight - wait.admitted;
-        let records = if now < wait.probe_at { 0 } else { wait.size.min(left) };
-        if shard.state.probe(gap.ticket, records, wait.since) && records > 0 {
-            wait.admitted += records;
-            (wait.probe_at, wait.size) = (now + NEXT_PROBE, LARGEST_PROBE.min(2 * records));
+        let records = probes.size.min(shard.settings().max_in_flight - probes.admitted);
+        if now >= probes.next_at && records > 0 && shard.state.probe(gap.ticket.generation(), records) {
+            probes.admitted += records;
+            (probes.next_at, probes.size) = (now + GAP_PROBE_INTERVAL, LARGEST_PROBE.min(2 * records));
         }
     }
 }

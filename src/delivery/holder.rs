@@ -12,8 +12,8 @@
 //!    [`Assignment`] is, and whether the shard is suspended. Nothing notifies it of a change, so it asks again on a
 //!    timer while it holds records.
 //! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryPlace`], and learns whether the record stays with it.
-//! 5. **It waits for an earlier record with a [`GapWatch`] or a [`StopWait`].** They probe a shard that the wait has
-//!    stalled, and end a wait that cannot end.
+//! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::awaits`], and
+//!    how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
 
 pub(crate) use crate::{
     delivery::{
@@ -21,10 +21,9 @@ pub(crate) use crate::{
         buffered::{Buffered, Hold},
         commit_all::ack_all,
         delivered_record::RetryPlace,
-        gap_watch::{GapWatch, next_look, wait_at_the_end},
+        gap_watch::{GapWatch, next_recheck, wait_at_the_end},
         positions::{awaited, sink_positions},
         shard_handle::{Notice, ShardHandle},
-        sink_wait::{StopWait, sink_waits},
     },
     state::{
         assignment::Assignment,
@@ -32,5 +31,6 @@ pub(crate) use crate::{
         settlement::{Outcome, OutcomeWatch, RecordKey, TrackedOutcome},
         stage::{SinkId, Stage},
         tracker::{Obstacle, Place, Ticket},
+        watchdog::waits::Waiter,
     },
 };

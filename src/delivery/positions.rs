@@ -33,7 +33,7 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
     let (held, shard) = (whole_records(&deliveries, |_| false), &last.handle().state);
     // Whole records in their order may go in several batches, which the sink writes one after another. Those in earlier
     // batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
-    let given = last.is_unchecked().then(|| shard.last_exact_position());
+    let given = last.bypasses_resequencer().then(|| shard.last_exact_position());
     let is_ahead = |obstacle: &Obstacle| {
         let has_passed = |stage| given.map_or(stage >= last.stage(), |given| Some(obstacle.ticket) <= given);
         !is_cut && !obstacle.is_set_back && obstacle.stage.is_none_or(has_passed)

@@ -226,14 +226,14 @@ impl<T> Delivery<T> {
     pub fn sink_position(&self) -> SinkPosition {
         // It has no other position to fall back on, so a wrong one can only be reported.
         let shard = &self.handle().state;
-        if self.is_unchecked() && shard.position_taken(self.handle().ticket) {
+        if self.bypasses_resequencer() && shard.position_taken(self.handle().ticket) {
             shard.context.warn_of_late_record(&shard.id);
         }
         self.own_position()
     }
 
     /// Whether the user stores its position, although it has passed no resequencer.
-    pub(super) fn is_unchecked(&self) -> bool {
+    pub(super) fn bypasses_resequencer(&self) -> bool {
         self.stage() == Stage::DELIVERED && self.handle().state.context.settings.position_sink == PositionSink::User
     }
 
@@ -314,7 +314,10 @@ impl<T> Delivery<T> {
 
     /// Like [`nack`](Self::nack), with a reason. When the record has used up its attempts, its
     /// [dead letter](crate::KinesisStream::dead_letter) or [`KinesisError::AttemptsSpent`] states the reason of the
-    /// last attempt, cut to 1,024 bytes.
+    /// last attempt, cut to 1,024 bytes. The first failure of each reason is logged, so keep payloads out of it.
+    ///
+    /// The reason is formatted with `{:#}`, which prints the causes of an error of `anyhow` or `eyre`. Wrap any other
+    /// error in one of these to keep its [`source`](std::error::Error::source).
     ///
     /// ```
     /// # use kinesis_stream::{Delivery, KinesisError};

@@ -2,18 +2,21 @@
 
 use std::sync::Arc;
 
+use tokio::time::{Duration, Instant};
+
 use crate::{
-    config::settings::Settings,
+    config::{redelivery::Reason, settings::Settings},
     error::KinesisError,
     state::{
         assignment::Assignment,
         settlement::RecordKey,
         shard::{GenerationOver, Shard},
-        stage::Stage,
+        stage::{SinkId, Stage},
         tracker::{Obstacle, Reach, Ticket},
+        watchdog::{IntendedWaits, failed_records::Setback, waits::Waiter},
     },
     types::{id::ShardId, sink_position::SinkPosition},
-    util::flush::FlushRequests,
+    util::{flush::FlushRequests, linger},
 };
 
 /// One generation of a shard, seen from one of its records. A clone has no duty to settle.
@@ -44,6 +47,8 @@ pub(crate) enum Notice {
     ManyGroups(usize),
     /// A batch was written without a position (Z4).
     NoPosition,
+    /// A fold stays open for up to this long (L10).
+    FoldWait(Duration),
 }
 
 impl ShardHandle {
@@ -93,6 +98,29 @@ impl ShardHandle {
         self.state.reach(self.ticket.generation(), passes)
     }
 
+    /// Tells the watchdog that the holder cannot go on until this record has arrived or is settled. Repeat the call for
+    /// as long as that lasts.
+    pub(crate) fn awaits(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
+        self.state.awaits(record, waiter, now);
+    }
+
+    /// Notes that a sink waits with its position, and ends the subscription if another one does, too (Z4).
+    pub(crate) fn sink_waits(&self, sink: SinkId) {
+        if self.state.sink_waits(sink) {
+            let problem = format!(
+                "two sinks wait for each other's records of shard {}; under resume_from, only one `in_order` or \
+                 `fold_by_shard` may store its position: give the other sink its own consumer",
+                self.id()
+            );
+            self.fail(KinesisError::invalid("pipeline", problem));
+        }
+    }
+
+    /// Tells the watchdog of a failed call that began with the record, and after which the record is not nacked.
+    pub(crate) fn call_failed(&self, reason: &Reason) {
+        self.state.attempt_failed(self.ticket, &Setback { reason, pause: Duration::ZERO, is_deferral: false }, false);
+    }
+
     /// Changes whenever a part of any record of the shard is nacked.
     pub(crate) fn failed_parts(&self) -> usize {
         self.state.failed_parts()
@@ -122,6 +150,9 @@ impl ShardHandle {
             Notice::SmallGroups => context.warn_of_small_groups(),
             Notice::ManyGroups(most) => context.warn_of_many_groups(most),
             Notice::NoPosition => context.warn_of_no_position(&shard.id),
+            Notice::FoldWait(wait) => {
+                context.watchdog.allow(IntendedWaits { folds: linger::intended(wait), ..IntendedWaits::default() });
+            }
         }
     }
 
@@ -185,7 +216,7 @@ impl ShardHandle {
 
     /// Notes a failed write that only a person can end. The health shows it, and the stream once it lasts (X2).
     pub(crate) fn sink_denied(&self, reason: impl std::fmt::Display) {
-        let reason = crate::config::redelivery::Reason::because(reason);
+        let reason = Reason::because(reason);
         self.state.sink_denied(|failures| self.state.sink_error(failures, &reason));
     }
 }

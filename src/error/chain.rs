@@ -15,6 +15,11 @@ impl fmt::Display for Chain<'_> {
     }
 }
 
+/// The text of the innermost cause, which names no shard or attempt.
+pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
+    causes(error).last().unwrap_or(error).to_string()
+}
+
 /// The causes, outermost first. They end at a failure whose text says what its source says: the service's answer.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     iter::successors(cause(error), |error| cause(*error))

@@ -19,30 +19,30 @@ pub(crate) enum Work {
 
 /// Whether waiting can end a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cure {
-    /// It may end by itself.
-    Time,
-    /// It may end by itself, or a person has to act: there are no credentials, or they are not accepted.
-    Either,
-    /// A person has to change something: a permission, a table, a key.
-    Person,
+pub(crate) enum Recovery {
+    /// The failure is transient.
+    Automatic,
+    /// The failure may be transient or need an operator: there are no credentials, or they are not accepted.
+    Uncertain,
+    /// An operator has to change something: a permission, a table, a key.
+    NeedsOperator,
 }
 
 impl KinesisError {
     /// The work that this error interrupts, and what can end it. None for errors that are no failed call.
-    pub(crate) fn interrupts(&self) -> Option<(Work, Cure)> {
+    pub(crate) fn interrupts(&self) -> Option<(Work, Recovery)> {
         match self {
             // It holds back one shard, and the others continue.
             Self::Store { source, .. } if source.kind() == StoreErrorKind::UnreadableRow => None,
-            Self::Store { shard: None, source, .. } => Some((Work::ReadLeases, source.kind().cure())),
-            Self::Store { shard: Some(_), source, .. } => Some((Work::WriteLeases, source.kind().cure())),
-            Self::List { source, .. } => Some((Work::ListShards, source.kind().cure())),
-            Self::Read { source, .. } => Some((Work::ReadShards, source.kind().cure())),
+            Self::Store { shard: None, source, .. } => Some((Work::ReadLeases, source.kind().recovery())),
+            Self::Store { shard: Some(_), source, .. } => Some((Work::WriteLeases, source.kind().recovery())),
+            Self::List { source, .. } => Some((Work::ListShards, source.kind().recovery())),
+            Self::Read { source, .. } => Some((Work::ReadShards, source.kind().recovery())),
             Self::DeadLetter { source, .. } if source.kind() == FailureKind::NotFound => {
-                Some((Work::WriteDeadLetters, Cure::Person))
+                Some((Work::WriteDeadLetters, Recovery::NeedsOperator))
             }
-            Self::DeadLetter { source, .. } => Some((Work::WriteDeadLetters, source.kind().cure())),
-            Self::DeadLetterFunction { .. } => Some((Work::WriteDeadLetters, Cure::Time)),
+            Self::DeadLetter { source, .. } => Some((Work::WriteDeadLetters, source.kind().recovery())),
+            Self::DeadLetterFunction { .. } => Some((Work::WriteDeadLetters, Recovery::Automatic)),
             _ => None,
         }
     }
@@ -51,17 +51,17 @@ impl KinesisError {
 impl StoreError {
     /// Whether a person may have to end it.
     pub(crate) fn needs_person(&self) -> bool {
-        self.kind().cure() != Cure::Time
+        self.kind().recovery() != Recovery::Automatic
     }
 }
 
 impl StoreErrorKind {
     /// What can end a failure of this kind.
-    pub(crate) fn cure(self) -> Cure {
+    pub(crate) fn recovery(self) -> Recovery {
         match self {
-            Self::Unusable => Cure::Person,
-            Self::Credentials => Cure::Either,
-            _ => Cure::Time,
+            Self::Unusable => Recovery::NeedsOperator,
+            Self::Credentials => Recovery::Uncertain,
+            _ => Recovery::Automatic,
         }
     }
 }
@@ -69,11 +69,11 @@ impl StoreErrorKind {
 impl FailureKind {
     /// What can end a failure of this kind. A stream or a shard that does not exist is no lasting failure of reading: a
     /// listing tells what became of it.
-    pub(crate) fn cure(self) -> Cure {
+    pub(crate) fn recovery(self) -> Recovery {
         match self {
-            Self::Denied | Self::KeyUnusable | Self::ConsumerNotFound => Cure::Person,
-            Self::Credentials => Cure::Either,
-            _ => Cure::Time,
+            Self::Denied | Self::KeyUnusable | Self::ConsumerNotFound => Recovery::NeedsOperator,
+            Self::Credentials => Recovery::Uncertain,
+            _ => Recovery::Automatic,
         }
     }
 }
@@ -109,25 +109,25 @@ mod tests {
             source: call(kind),
         };
         let table = [
-            (store(None, StoreErrorKind::Unusable), Some((Work::ReadLeases, Cure::Person))),
-            (store(None, StoreErrorKind::Temporary), Some((Work::ReadLeases, Cure::Time))),
-            (store(Some("a"), StoreErrorKind::Unusable), Some((Work::WriteLeases, Cure::Person))),
-            (store(Some("a"), StoreErrorKind::Temporary), Some((Work::WriteLeases, Cure::Time))),
-            (store(None, StoreErrorKind::Credentials), Some((Work::ReadLeases, Cure::Either))),
-            (store(Some("a"), StoreErrorKind::Credentials), Some((Work::WriteLeases, Cure::Either))),
+            (store(None, StoreErrorKind::Unusable), Some((Work::ReadLeases, Recovery::NeedsOperator))),
+            (store(None, StoreErrorKind::Temporary), Some((Work::ReadLeases, Recovery::Automatic))),
+            (store(Some("a"), StoreErrorKind::Unusable), Some((Work::WriteLeases, Recovery::NeedsOperator))),
+            (store(Some("a"), StoreErrorKind::Temporary), Some((Work::WriteLeases, Recovery::Automatic))),
+            (store(None, StoreErrorKind::Credentials), Some((Work::ReadLeases, Recovery::Uncertain))),
+            (store(Some("a"), StoreErrorKind::Credentials), Some((Work::WriteLeases, Recovery::Uncertain))),
             (store(Some("a"), StoreErrorKind::UnreadableRow), None),
-            (list(FailureKind::Denied), Some((Work::ListShards, Cure::Person))),
-            (list(FailureKind::Unavailable), Some((Work::ListShards, Cure::Time))),
-            (list(FailureKind::Throttled), Some((Work::ListShards, Cure::Time))),
-            (read(FailureKind::Denied), Some((Work::ReadShards, Cure::Person))),
-            (read(FailureKind::KeyUnusable), Some((Work::ReadShards, Cure::Person))),
-            (read(FailureKind::ConsumerNotFound), Some((Work::ReadShards, Cure::Person))),
-            (read(FailureKind::Credentials), Some((Work::ReadShards, Cure::Either))),
-            (read(FailureKind::NotFound), Some((Work::ReadShards, Cure::Time))),
-            (read(FailureKind::Unreachable), Some((Work::ReadShards, Cure::Time))),
-            (letter(FailureKind::NotFound), Some((Work::WriteDeadLetters, Cure::Person))),
-            (letter(FailureKind::Denied), Some((Work::WriteDeadLetters, Cure::Person))),
-            (letter(FailureKind::Other), Some((Work::WriteDeadLetters, Cure::Time))),
+            (list(FailureKind::Denied), Some((Work::ListShards, Recovery::NeedsOperator))),
+            (list(FailureKind::Unavailable), Some((Work::ListShards, Recovery::Automatic))),
+            (list(FailureKind::Throttled), Some((Work::ListShards, Recovery::Automatic))),
+            (read(FailureKind::Denied), Some((Work::ReadShards, Recovery::NeedsOperator))),
+            (read(FailureKind::KeyUnusable), Some((Work::ReadShards, Recovery::NeedsOperator))),
+            (read(FailureKind::ConsumerNotFound), Some((Work::ReadShards, Recovery::NeedsOperator))),
+            (read(FailureKind::Credentials), Some((Work::ReadShards, Recovery::Uncertain))),
+            (read(FailureKind::NotFound), Some((Work::ReadShards, Recovery::Automatic))),
+            (read(FailureKind::Unreachable), Some((Work::ReadShards, Recovery::Automatic))),
+            (letter(FailureKind::NotFound), Some((Work::WriteDeadLetters, Recovery::NeedsOperator))),
+            (letter(FailureKind::Denied), Some((Work::WriteDeadLetters, Recovery::NeedsOperator))),
+            (letter(FailureKind::Other), Some((Work::WriteDeadLetters, Recovery::Automatic))),
             (KinesisError::NotConnected, None),
         ];
         for (error, interrupts) in table {

@@ -46,7 +46,7 @@ impl Completion {
             acker.reject(Chain(&error));
             return Ok(());
         }
-        acker.nack();
+        acker.nack_because(Chain(&error));
         Err(error)
     }
 

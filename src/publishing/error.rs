@@ -2,10 +2,13 @@
 
 use std::{error::Error, fmt};
 
-use crate::{error::KinesisError, publishing::record::Outgoing};
+use crate::{
+    error::{KinesisError, chain::Chain},
+    publishing::record::Outgoing,
+};
 
 /// A record that was not published, and the cause. It carries the record, so nothing is lost: keep it, or send it
-/// again.
+/// again. `{:#}` also prints the causes.
 ///
 /// The [`cause`](Self::cause) tells what to do:
 ///
@@ -57,7 +60,8 @@ impl PublishError {
 
 impl fmt::Display for PublishError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a record of {} bytes was not published", self.0.record.payload.len())
+        write!(f, "a record of {} bytes was not published", self.0.record.payload.len())?;
+        if f.alternate() { write!(f, ": {}", Chain(&self.0.cause)) } else { Ok(()) }
     }
 }
 

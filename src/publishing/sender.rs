@@ -66,6 +66,7 @@ impl Sender {
                 biased;
                 Some((flight, answer, took)) = calls.next() => {
                     meter.call("PutRecords", took, answer.is_ok());
+                    shared.connection.put_outages.note(&shared.stream, &answer, took);
                     shared.answered(flight, answer);
                 }
                 Some(answer) = listings.next() => shared.listed(answer),

@@ -44,7 +44,7 @@ pub(super) async fn publish(
     let mut accumulator = Accumulator::new(Arc::clone(&stream), rules);
     accumulator.accept(PendingRecord::new(prepared, Route::default(), ()), Instant::now());
     let sending = SingleRecord { meter: PublishMeter::new(&stream), accumulator, bytes, previous };
-    sending.send(&*service, &stream).instrument(span).await
+    sending.send(connection, &*service, &stream).instrument(span).await
 }
 
 /// The record that is being sent.
@@ -59,7 +59,12 @@ struct SingleRecord {
 
 impl SingleRecord {
     /// Sends the record until it is settled.
-    async fn send(mut self, service: &dyn Service, stream: &str) -> Result<Published, KinesisError> {
+    async fn send(
+        mut self,
+        connection: &Connection,
+        service: &dyn Service,
+        stream: &str,
+    ) -> Result<Published, KinesisError> {
         loop {
             let now = Instant::now();
             self.accumulator.pass(now);
@@ -74,6 +79,7 @@ impl SingleRecord {
                 };
                 let answer = call.await.map(|put| [Ok(put)].into_iter().collect());
                 self.meter.call("PutRecord", now.elapsed(), answer.is_ok());
+                connection.put_outages.note(stream, &answer, now.elapsed());
                 self.accumulator.answer(flight, answer, Instant::now());
             }
             if let Some(outcome) = self.accumulator.settled().pop().and_then(|settled| settled.outcome.transpose()) {

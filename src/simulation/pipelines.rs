@@ -5,8 +5,10 @@
 mod archive;
 mod folds;
 mod guards;
+mod rejections;
 mod resequence;
 mod retries;
+mod stalls;
 mod steps;
 mod table;
 mod two_sinks;

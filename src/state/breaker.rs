@@ -18,23 +18,17 @@ use std::num::NonZeroU64;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Duration, Instant};
 
-use crate::{config::redelivery::Reason, state::stage::Stage, status::stats::SinkFailure};
+use crate::{
+    config::{
+        redelivery::Reason,
+        timing::{FAILURE_MEMORY, FIRST_OUTAGE_PAUSE, LARGEST_PROBE, LONGEST_OUTAGE_PAUSE, ONE_CALL},
+    },
+    state::stage::Stage,
+    status::stats::SinkFailure,
+};
 
 /// How many different records fail in a row before the sink is to blame.
 const OUTAGE_RECORDS: u64 = 10;
-
-/// Failures within this time may be those of one call, such as the upload of a file that took a minute to fill.
-const ONE_CALL: Duration = Duration::from_secs(1);
-
-/// The pause before the first probe, without jitter, and the longest pause, with jitter.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(4);
-
-/// The most records of a probe that follows a failed one.
-const LARGEST_PROBE: usize = 64;
-
-/// How long a streak is reported after its last failure, if no record is left to probe with.
-const REMEMBERED: Duration = Duration::from_mins(1);
 
 /// Names the failures between two successes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,7 +150,7 @@ impl Breaker {
             None => self.grace.filter(|grace| is_last && now - streak.grew_at < *grace).map(|_| pause),
         };
         streak.has_spared |= excused.is_some();
-        excused.map(|pause| pause.min(LONGEST_PAUSE))
+        excused.map(|pause| pause.min(LONGEST_OUTAGE_PAUSE))
     }
 
     /// Notes a success. Returns how long the sink failed, if the breaker was open.
@@ -183,8 +177,12 @@ impl Breaker {
 
     /// Whether a record is probably poison: the sink has worked since it first failed, and is not known to be down.
     pub(super) fn suspects(&self, first: Option<StreakId>) -> bool {
-        let is_open = self.streak.as_ref().is_some_and(|streak| streak.probes.is_some());
-        !is_open && first.is_some_and(|first| first != self.id && self.last_outage != Some((first, true)))
+        !self.is_open() && first.is_some_and(|first| first != self.id && self.last_outage != Some((first, true)))
+    }
+
+    /// Whether only probes are delivered.
+    pub(super) fn is_open(&self) -> bool {
+        self.streak.as_ref().is_some_and(|streak| streak.probes.is_some())
     }
 
     pub(super) fn admitted(&mut self, now: Instant) -> Admitted {
@@ -196,7 +194,7 @@ impl Breaker {
         }
         let takes_new = if *is_declared { probes.turn.is_multiple_of(4) } else { !probes.turn.is_multiple_of(2) };
         // After the longest pause, no failed record is left to probe with.
-        let has_no_other = *is_declared && now - *failed_at > LONGEST_PAUSE;
+        let has_no_other = *is_declared && now - *failed_at > LONGEST_OUTAGE_PAUSE;
         Admitted {
             new: probes.left > 0 && (takes_new || has_no_other),
             redeliveries: probes.left > 0 && !takes_new,
@@ -213,11 +211,11 @@ impl Breaker {
 
     /// The streak, if the sink is to blame for it.
     pub(super) fn failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
-        let streak = self.streak.as_ref().filter(|streak| has_unsettled || now - streak.failed_at < REMEMBERED)?;
+        let streak = self.streak.as_ref().filter(|streak| has_unsettled || now - streak.failed_at < FAILURE_MEMORY)?;
         let is_paused = streak.probes.is_some();
         let fails_all = streak.records >= OUTAGE_RECORDS && streak.failed_at - streak.since >= ONE_CALL;
         (is_paused || fails_all || streak.has_spared && has_unsettled).then(|| SinkFailure {
-            reason: streak.reason.to_string(),
+            reason: streak.reason.redacted(),
             lasted: now - streak.since,
             is_paused,
         })
@@ -227,9 +225,10 @@ impl Breaker {
 impl Probes {
     fn new(seed: u64, now: Instant) -> Self {
         // Jitter adds up to the pause itself.
-        let pauses = ExponentialBuilder::new().with_min_delay(FIRST_PAUSE).with_max_delay(LONGEST_PAUSE / 2);
+        let pauses =
+            ExponentialBuilder::new().with_min_delay(FIRST_OUTAGE_PAUSE).with_max_delay(LONGEST_OUTAGE_PAUSE / 2);
         let mut pauses = pauses.without_max_times().with_jitter().with_jitter_seed(seed).build();
-        let next_at = now + pauses.next().unwrap_or(LONGEST_PAUSE);
+        let next_at = now + pauses.next().unwrap_or(LONGEST_OUTAGE_PAUSE);
         Self { pauses, next_at, size: 1, left: 0, has_failed: true, turn: 0 }
     }
 
@@ -238,7 +237,7 @@ impl Probes {
         let grown = if self.left == 0 { self.size.saturating_mul(2) } else { self.size };
         self.size = if self.has_failed { grown.min(largest) } else { grown };
         (self.left, self.has_failed, self.turn) = (self.size, false, self.turn + 1);
-        self.next_at = now + self.pauses.next().unwrap_or(LONGEST_PAUSE);
+        self.next_at = now + self.pauses.next().unwrap_or(LONGEST_OUTAGE_PAUSE);
     }
 }
 
@@ -313,7 +312,11 @@ mod tests {
         assert_eq!(probes(1, Some(NACK)).0, [1, 2, 4, 8, 16, 32, 64, 64, 64]);
         assert_eq!(probes(1, None).0, [1, 2, 4, 8, 16, 32, 64, 128, 256]);
         let pauses = probes(1, None).1;
-        assert!(pauses[0] <= 2 * FIRST_PAUSE && (LONGEST_PAUSE / 2..=LONGEST_PAUSE).contains(&pauses[8]), "{pauses:?}");
+        assert!(
+            pauses[0] <= 2 * FIRST_OUTAGE_PAUSE
+                && (LONGEST_OUTAGE_PAUSE / 2..=LONGEST_OUTAGE_PAUSE).contains(&pauses[8]),
+            "{pauses:?}"
+        );
         assert_ne!(pauses, probes(2, None).1);
     }
 }

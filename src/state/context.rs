@@ -14,12 +14,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{
     budget::{Budget, ReturnedBytes},
-    config::{max_age::TooOld, position_sink::PositionSink, redelivery::Reason, settings::Settings},
+    config::{max_age::TooOld, position_sink::PositionSink, redelivery::Reason, settings::Settings, timing::ONE_CALL},
     error::{
         ErrorClass, KinesisError,
-        chain::Chain,
+        chain::{Chain, root_cause},
         service::StoreError,
-        work::{Cure, Work},
+        work::Work,
     },
     kinesis::Service,
     lease::{Consistency, LeaseKey, LeaseStore, Leases, StoreFuture},
@@ -28,7 +28,7 @@ use crate::{
         context::advice::GivenAdvice, dead_letter_queue::DeadLetterQueue, distribution::Distribution, events::Events,
         lease_reads::LeaseReadLimit, lifecycle::Lifecycle, pauses::Pauses, push_consumer::PushConsumer,
         read_health::ReadHealth, retention::Retention, service_clock::ServiceClock, siblings::Siblings,
-        sink_watch::SinkWatch, stage::Stage, verdicts::VerdictLog, wakeups::Wakeups,
+        sink_watch::SinkWatch, stage::Stage, verdicts::VerdictLog, wakeups::Wakeups, watchdog::Watchdog,
     },
     status::{
         failures::Failures,
@@ -76,6 +76,7 @@ pub(crate) struct SubscriptionContext {
     /// Whether the user's sink works.
     pub(crate) sink: SinkWatch,
     pub(crate) pauses: Pauses,
+    pub(crate) watchdog: Watchdog,
     /// How many leases were taken so far.
     leases_taken: AtomicU32,
     /// The most records that the next read of any shard asks for (R7).
@@ -141,6 +142,7 @@ impl SubscriptionContext {
             meter: Meter::new(&stream, &consumer),
             sink: SinkWatch::new(&settings, &owner, &stream),
             pauses: Pauses::default(),
+            watchdog: Watchdog::default(),
             consumer,
             stream,
             owner,
@@ -237,15 +239,15 @@ impl SubscriptionContext {
     /// Logs an error of the stream: once for each cause, and at ERROR if waiting does not help. Called by tasks, whose
     /// spans name stream and consumer.
     pub(crate) fn log_error(&self, what: &'static str, error: &KinesisError) {
-        let cure = error.interrupts().map_or(Cure::Time, |(_, cure)| cure);
-        let severity = self.warnings.severity(Cause::of_error(what, error), cure);
+        let reason = root_cause(error);
+        let severity = self.warnings.severity(Cause::of_error(what, error).because(&reason));
         log_failure!(severity, error = %Chain(error), "{what}");
     }
 
     /// Logs a failed call on the lease store. Called by tasks, whose spans name stream and consumer.
     pub(crate) fn log_store_failure(&self, shard: Option<&ShardId>, action: &'static str, error: &StoreError) {
         let what = "the lease store failed while";
-        let severity = self.warnings.severity(Cause::of_store(what, action), error.kind().cure());
+        let severity = self.warnings.severity(Cause::of_store(what, action, error).because(&root_cause(error)));
         log_failure!(severity, shard = shard.map(ShardId::as_str), error = %Chain(error), "{what} {action}");
     }
 
@@ -310,7 +312,7 @@ impl SubscriptionContext {
     /// Warns if the sink is to blame for a failure (B2, B3).
     pub(crate) fn warn_if_sink_fails(&self) {
         // The failures of one batch come before its successes.
-        let lasting = self.sink.failure(false).filter(|failure| failure.lasted >= Duration::from_secs(1));
+        let lasting = self.sink.failure(false).filter(|failure| failure.lasted >= ONE_CALL);
         let Some(failure) = lasting.filter(|_| self.lifecycle.is_running()) else { return };
         let what = if failure.is_paused {
             "the sink is unavailable: delivery is paused until a probe succeeds"
@@ -318,7 +320,7 @@ impl SubscriptionContext {
             "every record fails: if the sink is down, good records spend their attempts. Set `pause_on_outage`, or \
              settle with `unavailable`"
         };
-        let severity = self.warnings.severity(Cause::of_consumer(what), Cure::Either);
+        let severity = self.warnings.severity(Cause::of_consumer(what).because(&failure.reason));
         log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{what}");
     }
 
@@ -343,6 +345,11 @@ impl SubscriptionContext {
     /// What fails now.
     pub(crate) fn failing(&self) -> Vec<OngoingFailure> {
         lock(&self.failures).ongoing(Instant::now())
+    }
+
+    /// Why dead letters are not written, if they fail.
+    pub(crate) fn dead_letter_failure(&self) -> Option<Reason> {
+        lock(&self.failures).last(Work::WriteDeadLetters).map(|error| Reason::because(Chain(error)))
     }
 
     /// How many errors of each class there were.

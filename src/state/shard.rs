@@ -17,7 +17,7 @@
 //! - `sink_side`: the claims of a sink; `denial`: its failures that need a person,
 //! - `write_rate`: whether commits cost many writes,
 //! - `throughput`: the weight that renewals store,
-//! - `overdue`: a warning about a record that its consumer does not settle,
+//! - `watchdog_side`: the steps of the watchdog,
 //! - `store_side`: the steps of the coordinator, which opens and closes the shard, and of the renewer,
 //! - `shards`: all shards of the subscription.
 //!
@@ -36,7 +36,6 @@ mod inner;
 mod lease_term;
 mod nacked;
 mod order_side;
-mod overdue;
 mod reader_side;
 mod reading_state;
 mod set_retries;
@@ -47,6 +46,7 @@ mod store_op;
 mod store_side;
 mod throughput;
 mod view;
+mod watchdog_side;
 mod write_rate;
 
 pub(crate) use crate::state::shard::{

@@ -72,6 +72,10 @@ impl SinkWatch {
         if self.is_failing.load(Relaxed) { lock(&self.breaker).admitted(now) } else { Admitted::ALL }
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        lock(&self.breaker).is_open()
+    }
+
     pub(crate) fn probed(&self) {
         lock(&self.breaker).probed();
     }

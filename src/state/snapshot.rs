@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 use crate::{
     config::position_sink::PositionSink,
     state::{context::SubscriptionContext, shard::Shards},
-    status::stats::{LeaseCounts, SubscriptionStats},
+    status::stats::{LeaseCounts, SinkFailure, SubscriptionStats},
     types::record::system_time,
 };
 
@@ -21,8 +21,10 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     });
     let (delivered_until, acked_until) =
         watermarks.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1))).unwrap_or_default();
-    let failing_sets = || known.iter().filter_map(|shard| shard.failing_sets()).max_by_key(|failure| failure.lasted);
-    let sink_failure = context.sink.failure(shards.iter().any(|shard| shard.in_flight > 0));
+    let of_breaker = context.sink.failure(shards.iter().any(|shard| shard.in_flight > 0));
+    // The oldest failure counts: each success of another shard makes the breaker young again.
+    let sink_failures = known.iter().filter_map(|shard| shard.sink_failure()).chain(of_breaker);
+    let intended = context.watchdog.intended_waits();
     let denial = known.iter().filter_map(|shard| shard.denial()).max_by_key(|failure| failure.lasted);
     let [archive_bytes, max_archive_bytes] = match &context.settings.position_sink {
         PositionSink::Own(sink) => [&sink.memory.bytes, &sink.memory.bound].map(|bytes| bytes.load(Ordering::Relaxed)),
@@ -50,10 +52,10 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
         last_loss: context.last_loss(),
         delivered_until,
         acked_until,
-        sink_failure: sink_failure
-            .into_iter()
-            .chain(failing_sets())
-            .max_by_key(|failure| (failure.is_paused, failure.lasted)),
+        sink_failure: sink_failures
+            .max_by_key(|failure| failure.lasted)
+            .map(|failure| SinkFailure { is_paused: context.sink.is_open(), ..failure }),
+        intended_wait: intended.batches + intended.folds,
         shards,
     }
 }

@@ -78,6 +78,8 @@ enum RecordState {
         since: Instant,
         arrived_at: Option<i64>,
         nacked: bool,
+        /// It gets no more attempts, and waits for its dead letter or its error.
+        is_given_up: bool,
         stage: Stage,
         setback: Option<Stage>,
     },
@@ -113,6 +115,7 @@ pub(crate) struct Obstacle {
     /// None if it is settled, and only a pin holds it.
     pub(crate) stage: Option<Stage>,
     pub(crate) is_nacked: bool,
+    pub(crate) is_given_up: bool,
     /// It was nacked at some time, so later records may have passed it.
     pub(crate) is_set_back: bool,
     pub(crate) pins: usize,
@@ -179,8 +182,8 @@ pub(crate) struct Tracker {
     arrivals: u64,
     /// Records before this position are delivered beyond the bounds.
     probes_until: u64,
-    /// The gap for which the shard waits at a bound, and since when.
-    stalled_by: Option<(Ticket, Instant)>,
+    /// The sink has taken no record from this position on.
+    written_until: u64,
 }
 
 impl Tracker {
@@ -201,7 +204,7 @@ impl Tracker {
             cursors: Vec::new(),
             arrivals: 0,
             probes_until: 0,
-            stalled_by: None,
+            written_until: 0,
         }
     }
 
@@ -251,7 +254,14 @@ impl Tracker {
             last: offset,
             is_pinned: false,
             number,
-            state: RecordState::Open { since: now, arrived_at, nacked: false, stage: Stage::DELIVERED, setback: None },
+            state: RecordState::Open {
+                since: now,
+                arrived_at,
+                nacked: false,
+                is_given_up: false,
+                stage: Stage::DELIVERED,
+                setback: None,
+            },
         });
         Ticket { generation: self.generation, offset }
     }
@@ -280,6 +290,7 @@ impl Tracker {
         let Some(index) = self.find(ticket) else { return false };
         let RecordState::Open { since, arrived_at, .. } = self.entries[index].state else { return false };
         self.in_sets += 1;
+        self.written_until = self.written_until.max(ticket.offset + 1);
         if pin.is_none_or(|pin| ticket < pin.ticket) {
             self.entries[index].is_pinned = true;
             self.pins.entry(ticket.offset).or_insert(Pins { sinks: Vec::new(), since, arrived_at }).sinks.push(sink);
@@ -293,6 +304,7 @@ impl Tracker {
     /// Removes the pin of a set with this many records. False if the ticket is stale.
     pub(crate) fn unpin(&mut self, Pin { ticket, sink }: Pin, records: usize) -> bool {
         let Some((index, pins)) = self.find(ticket).zip(self.pins.get_mut(&ticket.offset)) else { return false };
+        debug_assert!(records <= self.in_sets, "a set has {records} of {} records in sets", self.in_sets);
         self.in_sets -= records;
         pins.sinks.extract_if(.., |own| *own == sink).next();
         if pins.sinks.is_empty() {
@@ -398,16 +410,94 @@ impl Tracker {
         self.find(ticket).is_some_and(|index| matches!(self.entries[index].state, RecordState::Open { .. }))
     }
 
-    /// Admits this many records beyond the bounds, because the shard has waited for this gap since then.
-    pub(crate) fn probe(&mut self, gap: Ticket, records: usize, since: Instant) {
+    /// Admits this many records beyond the bounds.
+    pub(crate) fn probe(&mut self, records: usize) {
         self.probes_until = self.probes_until.max(self.next + records as u64);
-        self.stalled_by = Some((gap, since));
     }
 
-    /// The record for which the shard waits at a bound, and since when.
-    pub(crate) fn stalled_by(&self) -> Option<(&SequenceNumber, Instant)> {
-        let (gap, since) = self.stalled_by.filter(|(gap, _)| self.is_open(*gap))?;
-        Some((self.number_of(gap)?, since))
+    /// The first record that is neither settled nor in a set, and when it was delivered.
+    pub(crate) fn first_open(&self) -> Option<(Ticket, Instant)> {
+        self.entries.iter().take_while(|_| self.open > 0).find_map(|entry| match entry.state {
+            RecordState::Open { since, .. } => Some((self.ticket(entry.last), since)),
+            RecordState::Settled => None,
+        })
+    }
+
+    /// The first record of the first set, and when it was delivered.
+    pub(crate) fn first_pinned(&self) -> Option<(Ticket, Instant)> {
+        self.pins.first_key_value().map(|(offset, pins)| (self.ticket(*offset), pins.since))
+    }
+
+    /// A record that is open or begins a set, and when it was delivered.
+    pub(crate) fn unsettled(&self, ticket: Ticket) -> Option<(Obstacle, Instant)> {
+        let entry = &self.entries[self.find(ticket)?];
+        let since = match entry.state {
+            RecordState::Open { since, .. } => since,
+            RecordState::Settled => self.pins.get(&ticket.offset)?.since,
+        };
+        Some((self.obstacle(entry), since))
+    }
+
+    /// Notes that the sink has taken a record, and not merely that it is settled.
+    #[inline]
+    pub(crate) fn written(&mut self, ticket: Ticket) {
+        if ticket.generation == self.generation {
+            self.written_until = self.written_until.max(ticket.offset + 1);
+        }
+    }
+
+    /// The last record that the sink or a set has taken.
+    pub(crate) fn last_written(&self) -> Option<Ticket> {
+        self.written_until.checked_sub(1).map(|offset| self.ticket(offset))
+    }
+
+    /// Notes that an open record gets no more attempts. False if that is known already.
+    pub(crate) fn give_up(&mut self, ticket: Ticket) -> bool {
+        let Some(index) = self.find(ticket) else { return false };
+        let RecordState::Open { is_given_up, .. } = &mut self.entries[index].state else { return false };
+        !std::mem::replace(is_given_up, true)
+    }
+
+    pub(crate) fn has_given_up(&self) -> bool {
+        self.entries.iter().any(|entry| matches!(entry.state, RecordState::Open { is_given_up: true, .. }))
+    }
+
+    /// How many records from `first` to `last` the sink has taken or may still take, at most, if so many of them are
+    /// given up. A settled record behind the last written one was filtered.
+    pub(crate) fn spared(&self, first: Ticket, last: Ticket, given_up: u64) -> u64 {
+        if self.written_until > first.offset {
+            return last.offset + 1 - first.offset - given_up;
+        }
+        let [from, to] = [first, last].map(|end| self.entries.partition_point(|entry| entry.last < end.offset));
+        let is_undecided = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { is_given_up: false, .. });
+        self.entries.range(from..to).filter(is_undecided).count() as u64
+    }
+
+    /// Names a counter or a cursor that disagrees with the entries. It walks them all, so it is for debug builds.
+    pub(crate) fn inconsistency(&self) -> Option<&'static str> {
+        let count = |is_so: fn(&RecordState) -> bool| self.entries.iter().filter(|entry| is_so(&entry.state)).count();
+        let has_gap_before = |(of, cursor): &(Stage, u64)| {
+            let mut before = self.entries.iter().take_while(|entry| entry.last < *cursor);
+            *cursor > self.next
+                || before.any(|entry| matches!(entry.state, RecordState::Open { stage, .. } if stage < *of))
+        };
+        let pinned = self.entries.iter().filter(|entry| entry.is_pinned).map(|entry| &entry.last);
+        let upto = self.watermark.as_ref().map_or(0, |mark| mark.upto);
+        let checks = [
+            ("open", self.open == count(|state| matches!(state, RecordState::Open { .. }))),
+            ("nacked", self.nacked == count(|state| matches!(state, RecordState::Open { nacked: true, .. }))),
+            ("settled_entries", self.settled_entries == count(|state| matches!(state, RecordState::Settled))),
+            ("pins", pinned.eq(self.pins.keys())),
+            ("in_sets", self.pins.is_empty() == (self.in_sets == 0)),
+            ("watermark", upto == self.entries.front().map_or(self.next, |front| front.last)),
+            ("next", self.entries.back().is_none_or(|back| back.last + 1 == self.next)),
+            ("cursors", !self.cursors.iter().any(has_gap_before)),
+        ];
+        checks.into_iter().find(|(_, holds)| !holds).map(|(name, _)| name)
+    }
+
+    fn ticket(&self, offset: u64) -> Ticket {
+        Ticket { generation: self.generation, offset }
     }
 
     pub(crate) fn number_of(&self, ticket: Ticket) -> Option<&SequenceNumber> {
@@ -527,14 +617,17 @@ impl Tracker {
 
     fn obstacle(&self, entry: &TrackedRecord) -> Obstacle {
         let sinks = entry.is_pinned.then(|| self.pins.get(&entry.last)).flatten().map_or(&[][..], |pins| &pins.sinks);
-        let (stage, is_nacked, is_set_back) = match entry.state {
-            RecordState::Open { stage, nacked, setback, .. } => (Some(stage), nacked, setback.is_some()),
-            RecordState::Settled => (None, false, false),
+        let (stage, is_nacked, is_given_up, is_set_back) = match entry.state {
+            RecordState::Open { stage, nacked, is_given_up, setback, .. } => {
+                (Some(stage), nacked, is_given_up, setback.is_some())
+            }
+            RecordState::Settled => (None, false, false, false),
         };
         Obstacle {
             ticket: Ticket { generation: self.generation, offset: entry.last },
             stage,
             is_nacked,
+            is_given_up,
             is_set_back,
             pins: sinks.len(),
             sink: sinks.first().copied().filter(|first| sinks.iter().all(|sink| sink == first)),
@@ -787,6 +880,7 @@ mod tests {
             let mut before = (tracker.generation(), 0);
             for step in &steps {
                 model.apply(&mut tracker, step);
+                prop_assert_eq!(tracker.inconsistency(), None);
                 let run = model.run();
                 let upto = tracker.watermark().map_or(0, |mark| mark.upto);
                 prop_assert_eq!(upto, u64::try_from(run).unwrap());

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::{
     error::{
         ErrorClass, KinesisError,
-        work::{Cure, Work},
+        work::{Recovery, Work},
     },
     status::stats::{ErrorCounts, OngoingFailure},
 };
@@ -49,8 +49,8 @@ impl Failures {
         }
         let error = match error.interrupts() {
             // Single reads fail while others succeed, so only a cause that concerns all of them counts.
-            None | Some((Work::ReadShards, Cure::Time)) => error,
-            Some((work, cure)) => self.interrupted(work, cure, error, now),
+            None | Some((Work::ReadShards, Recovery::Automatic)) => error,
+            Some((work, recovery)) => self.interrupted(work, recovery, error, now),
         };
         self.count(&error);
         error
@@ -68,12 +68,12 @@ impl Failures {
         *count += 1;
     }
 
-    fn interrupted(&mut self, work: Work, cure: Cure, error: KinesisError, now: Instant) -> KinesisError {
+    fn interrupted(&mut self, work: Work, recovery: Recovery, error: KinesisError, now: Instant) -> KinesisError {
         let patience = self.patience;
         let new = || Ongoing { since: now, needs_person_since: None, told_at: None, last: error.clone() };
         let ongoing = self.ongoing.entry(work).or_insert_with(new);
         ongoing.last = error.clone();
-        if cure == Cure::Time {
+        if recovery == Recovery::Automatic {
             return error;
         }
         let since = *ongoing.needs_person_since.get_or_insert(now);
@@ -95,6 +95,11 @@ impl Failures {
     /// Notes that a call of this work succeeded.
     pub(crate) fn succeeded(&mut self, work: Work) {
         self.ongoing.remove(&work);
+    }
+
+    /// The last error of this work, unless a call has succeeded since.
+    pub(crate) fn last(&self, work: Work) -> Option<&KinesisError> {
+        self.ongoing.get(&work).map(|ongoing| &ongoing.last)
     }
 
     /// What fails now.

@@ -3,8 +3,12 @@
 use std::{fmt, time::Duration};
 
 use crate::{
+    config::timing::{STALL_DIVISOR, UNSETTLED_LIMIT},
     error::KinesisError,
-    status::stats::{ShardStats, SinkFailure, SubscriptionState, SubscriptionStats},
+    status::{
+        stall::Judgement,
+        stats::{ShardStats, SinkFailure, SubscriptionState, SubscriptionStats},
+    },
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -34,7 +38,7 @@ impl Default for HealthLimits {
             behind: Duration::from_mins(5),
             unanswered: Duration::from_secs(30),
             failing: Duration::from_mins(1),
-            unsettled: Duration::from_mins(5),
+            unsettled: UNSETTLED_LIMIT,
             work_lag: None,
             sink: Duration::from_secs(5),
         }
@@ -74,8 +78,11 @@ impl HealthLimits {
     }
 
     /// How old the oldest unsettled delivery of a shard may be: 5 minutes by default. Choose it above the longest time
-    /// of your handler and its retries. A tenth of it applies to a record for which a
-    /// [resequencer](crate::DeliveryStreamExt::resequence) waits while its shard is stopped at a bound.
+    /// of your handler and its retries. The `max_wait` of a batch or a fold may exceed it.
+    ///
+    /// A twelfth of it, 25 s by default, applies to a record that keeps failing, that waits for its dead letter, that
+    /// holds up an exactly-once sink, or for which a [resequencer](crate::DeliveryStreamExt::resequence) waits at a
+    /// bound. A record may keep failing for at least as long as the [`sink`](Self::sink) may.
     pub const fn unsettled(mut self, limit: Duration) -> Self {
         self.unsettled = limit;
         self
@@ -140,7 +147,7 @@ pub enum Stall {
         /// The last error that was reported for the shard. A throttle is none.
         error: Option<KinesisError>,
     },
-    /// A delivery has been unsettled for long: a handler is stuck, or a delivery was kept.
+    /// A delivery has been unsettled for long: it keeps failing, a handler is stuck, or a step keeps it.
     #[non_exhaustive]
     Unsettled {
         /// Its shard.
@@ -149,6 +156,8 @@ pub enum Stall {
         sequence_number: SequenceNumber,
         /// The time since it was delivered first.
         age: Duration,
+        /// Why it waits, as far as the library can tell, with its last failure. The wording may change.
+        cause: Option<String>,
     },
     /// Shards that no instance reads, because of [`max_leases`](crate::KinesisStream::max_leases).
     #[non_exhaustive]
@@ -156,7 +165,8 @@ pub enum Stall {
         /// How many.
         shards: usize,
     },
-    /// Your sink is unavailable, every record fails, or the sets of a shard keep being given back.
+    /// Your sink is unavailable, every record fails, the sets of a shard keep being given back, or nearly all its
+    /// records are given up.
     Sink(SinkFailure),
 }
 
@@ -212,7 +222,7 @@ impl SubscriptionStats {
         if let Some(stall) = self.stall(limits) {
             return Health::Stalled(stall);
         }
-        let work_limit = limits.work_lag.unwrap_or(limits.behind.max(limits.unsettled));
+        let work_limit = limits.work_lag.unwrap_or(limits.behind.max(self.unsettled_limit(limits)));
         let lags = self.unpaused().filter_map(|shard| {
             let reading = shard.behind.filter(|lag| *lag > limits.behind);
             Some((shard, reading.or(shard.work_lag.filter(|lag| *lag > work_limit))?))
@@ -243,15 +253,31 @@ impl SubscriptionStats {
             let error = shard.last_error.as_ref().map(|(error, _)| error.clone());
             return Some(Stall::Unanswered { shard: shard.shard.clone(), lasted, error });
         }
-        let overdue = self.unpaused().filter_map(|shard| {
-            let oldest = shard.oldest.as_ref().filter(|(_, age)| *age > limits.unsettled);
-            Some((shard, oldest.or(shard.stalled_by.as_ref().filter(|(_, age)| *age > limits.unsettled / 10))?))
-        });
-        if let Some((shard, (number, age))) = overdue.max_by_key(|(_, (_, age))| *age) {
-            let (shard, sequence_number) = (shard.shard.clone(), number.clone());
-            return Some(Stall::Unsettled { shard, sequence_number, age: *age });
+        let unsettled = self.unpaused().filter_map(|shard| self.unsettled(shard, limits));
+        if let Some((_, stall)) = unsettled.max_by_key(|(age, _)| *age) {
+            return Some(stall);
         }
         (self.unowned > 0).then_some(Stall::Unowned { shards: self.unowned })
+    }
+
+    /// The record that stalls a shard, with its age.
+    fn unsettled(&self, shard: &ShardStats, limits: &HealthLimits) -> Option<(Duration, Stall)> {
+        let stalled = shard.judgement.as_ref().filter(|judgement| {
+            let tolerated = if judgement.keeps_failing() { limits.sink } else { Duration::ZERO };
+            judgement.stalled_for > tolerated.max(limits.unsettled / STALL_DIVISOR)
+        });
+        let (sequence_number, age) = match stalled {
+            Some(judgement) => (judgement.record.number.clone(), judgement.record.age.max(judgement.stalled_for)),
+            None => shard.oldest.clone().filter(|(_, age)| *age > self.unsettled_limit(limits))?,
+        };
+        let judgement = shard.judgement.as_ref().filter(|judgement| judgement.record.number == sequence_number);
+        let cause = judgement.map(Judgement::cause);
+        Some((age, Stall::Unsettled { shard: shard.shard.clone(), sequence_number, age, cause }))
+    }
+
+    /// A batch or a fold within its `max_wait` is no stall, however long that is.
+    fn unsettled_limit(&self, limits: &HealthLimits) -> Duration {
+        limits.unsettled.max(self.intended_wait + limits.unsettled / STALL_DIVISOR)
     }
 }
 
@@ -278,8 +304,9 @@ impl fmt::Display for Stall {
                 write!(f, "the reads of shard {shard} have had no answer for {} s", lasted.as_secs())?;
                 error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
             }
-            Self::Unsettled { shard, sequence_number, age } => {
-                write!(f, "record {sequence_number} of shard {shard} has been unsettled for {} s", age.as_secs())
+            Self::Unsettled { shard, sequence_number, age, cause } => {
+                write!(f, "record {sequence_number} of shard {shard} has been unsettled for {} s", age.as_secs())?;
+                cause.as_ref().map_or(Ok(()), |cause| write!(f, ": {cause}"))
             }
             Self::Sink(failure) => failure.fmt(f),
             Self::Unowned { shards } => write!(f, "{shards} shards have no room on any instance"),
@@ -290,10 +317,19 @@ impl fmt::Display for Stall {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::stats::{OngoingFailure, samples::stats};
+    use crate::status::{
+        stall::{Action, Holder, WatchedRecord},
+        stats::{OngoingFailure, samples::stats},
+    };
 
     const fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
+    }
+
+    fn held_up(time: Duration) -> Judgement {
+        let (number, holder) = ("7".into(), Holder::Step);
+        let record = WatchedRecord { number, holder, age: time, idle: time, awaited: Duration::ZERO, failure: None };
+        Judgement { record, stalled_for: time, action: Action::None }
     }
 
     fn failing(lasted: u64, needs_person: bool) -> OngoingFailure {
@@ -311,7 +347,7 @@ mod tests {
             (|stats, lasted| stats.shards[1].unanswered = Some(seconds(lasted)), 30, "stalled"),
             (|stats, lasted| stats.failing.push(failing(lasted, false)), 60, "stalled"),
             (|stats, age| stats.shards[0].oldest = Some(("7".into(), seconds(age))), 300, "stalled"),
-            (|stats, age| stats.shards[0].stalled_by = Some(("7".into(), seconds(age))), 30, "stalled"),
+            (|stats, age| stats.shards[0].judgement = Some(held_up(seconds(age))), 25, "stalled"),
             (|stats, shards| stats.unowned = shards.try_into().unwrap(), 0, "stalled"),
         ];
         for (row, (change, well, word)) in table.into_iter().enumerate() {

@@ -9,6 +9,7 @@ use std::{
 use crate::{
     error::KinesisError,
     position::Checkpoint,
+    status::stall::Judgement,
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -69,9 +70,12 @@ pub struct SubscriptionStats {
     /// in an [`AckSet`](crate::AckSet), whatever steps lie in between. None when `delivered_until` is.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
     pub acked_until: Option<SystemTime>,
-    /// Set while your sink is unavailable, while every record fails, or while the sets of a shard keep being given
-    /// back.
+    /// Set while your sink is unavailable, while every record fails, while the sets of a shard keep being given back,
+    /// or while nearly all records of a shard are given up. The oldest of these failures.
     pub sink_failure: Option<SinkFailure>,
+    /// How long batches and folds hold a record on purpose.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) intended_wait: Duration,
     /// How many errors of each class there were, also those that [`tolerant`](crate::Subscription::tolerant) hides and
     /// those that nobody has taken from the stream. Watch [`loss`](ErrorCounts::loss).
     pub errors: ErrorCounts,
@@ -265,9 +269,13 @@ pub struct ShardStats {
     /// The oldest of them, and the time since its first delivery.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub oldest: Option<(SequenceNumber, Duration)>,
-    /// The record for which a resequencer waits while the shard is at a bound, and for how long.
+    /// What the watchdog makes of the unsettled records.
     #[cfg_attr(feature = "serde", serde(skip))]
-    pub(crate) stalled_by: Option<(SequenceNumber, Duration)>,
+    pub(crate) judgement: Option<Judgement>,
+    /// The length of the current run of rejections, or zero.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "it is for a gauge"))]
+    pub(crate) rejection_run: u64,
     /// The checkpoint in the lease row, and the time since it was stored or read.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub checkpoint: Option<(Checkpoint, Duration)>,

@@ -13,16 +13,32 @@ use std::{
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    error::{KinesisError, service::FailureKind, work::Cure},
+    error::{
+        KinesisError,
+        service::{FailureKind, StoreError},
+        work::Recovery,
+    },
     util::mutex::lock,
 };
 
 /// How long warnings of one cause are counted before their number is logged.
 const INTERVAL: Duration = Duration::from_secs(30);
 
+/// How many reasons of one log line are logged in full while they keep coming, and how many of those may differ only in
+/// their numbers. A reason that names its record would otherwise be new each time.
+const MOST_REASONS: usize = 16;
+const MOST_VARIANTS: usize = 3;
+
 /// What a warning is about: two warnings with the same cause are one for whoever reads the log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cause<'a> {
+    line: Line,
+    recovery: Recovery,
+    reason: Option<&'a str>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Cause {
+struct Line {
     /// The key words of the log line.
     what: &'static str,
     /// The rest of the log line.
@@ -31,20 +47,21 @@ pub(crate) struct Cause {
     kind: Option<FailureKind>,
 }
 
-impl Cause {
-    /// A failed call on the lease store. `what` and `action` are the log line.
-    pub(crate) fn of_store(what: &'static str, action: &'static str) -> Self {
-        Self { what, action, error: None, kind: None }
-    }
-
+impl<'a> Cause<'a> {
     /// The consumer does not go on.
     pub(crate) fn of_consumer(what: &'static str) -> Self {
-        Self { what, action: "", error: None, kind: None }
+        Self { line: Line { what, action: "", error: None, kind: None }, recovery: Recovery::Uncertain, reason: None }
+    }
+
+    /// A failed call on the lease store. `what` and `action` are the log line.
+    pub(crate) fn of_store(what: &'static str, action: &'static str, error: &StoreError) -> Self {
+        Self { line: Line { action, ..Self::of_consumer(what).line }, recovery: error.kind().recovery(), reason: None }
     }
 
     /// A failed call on Kinesis of this kind.
     pub(crate) fn of_kind(what: &'static str, kind: FailureKind) -> Self {
-        Self { what, action: "", error: None, kind: Some(kind) }
+        let line = Line { kind: Some(kind), ..Self::of_consumer(what).line };
+        Self { line, recovery: kind.recovery(), reason: None }
     }
 
     /// An error of the stream. Failed calls differ by their kind, too.
@@ -53,45 +70,64 @@ impl Cause {
             KinesisError::Read { source, .. } | KinesisError::List { source, .. } => Some(source.kind()),
             _ => None,
         };
-        Self { what, action: "", error: Some(mem::discriminant(error)), kind }
+        let recovery = error.interrupts().map_or(Recovery::Automatic, |(_, recovery)| recovery);
+        Self { line: Line { what, action: "", error: Some(mem::discriminant(error)), kind }, recovery, reason: None }
+    }
+
+    /// Makes each new reason a cause of its own.
+    pub(crate) fn because(self, reason: &'a str) -> Self {
+        Self { reason: Some(reason), ..self }
     }
 }
 
 /// How often a cause came after its first warning, and since when that is counted.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Repeats {
     since: Instant,
     count: u64,
+    /// The words of the reason that have no digit.
+    words: Vec<String>,
+    /// The reasons that were logged in full, and the last one that was counted.
+    logged: Vec<String>,
+    last: Option<String>,
+}
+
+fn words_without_digits(reason: &str) -> impl Iterator<Item = &str> {
+    reason.split_whitespace().filter(|word| !word.contains(|letter: char| letter.is_ascii_digit()))
 }
 
 /// The warnings of one subscription. Pure, with the time passed in.
 #[derive(Debug, Default)]
-struct Counted(HashMap<Cause, Repeats>);
+struct Counted(HashMap<Line, Vec<Repeats>>);
 
 impl Counted {
-    fn is_first(&mut self, cause: Cause, now: Instant) -> bool {
-        match self.0.get_mut(&cause) {
-            Some(repeats) => {
-                repeats.count += 1;
-                false
-            }
-            None => self.0.insert(cause, Repeats { since: now, count: 0 }).is_none(),
+    fn is_first(&mut self, cause: Cause<'_>, now: Instant) -> bool {
+        let (causes, reason) = (self.0.entry(cause.line).or_default(), cause.reason.unwrap_or_default());
+        let known = causes.iter().position(|known| words_without_digits(reason).eq(&known.words));
+        let Some(at) = known.or((causes.len() == MOST_REASONS).then_some(MOST_REASONS - 1)) else {
+            let words = words_without_digits(reason).map(String::from).collect();
+            causes.push(Repeats { since: now, count: 0, words, logged: vec![reason.to_owned()], last: None });
+            return true;
+        };
+        let repeats = &mut causes[at];
+        if known.is_some() && repeats.logged.len() < MOST_VARIANTS && !repeats.logged.iter().any(|old| old == reason) {
+            repeats.logged.push(reason.to_owned());
+            return true;
         }
+        (repeats.count, repeats.last) = (repeats.count + 1, cause.reason.map(String::from));
+        false
     }
 
-    /// The causes that came again, with their numbers, once their interval is over. Forgets a cause that did not.
-    fn take_due(&mut self, now: Instant) -> Vec<(Cause, u64, Duration)> {
+    /// The causes that came again, once their interval is over. Forgets a cause that did not.
+    fn take_due(&mut self, now: Instant) -> Vec<(Line, Repeats)> {
         let mut due = Vec::new();
-        self.0.retain(|cause, repeats| {
-            let lasted = now - repeats.since;
-            if lasted < INTERVAL {
-                return true;
+        self.0.retain(|line, causes| {
+            causes.retain(|repeats| now - repeats.since < INTERVAL || repeats.count > 0);
+            for repeats in causes.iter_mut().filter(|repeats| now - repeats.since >= INTERVAL) {
+                due.push((*line, repeats.clone()));
+                (repeats.since, repeats.count) = (now, 0);
             }
-            let Repeats { count, .. } = mem::replace(repeats, Repeats { since: now, count: 0 });
-            if count > 0 {
-                due.push((*cause, count, lasted));
-            }
-            count > 0
+            !causes.is_empty()
         });
         due
     }
@@ -103,20 +139,22 @@ pub(crate) struct Warnings(Mutex<Counted>);
 
 impl Warnings {
     /// How to log a failure of this cause.
-    pub(crate) fn severity(&self, cause: Cause, cure: Cure) -> Severity {
-        match cure {
+    pub(crate) fn severity(&self, cause: Cause<'_>) -> Severity {
+        match cause.recovery {
             _ if !lock(&self.0).is_first(cause, Instant::now()) => Severity::Repeated,
-            Cure::Person => Severity::Lasting,
-            Cure::Time | Cure::Either => Severity::Passing,
+            Recovery::NeedsOperator => Severity::Lasting,
+            Recovery::Automatic | Recovery::Uncertain => Severity::Passing,
         }
     }
 
     /// Logs how often each cause came after its first warning.
     pub(crate) fn log_repeats(&self, stream: &str) {
-        let due = lock(&self.0).take_due(Instant::now());
-        for (cause, count, within) in due {
-            let line = [cause.what, cause.action].join(" ");
-            tracing::warn!(%stream, kind = ?cause.kind, count, ?within, "{} ({count} more)", line.trim_end());
+        let now = Instant::now();
+        let due = lock(&self.0).take_due(now);
+        for (Line { what, action, kind, .. }, Repeats { since, count, last, .. }) in due {
+            let (line, within) = ([what, action].join(" "), now - since);
+            let kind = kind.is_some().then(|| tracing::field::debug(kind));
+            tracing::warn!(%stream, kind, count, ?within, last, "{} ({count} more)", line.trim_end());
         }
     }
 }
@@ -155,11 +193,29 @@ mod tests {
     #[test]
     fn a_failure_that_waiting_does_not_end_is_an_error() {
         let warnings = Warnings::default();
-        let severity = |kind: FailureKind| warnings.severity(Cause::of_kind("a read failed", kind), kind.cure());
+        let severity = |kind: FailureKind| warnings.severity(Cause::of_kind("a read failed", kind));
         assert_eq!(severity(FailureKind::Denied), Severity::Lasting);
         assert_eq!(severity(FailureKind::Denied), Severity::Repeated);
         assert_eq!(severity(FailureKind::Unreachable), Severity::Passing);
         assert_eq!(severity(FailureKind::Credentials), Severity::Passing);
+    }
+
+    fn due(counted: &mut Counted, now: Instant) -> Vec<(Line, u64, Duration)> {
+        counted.take_due(now).into_iter().map(|(line, repeats)| (line, repeats.count, now - repeats.since)).collect()
+    }
+
+    // L8
+    #[test]
+    fn a_new_reason_is_logged_in_full_but_reasons_that_name_their_record_are_no_flood() {
+        let (mut counted, now) = (Counted::default(), Instant::now());
+        let mut is_first = |reason: &str| counted.is_first(Cause::of_consumer("it failed").because(reason), now);
+        assert_eq!(
+            ["refused", "timed out", "refused", "HTTP 500", "HTTP 503"].map(&mut is_first),
+            [true, true, false, true, true]
+        );
+        assert_eq!((0..1_000).filter(|row| is_first(&format!("row {row} is wrong"))).count(), MOST_VARIANTS);
+        assert!(is_first("the disk is full"));
+        assert!((1..1_000).filter(|letters| is_first(&"x".repeat(*letters))).count() < MOST_REASONS);
     }
 
     // L8
@@ -174,11 +230,11 @@ mod tests {
         for second in 0..29 {
             assert!(!counted.is_first(read, at(second)));
         }
-        assert_eq!(counted.take_due(at(29)), []);
-        assert_eq!(counted.take_due(at(30)), [(read, 29, INTERVAL)]);
+        assert_eq!(due(&mut counted, at(29)), []);
+        assert_eq!(due(&mut counted, at(30)), [(read.line, 29, INTERVAL)]);
         assert!(!counted.is_first(read, at(31)));
-        assert_eq!(counted.take_due(at(60)), [(read, 1, INTERVAL)]);
-        assert_eq!(counted.take_due(at(90)), []);
+        assert_eq!(due(&mut counted, at(60)), [(read.line, 1, INTERVAL)]);
+        assert_eq!(due(&mut counted, at(90)), []);
         assert!(counted.is_first(read, at(91)) && counted.is_first(denied, at(91)));
     }
 }

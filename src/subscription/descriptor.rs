@@ -11,7 +11,7 @@ use crate::{
         limits::{RECORDS_OF_A_READ, check_name, within},
         max_age::TooOld,
         position_sink::PositionSink,
-        redelivery::DeadLetterFormat,
+        redelivery::{DeadLetterFormat, SHORTEST_RUN},
         settings::{Aggregates, OnDrop, Settings},
         stream_arn::{check_stream, is_arn},
     },
@@ -41,7 +41,7 @@ const LONGEST_POLL_INTERVAL: Duration = Duration::from_mins(4);
 /// - Records that fail: [`on_drop`](Self::on_drop), [`retry_backoff`](Self::retry_backoff),
 ///   [`max_attempts`](Self::max_attempts), [`dead_letter`](Self::dead_letter),
 ///   [`dead_letter_if_missing`](Self::dead_letter_if_missing), [`dead_letter_format`](Self::dead_letter_format),
-///   [`dead_letter_with`](Self::dead_letter_with).
+///   [`dead_letter_with`](Self::dead_letter_with), [`stop_after_rejections`](Self::stop_after_rejections).
 /// - Records that are too old: [`max_age`](Self::max_age), [`too_old`](Self::too_old).
 /// - Latency and reads: [`fan_out`](Self::fan_out), [`poll_interval`](Self::poll_interval),
 ///   [`read_limit`](Self::read_limit), [`reads_per_second`](Self::reads_per_second).
@@ -281,6 +281,25 @@ impl KinesisStream {
     /// ```
     pub fn pause_on_outage(mut self) -> Self {
         self.settings.pause_on_outage = true;
+        self
+    }
+
+    /// Ends the subscription once a shard has given up this many records in a run, and leaves the others unsettled: at
+    /// least 20. Off by default, so that the consumer goes on, and only its log and health report the run.
+    ///
+    /// A run means that nearly all records are rejected or spend their attempts. That is more often a mistake in the
+    /// program, or a changed schema, than bad data. The stream ends with [`KinesisError::Invalid`], which has the last
+    /// reason. Each start can give up about as many records again, so repeated starts get past a run of bad records.
+    ///
+    /// With a [`resume_from`](Self::resume_from) of your own, delivery pauses first, until the dead letters of the run
+    /// are written.
+    ///
+    /// ```
+    /// let orders = kinesis_stream::KinesisStream::new("orders");
+    /// let orders = orders.dead_letter("orders-dead").stop_after_rejections(100);
+    /// ```
+    pub fn stop_after_rejections(mut self, records: u32) -> Self {
+        self.settings.retries.stop_after_rejections = Some(records);
         self
     }
 
@@ -830,6 +849,7 @@ impl KinesisStream {
         within("retry_backoff", retries.first_pause, shortest, longest)?;
         within("retry_backoff", retries.longest_pause, retries.first_pause, longest)?;
         within("max_attempts", retries.max_attempts.unwrap_or(1), 1, u32::MAX)?;
+        within("stop_after_rejections", retries.stop_after_rejections.unwrap_or(SHORTEST_RUN), SHORTEST_RUN, u32::MAX)?;
         within("dead_letter_if_missing", retries.create_dead_letter.unwrap_or(1), 1, u32::MAX)?;
         let Some(dead_letter) = retries.dead_letter.as_deref() else {
             let alone = "it needs dead_letter, which names the stream; given: dead_letter_if_missing alone";

@@ -3,18 +3,12 @@
 //! A record that is given back can be redelivered only while the stream has not ended. But `collect` and `chunks` hold
 //! their records until it ends, and look no different from a slow handler. So the wait ends once nothing is settled.
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
-use crate::state::shard::Unsettled;
-
-/// After this time without a verdict, unfinished chunks are asked to go out.
-const FLUSH_AFTER: Duration = Duration::from_millis(100);
-
-/// After this time without a verdict, the stream ends.
-const END_AFTER: Duration = Duration::from_secs(4);
-
-/// The same while a resequencer or a fold waits for a record, which a slow step above it may still give back.
-const END_WITH_GAP_AFTER: Duration = Duration::from_secs(30);
+use crate::{
+    config::timing::{END_AFTER, END_WITH_GAP_AFTER, FLUSH_AFTER},
+    state::shard::Unsettled,
+};
 
 /// What is unsettled, and since when.
 #[derive(Debug, Default)]
@@ -45,6 +39,8 @@ impl LastVerdicts {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     // B6

@@ -21,7 +21,7 @@ use crate::{
         KinesisError,
         chain::Chain,
         service::{Action, FailureKind, ServiceFailure, StoreErrorKind},
-        work::Cure,
+        work::Recovery,
     },
     kinesis::{
         Described, StreamStatus,
@@ -173,7 +173,7 @@ async fn leases_of(context: &SubscriptionContext, stream: &str) -> Result<Leases
         };
         let is_slow = asked_at.elapsed() >= context.settings.renew_interval;
         let limit = if is_slow { SLOW_TABLE_LIMIT } else { START_LIMIT };
-        if source.kind().cure() == Cure::Person || begun.elapsed() >= limit {
+        if source.kind().recovery() == Recovery::NeedsOperator || begun.elapsed() >= limit {
             let (stream, source) = (Arc::clone(&context.stream), source.ending_start());
             return Err(KinesisError::Store { stream, shard: None, action: "reading the leases", source });
         }

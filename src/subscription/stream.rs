@@ -25,6 +25,7 @@ use crate::{
         events::{Event, Nacked, Redelivery},
         nack::Nack,
         shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
+        watchdog::IntendedWaits,
     },
     status::stats::SubscriptionStats,
     subscription::{
@@ -37,7 +38,7 @@ use crate::{
         stats_handle::StatsHandle,
     },
     types::close_report::CloseReport,
-    util::{flush, timer::Timer},
+    util::{flush, linger, timer::Timer},
 };
 
 /// The records of all shards that this instance reads, merged into one stream. Made by
@@ -89,6 +90,8 @@ pub struct Subscription {
     /// When the last item was delivered, if that was a record of the current page.
     delivered_at: Option<Instant>,
     last_verdicts: LastVerdicts,
+    /// The longest time for which the adapters that poll it have said that they hold a record.
+    declared_wait: Duration,
     ended: bool,
 }
 
@@ -115,6 +118,7 @@ impl Subscription {
             busy_until: None,
             delivered_at: None,
             last_verdicts: LastVerdicts::default(),
+            declared_wait: Duration::ZERO,
             ended: false,
         }
     }
@@ -255,6 +259,10 @@ impl Subscription {
             return Poll::Ready(());
         }
         self.busy_until = None;
+        if self.declared_wait < linger::total() {
+            self.declared_wait = linger::total();
+            self.context.watchdog.allow(IntendedWaits { batches: self.declared_wait, ..IntendedWaits::default() });
+        }
         if admitted.next_probe.is_some() || matches!(ending, Some(Ending::Flush(_))) {
             flush::request(&self.context.gauges.flush_request);
         }

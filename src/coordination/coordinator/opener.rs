@@ -35,7 +35,7 @@ use crate::{
         feed::SILENT,
         place,
         read_ahead::{Pages, pages},
-        reader::Reader,
+        reader::{Reader, SinkDecides},
     },
     state::{
         context::SubscriptionContext,
@@ -182,8 +182,11 @@ impl Opener {
         let tip = service_time.map_or_else(|| place.checkpoint.origin(), |now| Origin::Timestamp(tip_at(now.0)));
         let is_late = place.origin == Origin::Latest && awaited_until.is_none();
         let origin = if is_late { tip.clone() } else { place.origin.clone() };
-        tracing::info!(shard = %shard.id, epoch = opening.epoch, ?origin, "opened the shard");
         let must_ask = self.context.settings.sink_decides() && shard.view().sink_epoch() < opening.epoch;
+        // The reader logs an origin that the sink decides, once it has the answer.
+        if !must_ask || plan.sink == SinkDecides::Nothing {
+            tracing::info!(shard = %shard.id, epoch = opening.epoch, ?origin, "opened the shard");
+        }
         let mut reader = Reader::new(Arc::clone(shard), opening, origin);
         reader.quiet_until(plan.quiet_until);
         if must_ask {

@@ -11,7 +11,7 @@ use crate::{
     error::{
         KinesisError,
         service::{ServiceFailure, StoreError},
-        work::{Cure, Work},
+        work::{Recovery, Work},
     },
     kinesis::ListedShard,
     lease::{Consistency, Lease, Leases, Take},
@@ -71,7 +71,7 @@ pub(crate) struct Local {
     /// The time from which their routine passes count their interval.
     pub(crate) cadence: Option<Instant>,
     /// The work that fails at present.
-    pub(crate) failures: Vec<(Work, Cure)>,
+    pub(crate) failures: Vec<(Work, Recovery)>,
 }
 
 impl Local {

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::io::StartVerdict;
-use crate::error::work::{Cure, Work};
+use crate::error::work::{Recovery, Work};
 
 /// How long the first pass repeats a read of the leases that fails.
 const START_LIMIT: Duration = Duration::from_mins(1);
@@ -18,12 +18,16 @@ const SLOW_LIMIT: Duration = Duration::from_secs(5);
 
 /// Judges the failures of a pass of the start: pure. `is_slow`: the read of the leases took too long. `waited`: the
 /// time since the first one began.
-pub(super) fn judge(failures: impl IntoIterator<Item = (Work, Cure)>, is_slow: bool, waited: Duration) -> StartVerdict {
+pub(super) fn judge(
+    failures: impl IntoIterator<Item = (Work, Recovery)>,
+    is_slow: bool,
+    waited: Duration,
+) -> StartVerdict {
     let mut verdict = StartVerdict::Started;
     for failure in failures {
         match failure {
-            (Work::ReadLeases | Work::WriteLeases, Cure::Person) => return StartVerdict::Failed,
-            (Work::ReadLeases, Cure::Time | Cure::Either) if is_slow && waited >= SLOW_LIMIT => {}
+            (Work::ReadLeases | Work::WriteLeases, Recovery::NeedsOperator) => return StartVerdict::Failed,
+            (Work::ReadLeases, Recovery::Automatic | Recovery::Uncertain) if is_slow && waited >= SLOW_LIMIT => {}
             (Work::ReadLeases, _) if !is_slow && waited >= START_LIMIT => verdict = StartVerdict::Failed,
             (Work::ReadLeases, _) => verdict = StartVerdict::Again,
             // A take that failed is repeated by the next pass, and the other shards are read meanwhile.
@@ -40,7 +44,7 @@ mod tests {
     // L4
     #[test]
     fn the_start_fails_where_waiting_mends_nothing_and_waits_for_the_leases_elsewhere() {
-        let (person, time) = (Cure::Person, Cure::Time);
+        let (person, time) = (Recovery::NeedsOperator, Recovery::Automatic);
         // The failures, whether the read was slow, the seconds waited, and the verdict.
         let table = [
             (vec![], false, 0, StartVerdict::Started),
@@ -48,9 +52,9 @@ mod tests {
             (vec![(Work::WriteLeases, person)], false, 0, StartVerdict::Failed),
             (vec![(Work::ReadLeases, time)], false, 59, StartVerdict::Again),
             (vec![(Work::ReadLeases, time)], false, 60, StartVerdict::Failed),
-            (vec![(Work::ReadLeases, Cure::Either)], false, 59, StartVerdict::Again),
-            (vec![(Work::ReadLeases, Cure::Either)], false, 60, StartVerdict::Failed),
-            (vec![(Work::WriteLeases, Cure::Either)], false, 60, StartVerdict::Started),
+            (vec![(Work::ReadLeases, Recovery::Uncertain)], false, 59, StartVerdict::Again),
+            (vec![(Work::ReadLeases, Recovery::Uncertain)], false, 60, StartVerdict::Failed),
+            (vec![(Work::WriteLeases, Recovery::Uncertain)], false, 60, StartVerdict::Started),
             (vec![(Work::ReadLeases, time)], true, 4, StartVerdict::Again),
             (vec![(Work::ReadLeases, time)], true, 5, StartVerdict::Started),
             (vec![(Work::ReadLeases, time), (Work::WriteLeases, person)], true, 5, StartVerdict::Failed),

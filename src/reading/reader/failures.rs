@@ -181,7 +181,7 @@ impl Reader {
 
     fn report(&self, source: ServiceFailure, failures: u32, gave_up: bool) {
         let what = if gave_up { "a reader gave up" } else { "a read failed" };
-        let severity = self.context.warnings.severity(Cause::of_kind(what, source.kind()), source.kind().cure());
+        let severity = self.context.warnings.severity(Cause::of_kind(what, source.kind()));
         log_failure!(severity, failures, gave_up, error = %Chain(&source), "{what}");
         self.shard.report(KinesisError::Read {
             stream: Arc::clone(&self.context.stream),

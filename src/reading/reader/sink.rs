@@ -111,11 +111,17 @@ impl Reader {
         self.question = None;
         self.shard.count(ShardCounts::placed);
         let position = claim.into_position();
-        tracing::info!(position = position.as_ref().map(tracing::field::display), "the sink has answered");
         if let SinkDecides::Beginning(quiet) = question.decides
             && let Some(resumed) = self.shard.resume(self.opening.generation, position.as_ref(), quiet)
         {
+            let decided_by = match &resumed {
+                Resumption { moved: Some(_), .. } => "a seek or a reset that is newer than the sink's position",
+                Resumption { place: Some(_), .. } if position.is_some() => "the sink",
+                _ => "the initial position, since the sink has no position",
+            };
             self.resume_at(resumed);
+            let position = position.as_ref().map(tracing::field::display);
+            tracing::info!(shard = %self.shard.id, epoch, origin = ?self.resume, decided_by, position, "opened the shard");
         }
         Asked::Answered
     }

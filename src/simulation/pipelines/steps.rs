@@ -12,8 +12,11 @@ use object_store::{ObjectStore, ObjectStoreExt, memory::InMemory};
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
-    Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError, Subscription,
+    Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisStream, Subscription,
+    adapters::transactions::{self, BatchWrite, Failed, write_all},
     archive::{Archive, Files, JsonLines},
+    config::position_sink::OwnSink,
+    position::resume::{ResumeFrom, SinkKey},
     simulation::{
         model::{
             harness::{Instance, name, range, seconds},
@@ -125,6 +128,40 @@ pub(super) fn write(sink: &Sink, batch: &Batch<String>) -> Ready<Result<BatchFai
 /// The pipeline of that recipe, with batches of this size.
 pub(super) async fn into_table(items: Items, size: usize, sink: &Sink) -> Result<(), KinesisError> {
     items.batches(size)?.process(8, |batch| write(sink, &batch)).in_order().await
+}
+
+/// What `PostgresSink` does, on the model of a table.
+#[derive(Default)]
+pub(super) struct Transactions {
+    table: Sink,
+    own: OwnSink,
+}
+
+impl Transactions {
+    pub(super) fn resumes(&self, stream: KinesisStream) -> KinesisStream {
+        let table = self.table.clone();
+        let claim = move |key: SinkKey, epoch| ready(Ok::<_, Infallible>(table.claim(&key.shard, epoch)));
+        stream.resume_own(ResumeFrom::new(claim), self.own.clone())
+    }
+
+    /// Writes the items. A transaction fails if `insert` does for one of its rows.
+    pub(super) async fn write(
+        &self,
+        items: Items,
+        insert: impl Fn(&Item) -> Result<(), Failed> + Sync,
+    ) -> Result<(), KinesisError> {
+        let transact = |write: BatchWrite<String>| {
+            let rows = write.rows(write.committed.as_ref())?;
+            rows.iter().try_for_each(&insert)?;
+            let rows = rows.iter().map(|row| (row.sink_position(), row.payload().clone())).collect();
+            self.table.write(&write.to, rows).map_err(|refusal| transactions::Fault::Stale.because(refusal))
+        };
+        write_all(items, &self.own, (1_000, 8), |write| ready(transact(write))).await
+    }
+
+    pub(super) fn rows(&self) -> Vec<String> {
+        self.table.rows()
+    }
 }
 
 /// An object store that instances share.

@@ -10,7 +10,7 @@ use crate::simulation::model::put_service::{Outcome, PutService};
 use crate::{
     error::{chain::Chain, service::FailureKind},
     publishing::record::Outgoing,
-    simulation::model::harness::seconds,
+    simulation::model::harness::{CapturedLogs, seconds},
 };
 
 // P3
@@ -166,4 +166,22 @@ async fn a_later_call_returns_the_failure_and_the_sink_continues() {
     let error = SinkExt::<Outgoing>::send(&mut sink, Outgoing::new("", "4")).await.unwrap_err();
     assert_eq!(cause(&error), "invalid");
     sink.close().await.unwrap();
+}
+
+// P4
+#[tokio::test(start_paused = true)]
+async fn a_minute_without_a_network_is_one_warning_with_the_cause_and_one_line_at_recovery() {
+    for (outage, lines) in [(60, 1), (1, 0)] {
+        let (logs, start) = (CapturedLogs::at(tracing::Level::INFO), tokio::time::Instant::now());
+        let put_service = PutService::new(move |_, _| {
+            if start.elapsed() < seconds(outage) { Outcome::Refused(FailureKind::Unreachable) } else { Outcome::Stored }
+        });
+        let (_connection, publisher) = put_service.publisher();
+        let (many, one) =
+            tokio::join!(publisher.publish_all("s", records("abc")), publisher.publish("s", Outgoing::new("d", "3")));
+        assert!(one.is_ok() && many.iter().all(Result::is_ok));
+        let warnings = logs.with("WARN");
+        assert_eq!((warnings.len(), logs.with("records are published again").len()), (lines, lines), "{warnings:?}");
+        assert!(warnings.iter().all(|line| line.contains("stream=s") && line.contains("error=kinesis:PutRecord")));
+    }
 }

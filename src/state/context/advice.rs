@@ -13,6 +13,7 @@ use crate::{config::max_age::TooOld, types::id::ShardId};
 pub(super) struct GivenAdvice {
     dropped: AtomicBool,
     panicked: AtomicBool,
+    no_reason: AtomicBool,
     small_reads: AtomicBool,
     small_bound: AtomicBool,
     old_records: AtomicBool,
@@ -125,6 +126,17 @@ impl SubscriptionContext {
             tracing::warn!(
                 stream = %self.stream, consumer = %self.consumer, %shard, ?max_age,
                 "records are older than `max_age` and {what}; `too_old` in `stats()` counts them (logged once)"
+            );
+        }
+    }
+
+    /// Says, once per subscription, that a record was nacked without a reason. That may be routine, so it is no warning.
+    pub(crate) fn advise_a_reason(&self, shard: &ShardId) {
+        if is_first(&self.given_advice.no_reason) {
+            tracing::info!(
+                stream = %self.stream, consumer = %self.consumer, %shard,
+                "a record was given back without a reason: use `nack_because`, so that log, health and dead letters say \
+                 why (logged once)"
             );
         }
     }

@@ -16,7 +16,6 @@ use crate::{
         settlement::Settlement,
         shard::{
             inner::{Shard, ShardInner},
-            set_retries::SetRetries,
             store_op::StoredProgress,
         },
         stage::Stage,
@@ -125,14 +124,13 @@ impl Shard {
                 self.notice_suspension(inner, now);
             }
             let delivers = inner.assignment(generation).redelivers();
-            let ShardInner { term: Some(term), tracker, full, .. } = inner else { return Permit::Stale };
+            let ShardInner { term: Some(term), tracker, .. } = inner else { return Permit::Stale };
             if !delivers {
                 return Permit::Stale;
             }
             if !self.has_room(tracker) || !term.is_in_time(now) {
                 return Permit::NotNow;
             }
-            *full = None;
             term.delivered();
             Permit::Granted(tracker.deliver(number.clone(), arrived_at, now), term.held.epoch)
         })
@@ -147,6 +145,9 @@ impl Shard {
     #[inline]
     fn acked(&self, inner: &mut ShardInner, tickets: &[Ticket], count: u64) {
         inner.counts.acked += count;
+        if let Some(last) = tickets.last() {
+            inner.tracker.written(*last);
+        }
         if self.context.settings.sink_decides()
             && let Some(last) = tickets.iter().max()
         {
@@ -154,7 +155,7 @@ impl Shard {
         }
     }
 
-    /// The same for records that did not reach the sink, so that they say nothing of an outage.
+    /// Settles records that did not reach the sink, so that they say nothing of an outage.
     pub(crate) fn skip(&self, tickets: &[Ticket]) {
         self.settle(tickets, |inner, settled| inner.counts.acked += settled.count);
     }
@@ -196,7 +197,7 @@ impl Shard {
             inner.tracker.read_until(generation, time.saturating_sub(MARGIN_MILLIS));
             // The sink has taken a set whose answer was lost, or its records are left out now.
             if inner.assignment(generation).redelivers() && inner.tracker.is_drained() {
-                inner.set_retries = SetRetries::default();
+                inner.moved_on();
             }
         });
     }

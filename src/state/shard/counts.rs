@@ -4,13 +4,11 @@
 use tokio::time::{Duration, Instant};
 
 use crate::{
+    config::timing::SILENCE_LIMIT,
     error::KinesisError,
     position::Checkpoint,
     state::nack::{Disposition, Nack},
 };
-
-/// How long reads may stay without an answer before a warning says so (R9).
-const UNANSWERED_WARNING: Duration = Duration::from_secs(30);
 
 /// How long after a reader gave up the next one continues its silence. Another instance that could read the shard keeps
 /// it for longer.
@@ -142,7 +140,7 @@ impl ShardCounts {
     pub(super) fn unanswered_warning(&mut self, now: Instant) -> Option<Duration> {
         let silence = self.reading.silence.as_mut()?;
         let lasted = now - silence.since;
-        if silence.is_told || lasted < UNANSWERED_WARNING {
+        if silence.is_told || lasted < SILENCE_LIMIT {
             return None;
         }
         silence.is_told = true;

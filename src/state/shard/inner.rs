@@ -19,11 +19,9 @@ use crate::{
         shard::{counts::ShardCounts, lease_term::LeaseTerm, set_retries::SetRetries},
         stage::SinkId,
         tracker::{Ticket, Tracker},
+        watchdog::watch::ShardWatch,
     },
-    types::{
-        extended_sequence_number::ExtendedSequenceNumber,
-        id::{SequenceNumber, ShardId},
-    },
+    types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
     util::{clock::BothClocks, mutex::lock},
     wire::hash_keys::HashKeys,
 };
@@ -64,10 +62,7 @@ pub(super) struct ShardInner {
     pub(super) tracker: Tracker,
     /// The rest of a page: the shard reached its bound while the page was being delivered.
     pub(super) aside: Option<Page>,
-    /// Since when the bound has blocked deliveries, and whether that was logged.
-    pub(super) full: Option<(Instant, bool)>,
-    /// The last record that a warning called overdue.
-    pub(super) overdue: Option<SequenceNumber>,
+    pub(super) watch: ShardWatch,
     /// This subscription has begun to read the shard.
     pub(super) was_opened: bool,
     /// The highest epoch that the sink of `resume_from` is known to hold. 0 if it was not asked.
@@ -143,8 +138,7 @@ impl Shard {
             service: ServiceStatus::default(),
             tracker: Tracker::new(),
             aside: None,
-            full: None,
-            overdue: None,
+            watch: ShardWatch::default(),
             was_opened: false,
             sink_epoch: 0,
             ended_here: false,
@@ -276,7 +270,7 @@ impl ShardInner {
         if generation == self.tracker.generation() { self.term.as_mut() } else { None }
     }
 
-    /// The same, if records of this generation may still be delivered, now or later.
+    /// The lease term, if records of this generation may still be delivered, now or later.
     pub(super) fn delivering(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
         if self.assignment(generation).redelivers() { self.term.as_mut() } else { None }
     }

@@ -34,7 +34,7 @@ impl Shard {
     /// Takes an unsettled record back, and queues it for what becomes of it.
     pub(crate) fn nack(&self, record: Nacked, nack: Nack) -> Disposition {
         let (ticket, is_resumed) = (record.ticket, self.context.settings.sink_decides());
-        let disposition = self.write_and_wake(|inner| {
+        let (disposition, run) = self.write_and_wake(|inner| {
             let disposition = self.decide_with(inner, ticket, nack, record.attempts);
             if disposition.is_retry() {
                 inner.tracker.set_back(ticket, Stage::DELIVERED, false);
@@ -44,9 +44,15 @@ impl Shard {
                 inner.tracker.nack(ticket);
             }
             inner.counts.nacked(nack, disposition);
-            disposition
+            let is_given_up = matches!(disposition, Disposition::DeadLetter | Disposition::Error);
+            let is_rejection = is_given_up && inner.tracker.give_up(ticket) && !matches!(nack, Nack::TooOld(_));
+            let run = is_rejection.then(|| inner.watch.give_up(ticket, &record.reason, &inner.tracker, Instant::now()));
+            (disposition, run.flatten())
         });
         self.enqueue(record, disposition);
+        if let Some(run) = run {
+            self.act_on_run(&run);
+        }
         disposition
     }
 

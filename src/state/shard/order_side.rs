@@ -2,19 +2,14 @@
 
 use std::sync::atomic::Ordering::{Acquire, Release};
 
-use tokio::time::Instant;
-
 use crate::{
     state::{
         assignment::Assignment,
-        shard::{
-            inner::{GenerationOver, Shard, ShardInner},
-            lease_term::LeaseTerm,
-        },
+        shard::inner::{GenerationOver, Shard, ShardInner},
         stage::{SinkId, Stage},
         tracker::{Obstacle, Place, Reach, Ticket},
     },
-    types::{id::SequenceNumber, sink_position::SinkPosition},
+    types::sink_position::SinkPosition,
 };
 
 /// Fails unless the records of this generation can still be settled.
@@ -88,36 +83,24 @@ impl Shard {
         self.write(|inner| inner.marks.failed_in_sink.take().is_some_and(|last| ticket <= last))
     }
 
-    pub(crate) fn number_of(&self, ticket: Ticket) -> Option<SequenceNumber> {
-        self.write(|inner| inner.tracker.number_of(ticket).cloned())
-    }
-
     /// See [`Tracker::is_front`](crate::state::tracker::Tracker::is_front).
     pub(crate) fn is_front(&self, first: Ticket, last: Ticket, records: usize) -> bool {
         self.write(|inner| inner.tracker.is_front(first, last, records))
     }
 
-    /// If a bound has stopped the shard, admits this many more records, and notes since when it waits for the gap.
-    /// False if it has room anyway.
-    pub(crate) fn probe(&self, gap: Ticket, records: usize, since: Instant) -> bool {
+    /// If a bound has stopped the shard, admits this many more records of this generation. False if it has room anyway.
+    pub(crate) fn probe(&self, generation: u64, records: usize) -> bool {
         let is_stopped = self.write(|inner| {
-            let is_stopped = check(inner, gap.generation()).is_ok() && !self.takes_more(&inner.tracker);
+            let is_stopped = check(inner, generation).is_ok() && !self.takes_more(&inner.tracker);
             if is_stopped {
-                inner.tracker.probe(gap, records, since);
+                inner.tracker.probe(records);
             }
             is_stopped
         });
-        if is_stopped && records > 0 {
+        if is_stopped {
             self.wake();
         }
         is_stopped
-    }
-
-    /// Whether no new record comes until one is settled: it is at a bound, or has delivered its last one.
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.write(|inner| {
-            !self.is_within_bounds(&inner.tracker) || inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted)
-        })
     }
 
     /// Notes that a sink waits with its position. True if another one does, too.
@@ -141,7 +124,7 @@ impl Shard {
         })
     }
 
-    /// The same for the last record of a batch before which nothing was missing.
+    /// Notes that the user took the position of a batch before which nothing was missing.
     pub(crate) fn exact_position_taken(&self, ticket: Ticket) {
         self.write(|inner| inner.marks.last_exact_position = inner.marks.last_exact_position.max(Some(ticket)));
     }

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::{redelivery::Reason, settings::Settings},
+    config::settings::Settings,
     state::shard::denial::Denial,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
     util::backoff::doubled,
@@ -33,7 +33,6 @@ pub(super) struct FailedSet {
     pub(super) epoch: u64,
     /// The oldest unsettled record of its shard.
     pub(super) from: Option<SequenceNumber>,
-    pub(super) reason: Reason,
 }
 
 /// The sets that were nacked in a row.
@@ -41,7 +40,7 @@ pub(super) struct FailedSet {
 pub(super) struct FailedSets {
     pub(super) since: Instant,
     pub(super) failures: u32,
-    pub(super) last: FailedSet,
+    last: FailedSet,
     retry_at: Option<Instant>,
     /// Since when other shards have committed, or when the stream last said that this lasts.
     alone_since: Option<Instant>,
@@ -85,13 +84,6 @@ impl SetRetries {
         self.streak.as_mut()?.retry_at.take()
     }
 
-    /// The streak, if a retry has failed and nothing shows that another owner has made progress since. `now` is the
-    /// epoch and the oldest unsettled record, once the shard has delivered one.
-    pub(super) fn repeated(&self, now: Option<(u64, Option<&SequenceNumber>)>) -> Option<&FailedSets> {
-        let streak = self.streak.as_ref().filter(|streak| streak.failures > 1)?;
-        now.is_none_or(|(epoch, from)| streak.is_continued_by(epoch, from)).then_some(streak)
-    }
-
     /// Notes a dead letter. It matters only if a set of the shard is open or has failed.
     pub(super) fn letter_written(&mut self, record: ExtendedSequenceNumber, has_sets: bool) {
         if (has_sets || self.streak.is_some()) && self.letters.len() < MOST_LETTERS {
@@ -128,13 +120,9 @@ mod tests {
         let (mut retries, settings, start) = (SetRetries::default(), Settings::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         for (second, epoch, from, commit, pause, lasts) in table {
-            let set = FailedSet { epoch, from: Some(from.into()), reason: Reason::Nacked };
+            let set = FailedSet { epoch, from: Some(from.into()) };
             assert_eq!(retries.failed(set, commit.map(at), &settings, at(second)).is_some(), lasts, "at {second}");
             assert_eq!([retries.take_retry_at(), retries.take_retry_at()], [Some(at(second + pause)), None]);
-            let (same, other) = (SequenceNumber::from(from), SequenceNumber::from("z"));
-            let is_shown = |now| retries.repeated(now).is_some();
-            let shown = [None, Some((epoch + 1, Some(&other))), Some((epoch + 2, Some(&same)))].map(is_shown);
-            assert_eq!((shown, is_shown(Some((epoch + 2, Some(&other))))), ([pause > 0; 3], false), "at {second}");
         }
     }
 }

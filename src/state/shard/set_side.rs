@@ -5,15 +5,10 @@ use tokio::time::Instant;
 use crate::{
     config::redelivery::Reason,
     state::{
-        shard::{
-            exit::Exit,
-            inner::Shard,
-            set_retries::{FailedSet, SetRetries},
-        },
+        shard::{exit::Exit, inner::Shard, set_retries::FailedSet},
         stage::SinkId,
         tracker::{Pin, Ticket},
     },
-    status::stats::SinkFailure,
     types::extended_sequence_number::ExtendedSequenceNumber,
     util::mutex::lock,
 };
@@ -35,7 +30,7 @@ impl Shard {
             inner.written(last);
             let has_moved = inner.tracker.unpin(pin, records) && inner.tracker.covers(pin.ticket);
             if has_moved && inner.rewound != Some(pin.ticket.generation()) {
-                inner.set_retries = SetRetries::default();
+                inner.moved_on();
             }
             has_moved
         });
@@ -58,7 +53,10 @@ impl Shard {
             let is_first = inner.rewound.replace(generation) != inner.rewound;
             if let Some(reason) = failure.filter(|_| is_first) {
                 let from = inner.tracker.oldest().map(|(number, _)| number.clone());
-                let set = FailedSet { epoch, from, reason: reason.clone() };
+                if let Some(number) = from.clone() {
+                    inner.watch.failed.set_failed(number, reason, epoch, now);
+                }
+                let set = FailedSet { epoch, from };
                 let streak = inner.set_retries.failed(set, commit, &context.settings, now);
                 lasting = streak.map(|streak| (streak.failures, now - streak.since, reason));
             }
@@ -87,20 +85,6 @@ impl Shard {
     /// When a new reader may begin, if a set was nacked before.
     pub(crate) fn take_retry_at(&self) -> Option<Instant> {
         self.write(|inner| inner.set_retries.take_retry_at())
-    }
-
-    /// Set while its sets are nacked again and again.
-    pub(crate) fn failing_sets(&self) -> Option<SinkFailure> {
-        self.write(|inner| {
-            let term = inner.term.as_ref().filter(|_| inner.tracker.delivered() > 0);
-            let oldest = inner.tracker.oldest().map(|(number, _)| number);
-            let streak = inner.set_retries.repeated(term.map(|term| (term.held.epoch, oldest)));
-            streak.filter(|_| inner.is_ours()).map(|streak| SinkFailure {
-                reason: format!("shard {}: {}", self.id, streak.last.reason),
-                lasted: streak.since.elapsed(),
-                is_paused: false,
-            })
-        })
     }
 
     /// Notes that a record is a dead letter now.

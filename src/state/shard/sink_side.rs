@@ -30,7 +30,7 @@ impl Shard {
         });
     }
 
-    /// The same for an epoch that is not below that of this generation.
+    /// Notes that the sink holds an epoch that is not below that of this generation.
     pub(crate) fn overtaken_in_sink(&self, generation: u64, epoch: u64) {
         self.claimed_in_sink(epoch);
         self.write(|inner| inner.current(generation).map(|term| term.outrank(epoch)));

@@ -19,20 +19,19 @@ use crate::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
         lease_term::LeaseTerm,
         reading_state::Reading,
-        set_retries::SetRetries,
         store_op::{StoreOp, StoredProgress},
         throughput::WeightMeter,
     },
-    status::stats::{ShardState, ShardStats},
+    status::{
+        stats::{ShardState, ShardStats},
+        warnings::{Cause, log_failure},
+    },
     types::{
         close_report::{CloseReport, OpenShard, ReadShard},
         record::system_time,
     },
     util::watched::Watched,
 };
-
-/// How long the bound may block a shard before a warning names its oldest unsettled record.
-const FULL_WARNING: Duration = Duration::from_secs(30);
 
 /// A store call that the renewer makes, with the lease under which it makes it.
 #[derive(Clone, Debug)]
@@ -85,6 +84,7 @@ impl Shard {
         self.write(|inner| {
             let (memory, totals) = (context.settings.weight_memory(), (inner.counts.records, inner.counts.bytes));
             term.throughput = lease.weight.map(|weight| WeightMeter::new(weight, memory, totals, sent_at));
+            inner.row_seen(lease);
             inner.term = Some(term);
             inner.counts.checkpoint = lease.checkpoint.clone().map(|checkpoint| (checkpoint, sent_at));
         });
@@ -95,12 +95,15 @@ impl Shard {
     pub(crate) fn open_at(&self, checkpoint: Checkpoint, cause: OpenCause, reads: bool) -> Option<OpenedGeneration> {
         let now = Instant::now();
         let opened = self.write_and_wake(|inner| {
+            inner.term.as_ref()?;
+            let generation = inner.begin_generation(now);
+            if let OpenCause::Reset = cause {
+                inner.moved_on();
+            }
             let term = inner.term.as_mut()?;
-            let generation = inner.tracker.begin();
             let moved = match cause {
                 OpenCause::Row(moved) => moved,
                 OpenCause::Reset => {
-                    inner.set_retries = SetRetries::default();
                     inner.seek = (!checkpoint.is_end()).then(|| term.move_to(checkpoint.clone(), generation));
                     inner.seek.clone()
                 }
@@ -108,7 +111,7 @@ impl Shard {
             let reads = term.open_at(checkpoint, moved.filter(|_| self.context.settings.sink_decides()), reads, now);
             let opening = ShardOpening { generation, epoch: term.held.epoch, stop: term.stop.clone() };
             let progress = term.progress();
-            (inner.aside, inner.full, inner.ended_here, inner.succession.is_succeeded) = (None, None, false, false);
+            (inner.aside, inner.ended_here, inner.succession.is_succeeded) = (None, false, false);
             inner.marks.waiting_sinks = [None; 2];
             inner.succession.children.clear();
             if reads {
@@ -125,9 +128,8 @@ impl Shard {
     /// Ends the lease term: every unsettled delivery is superseded from now on.
     pub(crate) fn retire(&self) {
         self.write(|inner| {
-            inner.term = None;
-            inner.aside = None;
-            inner.tracker.begin();
+            inner.begin_generation(Instant::now());
+            (inner.term, inner.aside) = (None, None);
         });
         self.drop_waiting();
         self.room.notify_waiters();
@@ -141,6 +143,9 @@ impl Shard {
             inner.service.hash_keys = listed.hash_keys;
             inner.elsewhere = holder.filter(|(owner, _)| *owner != self.context.owner);
             inner.set_retries.denial.take_if(|_| inner.elsewhere.is_some());
+            if let Some(row) = row.filter(|_| inner.term.is_none()) {
+                inner.row_seen(row);
+            }
         });
     }
 
@@ -171,7 +176,8 @@ impl Shard {
         self.write(|inner| {
             (inner.was_opened, inner.last_covered, inner.succession.children) = (false, None, Vec::new());
             (inner.ended_here, inner.gave_up, inner.service) = (false, false, ServiceStatus::default());
-            (inner.seek, inner.set_retries) = (None, SetRetries::default());
+            inner.seek = None;
+            inner.moved_on();
         });
     }
 
@@ -285,27 +291,15 @@ impl Shard {
         report.read.extend(read);
     }
 
-    /// Warns of a shard that its bound has blocked for long, and names its oldest unsettled record (A5).
-    pub(crate) fn warn_if_full(&self, now: Instant) {
-        let warning = self.write(|inner| {
-            if self.is_within_bounds(&inner.tracker) {
-                inner.full = None;
-                return None;
-            }
-            let (since, is_logged) = inner.full.get_or_insert((now, false));
-            if *is_logged || now < *since + FULL_WARNING {
-                return None;
-            }
-            *is_logged = true;
-            let (oldest, since) = inner.tracker.oldest()?;
-            Some((oldest.clone(), now - since, inner.tracker.open()))
-        });
-        if let Some((oldest, age, open)) = warning {
-            let bound = if self.returned_bytes.is_full() { "max_buffered_bytes" } else { "max_in_flight" };
-            tracing::warn!(
-                stream = %self.context.stream, shard = %self.id, sequence_number = %oldest, ?age, open, bound,
-                "the shard is stalled: its unsettled records have reached a bound, and this one is the oldest"
-            );
+    /// Warns if its lease was released with deliveries in hand (B7).
+    pub(crate) fn warn_if_undrained(&self) {
+        let (open, is_rewound) =
+            self.write(|inner| (inner.tracker.held(), inner.rewound == Some(inner.tracker.generation())));
+        if open > 0 && !is_rewound && !self.context.lifecycle.was_cut_short() {
+            let what = "the drain ran out: the next holder repeats the unsettled records. Flush on \
+                        `LeaseToken::leaving`, or raise `drain_timeout`";
+            let severity = self.context.warnings.severity(Cause::of_consumer(what));
+            log_failure!(severity, shard = %self.id, open, "{what}");
         }
     }
 
@@ -328,7 +322,7 @@ impl Shard {
     pub(crate) fn stats(&self) -> ShardStats {
         let now = Instant::now();
         let (slack, service_time) = (self.context.response_slack(), self.context.service_clock.at_least(now));
-        self.write(|inner| ShardStats {
+        let stats = self.write(|inner| ShardStats {
             shard: self.id.clone(),
             state: inner.state(),
             owner: inner.holder().map(|(owner, _)| Arc::clone(owner)),
@@ -342,7 +336,8 @@ impl Shard {
             bytes_held: self.bytes_held.load(Ordering::Relaxed),
             in_flight: inner.tracker.open(),
             oldest: inner.tracker.oldest().map(|(number, since)| (number.clone(), now - since)),
-            stalled_by: inner.tracker.stalled_by().map(|(number, since)| (number.clone(), now - since)),
+            judgement: self.judge(inner, now),
+            rejection_run: inner.rejection_run(now).map_or(0, |run| run.records),
             checkpoint: inner.counts.checkpoint.as_ref().map(|(at, since)| (at.clone(), now - *since)),
             records: inner.counts.records,
             bytes: inner.counts.bytes,
@@ -360,11 +355,19 @@ impl Shard {
             batches: inner.counts.batches,
             halvings: inner.counts.halvings,
             last_error: inner.counts.last_error.as_ref().map(|(error, at)| (error.clone(), now - *at)),
-        })
+        });
+        ShardStats { judgement: stats.judgement.map(|judgement| self.with_letter_failure(judgement)), ..stats }
     }
 }
 
 impl ShardInner {
+    /// Notes what other instances have made of the shard since this one held it.
+    fn row_seen(&mut self, row: &Lease) {
+        let left = self.counts.checkpoint.as_ref().map(|(checkpoint, _)| checkpoint);
+        let has_settled = matches!(row.checkpoint, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
+        self.watch.failed.row_seen(row.epoch, has_settled && row.checkpoint.as_ref() != left, Instant::now());
+    }
+
     /// How far reading is behind the tip. A shard of which nothing more is read does not fall behind.
     fn behind(&self, now: Instant, slack: Duration) -> Option<Duration> {
         let is_read = !self.term.as_ref()?.is_exhausted();

@@ -11,7 +11,11 @@ use super::{
     plan::{Plan, Setting, Weather},
     world::World,
 };
-use crate::{KinesisPosition, MemoryLeaseStore, SubscriptionStats, simulation::model::harness::{CapturedLogs, millis}, util::mutex::lock};
+use crate::{
+    KinesisPosition, MemoryLeaseStore, SubscriptionStats,
+    simulation::model::harness::{CapturedLogs, millis},
+    util::mutex::lock,
+};
 
 /// The most processes at a time.
 const MOST: usize = 3;

@@ -8,7 +8,8 @@ use crate::{KinesisError, TooOld};
 /// The most parts of one record, after all splits.
 const MOST_PARTS: u64 = 30;
 
-const VERDICTS: [Verdict; 5] = [Verdict::Nack, Verdict::NackAfter, Verdict::Unavailable, Verdict::Drop, Verdict::Reject];
+const VERDICTS: [Verdict; 5] =
+    [Verdict::Nack, Verdict::NackAfter, Verdict::Unavailable, Verdict::Drop, Verdict::Reject];
 
 #[derive(Clone, Debug)]
 pub(super) struct Plan {

@@ -1,0 +1,121 @@
+//! The waits and probes between the stream and the sink, with the relations that they must keep.
+
+use std::time::Duration;
+
+// The watchdog (L10)
+
+/// How often the watchdog checks every shard.
+pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a record that has not failed may stay unsettled: the default of `HealthLimits::unsettled`.
+pub(crate) const UNSETTLED_LIMIT: Duration = Duration::from_mins(5);
+
+/// A record that keeps failing, or that holds up an exactly-once sink, stalls its shard this many times sooner.
+pub(crate) const STALL_DIVISOR: u32 = 12;
+
+/// That time by default.
+pub(crate) const STALL_LIMIT: Duration = Duration::from_secs(UNSETTLED_LIMIT.as_secs() / STALL_DIVISOR as u64);
+
+/// How long a shard may deliver nothing, at a bound or for lack of an answer, before a warning says so (A5, R9).
+pub(crate) const SILENCE_LIMIT: Duration = Duration::from_secs(30);
+
+/// How long a set may keep `in_order` waiting while the shard delivers nothing more (Z4). No shorter `patience` ends
+/// another wait sooner.
+pub(crate) const SET_WAIT_LIMIT: Duration = Duration::from_secs(10);
+
+/// The most that counts of the time between two reports of an adapter that waits. While nobody polls the adapter, the
+/// steps above it cannot advance either.
+pub(crate) const LONGEST_REPORT_GAP: Duration = Duration::from_secs(1);
+
+/// How long a failure is reported after this instance has lost sight of it: no record is left to probe with, or
+/// another instance has held the shard for that long.
+pub(crate) const FAILURE_MEMORY: Duration = Duration::from_mins(1);
+
+/// How long a run of rejections is reported after its last record, although other records are written.
+pub(crate) const RUN_MEMORY: Duration = Duration::from_secs(2);
+
+// The circuit breaker (B2, B3)
+
+/// Failures within this time may be those of one call, such as the upload of a file that took a minute to fill.
+pub(crate) const ONE_CALL: Duration = Duration::from_secs(1);
+
+/// The pause before the first probe of an outage, without jitter, and the longest pause, with jitter.
+pub(crate) const FIRST_OUTAGE_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const LONGEST_OUTAGE_PAUSE: Duration = Duration::from_secs(4);
+
+/// The most records of a probe: of the sink after a failed probe, or beyond the bounds for a gap. A lookup that is
+/// merely slow then leaves most of the room to later attempts.
+pub(crate) const LARGEST_PROBE: usize = 64;
+
+// Waits for an earlier record (A10, A12)
+
+/// How long a gap is awaited before the first probe, and the time between probes.
+pub(crate) const FIRST_GAP_PROBE: Duration = Duration::from_secs(1);
+pub(crate) const GAP_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The bounds of the time between two checks of a record that another task may settle or let go of.
+pub(crate) const SHORTEST_RECHECK: Duration = Duration::from_millis(5);
+pub(crate) const LONGEST_RECHECK: Duration = Duration::from_millis(200);
+
+/// How often open folds check whether they are due, and sealed ones whether they are complete.
+pub(crate) const FOLD_RECHECK: Duration = Duration::from_millis(100);
+
+/// How long an adapter waits for a record that may never come: a sealed fold whose position no sink stores, or any
+/// adapter whose source the user has cut off.
+pub(crate) const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
+
+/// A shard of which records come again twice within this time gets a fold for each record, until none has for as long.
+pub(crate) const REPEATS_WITHIN: Duration = Duration::from_mins(2);
+
+// Batches and their handlers (A8, B1)
+
+/// How often an adapter that holds records checks whether their shard is leaving, is resumed or has its lease again. A
+/// batch with a shorter `max_wait` needs no such check.
+pub(crate) const ASSIGNMENT_RECHECK: Duration = Duration::from_secs(1);
+
+/// How long a batch that someone still holds is awaited after the handler's answer. A writer on another thread often
+/// answers just before it drops its clone. After that the handler has kept the batch.
+pub(crate) const CLONE_LIMIT: Duration = Duration::from_millis(10);
+
+/// How often to check whether another thread has dropped its clone: until `CLONE_LIMIT`, and after it.
+pub(crate) const CLONE_RECHECK: Duration = Duration::from_millis(1);
+pub(crate) const LATE_CLONE_RECHECK: Duration = Duration::from_millis(100);
+
+/// How many calls of a halving follow a success at full speed, and the time between later ones, of all shards together.
+pub(crate) const HALVING_BURST: u32 = 100;
+pub(crate) const HALVING_INTERVAL: Duration = Duration::from_millis(100);
+
+// The end of a bounded read (B6)
+
+/// After this time without a verdict, unfinished chunks are asked to go out.
+pub(crate) const FLUSH_AFTER: Duration = Duration::from_millis(100);
+
+/// After this time without a verdict, the stream ends.
+pub(crate) const END_AFTER: Duration = Duration::from_secs(4);
+
+/// The longer time while a resequencer or a fold waits for a record, which a slow step above it may still give back.
+pub(crate) const END_WITH_GAP_AFTER: Duration = Duration::from_secs(30);
+
+const fn is_shorter(one: Duration, other: Duration) -> bool {
+    one.as_nanos() < other.as_nanos()
+}
+
+const _: () = {
+    // A stall is reported within 30 s, and before a bounded read gives up on the record.
+    let reported = STALL_LIMIT.saturating_add(WATCHDOG_INTERVAL);
+    assert!(is_shorter(reported, Duration::from_secs(30)) && is_shorter(reported, END_WITH_GAP_AFTER));
+    // The more exact warning comes first.
+    assert!(is_shorter(STALL_LIMIT, SILENCE_LIMIT) && is_shorter(SILENCE_LIMIT, UNSETTLED_LIMIT));
+    // An adapter that is polled reports its wait without a gap, and probes on time.
+    assert!(is_shorter(LONGEST_RECHECK, LONGEST_REPORT_GAP) && is_shorter(FOLD_RECHECK, LONGEST_REPORT_GAP));
+    assert!(is_shorter(SHORTEST_RECHECK, LONGEST_RECHECK) && is_shorter(LONGEST_RECHECK, GAP_PROBE_INTERVAL));
+    // Probes get their chance before a wait ends in an error or counts as a stall.
+    assert!(is_shorter(FIRST_GAP_PROBE, SET_WAIT_LIMIT) && is_shorter(LONGEST_OUTAGE_PAUSE, STALL_LIMIT));
+    assert!(is_shorter(FIRST_OUTAGE_PAUSE, LONGEST_OUTAGE_PAUSE) && is_shorter(LONGEST_OUTAGE_PAUSE, FAILURE_MEMORY));
+    // The next owner of a shard reports a failure before the last one forgets it.
+    assert!(is_shorter(reported, FAILURE_MEMORY));
+    assert!(is_shorter(CLONE_RECHECK, CLONE_LIMIT) && is_shorter(CLONE_LIMIT, LATE_CLONE_RECHECK));
+    // A chunk goes out, and a fold stops waiting for stragglers, before a bounded read ends.
+    assert!(is_shorter(FLUSH_AFTER.saturating_add(STRAGGLER_WAIT), END_AFTER));
+    assert!(is_shorter(END_AFTER, END_WITH_GAP_AFTER));
+};

@@ -1,0 +1,62 @@
+//! Says once that the requests to a stream keep failing, and once that they work again (P4).
+//!
+//! The connection keeps the outages, because each call of `publish` and `publish_all` has a sender of its own.
+
+use std::{collections::HashMap, sync::Mutex};
+
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    error::{
+        chain::Chain,
+        service::{FailureKind, ServiceFailure},
+    },
+    kinesis::PutResults,
+    util::mutex::lock,
+};
+
+/// How long requests fail before a warning says so. The first retries pass over a broken connection.
+const WARN_AFTER: Duration = Duration::from_secs(3);
+
+/// The streams to which no request has succeeded since one failed.
+#[derive(Debug, Default)]
+pub(crate) struct PutOutages(Mutex<HashMap<String, Outage>>);
+
+#[derive(Debug)]
+struct Outage {
+    since: Instant,
+    /// The kinds of failure that were logged.
+    logged: Vec<FailureKind>,
+}
+
+impl PutOutages {
+    /// Notes the answer to a request that took this long.
+    pub(crate) fn note(&self, stream: &str, answer: &Result<PutResults, ServiceFailure>, took: Duration) {
+        let now = Instant::now();
+        let failure = match answer {
+            Ok(results) if results.iter().any(|result| result.is_ok()) => None,
+            Ok(results) => results.iter().find_map(Result::err),
+            Err(failure) => Some(failure),
+        };
+        let mut outages = lock(&self.0);
+        let Some(failure) = failure else {
+            if let Some(outage) = outages.remove(stream).filter(|outage| !outage.logged.is_empty()) {
+                tracing::info!(lasted = ?now - outage.since, "records are published again");
+            }
+            return;
+        };
+        // A refusal concerns one record, and its caller gets it.
+        if failure.kind() == FailureKind::Rejected {
+            return;
+        }
+        let since = now.checked_sub(took).unwrap_or(now);
+        let outage = outages.entry(stream.to_owned()).or_insert(Outage { since, logged: Vec::new() });
+        if now - outage.since >= WARN_AFTER && !outage.logged.contains(&failure.kind()) {
+            outage.logged.push(failure.kind());
+            tracing::warn!(
+                error = %Chain(failure), lasted = ?now - outage.since,
+                "no record can be published: records wait and are retried until `delivery_timeout`"
+            );
+        }
+    }
+}

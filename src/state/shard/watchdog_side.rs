@@ -1,0 +1,197 @@
+//! The steps of the [watchdog](crate::state::watchdog): what is reported to it, its check, and what it logs (L10).
+
+use tokio::time::Instant;
+
+use crate::{
+    config::{position_sink::PositionSink, redelivery::Reason, timing::SILENCE_LIMIT},
+    error::KinesisError,
+    state::{
+        shard::inner::{Shard, ShardInner},
+        tracker::{Obstacle, Ticket},
+        watchdog::{
+            self,
+            failed_records::Setback,
+            rejections::RejectionRun,
+            waits::{Progress, Waiter},
+            watch::News,
+        },
+    },
+    status::{
+        stall::{Action, Circumstances, Holder, Judgement, LastFailure},
+        stats::SinkFailure,
+        warnings::{Cause, log_failure},
+    },
+};
+
+impl Shard {
+    /// Notes a failed attempt, and logs the first one of each cause.
+    pub(crate) fn attempt_failed(&self, ticket: Ticket, setback: &Setback<'_>, is_reject: bool) {
+        let number = self.write(|inner| {
+            let epoch = inner.term.as_ref().filter(|_| inner.tracker.is_open(ticket))?.held.epoch;
+            inner.watch.failed.failed(ticket, setback, &inner.tracker, epoch, Instant::now());
+            inner.tracker.number_of(ticket).cloned()
+        });
+        let (Some(number), context) = (number, &self.context) else { return };
+        match setback.reason {
+            Reason::Because(_) => {
+                let what = if is_reject { "a record was rejected" } else { "an attempt failed" };
+                let error = setback.reason.redacted();
+                log_failure!(
+                    context.warnings.severity(Cause::of_consumer(what).because(&error)),
+                    stream = %context.stream, consumer = %context.consumer, shard = %self.id,
+                    sequence_number = %number, ?error, "{what}"
+                );
+            }
+            Reason::Nacked => context.advise_a_reason(&self.id),
+            // The acker logs these.
+            Reason::Dropped | Reason::Panicked => {}
+        }
+    }
+
+    /// Notes that an adapter cannot go on until this record has arrived or is settled.
+    pub(crate) fn awaits(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
+        let is_excused = self.is_paused() || self.context.sink.is_open();
+        self.write(|inner| {
+            let is_exhausted = inner.term.as_ref().is_some_and(|term| term.is_exhausted());
+            let is_stopped = is_exhausted || !self.is_within_bounds(&inner.tracker);
+            inner.watch.awaits(record, waiter, is_stopped && !is_excused, now);
+        });
+    }
+
+    /// Warns of a run of rejections, and ends the subscription if the user has asked for that (A13).
+    pub(super) fn act_on_run(&self, run: &RejectionRun) {
+        let (context, records, error) = (&self.context, run.records, run.reason.redacted());
+        let what = "nearly all records are given up: look for a mistake in the program or a changed schema";
+        log_failure!(
+            context.warnings.severity(Cause::of_consumer(what).because(&error)),
+            stream = %context.stream, consumer = %context.consumer, shard = %self.id, records, ?error, "{what}"
+        );
+        if context.settings.retries.stop_after_rejections.is_some_and(|limit| records >= limit.into()) {
+            let problem = format!(
+                "{records} records of shard {} were given up with hardly a success between, so \
+                 `stop_after_rejections` leaves the others unsettled. Fix the cause, or raise the setting if the records \
+                 are bad. The last reason: {error:?}",
+                self.id
+            );
+            watchdog::stop(context, KinesisError::invalid("pipeline", problem));
+        }
+    }
+
+    /// Whether a record was given up, and its dead letter or its error is still to come.
+    pub(crate) fn has_given_up(&self) -> bool {
+        self.write(|inner| inner.tracker.has_given_up())
+    }
+
+    /// The first step of a check.
+    pub(crate) fn sample(&self, now: Instant) -> Progress {
+        self.write(|inner| {
+            debug_assert_eq!(inner.tracker.inconsistency(), None, "{:?}", inner.tracker);
+            inner.watch.sample(&inner.tracker, inner.term.is_some(), now)
+        })
+    }
+
+    /// The second step of a check, with the progress of all shards.
+    pub(crate) fn act_on_waits(&self, progress: Progress, now: Instant) {
+        let is_paused = self.is_paused();
+        let news = self.write(|inner| {
+            inner.watch.follow(progress, now);
+            if is_paused || inner.term.as_ref().is_some_and(|term| !term.is_in_time(now)) {
+                inner.watch.suspend(now);
+                return None;
+            }
+            let judgement = self.judge(inner, now);
+            Some((inner.watch.news(judgement)?, inner.tracker.open(), self.reached_bound(inner)))
+        });
+        let (context, shard) = (&self.context, &self.id);
+        let (judgement, open, bound) = match news {
+            None => return,
+            Some((News::StallOver, ..)) => return tracing::info!(%shard, "the shard is no longer stalled"),
+            Some((News::Trouble(judgement), open, bound)) => (self.with_letter_failure(judgement), open, bound),
+        };
+        let (sequence_number, age) = (&judgement.record.number, judgement.record.age.max(judgement.stalled_for));
+        let error = judgement.reason();
+        match judgement.action {
+            Action::None => {}
+            Action::WarnOfAge => {
+                let what = "a record is not settled for long";
+                let severity = context.warnings.severity(Cause::of_consumer(what));
+                log_failure!(severity, %shard, %sequence_number, ?age, open, error, "{what}: {judgement}");
+            }
+            Action::WarnOfStall => {
+                tracing::warn!(%shard, %sequence_number, ?age, open, bound, error, "the shard is stalled: {judgement}");
+            }
+            Action::EndSubscription => context.fail(judgement.error(shard)),
+        }
+    }
+
+    /// The gravest judgement of its unsettled records.
+    pub(super) fn judge(&self, inner: &ShardInner, now: Instant) -> Option<Judgement> {
+        let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
+        let is_at_end = inner.term.as_ref().is_some_and(|term| term.is_exhausted() && term.view().reading.is_at_end());
+        let around = Circumstances {
+            is_exactly_once: context.settings.position_sink != PositionSink::None,
+            is_stopped: inner.watch.silence(now) >= SILENCE_LIMIT && (is_at_end || self.reached_bound(inner).is_some()),
+            batch_wait: intended.batches,
+            fold_wait: intended.folds,
+            patience: context.settings.patience,
+        };
+        inner.watch.judge(&inner.tracker, &around, context.last_stage(), now)
+    }
+
+    /// A record that waits for its dead letter is held up by the failure of the destination, and not by its own.
+    pub(super) fn with_letter_failure(&self, mut judgement: Judgement) -> Judgement {
+        if judgement.record.holder == Holder::DeadLetter {
+            let failure = self.context.dead_letter_failure();
+            judgement.record.failure = failure.map(|reason| LastFailure { reason, repeated_for: None });
+        }
+        judgement
+    }
+
+    fn reached_bound(&self, inner: &ShardInner) -> Option<&'static str> {
+        let bound = if self.returned_bytes.is_full() { "max_buffered_bytes" } else { "max_in_flight" };
+        (!self.is_within_bounds(&inner.tracker)).then_some(bound)
+    }
+
+    /// Set while its sets are given back again and again, or nearly all its records are given up.
+    pub(crate) fn sink_failure(&self) -> Option<SinkFailure> {
+        let now = Instant::now();
+        let failure = |what: &str, reason: &Reason, lasted| SinkFailure {
+            reason: format!("shard {}: {what}{}", self.id, reason.redacted()),
+            lasted,
+            is_paused: false,
+        };
+        self.write(|inner| {
+            let of_sets = inner.watch.failed.carried(now).filter(|(.., is_of_sets)| *is_of_sets);
+            let of_sets = of_sets.and_then(|(_, last, _)| Some(failure("", &last.reason, last.repeated_for?)));
+            of_sets.or_else(|| {
+                let run = inner.rejection_run(now)?;
+                Some(failure(
+                    &format!("{} records were given up, the last for: ", run.records),
+                    &run.reason,
+                    now - run.since,
+                ))
+            })
+        })
+    }
+}
+
+impl ShardInner {
+    /// The run of rejections, if this instance holds the shard.
+    pub(super) fn rejection_run(&self, now: Instant) -> Option<&RejectionRun> {
+        self.watch.rejection_run(&self.tracker, now).filter(|_| self.term.is_some())
+    }
+
+    /// Ends the generation: every ticket becomes stale. Returns the next one.
+    pub(super) fn begin_generation(&mut self, now: Instant) -> u64 {
+        if let Some(term) = &self.term {
+            self.watch.failed.end_generation(&self.tracker, term.held.epoch, now);
+        }
+        self.tracker.begin()
+    }
+
+    /// Forgets the failures of earlier leases, because the shard has moved on.
+    pub(super) fn moved_on(&mut self) {
+        self.set_retries = super::set_retries::SetRetries::default();
+        self.watch.failed.forget_carried();
+    }
+}

@@ -1,0 +1,88 @@
+//! The one watchdog (L10). Twice a second it checks the unsettled records of every shard, whichever adapter waits for
+//! them, or none. [`judge`](crate::status::stall::judge) decides what follows.
+//!
+//! - [`waits`]: how long the first unsettled records of a shard have made no progress,
+//! - [`failed_records`]: which of them have failed, and since when,
+//! - [`rejections`]: whether nearly all records of a shard are given up,
+//! - [`watch`]: these together, and the facts that they give.
+//!
+//! **The watchdog samples, so an ack costs it next to nothing.** Only failures and waits are reported to it.
+
+use std::{
+    sync::{Mutex, atomic::Ordering},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use self::waits::Progress;
+use crate::{
+    config::position_sink::PositionSink,
+    error::KinesisError,
+    state::{context::SubscriptionContext, shard::Shards},
+    util::mutex::lock,
+};
+
+pub(crate) mod failed_records;
+pub(crate) mod rejections;
+pub(crate) mod waits;
+pub(crate) mod watch;
+
+/// What the watchdog knows of the whole subscription.
+#[derive(Debug, Default)]
+pub(crate) struct Watchdog {
+    intended: Mutex<IntendedWaits>,
+    /// The error with which the subscription ends once its dead letters are written.
+    deferred_stop: Mutex<Option<KinesisError>>,
+}
+
+/// How long adapters hold a record on purpose.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IntendedWaits {
+    /// In batches and chunks, where it stays open.
+    pub(crate) batches: Duration,
+    pub(crate) folds: Duration,
+}
+
+impl Watchdog {
+    pub(crate) fn intended_waits(&self) -> IntendedWaits {
+        *lock(&self.intended)
+    }
+
+    /// Notes waits that an adapter has declared. The longest ones count.
+    pub(crate) fn allow(&self, waits: IntendedWaits) {
+        let mut intended = lock(&self.intended);
+        (intended.batches, intended.folds) = (intended.batches.max(waits.batches), intended.folds.max(waits.folds));
+    }
+}
+
+/// Checks every shard.
+pub(crate) fn check(context: &SubscriptionContext, shards: &Shards) {
+    if !context.lifecycle.is_running() {
+        return;
+    }
+    let (shards, now) = (shards.all(), Instant::now());
+    let progress = shards.iter().map(|shard| shard.sample(now)).fold(Progress::default(), Progress::merge);
+    for shard in &shards {
+        shard.act_on_waits(progress, now);
+    }
+    let stop = lock(&context.watchdog.deferred_stop).take_if(|_| !shards.iter().any(|shard| shard.has_given_up()));
+    if let Some(error) = stop {
+        context.fail(error);
+    }
+}
+
+/// Ends the subscription because of a run of rejections, and leaves the other records unsettled.
+pub(crate) fn stop(context: &SubscriptionContext, error: KinesisError) {
+    if !context.lifecycle.is_running() {
+        return;
+    }
+    if context.settings.position_sink != PositionSink::User {
+        return context.fail(error);
+    }
+    // A sink of the user's may have passed the records that were given up, so their dead letters come first. Until then
+    // nothing is delivered, and a bounded read stays open.
+    context.pauses.set(None, true);
+    context.gauges.pending_work.fetch_add(1, Ordering::Relaxed);
+    lock(&context.watchdog.deferred_stop).get_or_insert(error);
+}

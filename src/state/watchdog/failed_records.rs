@@ -1,0 +1,262 @@
+//! The records of a shard that have failed and are not settled: pure, with the time passed in.
+//!
+//! **The age of a failure does not start anew with an attempt or an owner.** When a lease ends, its first failure is
+//! carried into the next one. While another instance has the shard, the failure stands until the checkpoint moves.
+
+use std::collections::BTreeMap;
+
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    config::{
+        redelivery::Reason,
+        timing::{FAILURE_MEMORY, STALL_LIMIT},
+    },
+    state::tracker::{Ticket, Tracker},
+    status::stall::LastFailure,
+    types::id::SequenceNumber,
+};
+
+/// How many failed records are remembered: the first ones. In an outage all records fail, and the first tells as much.
+const MOST_RECORDS: usize = 256;
+
+/// An attempt that has failed.
+#[derive(Debug)]
+pub(crate) struct Setback<'a> {
+    pub(crate) reason: &'a Reason,
+    /// The pause before the next attempt.
+    pub(crate) pause: Duration,
+    /// The user chose that pause with `nack_after`, which may only put the record off.
+    pub(crate) is_deferral: bool,
+}
+
+/// The failed attempts of one record, or of the sets of a shard.
+#[derive(Clone, Debug)]
+struct History {
+    since: Instant,
+    /// The epoch of the first one.
+    epoch: u64,
+    attempts: u64,
+    deferrals: u64,
+    reason: Reason,
+    failed_at: Instant,
+    retry_at: Instant,
+}
+
+impl History {
+    fn new(since: Instant, epoch: u64) -> Self {
+        Self { since, epoch, attempts: 0, deferrals: 0, reason: Reason::Nacked, failed_at: since, retry_at: since }
+    }
+
+    fn add(&mut self, setback: &Setback<'_>, now: Instant) {
+        // The parts of a record fail in one attempt.
+        if now >= self.retry_at {
+            self.attempts += 1;
+            self.deferrals += u64::from(setback.is_deferral);
+        }
+        if matches!(setback.reason, Reason::Because(_)) || !matches!(self.reason, Reason::Because(_)) {
+            self.reason = setback.reason.clone();
+        }
+        (self.failed_at, self.retry_at) = (now, now + setback.pause);
+    }
+
+    fn is_repeated(&self) -> bool {
+        self.attempts - self.deferrals >= 2 || self.attempts >= 3
+    }
+}
+
+/// A failure of an earlier lease.
+#[derive(Debug)]
+struct Carried {
+    number: SequenceNumber,
+    history: History,
+    /// Sets have failed. Only a set that moves the checkpoint ends that.
+    is_of_sets: bool,
+    /// The latest epoch of the shard, and when this instance last held the shard or saw that epoch change.
+    epoch: u64,
+    seen_at: Instant,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct FailedRecords {
+    open: BTreeMap<Ticket, History>,
+    carried: Option<Carried>,
+    /// When the first failed record was last settled, or the shard paused. Records that have not failed since may
+    /// merely wait for their turn.
+    relieved_at: Option<Instant>,
+    /// The failures of the record that was given up last, and the last one that the sink had taken by then.
+    given_up: Option<(History, Option<Ticket>)>,
+}
+
+impl FailedRecords {
+    /// Notes a failed attempt of an open record.
+    pub(crate) fn failed(
+        &mut self,
+        ticket: Ticket,
+        setback: &Setback<'_>,
+        tracker: &Tracker,
+        epoch: u64,
+        now: Instant,
+    ) {
+        let is_same = |carried: &mut Carried| !carried.is_of_sets && tracker.number_of(ticket) == Some(&carried.number);
+        let first_failure = || {
+            // Records that spend their attempts one after another, without a success between, are one failure.
+            let before = self.given_up.as_ref().filter(|(before, last_written)| {
+                *last_written == tracker.last_written() && now < before.failed_at + STALL_LIMIT
+            });
+            let carried = self.carried.take_if(is_same).map(|carried| carried.history);
+            carried.or_else(|| before.map(|(before, _)| before.clone())).unwrap_or_else(|| History::new(now, epoch))
+        };
+        self.open.entry(ticket).or_insert_with(first_failure).add(setback, now);
+        if self.open.len() > MOST_RECORDS {
+            self.open.pop_last();
+        }
+    }
+
+    /// Notes that a record gets no more attempts.
+    pub(super) fn give_up(&mut self, ticket: Ticket, tracker: &Tracker) {
+        let history = self.open.remove(&ticket).filter(History::is_repeated);
+        self.given_up = history.map(|history| (history, tracker.last_written()));
+    }
+
+    /// Notes a failed set, which ends the lease of this epoch. `number` is the first unsettled record of the shard.
+    pub(crate) fn set_failed(&mut self, number: SequenceNumber, reason: &Reason, epoch: u64, now: Instant) {
+        let mut history = self.carried.take().map_or_else(|| History::new(now, epoch), |carried| carried.history);
+        history.add(&Setback { reason, pause: Duration::ZERO, is_deferral: false }, now);
+        self.carried = Some(Carried { number, history, is_of_sets: true, epoch, seen_at: now });
+    }
+
+    /// Carries the first failure over into the next generation. Call it before the tracker begins that.
+    pub(crate) fn end_generation(&mut self, tracker: &Tracker, epoch: u64, now: Instant) {
+        let mut failed = std::mem::take(&mut self.open).into_iter().filter(|(ticket, _)| tracker.is_open(*ticket));
+        if let Some((ticket, history)) = failed.next()
+            && let Some(number) = tracker.number_of(ticket).cloned()
+            && !self.carried.as_ref().is_some_and(|carried| carried.is_of_sets)
+        {
+            self.carried = Some(Carried { number, history, is_of_sets: false, epoch, seen_at: now });
+        }
+    }
+
+    /// Notes the epoch of the lease row. `has_moved`: its checkpoint is not the one that this instance left.
+    pub(crate) fn row_seen(&mut self, epoch: u64, has_moved: bool, now: Instant) {
+        self.carried.take_if(|carried| has_moved && epoch > carried.history.epoch);
+        if let Some(carried) = self.carried.as_mut().filter(|carried| epoch > carried.epoch) {
+            (carried.epoch, carried.seen_at) = (epoch, now);
+        }
+    }
+
+    /// Forgets the failure of an earlier lease: the shard has moved on.
+    pub(crate) fn forget_carried(&mut self) {
+        self.carried = None;
+    }
+
+    /// Forgets the records that are settled.
+    pub(super) fn sample(&mut self, tracker: &Tracker, is_held: bool, now: Instant) {
+        if self.open.first_key_value().is_some_and(|(first, _)| !tracker.is_open(*first)) {
+            self.relieve(now);
+        }
+        self.open.retain(|ticket, _| tracker.is_open(*ticket));
+        let has_passed_first = tracker.delivered() > 0 && !tracker.is_open(Ticket::first_of(tracker.generation()));
+        if let Some(carried) = self.carried.as_mut().filter(|_| is_held) {
+            carried.seen_at = now;
+        }
+        self.carried
+            .take_if(|carried| has_passed_first && !carried.is_of_sets || now - carried.seen_at >= FAILURE_MEMORY);
+    }
+
+    pub(super) fn relieve(&mut self, now: Instant) {
+        self.relieved_at = Some(now);
+    }
+
+    /// The first record that keeps failing.
+    pub(super) fn first_repeated(&self, tracker: &Tracker) -> Option<Ticket> {
+        let mut repeated = self.open.iter().filter(|(_, history)| history.is_repeated()).map(|(ticket, _)| *ticket);
+        repeated.find(|ticket| tracker.is_open(*ticket))
+    }
+
+    /// Whether a record is in the pause before its next attempt.
+    pub(super) fn awaits_retry(&self, ticket: Ticket, now: Instant) -> bool {
+        self.open.get(&ticket).is_some_and(|history| now < history.retry_at)
+    }
+
+    pub(super) fn of(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
+        let history = self.open.get(&ticket)?;
+        let since = self.relieved_at.filter(|at| history.failed_at < *at).unwrap_or(history.since);
+        Some(LastFailure { reason: history.reason.clone(), repeated_for: history.is_repeated().then(|| now - since) })
+    }
+
+    /// The failure of an earlier lease, with its record and whether sets have failed.
+    pub(crate) fn carried(&self, now: Instant) -> Option<(&SequenceNumber, LastFailure, bool)> {
+        let Carried { number, history, is_of_sets, epoch, .. } = self.carried.as_ref()?;
+        // A lease that another instance has given up in turn, without a checkpoint, stands for a failure there.
+        let is_repeated = history.is_repeated() || epoch.saturating_sub(history.epoch) >= 2;
+        let repeated_for = is_repeated.then(|| now - history.since);
+        Some((number, LastFailure { reason: history.reason.clone(), repeated_for }, *is_of_sets))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::extended_sequence_number::ExtendedSequenceNumber;
+
+    const FAILURE: Setback<'_> = Setback { reason: &Reason::Nacked, pause: Duration::from_secs(1), is_deferral: false };
+
+    fn deliver(tracker: &mut Tracker, number: &str) -> Ticket {
+        tracker.deliver(ExtendedSequenceNumber::new(number, 0), None, Instant::now())
+    }
+
+    fn seconds(failure: Option<LastFailure>) -> Option<u64> {
+        failure?.repeated_for.map(|lasted| lasted.as_secs())
+    }
+
+    // L10
+    #[test]
+    fn a_record_keeps_failing_from_its_second_attempt_or_its_third_deferral() {
+        // The seconds of the failures, whether they are deferrals, and how long the record has kept failing at 20 s.
+        let table: [(&[u64], _, _); 5] = [
+            (&[5], false, None),
+            (&[5, 5, 5], false, None),
+            (&[5, 6], false, Some(15)),
+            (&[5, 6], true, None),
+            (&[5, 6, 7], true, Some(15)),
+        ];
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        for (times, is_deferral, expected) in table {
+            let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+            let ticket = deliver(&mut tracker, "a");
+            for second in times {
+                failed.failed(ticket, &Setback { is_deferral, ..FAILURE }, &tracker, 1, at(*second));
+            }
+            assert_eq!(seconds(failed.of(ticket, at(20))), expected, "{times:?}, {is_deferral}");
+        }
+    }
+
+    // L10
+    #[test]
+    fn the_age_of_a_failure_outlasts_its_lease_until_the_shard_moves_on() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let after_a_lease = || {
+            let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+            failed.failed(deliver(&mut tracker, "a"), &FAILURE, &tracker, 1, at(0));
+            failed.end_generation(&tracker, 1, at(1));
+            tracker.begin();
+            (failed, tracker)
+        };
+        // The epoch of the row at 10 s, whether its checkpoint has moved, a later second, and the age then.
+        let table = [(2, false, 30, None), (3, false, 30, Some(30)), (3, true, 30, None), (3, false, 70, None)];
+        for (epoch, has_moved, second, expected) in table {
+            let (mut failed, tracker) = after_a_lease();
+            failed.row_seen(epoch, has_moved, at(10));
+            failed.sample(&tracker, false, at(second));
+            assert_eq!(seconds(failed.carried(at(second)).map(|carried| carried.1)), expected, "{epoch}, {second}");
+        }
+        let (mut failed, mut tracker) = after_a_lease();
+        let again = deliver(&mut tracker, "a");
+        failed.failed(again, &FAILURE, &tracker, 2, at(20));
+        assert_eq!(seconds(failed.of(again, at(30))), Some(30));
+    }
+}

@@ -1,0 +1,124 @@
+//! Runs in which nearly all records of a shard are given up (A13): pure, with the time passed in.
+//!
+//! **A run is measured in the order of the shard, not in that of the verdicts.** The bad records of a batch are
+//! rejected before its good ones are acknowledged, and poison records spend their last attempts long after their
+//! neighbours have succeeded. Neither is a run.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+
+use crate::{
+    config::{
+        redelivery::{Reason, SHORTEST_RUN},
+        timing::{RUN_MEMORY, UNSETTLED_LIMIT},
+    },
+    state::tracker::{Ticket, Tracker},
+};
+
+/// How many other records may lie among the [`SHORTEST_RUN`] that are given up.
+const MOST_SPARED: u64 = 2;
+
+/// How many records are remembered, so that a run is found although its records are given up out of order.
+const MOST_RECORDS: usize = 1_024;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Rejections {
+    /// The last records of this generation that were given up.
+    recent: BTreeSet<Ticket>,
+    run: Option<RejectionRun>,
+}
+
+/// Records that were given up with hardly a success between them.
+#[derive(Clone, Debug)]
+pub(crate) struct RejectionRun {
+    pub(crate) records: u64,
+    pub(crate) since: Instant,
+    /// That of the last record.
+    pub(crate) reason: Reason,
+    grew_at: Instant,
+    /// The last record that the sink had taken by then.
+    last_written: Option<Ticket>,
+}
+
+impl Rejections {
+    /// Notes a record that is given up. Returns the run that it belongs to.
+    pub(super) fn add(
+        &mut self,
+        ticket: Ticket,
+        reason: &Reason,
+        tracker: &Tracker,
+        now: Instant,
+    ) -> Option<RejectionRun> {
+        if self.recent.last().is_some_and(|last| !last.shares_generation(ticket)) {
+            self.recent.clear();
+        }
+        self.recent.insert(ticket);
+        if self.recent.len() > MOST_RECORDS {
+            self.recent.pop_first();
+        }
+        let first = self.recent.range(..=ticket).rev().zip(1..).find(|(_, count)| *count == SHORTEST_RUN);
+        let is_dense = first.is_some_and(|(first, count)| tracker.spared(*first, ticket, count.into()) <= MOST_SPARED);
+        let (records, since) = match self.run.take() {
+            Some(run) if is_dense || run.last_written == tracker.last_written() => (run.records + 1, run.since),
+            _ if is_dense => (SHORTEST_RUN.into(), now),
+            _ => return None,
+        };
+        let (reason, last_written) = (reason.clone(), tracker.last_written());
+        self.run = Some(RejectionRun { records, since, reason, grew_at: now, last_written });
+        self.run.clone()
+    }
+
+    /// The run, unless records are written again, or none has come for long.
+    pub(super) fn current(&self, tracker: &Tracker, now: Instant) -> Option<&RejectionRun> {
+        let memory = |run: &RejectionRun| {
+            if run.last_written == tracker.last_written() { UNSETTLED_LIMIT } else { RUN_MEMORY }
+        };
+        self.run.as_ref().filter(|run| now - run.grew_at < memory(run))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::extended_sequence_number::ExtendedSequenceNumber;
+
+    /// The longest run among 200 records that are given up (`x`), written (`w`), filtered (`f`) or open (`o`) in this
+    /// pattern. The others are settled before any is given up.
+    fn longest_run(pattern: &str, order: fn(usize) -> usize) -> u64 {
+        let (mut rejections, mut tracker, now) = (Rejections::default(), Tracker::new(), Instant::now());
+        let fates: Vec<_> = pattern.chars().cycle().take(200).collect();
+        let tickets: Vec<_> =
+            fates.iter().map(|_| tracker.deliver(ExtendedSequenceNumber::new("7", 0), None, now)).collect();
+        for (ticket, fate) in tickets.iter().zip(&fates).filter(|(_, fate)| "wf".contains(**fate)) {
+            tracker.settle(*ticket);
+            if *fate == 'w' {
+                tracker.written(*ticket);
+            }
+        }
+        let runs = (0..200).map(order).filter(|at| fates[*at] == 'x').filter_map(|at| {
+            tracker.give_up(tickets[at]);
+            rejections.add(tickets[at], &Reason::Nacked, &tracker, now)
+        });
+        runs.map(|run| run.records).max().unwrap_or(0)
+    }
+
+    // A13
+    #[test]
+    fn a_run_has_hardly_a_record_that_the_sink_takes_or_may_take() {
+        let table = [
+            ("x", 200),
+            ("xxxxxxxxxxxxxxxxxxxw", 190),
+            ("xfff", 50),
+            ("xw", 0),
+            ("xo", 0),
+            ("xxxxw", 0),
+            ("xwwwwwwww", 0),
+        ];
+        for (pattern, expected) in table {
+            assert_eq!(longest_run(pattern, |at| at), expected, "{pattern}");
+        }
+        assert!(longest_run("x", |at| at / 8 * 8 + 7 - at % 8) >= 180);
+    }
+}

@@ -1,0 +1,168 @@
+//! What the watchdog keeps for one shard, and the facts that it takes from that: pure, with the time passed in.
+
+use tokio::time::{Duration, Instant};
+
+use super::{
+    failed_records::FailedRecords,
+    rejections::{RejectionRun, Rejections},
+    waits::{AwaitedRecord, FirstRecord, Progress, Waiter},
+};
+use crate::{
+    config::redelivery::Reason,
+    state::{
+        stage::{SinkId, Stage},
+        tracker::{Obstacle, Ticket, Tracker},
+    },
+    status::stall::{Action, Circumstances, Holder, Judgement, WatchedRecord, judge},
+    types::id::SequenceNumber,
+};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct ShardWatch {
+    pub(crate) failed: FailedRecords,
+    first_open: FirstRecord,
+    first_in_set: FirstRecord,
+    awaited: Option<AwaitedRecord>,
+    rejections: Rejections,
+    /// How many records the generation had delivered at the last check, and since when.
+    delivered: Option<(u64, Instant)>,
+    /// The explanations that were logged for the current stall. None stands for a record that keeps failing.
+    explained: Vec<Option<Holder>>,
+    /// The last record whose age was logged.
+    old_record: Option<SequenceNumber>,
+}
+
+/// What a check has found that the log does not say yet.
+#[derive(Debug)]
+pub(crate) enum News {
+    Trouble(Judgement),
+    StallOver,
+}
+
+impl ShardWatch {
+    /// The first step of a check. Returns what has advanced since the last one.
+    pub(crate) fn sample(&mut self, tracker: &Tracker, is_held: bool, now: Instant) -> Progress {
+        self.failed.sample(tracker, is_held, now);
+        self.delivered.take_if(|(records, _)| *records != tracker.delivered());
+        self.delivered.get_or_insert((tracker.delivered(), now));
+        Progress {
+            of_open: self.first_open.sample(tracker.first_open(), tracker.generation()),
+            of_sets: self.first_in_set.sample(tracker.first_pinned(), tracker.generation()),
+        }
+    }
+
+    /// The second step, with the progress of all shards.
+    pub(crate) fn follow(&mut self, progress: Progress, now: Instant) {
+        self.first_open.follow(progress.of_open, now);
+        self.first_in_set.follow(progress.of_sets, now);
+    }
+
+    /// Starts all clocks anew, because no work may start: the shard is paused, or its lease is in doubt.
+    pub(crate) fn suspend(&mut self, now: Instant) {
+        self.first_open.restart(now);
+        self.first_in_set.restart(now);
+        self.failed.relieve(now);
+    }
+
+    /// Notes that an adapter waits for a record. `is_stopped`: the shard delivers nothing more, and no pause or outage
+    /// is to blame.
+    pub(crate) fn awaits(&mut self, record: &Obstacle, waiter: Waiter, is_stopped: bool, now: Instant) {
+        let is_with_library = record.is_nacked || record.is_given_up || self.failed.awaits_retry(record.ticket, now);
+        AwaitedRecord::report(&mut self.awaited, record.ticket, waiter, is_stopped && !is_with_library, now);
+    }
+
+    /// Notes a record that gets no more attempts. Returns the run of rejections that it belongs to.
+    pub(crate) fn give_up(
+        &mut self,
+        ticket: Ticket,
+        reason: &Reason,
+        tracker: &Tracker,
+        now: Instant,
+    ) -> Option<RejectionRun> {
+        self.failed.give_up(ticket, tracker);
+        self.rejections.add(ticket, reason, tracker, now)
+    }
+
+    pub(crate) fn rejection_run(&self, tracker: &Tracker, now: Instant) -> Option<&RejectionRun> {
+        self.rejections.current(tracker, now)
+    }
+
+    /// The time since the shard last delivered a new record.
+    pub(crate) fn silence(&self, now: Instant) -> Duration {
+        self.delivered.map_or(Duration::ZERO, |(_, since)| now - since)
+    }
+
+    /// The gravest judgement of the records that may hold the shard up. `last_stage` is that of the pipeline.
+    pub(crate) fn judge(
+        &self,
+        tracker: &Tracker,
+        around: &Circumstances,
+        last_stage: Stage,
+        now: Instant,
+    ) -> Option<Judgement> {
+        let awaited = self.awaited.filter(|awaited| awaited.is_current(now));
+        let watched = |ticket| {
+            let (record, delivered_at) = tracker.unsettled(ticket)?;
+            let awaited = awaited.filter(|awaited| awaited.ticket == ticket);
+            let first = if record.stage.is_some() { &self.first_open } else { &self.first_in_set };
+            let holder = match record.stage {
+                _ if record.is_given_up => Holder::DeadLetter,
+                _ if record.is_nacked || self.failed.awaits_retry(ticket, now) => Holder::Retry,
+                _ if record.pins > 0 && awaited.is_some_and(|awaited| awaited.waiter == Waiter::Sink) => Holder::Set,
+                None if record.sink.is_some_and(|sink| sink != SinkId::default()) => Holder::Fold,
+                None => Holder::Set,
+                Some(stage) if stage < last_stage => Holder::Step,
+                Some(_) if around.is_exactly_once => Holder::Sink,
+                Some(_) => Holder::Program,
+            };
+            Some(WatchedRecord {
+                number: tracker.number_of(ticket)?.clone(),
+                holder,
+                age: now - delivered_at,
+                idle: first.idle(ticket, now),
+                awaited: awaited.map_or(Duration::ZERO, |awaited| awaited.lasted),
+                failure: self.failed.of(ticket, now).filter(|_| record.stage.is_some()),
+            })
+        };
+        let carried = self.failed.carried(now).map(|(number, failure, _)| WatchedRecord {
+            number: number.clone(),
+            holder: Holder::NextLease,
+            age: Duration::ZERO,
+            idle: Duration::ZERO,
+            awaited: Duration::ZERO,
+            failure: Some(failure),
+        });
+        let tickets = [
+            awaited.map(|awaited| awaited.ticket),
+            self.failed.first_repeated(tracker),
+            self.first_open.ticket(),
+            self.first_in_set.ticket(),
+        ];
+        let records = carried.into_iter().chain(tickets.into_iter().flatten().filter_map(watched));
+        records.map(|record| judge(record, around)).max_by_key(Judgement::gravity)
+    }
+
+    /// What is new in a judgement. A stall is logged once for each explanation, and an old record once.
+    pub(crate) fn news(&mut self, judgement: Option<Judgement>) -> Option<News> {
+        let action = judgement.as_ref().map_or(Action::None, |judgement| judgement.action);
+        if action < Action::WarnOfStall && !self.explained.is_empty() {
+            self.explained.clear();
+            return Some(News::StallOver);
+        }
+        let judgement = judgement?;
+        let WatchedRecord { number, holder, .. } = &judgement.record;
+        let is_new = match action {
+            Action::None => false,
+            Action::WarnOfAge => self.old_record.replace(number.clone()).as_ref() != Some(number),
+            Action::WarnOfStall => {
+                let explanation = Some(*holder).filter(|_| !judgement.keeps_failing());
+                let is_new = !self.explained.contains(&explanation);
+                self.explained.extend(is_new.then_some(explanation));
+                is_new
+            }
+            Action::EndSubscription => true,
+        };
+        is_new.then_some(News::Trouble(judgement))
+    }
+}

@@ -1,0 +1,259 @@
+//! What the wait of one unsettled record means (L10): pure. [`judge`] decides what is logged, what health says, and
+//! when an error ends the wait. `state/watchdog.rs` collects the facts.
+
+use std::{fmt, time::Duration};
+
+use crate::{
+    config::{
+        redelivery::Reason,
+        timing::{SET_WAIT_LIMIT, SILENCE_LIMIT, STALL_LIMIT, UNSETTLED_LIMIT},
+    },
+    error::KinesisError,
+    types::id::{SequenceNumber, ShardId},
+};
+
+/// Who has an unsettled record, as far as the library can tell. `Display` says so, with the remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Holder {
+    /// A step or a handler, of a pipeline that shows no stages.
+    Program,
+    /// A step above a resequencer, a fold or an exactly-once sink.
+    Step,
+    /// An exactly-once sink.
+    Sink,
+    /// The library, until the next attempt.
+    Retry,
+    /// The library, until the dead letter is written.
+    DeadLetter,
+    /// A fold whose position the sink stores.
+    Fold,
+    /// Any other set.
+    Set,
+    /// Nobody: its lease has ended, and the shard is read again.
+    NextLease,
+}
+
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const STEPS: &str = "`chunks` and `try_chunks` wait until they are full, so use `chunks_timeout`; give each \
+                             call a timeout";
+        match self {
+            Self::Program => write!(f, "a handler or a step holds the record. {STEPS}"),
+            Self::Step => write!(f, "the record has not reached the sink, so a step before it holds it. {STEPS}"),
+            Self::Sink => f.write_str("the sink has the record and has not answered. Give its calls a timeout"),
+            Self::Retry | Self::NextLease => f.write_str("the record waits for its next attempt"),
+            Self::DeadLetter => {
+                f.write_str("the record was given up, and its dead letter is not written. Restore the destination")
+            }
+            Self::Fold => f.write_str("the fold with the record is due and not settled. Check the write of the fold"),
+            Self::Set => f.write_str("an `AckSet` holds the record. Settle the set sooner"),
+        }
+    }
+}
+
+/// What the watchdog knows of an unsettled record.
+#[derive(Clone, Debug)]
+pub(crate) struct WatchedRecord {
+    pub(crate) number: SequenceNumber,
+    pub(crate) holder: Holder,
+    /// The time since its first delivery under this lease.
+    pub(crate) age: Duration,
+    /// How long it has been first in its shard, without a pause and while no older record has advanced.
+    pub(crate) idle: Duration,
+    /// How long an adapter has waited for it while the shard could deliver nothing more.
+    pub(crate) awaited: Duration,
+    /// None if it has never failed.
+    pub(crate) failure: Option<LastFailure>,
+}
+
+/// The failures of a record.
+#[derive(Clone, Debug)]
+pub(crate) struct LastFailure {
+    pub(crate) reason: Reason,
+    /// How long the record has kept failing. None if it has failed only once.
+    pub(crate) repeated_for: Option<Duration>,
+}
+
+/// What applies to all records of a shard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Circumstances {
+    /// The sink stores positions, so nothing behind an unsettled record is written.
+    pub(crate) is_exactly_once: bool,
+    /// The shard has delivered nothing for [`SILENCE_LIMIT`], because it is at a bound or at its end.
+    pub(crate) is_stopped: bool,
+    /// How long batches and chunks, and folds, hold a record on purpose.
+    pub(crate) batch_wait: Duration,
+    pub(crate) fold_wait: Duration,
+    pub(crate) patience: Duration,
+}
+
+/// What the watchdog does about a record, from the mildest to the gravest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Action {
+    None,
+    WarnOfAge,
+    WarnOfStall,
+    EndSubscription,
+}
+
+/// The judgement of one record. `Display` says why the record waits, and what to do.
+#[derive(Clone, Debug)]
+pub(crate) struct Judgement {
+    pub(crate) record: WatchedRecord,
+    /// The time that health compares with its limit for a stall.
+    pub(crate) stalled_for: Duration,
+    pub(crate) action: Action,
+}
+
+/// Judges a record.
+pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement {
+    let is_in_set = matches!(record.holder, Holder::Fold | Holder::Set);
+    let intended = if is_in_set { around.batch_wait + around.fold_wait } else { around.batch_wait };
+    let late = record.idle.saturating_sub(intended);
+    let held_up = match record.holder {
+        Holder::DeadLetter => record.idle,
+        // Only the user knows how long such a set stays open.
+        Holder::Set => Duration::ZERO,
+        _ if around.is_exactly_once => late,
+        _ => Duration::ZERO,
+    };
+    let failing = record.failure.as_ref().and_then(|failure| failure.repeated_for).unwrap_or_default();
+    let stalled_for = held_up.max(failing).max(record.awaited.saturating_sub(intended));
+    // A set gets no more records until `in_order` has moved, so it is not awaited for as long.
+    let patience = if record.holder == Holder::Set { SET_WAIT_LIMIT } else { around.patience.max(SET_WAIT_LIMIT) };
+    let action = if record.awaited >= patience {
+        Action::EndSubscription
+    } else if stalled_for >= STALL_LIMIT || around.is_stopped && late >= SILENCE_LIMIT {
+        Action::WarnOfStall
+    } else if record.age >= UNSETTLED_LIMIT.max(intended + STALL_LIMIT) {
+        Action::WarnOfAge
+    } else {
+        Action::None
+    };
+    Judgement { record, stalled_for, action }
+}
+
+impl Judgement {
+    /// Orders the judgements of a shard. Among equal actions, a failure explains more than a wait does.
+    pub(crate) fn gravity(&self) -> impl Ord + use<> {
+        let is_stalled = self.stalled_for >= STALL_LIMIT;
+        (self.action, is_stalled, is_stalled && self.keeps_failing(), self.stalled_for)
+    }
+
+    /// Whether the attempts of the record fail again and again.
+    pub(crate) fn keeps_failing(&self) -> bool {
+        self.record.failure.as_ref().is_some_and(|failure| failure.repeated_for.is_some())
+    }
+
+    /// The last failure, for a log or a status page.
+    pub(crate) fn reason(&self) -> Option<String> {
+        self.record.failure.as_ref().map(|failure| failure.reason.redacted())
+    }
+
+    /// Why the record waits, with its last failure.
+    pub(crate) fn cause(&self) -> String {
+        format!("{self}{}", self.last_failure())
+    }
+
+    /// The error of [`Action::EndSubscription`]. An error that left the stream open could get stuck in the same step.
+    pub(crate) fn error(&self, shard: &ShardId) -> KinesisError {
+        let problem = match self.record.holder {
+            Holder::Set => format!(
+                "`in_order` cannot store a position of shard {shard} while an AckSet holds earlier records, and the \
+                 shard has delivered all it may; settle the set sooner, or give it its own consumer"
+            ),
+            _ => format!(
+                "shard {shard} has delivered all it may, and record {} is neither settled nor at the sink; no step may \
+                 keep it until later records are written. If the step is slow, raise `patience`; if it waits for more \
+                 records, give it a timeout, or raise `max_in_flight` and `max_buffered_bytes`",
+                self.record.number
+            ),
+        };
+        KinesisError::invalid("pipeline", problem + &self.last_failure())
+    }
+
+    fn last_failure(&self) -> String {
+        self.reason().map(|reason| format!(". The last failure: {reason:?}")).unwrap_or_default()
+    }
+}
+
+impl fmt::Display for Judgement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.keeps_failing() {
+            f.write_str("the record keeps failing. Fix the cause, or give up a poison record with `reject`")
+        } else {
+            self.record.holder.fmt(f)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        Action::{EndSubscription, WarnOfAge, WarnOfStall},
+        Holder::{DeadLetter, Fold, NextLease, Program, Retry, Set, Sink, Step},
+        *,
+    };
+
+    const PLAIN: Circumstances = Circumstances {
+        is_exactly_once: false,
+        is_stopped: false,
+        batch_wait: Duration::ZERO,
+        fold_wait: Duration::ZERO,
+        patience: Duration::from_mins(2),
+    };
+    const STOPPED: Circumstances = Circumstances { is_stopped: true, ..PLAIN };
+    const EXACT: Circumstances = Circumstances { is_exactly_once: true, ..PLAIN };
+    const BATCHES: Circumstances = Circumstances { batch_wait: Duration::from_mins(1), ..EXACT };
+    const FOLDS: Circumstances = Circumstances { fold_wait: Duration::from_mins(10), ..EXACT };
+    const IMPATIENT: Circumstances = Circumstances { patience: Duration::from_secs(1), ..PLAIN };
+
+    type Growth = fn(&mut WatchedRecord, Duration);
+
+    const AGE: Growth = |record, time| record.age = time;
+    const IDLE: Growth = |record, time| (record.age, record.idle) = (time, time);
+    const AWAITED: Growth = |record, time| record.awaited = time;
+    const FAILING: Growth =
+        |record, time| record.failure = Some(LastFailure { reason: Reason::Nacked, repeated_for: Some(time) });
+    const FAILED_ONCE: Growth = |record, time| {
+        IDLE(record, time);
+        record.failure = Some(LastFailure { reason: Reason::Nacked, repeated_for: None });
+    };
+
+    // L10, A5, A12, Z4
+    #[test]
+    fn each_wait_has_its_action_from_one_second_on() {
+        // Who has the record, under which circumstances, and which of its times grows. Then the second from which an
+        // action is taken, and whether health is stalled from then on.
+        let table = [
+            (Program, PLAIN, IDLE, 300, WarnOfAge, false),
+            (Program, STOPPED, IDLE, 30, WarnOfStall, false),
+            (Program, PLAIN, FAILING, 25, WarnOfStall, true),
+            (NextLease, PLAIN, FAILING, 25, WarnOfStall, true),
+            (Retry, PLAIN, FAILED_ONCE, 300, WarnOfAge, false),
+            (Retry, EXACT, FAILED_ONCE, 25, WarnOfStall, true),
+            (DeadLetter, PLAIN, IDLE, 25, WarnOfStall, true),
+            (Step, EXACT, IDLE, 25, WarnOfStall, true),
+            (Step, EXACT, AGE, 300, WarnOfAge, false),
+            (Step, FOLDS, IDLE, 25, WarnOfStall, true),
+            (Sink, BATCHES, IDLE, 85, WarnOfStall, true),
+            (Fold, FOLDS, IDLE, 625, WarnOfStall, true),
+            (Set, EXACT, IDLE, 300, WarnOfAge, false),
+            (Step, PLAIN, AWAITED, 25, WarnOfStall, true),
+            (Step, PLAIN, AWAITED, 120, EndSubscription, true),
+            (Step, IMPATIENT, AWAITED, 10, EndSubscription, false),
+            (Set, EXACT, AWAITED, 10, EndSubscription, false),
+        ];
+        for (holder, around, grow, second, action, is_stalled) in table {
+            let at = |second| {
+                let (number, zero) = ("7".into(), Duration::ZERO);
+                let mut record = WatchedRecord { number, holder, age: zero, idle: zero, awaited: zero, failure: None };
+                grow(&mut record, Duration::from_secs(second));
+                judge(record, &around)
+            };
+            let (before, then) = (at(second - 1), at(second));
+            let seen = (before.action < action, then.action, then.stalled_for >= STALL_LIMIT);
+            assert_eq!(seen, (true, action, is_stalled), "{holder:?}, {around:?}, {second} s");
+        }
+    }
+}
