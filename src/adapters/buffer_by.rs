@@ -105,6 +105,8 @@ struct KeyedWork<T, F, Fut> {
     awaited: HashMap<u64, Arc<TrackedOutcome>>,
     /// Some once a part has arrived: whether the last one was redelivered. Its siblings go before waiting records.
     amid_redelivery: Option<bool>,
+    /// A queue has begun to wait for a record since the waiting parts were last searched for those of failed records.
+    has_new_wait: bool,
     watch: OutcomeWatch,
     queue_by: QueueBy<T>,
     hasher: RandomState,
@@ -146,6 +148,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
             admitted: VecDeque::new(),
             awaited: HashMap::new(),
             amid_redelivery: None,
+            has_new_wait: false,
             watch: OutcomeWatch::default(),
             queue_by,
             hasher: RandomState::default(),
@@ -214,17 +217,16 @@ where
                 },
             }
         }
+        // Otherwise two queues could each hold a part of the record that the other one waits for.
+        if self.has_new_wait {
+            self.release_failed_parts();
+        }
     }
 
     fn nack_unseen(&mut self, queue: u64, mut delivery: Delivery<T>) {
         let settlement = delivery.settlement(&self.watch, queue);
-        let is_first_failure =
-            delivery.is_part() && !delivery.has_failed_sibling() && delivery.handle().assignment().redelivers();
         delivery.nack_unseen();
         self.finish(&settlement);
-        if is_first_failure {
-            self.release_failed_parts();
-        }
     }
 
     fn start(&mut self, queue: Option<u64>, mut delivery: Delivery<T>) {
@@ -269,7 +271,10 @@ where
         };
         match end {
             _ if self.amid_redelivery.is_none() => {}
-            WorkEnd::Back(_) => _ = self.awaited.insert(settlement.queue, Arc::clone(settlement)),
+            WorkEnd::Back(_) => {
+                self.awaited.insert(settlement.queue, Arc::clone(settlement));
+                self.has_new_wait = true;
+            }
             WorkEnd::Free | WorkEnd::Lost(_) => _ = self.awaited.remove(&settlement.queue),
         }
         drop(self.queues.done(settlement.queue, end));
@@ -277,6 +282,7 @@ where
 
     /// Nacks the waiting parts of records that have failed.
     fn release_failed_parts(&mut self) {
+        self.has_new_wait = false;
         if self.amid_redelivery.is_some() {
             self.queues.items_mut().for_each(|(queue, queued)| queued.release_if_failed(&self.watch, queue));
         }
@@ -310,7 +316,7 @@ where
                     drop(work.queues.end());
                 }
                 Poll::Pending => {
-                    // A queue may have begun to wait since the last look.
+                    // A queue may have begun to wait since the last check.
                     if work.apply_settlements(cx) {
                         continue;
                     }

@@ -7,6 +7,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     pin::Pin,
+    sync::{Arc, atomic::AtomicU64},
     task::{Context, Poll, ready},
 };
 
@@ -51,6 +52,7 @@ struct Folds<A> {
     shards: BTreeMap<FoldKey, ShardFolds<A>>,
     /// By the serial number of the shard: when a record last came again, and whether one had shortly before.
     repeats: BTreeMap<usize, (Instant, bool)>,
+    stragglers: Arc<AtomicU64>,
     closed: VecDeque<Folded<A>>,
     recheck_at: Option<Instant>,
     /// When the source has ended.
@@ -69,7 +71,7 @@ impl<A> Folds<A> {
             let stores_positions = self.is_own_sink || delivery.handle().settings().position_sink == PositionSink::User;
             let is_per_record = self.repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
             delivery.handle().report(Notice::FoldWait(self.limits.max_wait));
-            ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_per_record)
+            ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_per_record, &self.stragglers)
         });
         if folds.stores_positions() && delivery.repeats() {
             let is_frequent = self.repeats.contains_key(&record.shard);
@@ -125,6 +127,7 @@ impl<S, A, I, F> FoldByShard<S, A, I, F> {
             is_own_sink: false,
             shards: BTreeMap::new(),
             repeats: BTreeMap::new(),
+            stragglers: Arc::default(),
             closed: VecDeque::new(),
             recheck_at: None,
             ended: None,

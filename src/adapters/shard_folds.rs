@@ -7,7 +7,13 @@
 //! **What a fold has taken, it cannot give back.** If a record comes again after some of its parts went in, the fold is
 //! discarded and the shard read again. If that repeats, each record gets its own fold, which can be discarded alone.
 
-use std::collections::VecDeque;
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use tokio::time::{Duration, Instant};
 
@@ -51,9 +57,10 @@ pub(super) struct ShardFolds<A> {
     /// In the order of their last records.
     sealed: VecDeque<Fold<A>>,
     open: Option<Fold<A>>,
-    /// The last record of the folds that were yielded, and how many of them had only earlier ones.
+    /// The last record of the folds that were yielded.
     yielded: Option<Ticket>,
-    stragglers: u64,
+    /// How many folds had only earlier records than that. All generations count together, because a seek keeps the epoch.
+    stragglers: Arc<AtomicU64>,
     watch: GapWatch,
     hold: Hold,
 }
@@ -77,7 +84,12 @@ enum FoldReadiness {
 }
 
 impl<A> ShardFolds<A> {
-    pub(super) fn new<T>(first: &Delivery<T>, sink: Option<SinkId>, is_per_record: bool) -> Self {
+    pub(super) fn new<T>(
+        first: &Delivery<T>,
+        sink: Option<SinkId>,
+        is_per_record: bool,
+        stragglers: &Arc<AtomicU64>,
+    ) -> Self {
         Self {
             shard: first.handle().clone(),
             sink,
@@ -85,7 +97,7 @@ impl<A> ShardFolds<A> {
             sealed: VecDeque::new(),
             open: None,
             yielded: None,
-            stragglers: 0,
+            stragglers: Arc::clone(stragglers),
             watch: GapWatch::default(),
             hold: Hold::default(),
         }
@@ -235,8 +247,7 @@ impl<A> ShardFolds<A> {
             ticket.ordinal()
         } else {
             // Its last record may have ended an earlier fold. No generation has ordinals this low.
-            self.stragglers += 1;
-            self.stragglers
+            self.stragglers.fetch_add(1, Relaxed) + 1
         };
         let position = SinkPosition::of_delivery(self.shard.id().clone(), epoch, ordinal, number);
         Some(Folded { value, acks, position })

@@ -458,6 +458,12 @@ impl Tracker {
         !std::mem::replace(is_given_up, true)
     }
 
+    /// Whether a record with this number is neither settled nor in a set.
+    pub(crate) fn has_open(&self, number: &SequenceNumber) -> bool {
+        let is_open = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { .. });
+        self.entries.iter().filter(is_open).any(|entry| entry.number.sequence_number() == number)
+    }
+
     pub(crate) fn has_given_up(&self) -> bool {
         self.entries.iter().any(|entry| matches!(entry.state, RecordState::Open { is_given_up: true, .. }))
     }

@@ -107,8 +107,8 @@ pub(crate) struct Judgement {
 
 /// Judges a record.
 pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement {
-    let is_in_set = matches!(record.holder, Holder::Fold | Holder::Set);
-    let intended = if is_in_set { around.batch_wait + around.fold_wait } else { around.batch_wait };
+    let may_be_in_set = matches!(record.holder, Holder::Fold | Holder::Set | Holder::NextLease);
+    let intended = if may_be_in_set { around.batch_wait + around.fold_wait } else { around.batch_wait };
     let late = record.idle.saturating_sub(intended);
     let held_up = match record.holder {
         Holder::DeadLetter => record.idle,

@@ -41,6 +41,8 @@ pub(crate) struct ShardCounts {
     pub(crate) halvings: u64,
     /// The checkpoint in the lease row and since when, as far as this process knows.
     pub(crate) checkpoint: Option<(Checkpoint, Instant)>,
+    /// The checkpoint that this process stored before that one.
+    pub(super) checkpoint_before: Option<Checkpoint>,
     pub(crate) last_error: Option<(KinesisError, Instant)>,
     reading: ReadingState,
 }

@@ -235,7 +235,8 @@ impl Shard {
                     }
                     _ => {}
                 }
-                inner.counts.checkpoint = Some((checkpoint.clone(), sent_at));
+                let before = inner.counts.checkpoint.replace((checkpoint.clone(), sent_at));
+                inner.counts.checkpoint_before = before.map(|(before, _)| before);
             }
             true
         });
@@ -363,9 +364,10 @@ impl Shard {
 impl ShardInner {
     /// Notes what other instances have made of the shard since this one held it.
     fn row_seen(&mut self, row: &Lease) {
-        let left = self.counts.checkpoint.as_ref().map(|(checkpoint, _)| checkpoint);
+        // Under `resume_from`, each owner moves the row back to the sink's position, and then over filtered records.
+        let own = [self.counts.checkpoint.as_ref().map(|(last, _)| last), self.counts.checkpoint_before.as_ref()];
         let has_settled = matches!(row.checkpoint, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
-        self.watch.failed.row_seen(row.epoch, has_settled && row.checkpoint.as_ref() != left, Instant::now());
+        self.watch.failed.row_seen(row.epoch, has_settled && !own.contains(&row.checkpoint.as_ref()), Instant::now());
     }
 
     /// How far reading is behind the tip. A shard of which nothing more is read does not fall behind.

@@ -161,8 +161,8 @@ impl Shard {
             is_paused: false,
         };
         self.write(|inner| {
-            let of_sets = inner.watch.failed.carried(now).filter(|(.., is_of_sets)| *is_of_sets);
-            let of_sets = of_sets.and_then(|(_, last, _)| Some(failure("", &last.reason, last.repeated_for?)));
+            let of_sets =
+                inner.watch.failed.of_sets(now).and_then(|last| Some(failure("", &last.reason, last.repeated_for?)));
             of_sets.or_else(|| {
                 let run = inner.rejection_run(now)?;
                 Some(failure(

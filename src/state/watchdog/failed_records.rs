@@ -13,7 +13,7 @@ use crate::{
         timing::{FAILURE_MEMORY, STALL_LIMIT},
     },
     state::tracker::{Ticket, Tracker},
-    status::stall::LastFailure,
+    status::stall::{Holder, LastFailure, WatchedRecord},
     types::id::SequenceNumber,
 };
 
@@ -41,11 +41,14 @@ struct History {
     reason: Reason,
     failed_at: Instant,
     retry_at: Instant,
+    /// The record gets no more attempts, and waits for its dead letter.
+    is_given_up: bool,
 }
 
 impl History {
     fn new(since: Instant, epoch: u64) -> Self {
-        Self { since, epoch, attempts: 0, deferrals: 0, reason: Reason::Nacked, failed_at: since, retry_at: since }
+        let (reason, failed_at, retry_at) = (Reason::Nacked, since, since);
+        Self { since, epoch, attempts: 0, deferrals: 0, reason, failed_at, retry_at, is_given_up: false }
     }
 
     fn add(&mut self, setback: &Setback<'_>, now: Instant) {
@@ -57,11 +60,11 @@ impl History {
         if matches!(setback.reason, Reason::Because(_)) || !matches!(self.reason, Reason::Because(_)) {
             self.reason = setback.reason.clone();
         }
-        (self.failed_at, self.retry_at) = (now, now + setback.pause);
+        (self.failed_at, self.retry_at, self.is_given_up) = (now, now + setback.pause, false);
     }
 
     fn is_repeated(&self) -> bool {
-        self.attempts - self.deferrals >= 2 || self.attempts >= 3
+        !self.is_given_up && (self.attempts - self.deferrals >= 2 || self.attempts >= 3)
     }
 }
 
@@ -75,6 +78,15 @@ struct Carried {
     /// The latest epoch of the shard, and when this instance last held the shard or saw that epoch change.
     epoch: u64,
     seen_at: Instant,
+}
+
+impl Carried {
+    fn last_failure(&self, now: Instant) -> LastFailure {
+        // A lease that another instance has given up in turn, without a checkpoint, stands for a failure there.
+        let has_failed_elsewhere = !self.history.is_given_up && self.epoch.saturating_sub(self.history.epoch) >= 2;
+        let repeated_for = (self.history.is_repeated() || has_failed_elsewhere).then(|| now - self.history.since);
+        LastFailure { reason: self.history.reason.clone(), repeated_for }
+    }
 }
 
 /// See the module.
@@ -116,8 +128,9 @@ impl FailedRecords {
 
     /// Notes that a record gets no more attempts.
     pub(super) fn give_up(&mut self, ticket: Ticket, tracker: &Tracker) {
-        let history = self.open.remove(&ticket).filter(History::is_repeated);
-        self.given_up = history.map(|history| (history, tracker.last_written()));
+        let Some(history) = self.open.get_mut(&ticket) else { return };
+        self.given_up = history.is_repeated().then(|| (history.clone(), tracker.last_written()));
+        history.is_given_up = true;
     }
 
     /// Notes a failed set, which ends the lease of this epoch. `number` is the first unsettled record of the shard.
@@ -153,7 +166,8 @@ impl FailedRecords {
 
     /// Forgets the records that are settled.
     pub(super) fn sample(&mut self, tracker: &Tracker, is_held: bool, now: Instant) {
-        if self.open.first_key_value().is_some_and(|(first, _)| !tracker.is_open(*first)) {
+        if self.open.first_key_value().is_some_and(|(first, history)| !history.is_given_up && !tracker.is_open(*first))
+        {
             self.relieve(now);
         }
         self.open.retain(|ticket, _| tracker.is_open(*ticket));
@@ -161,8 +175,10 @@ impl FailedRecords {
         if let Some(carried) = self.carried.as_mut().filter(|_| is_held) {
             carried.seen_at = now;
         }
-        self.carried
-            .take_if(|carried| has_passed_first && !carried.is_of_sets || now - carried.seen_at >= FAILURE_MEMORY);
+        self.carried.take_if(|carried| {
+            let is_passed = has_passed_first && !carried.is_of_sets && !tracker.has_open(&carried.number);
+            is_passed || now - carried.seen_at >= FAILURE_MEMORY
+        });
     }
 
     pub(super) fn relieve(&mut self, now: Instant) {
@@ -186,13 +202,23 @@ impl FailedRecords {
         Some(LastFailure { reason: history.reason.clone(), repeated_for: history.is_repeated().then(|| now - since) })
     }
 
-    /// The failure of an earlier lease, with its record and whether sets have failed.
-    pub(crate) fn carried(&self, now: Instant) -> Option<(&SequenceNumber, LastFailure, bool)> {
-        let Carried { number, history, is_of_sets, epoch, .. } = self.carried.as_ref()?;
-        // A lease that another instance has given up in turn, without a checkpoint, stands for a failure there.
-        let is_repeated = history.is_repeated() || epoch.saturating_sub(history.epoch) >= 2;
-        let repeated_for = is_repeated.then(|| now - history.since);
-        Some((number, LastFailure { reason: history.reason.clone(), repeated_for }, *is_of_sets))
+    /// The record that has failed under an earlier lease.
+    pub(super) fn carried(&self, now: Instant) -> Option<WatchedRecord> {
+        let carried = self.carried.as_ref()?;
+        let History { since, failed_at, is_given_up, .. } = carried.history;
+        let (holder, idle) = match (is_given_up, carried.is_of_sets) {
+            (true, _) => (Holder::DeadLetter, now - failed_at),
+            (false, false) => (Holder::NextLease, now - since),
+            // The next set may stay open for long before it shows whether it fails, too.
+            (false, true) => (Holder::NextLease, Duration::ZERO),
+        };
+        let (number, failure, zero) = (carried.number.clone(), Some(carried.last_failure(now)), Duration::ZERO);
+        Some(WatchedRecord { number, holder, age: zero, idle, awaited: zero, failure })
+    }
+
+    /// The last failure of the sets of the shard.
+    pub(crate) fn of_sets(&self, now: Instant) -> Option<LastFailure> {
+        self.carried.as_ref().filter(|carried| carried.is_of_sets).map(|carried| carried.last_failure(now))
     }
 }
 
@@ -252,7 +278,11 @@ mod tests {
             let (mut failed, tracker) = after_a_lease();
             failed.row_seen(epoch, has_moved, at(10));
             failed.sample(&tracker, false, at(second));
-            assert_eq!(seconds(failed.carried(at(second)).map(|carried| carried.1)), expected, "{epoch}, {second}");
+            assert_eq!(
+                seconds(failed.carried(at(second)).and_then(|carried| carried.failure)),
+                expected,
+                "{epoch}, {second}"
+            );
         }
         let (mut failed, mut tracker) = after_a_lease();
         let again = deliver(&mut tracker, "a");

@@ -71,21 +71,28 @@ pub(crate) enum Waiter {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AwaitedRecord {
     pub(super) ticket: Ticket,
-    pub(super) waiter: Waiter,
+    /// `in_order` waits until a set with the record is settled.
+    pub(super) is_for_set: bool,
     pub(super) lasted: Duration,
     reported_at: Instant,
 }
 
 impl AwaitedRecord {
     /// Notes a report of an adapter. `is_blocked`: nothing but the holder of the record can end the wait.
-    pub(super) fn report(wait: &mut Option<Self>, ticket: Ticket, waiter: Waiter, is_blocked: bool, now: Instant) {
-        let is_over = |wait: &mut Self| wait.ticket != ticket && (ticket < wait.ticket || !wait.is_current(now));
+    pub(super) fn report(wait: &mut Option<Self>, ticket: Ticket, is_for_set: bool, is_blocked: bool, now: Instant) {
+        let is_over = |wait: &mut Self| {
+            if wait.ticket == ticket {
+                wait.is_for_set != is_for_set
+            } else {
+                ticket < wait.ticket || !wait.is_current(now)
+            }
+        };
         wait.take_if(is_over);
-        let wait = wait.get_or_insert(Self { ticket, waiter, lasted: Duration::ZERO, reported_at: now });
+        let wait = wait.get_or_insert(Self { ticket, is_for_set, lasted: Duration::ZERO, reported_at: now });
         if wait.ticket == ticket {
             let step = LONGEST_REPORT_GAP.min(now - wait.reported_at);
             wait.lasted = if is_blocked { wait.lasted + step } else { Duration::ZERO };
-            (wait.waiter, wait.reported_at) = (waiter, now);
+            wait.reported_at = now;
         }
     }
 
@@ -138,7 +145,7 @@ mod tests {
         ];
         for (second, offset, is_blocked, (counted, lasted)) in table {
             let now = start + Duration::from_secs(second);
-            AwaitedRecord::report(&mut wait, Ticket::of(1, offset), Waiter::Resequencer, is_blocked, now);
+            AwaitedRecord::report(&mut wait, Ticket::of(1, offset), false, is_blocked, now);
             let seen = wait.map(|wait| (wait.ticket, wait.lasted.as_secs()));
             assert_eq!(seen, Some((Ticket::of(1, counted), lasted)), "at {second} s");
         }

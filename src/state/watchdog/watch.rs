@@ -69,7 +69,8 @@ impl ShardWatch {
     /// is to blame.
     pub(crate) fn awaits(&mut self, record: &Obstacle, waiter: Waiter, is_stopped: bool, now: Instant) {
         let is_with_library = record.is_nacked || record.is_given_up || self.failed.awaits_retry(record.ticket, now);
-        AwaitedRecord::report(&mut self.awaited, record.ticket, waiter, is_stopped && !is_with_library, now);
+        let is_for_set = waiter == Waiter::Sink && record.pins > 0;
+        AwaitedRecord::report(&mut self.awaited, record.ticket, is_for_set, is_stopped && !is_with_library, now);
     }
 
     /// Notes a record that gets no more attempts. Returns the run of rejections that it belongs to.
@@ -104,12 +105,15 @@ impl ShardWatch {
         let awaited = self.awaited.filter(|awaited| awaited.is_current(now));
         let watched = |ticket| {
             let (record, delivered_at) = tracker.unsettled(ticket)?;
-            let awaited = awaited.filter(|awaited| awaited.ticket == ticket);
+            // A record that has joined a set since the last report is no longer what its adapter waited for.
+            let awaited = awaited.filter(|awaited| {
+                awaited.ticket == ticket && if awaited.is_for_set { record.pins > 0 } else { record.stage.is_some() }
+            });
             let first = if record.stage.is_some() { &self.first_open } else { &self.first_in_set };
             let holder = match record.stage {
                 _ if record.is_given_up => Holder::DeadLetter,
                 _ if record.is_nacked || self.failed.awaits_retry(ticket, now) => Holder::Retry,
-                _ if record.pins > 0 && awaited.is_some_and(|awaited| awaited.waiter == Waiter::Sink) => Holder::Set,
+                _ if awaited.is_some_and(|awaited| awaited.is_for_set) => Holder::Set,
                 None if record.sink.is_some_and(|sink| sink != SinkId::default()) => Holder::Fold,
                 None => Holder::Set,
                 Some(stage) if stage < last_stage => Holder::Step,
@@ -125,21 +129,13 @@ impl ShardWatch {
                 failure: self.failed.of(ticket, now).filter(|_| record.stage.is_some()),
             })
         };
-        let carried = self.failed.carried(now).map(|(number, failure, _)| WatchedRecord {
-            number: number.clone(),
-            holder: Holder::NextLease,
-            age: Duration::ZERO,
-            idle: Duration::ZERO,
-            awaited: Duration::ZERO,
-            failure: Some(failure),
-        });
         let tickets = [
             awaited.map(|awaited| awaited.ticket),
             self.failed.first_repeated(tracker),
             self.first_open.ticket(),
             self.first_in_set.ticket(),
         ];
-        let records = carried.into_iter().chain(tickets.into_iter().flatten().filter_map(watched));
+        let records = self.failed.carried(now).into_iter().chain(tickets.into_iter().flatten().filter_map(watched));
         records.map(|record| judge(record, around)).max_by_key(Judgement::gravity)
     }
 

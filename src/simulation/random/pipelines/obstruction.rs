@@ -3,15 +3,15 @@
 //! The rule: if a record keeps failing, or holds up an exactly-once sink, then within 30 s health is not ok, and the
 //! log names the shard and the reason. A slow record before another sink raises no alarm.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{StreamExt, TryStreamExt, future::ready};
 use tokio::time::sleep;
 
 use super::{
     fleet::Fleet,
-    item::{Flow, Item, Payload},
-    plan::{Obstruction, Verdict},
+    item::{Flow, Item, Payload, RecordId},
+    plan::{Obstruction, Step, Verdict},
     steps::give_back,
     world::{Failure, World},
 };
@@ -31,6 +31,9 @@ const ALARM_WITHIN: u64 = 30_000;
 /// and one read of the leases.
 const SLACK: u64 = 5_000;
 
+/// By then a record that always fails has had three attempts.
+const REPEATS_WITHIN: u64 = 11_000;
+
 /// The state of the obstruction, which all processes share.
 #[derive(Default)]
 pub(super) struct Obstructed {
@@ -38,6 +41,9 @@ pub(super) struct Obstructed {
     /// The shards whose rows the sink fails. The sink still answers their claims.
     shards: Vec<u64>,
     victim: Option<Victim>,
+    /// The process that last got a record of each stream and shard.
+    owners: BTreeMap<(usize, u64), Arc<str>>,
+    has_changed_hands: bool,
 }
 
 /// What the obstruction has hit first.
@@ -67,6 +73,16 @@ impl Obstructed {
             victim.hits.push(now);
             victim.hits.len()
         })
+    }
+
+    /// Notes a delivery to a sink without positions. A process that hands the shard over before the victim has failed
+    /// repeatedly has seen nothing to report, so the time then counts from the next owner. That is excused once.
+    pub(super) fn delivered(&mut self, record: RecordId, owner: &Arc<str>, now: u64) {
+        let before = self.owners.insert((record.stream, record.shard), Arc::clone(owner));
+        let is_early = |victim: &mut Victim| victim.shard == record.shard && now < victim.hits[0] + REPEATS_WITHIN;
+        if before.is_some_and(|before| before != *owner) && !self.has_changed_hands {
+            self.has_changed_hands = self.victim.take_if(is_early).is_some();
+        }
     }
 
     pub(super) fn fails_letters(&self) -> bool {
@@ -120,7 +136,7 @@ pub(super) fn play(fleet: &mut Fleet, obstruction: Obstruction) {
         shards.truncate(1);
     }
     fleet.note(&format!("the obstruction begins; a sink fails the shards {shards:?}"));
-    *lock(&world.obstructed) = Obstructed { active: Some(obstruction), shards, victim: None };
+    *lock(&world.obstructed) = Obstructed { active: Some(obstruction), shards, ..Obstructed::default() };
     let links = || fleet.nodes.iter().flat_map(|node| &node.program.links);
     if lock(&world.obstructed).fails_letters() {
         links().for_each(|link| link.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Throttled));
@@ -145,7 +161,9 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     let (world, now) = (&fleet.world, fleet.world.clock.millis());
     let (plan, is_held) = (&world.plan, matches!(obstruction, Obstruction::Holds { .. }));
     if is_held && !plan.resumes() {
-        assert!(world.needs_traffic() || fleet.is_healthy(), "false alarm: a slow record has not failed");
+        // A resequencer that waits at a bound is a stall before any sink.
+        let may_stall = world.needs_traffic() || plan.any(|step| step == Step::Resequence);
+        assert!(may_stall || fleet.is_healthy(), "false alarm: a slow record has not failed");
         return;
     }
     let Some((shard, item, hits)) =

@@ -233,7 +233,7 @@ impl Plan {
         self.source.options.contains(&setting)
     }
 
-    fn any(&self, is_so: impl Fn(Step) -> bool) -> bool {
+    pub(super) fn any(&self, is_so: impl Fn(Step) -> bool) -> bool {
         self.steps.iter().copied().any(is_so)
     }
 

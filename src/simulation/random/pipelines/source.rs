@@ -116,6 +116,9 @@ impl Watch {
     /// Names a delivery, and checks that the pipeline holds no more of its shard than a resequencer admits.
     fn delivered(&mut self, delivery: Delivery) -> Delivery<Payload> {
         let record = RecordId::new(self.index, &delivery.extended_sequence_number());
+        if !self.world.plan.resumes() {
+            lock(&self.world.obstructed).delivered(record, &self.owner, self.world.clock.millis());
+        }
         let (mut oracle, payload) = (self.world.oracle(), Payload { item: Item::whole(record), held: Arc::new(()) });
         oracle.note(&format!(
             "{} gets {record:?}, epoch {}, attempt {}",
