@@ -56,11 +56,12 @@ impl History {
         if now >= self.retry_at {
             self.attempts += 1;
             self.deferrals += u64::from(setback.is_deferral);
+            self.retry_at = now + setback.pause;
         }
         if matches!(setback.reason, Reason::Because(_)) || !matches!(self.reason, Reason::Because(_)) {
             self.reason = setback.reason.clone();
         }
-        (self.failed_at, self.retry_at, self.is_given_up) = (now, now + setback.pause, false);
+        (self.failed_at, self.is_given_up) = (now, false);
     }
 
     fn is_repeated(&self) -> bool {

@@ -352,3 +352,19 @@ async fn items_need_a_claim_unless_they_are_of_a_test() {
     }
     job.reaches([1, 1, 2, 2]).await;
 }
+
+// A13
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_new_column_ends_the_write_before_good_records_become_dead_letters() {
+    let job = Job::new(1, 0..300).await;
+    job.sql("ALTER TABLE {table} ADD region text NOT NULL").await;
+    let stream = job.stream(STREAM).stop_after_rejections(20).stop_at_tip();
+    let error = job.start(job.sink(), stream).await.ended().await.unwrap_err().to_string();
+    assert!(error.contains("stop_after_rejections") && error.contains("SQLSTATE 23502"), "{error}");
+    job.sql("ALTER TABLE {table} DROP region").await;
+    job.start(job.sink(), job.stream(STREAM).stop_at_tip()).await.ended().await.unwrap();
+    let letters: Vec<i64> = job.letters().iter().map(|(number, _)| number.parse().unwrap()).collect();
+    assert!(letters.len() <= 21, "{letters:?}");
+    job.reaches((0..300).filter(|n| !letters.contains(n))).await;
+}
