@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    config::position_sink::PositionSink,
+    config::{position_sink::PositionSink, redelivery::Reason},
     delivery::{
         Delivery, TryMapError, commit_all,
         holder::{Assignment, Notice, Stage, ack_all, sink_positions},
@@ -368,13 +368,13 @@ impl<T> Batch<T> {
 
     /// Gives all back for one reason, as [`Delivery::nack_because`] does.
     pub fn nack_because(self, reason: impl Display) {
-        let reason = reason.to_string();
+        let reason = Reason::because(reason);
         self.into_iter().for_each(|delivery| delivery.nack_because(&reason));
     }
 
     /// Gives all back because the sink is unavailable, as [`Delivery::unavailable`] does.
     pub fn unavailable(self, reason: impl Display) {
-        let reason = reason.to_string();
+        let reason = Reason::because(reason);
         self.into_iter().for_each(|delivery| delivery.unavailable(&reason));
     }
 
@@ -385,7 +385,7 @@ impl<T> Batch<T> {
 
     /// Gives all up at once for one reason, as [`Delivery::reject`] does.
     pub fn reject(self, reason: impl Display) {
-        let reason = reason.to_string();
+        let reason = Reason::because(reason);
         self.into_iter().for_each(|delivery| delivery.reject(&reason));
     }
 }

@@ -59,7 +59,7 @@ pub(super) struct ShardFolds<A> {
     open: Option<Fold<A>>,
     /// The last record of the folds that were yielded.
     yielded: Option<Ticket>,
-    /// How many folds had only earlier records than that. All generations count together, because a seek keeps the epoch.
+    /// How many folds had only earlier records. All generations count together, because a seek keeps the epoch.
     stragglers: Arc<AtomicU64>,
     watch: GapWatch,
     hold: Hold,

@@ -16,6 +16,9 @@ pub(crate) const STALL_DIVISOR: u32 = 12;
 /// That time by default.
 pub(crate) const STALL_LIMIT: Duration = Duration::from_secs(UNSETTLED_LIMIT.as_secs() / STALL_DIVISOR as u64);
 
+/// How long after a stall the log says that it is over. If one record is given up, the next may be about to fail.
+pub(crate) const RECOVERY_AFTER: Duration = Duration::from_secs(10);
+
 /// How long a shard may deliver nothing, at a bound or for lack of an answer, before a warning says so (A5, R9).
 pub(crate) const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 
@@ -104,6 +107,8 @@ const _: () = {
     // A stall is reported within 30 s, and before a bounded read gives up on the record.
     let reported = STALL_LIMIT.saturating_add(WATCHDOG_INTERVAL);
     assert!(is_shorter(reported, Duration::from_secs(30)) && is_shorter(reported, END_WITH_GAP_AFTER));
+    // A new stall is logged as one.
+    assert!(is_shorter(RECOVERY_AFTER, STALL_LIMIT));
     // The more exact warning comes first.
     assert!(is_shorter(STALL_LIMIT, SILENCE_LIMIT) && is_shorter(SILENCE_LIMIT, UNSETTLED_LIMIT));
     // An adapter that is polled reports its wait without a gap, and probes on time.

@@ -29,10 +29,10 @@ pub(crate) fn wait_at_the_end(shard: &ShardHandle) -> Duration {
 
 /// The probes for one gap after another.
 #[derive(Debug, Default)]
-pub(crate) struct GapWatch(Option<Probes>);
+pub(crate) struct GapWatch(Option<GapProbes>);
 
 #[derive(Debug)]
-struct Probes {
+struct GapProbes {
     gap: Ticket,
     next_at: Instant,
     size: usize,
@@ -45,7 +45,7 @@ impl GapWatch {
         shard.awaits(gap, Waiter::Resequencer, now);
         self.0.take_if(|probes| probes.gap != gap.ticket);
         let next_at = now + FIRST_GAP_PROBE;
-        let probes = self.0.get_or_insert(Probes { gap: gap.ticket, next_at, size: 1, admitted: 0 });
+        let probes = self.0.get_or_insert(GapProbes { gap: gap.ticket, next_at, size: 1, admitted: 0 });
         if gap.is_nacked {
             (probes.next_at, probes.size) = (next_at, 1);
         }

@@ -73,7 +73,7 @@ impl SinkWatch {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        lock(&self.breaker).is_open()
+        self.is_failing.load(Relaxed) && lock(&self.breaker).is_open()
     }
 
     pub(crate) fn probed(&self) {

@@ -15,7 +15,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use self::waits::Progress;
+use self::waits::Advanced;
 use crate::{
     config::position_sink::PositionSink,
     error::KinesisError,
@@ -62,7 +62,7 @@ pub(crate) fn check(context: &SubscriptionContext, shards: &Shards) {
         return;
     }
     let (shards, now) = (shards.all(), Instant::now());
-    let progress = shards.iter().map(|shard| shard.sample(now)).fold(Progress::default(), Progress::merge);
+    let progress = shards.iter().map(|shard| shard.sample(now)).fold(Advanced::default(), Advanced::merge);
     for shard in &shards {
         shard.act_on_waits(progress, now);
     }

@@ -318,7 +318,7 @@ impl fmt::Display for Stall {
 mod tests {
     use super::*;
     use crate::status::{
-        stall::{Action, Holder, WatchedRecord},
+        stall::{Alarm, HeldBy, WatchedRecord},
         stats::{OngoingFailure, samples::stats},
     };
 
@@ -327,9 +327,9 @@ mod tests {
     }
 
     fn held_up(time: Duration) -> Judgement {
-        let (number, holder) = ("7".into(), Holder::Step);
+        let (number, holder) = ("7".into(), HeldBy::Step);
         let record = WatchedRecord { number, holder, age: time, idle: time, awaited: Duration::ZERO, failure: None };
-        Judgement { record, stalled_for: time, action: Action::None }
+        Judgement { record, stalled_for: time, alarm: Alarm::None, is_outage: false }
     }
 
     fn failing(lasted: u64, needs_person: bool) -> OngoingFailure {

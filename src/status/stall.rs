@@ -14,7 +14,7 @@ use crate::{
 
 /// Who has an unsettled record, as far as the library can tell. `Display` says so, with the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Holder {
+pub(crate) enum HeldBy {
     /// A step or a handler, of a pipeline that shows no stages.
     Program,
     /// A step above a resequencer, a fold or an exactly-once sink.
@@ -33,7 +33,7 @@ pub(crate) enum Holder {
     NextLease,
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for HeldBy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const STEPS: &str = "`chunks` and `try_chunks` wait until they are full, so use `chunks_timeout`; give each \
                              call a timeout";
@@ -55,7 +55,7 @@ impl fmt::Display for Holder {
 #[derive(Clone, Debug)]
 pub(crate) struct WatchedRecord {
     pub(crate) number: SequenceNumber,
-    pub(crate) holder: Holder,
+    pub(crate) holder: HeldBy,
     /// The time since its first delivery under this lease.
     pub(crate) age: Duration,
     /// How long it has been first in its shard, without a pause and while no older record has advanced.
@@ -81,6 +81,8 @@ pub(crate) struct Circumstances {
     pub(crate) is_exactly_once: bool,
     /// The shard has delivered nothing for [`SILENCE_LIMIT`], because it is at a bound or at its end.
     pub(crate) is_stopped: bool,
+    /// The circuit breaker is open, so a failure says nothing about its record.
+    pub(crate) is_outage: bool,
     /// How long batches and chunks, and folds, hold a record on purpose.
     pub(crate) batch_wait: Duration,
     pub(crate) fold_wait: Duration,
@@ -89,7 +91,7 @@ pub(crate) struct Circumstances {
 
 /// What the watchdog does about a record, from the mildest to the gravest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Action {
+pub(crate) enum Alarm {
     None,
     WarnOfAge,
     WarnOfStall,
@@ -102,42 +104,43 @@ pub(crate) struct Judgement {
     pub(crate) record: WatchedRecord,
     /// The time that health compares with its limit for a stall.
     pub(crate) stalled_for: Duration,
-    pub(crate) action: Action,
+    pub(crate) alarm: Alarm,
+    pub(crate) is_outage: bool,
 }
 
 /// Judges a record.
 pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement {
-    let may_be_in_set = matches!(record.holder, Holder::Fold | Holder::Set | Holder::NextLease);
+    let may_be_in_set = matches!(record.holder, HeldBy::Fold | HeldBy::Set | HeldBy::NextLease);
     let intended = if may_be_in_set { around.batch_wait + around.fold_wait } else { around.batch_wait };
     let late = record.idle.saturating_sub(intended);
     let held_up = match record.holder {
-        Holder::DeadLetter => record.idle,
+        HeldBy::DeadLetter => record.idle,
         // Only the user knows how long such a set stays open.
-        Holder::Set => Duration::ZERO,
+        HeldBy::Set => Duration::ZERO,
         _ if around.is_exactly_once => late,
         _ => Duration::ZERO,
     };
     let failing = record.failure.as_ref().and_then(|failure| failure.repeated_for).unwrap_or_default();
     let stalled_for = held_up.max(failing).max(record.awaited.saturating_sub(intended));
     // A set gets no more records until `in_order` has moved, so it is not awaited for as long.
-    let patience = if record.holder == Holder::Set { SET_WAIT_LIMIT } else { around.patience.max(SET_WAIT_LIMIT) };
-    let action = if record.awaited >= patience {
-        Action::EndSubscription
+    let patience = if record.holder == HeldBy::Set { SET_WAIT_LIMIT } else { around.patience.max(SET_WAIT_LIMIT) };
+    let alarm = if record.awaited >= patience {
+        Alarm::EndSubscription
     } else if stalled_for >= STALL_LIMIT || around.is_stopped && late >= SILENCE_LIMIT {
-        Action::WarnOfStall
+        Alarm::WarnOfStall
     } else if record.age >= UNSETTLED_LIMIT.max(intended + STALL_LIMIT) {
-        Action::WarnOfAge
+        Alarm::WarnOfAge
     } else {
-        Action::None
+        Alarm::None
     };
-    Judgement { record, stalled_for, action }
+    Judgement { record, stalled_for, alarm, is_outage: around.is_outage }
 }
 
 impl Judgement {
-    /// Orders the judgements of a shard. Among equal actions, a failure explains more than a wait does.
+    /// Orders the judgements of a shard. Among equal alarms, a failure explains more than a wait does.
     pub(crate) fn gravity(&self) -> impl Ord + use<> {
         let is_stalled = self.stalled_for >= STALL_LIMIT;
-        (self.action, is_stalled, is_stalled && self.keeps_failing(), self.stalled_for)
+        (self.alarm, is_stalled, is_stalled && self.keeps_failing(), self.stalled_for)
     }
 
     /// Whether the attempts of the record fail again and again.
@@ -155,10 +158,10 @@ impl Judgement {
         format!("{self}{}", self.last_failure())
     }
 
-    /// The error of [`Action::EndSubscription`]. An error that left the stream open could get stuck in the same step.
+    /// The error of [`Alarm::EndSubscription`]. An error that left the stream open could get stuck in the same step.
     pub(crate) fn error(&self, shard: &ShardId) -> KinesisError {
         let problem = match self.record.holder {
-            Holder::Set => format!(
+            HeldBy::Set => format!(
                 "`in_order` cannot store a position of shard {shard} while an AckSet holds earlier records, and the \
                  shard has delivered all it may; settle the set sooner, or give it its own consumer"
             ),
@@ -179,7 +182,9 @@ impl Judgement {
 
 impl fmt::Display for Judgement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.keeps_failing() {
+        if self.is_outage && self.record.holder != HeldBy::DeadLetter && self.record.failure.is_some() {
+            f.write_str("the record is retried until the outage of the sink ends. Restore the sink")
+        } else if self.keeps_failing() {
             f.write_str("the record keeps failing. Fix the cause, or give up a poison record with `reject`")
         } else {
             self.record.holder.fmt(f)
@@ -190,14 +195,15 @@ impl fmt::Display for Judgement {
 #[cfg(test)]
 mod tests {
     use super::{
-        Action::{EndSubscription, WarnOfAge, WarnOfStall},
-        Holder::{DeadLetter, Fold, NextLease, Program, Retry, Set, Sink, Step},
+        Alarm::{EndSubscription, WarnOfAge, WarnOfStall},
+        HeldBy::{DeadLetter, Fold, NextLease, Program, Retry, Set, Sink, Step},
         *,
     };
 
     const PLAIN: Circumstances = Circumstances {
         is_exactly_once: false,
         is_stopped: false,
+        is_outage: false,
         batch_wait: Duration::ZERO,
         fold_wait: Duration::ZERO,
         patience: Duration::from_mins(2),
@@ -224,7 +230,7 @@ mod tests {
     #[test]
     fn each_wait_has_its_action_from_one_second_on() {
         // Who has the record, under which circumstances, and which of its times grows. Then the second from which an
-        // action is taken, and whether health is stalled from then on.
+        // alarm is raised, and whether health is stalled from then on.
         let table = [
             (Program, PLAIN, IDLE, 300, WarnOfAge, false),
             (Program, STOPPED, IDLE, 30, WarnOfStall, false),
@@ -244,7 +250,7 @@ mod tests {
             (Step, IMPATIENT, AWAITED, 10, EndSubscription, false),
             (Set, EXACT, AWAITED, 10, EndSubscription, false),
         ];
-        for (holder, around, grow, second, action, is_stalled) in table {
+        for (holder, around, grow, second, alarm, is_stalled) in table {
             let at = |second| {
                 let (number, zero) = ("7".into(), Duration::ZERO);
                 let mut record = WatchedRecord { number, holder, age: zero, idle: zero, awaited: zero, failure: None };
@@ -252,8 +258,8 @@ mod tests {
                 judge(record, &around)
             };
             let (before, then) = (at(second - 1), at(second));
-            let seen = (before.action < action, then.action, then.stalled_for >= STALL_LIMIT);
-            assert_eq!(seen, (true, action, is_stalled), "{holder:?}, {around:?}, {second} s");
+            let seen = (before.alarm < alarm, then.alarm, then.stalled_for >= STALL_LIMIT);
+            assert_eq!(seen, (true, alarm, is_stalled), "{holder:?}, {around:?}, {second} s");
         }
     }
 }

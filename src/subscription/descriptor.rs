@@ -289,7 +289,11 @@ impl KinesisStream {
     ///
     /// A run means that nearly all records are rejected or spend their attempts. That is more often a mistake in the
     /// program, or a changed schema, than bad data. The stream ends with [`KinesisError::Invalid`], which has the last
-    /// reason. Each start can give up about as many records again, so repeated starts get past a run of bad records.
+    /// reason.
+    ///
+    /// A restart may stop at the same run, and write its dead letters again. If the records really are bad, raise the
+    /// setting until they have passed. An exactly-once sink reads all behind its position again, so do not redrive the
+    /// dead letters of the run there.
     ///
     /// With a [`resume_from`](Self::resume_from) of your own, delivery pauses first, until the dead letters of the run
     /// are written.

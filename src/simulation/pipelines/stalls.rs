@@ -187,11 +187,12 @@ async fn a_record_that_keeps_failing_is_found_behind_a_slow_one_and_among_succes
 // L10, A7
 #[tokio::test(start_paused = true)]
 async fn records_that_spend_their_attempts_one_after_another_are_one_stall() {
-    let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+    let (harness, logs, table) = (Harness::new(&["a"]), CapturedLogs::at(Level::INFO), Transactions::default());
     let stream = table.resumes(horizon().max_attempts(5).dead_letter("dead"));
     let (items, stats) = subscribe(&harness, &["a"], 8, stream).await;
     let written = table.write(items, |_| Err(Fault::Unknown.because("not a number")));
     assert_stalled(&during(written, health_for(100, &stats)).await, "not a number");
+    assert_one_line(&logs, "stalled", &["WARN", "not a number"]);
 }
 
 // L10
@@ -276,11 +277,13 @@ async fn a_pause_of_the_user_does_not_count() {
 // L10, A7, A8
 #[tokio::test(start_paused = true)]
 async fn a_reason_has_the_causes_of_its_error_in_the_log_and_in_the_dead_letter() {
-    for is_handler in [false, true] {
+    for way in ["delivery", "batch", "handler"] {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         let (items, _) = subscribe(&harness, &["a"], 1, horizon().max_attempts(1).dead_letter("dead")).await;
         let error = || anyhow::anyhow!("connection refused").context("cannot notify");
-        if is_handler {
+        if way == "batch" {
+            run_for(5, items.batches(1).unwrap().map_ok(|batch| batch.nack_because(error())).try_collect::<()>()).await;
+        } else if way == "handler" {
             run_for(5, items.batches(1).unwrap().process(1, |_| ready(Err::<(), _>(error())))).await;
         } else {
             run_for(5, items.map_ok(|item| item.nack_because(error())).try_collect::<()>()).await;
@@ -322,6 +325,7 @@ async fn a_second_outage_with_another_cause_is_logged_in_full() {
     let lines = logs.with("the sink is unavailable");
     let full = |reason| lines.iter().filter(|line| line.contains(&format!("reason=\"{reason}\""))).count();
     assert_eq!((full("connection refused"), full("the disk is full"), logs.with("kind=None").len()), (1, 1, 0));
+    assert_one_line(&logs, "the shard is stalled", &["Restore the sink", "the disk is full"]);
 }
 
 // Z1

@@ -84,6 +84,6 @@ impl Shard {
     /// The error for records that the sink has failed so often in a row.
     pub(crate) fn sink_error(&self, failures: u32, reason: &Reason) -> KinesisError {
         let (stream, shard) = (Arc::clone(&self.context.stream), self.id.clone());
-        KinesisError::Sink { stream, shard, failures, reason: reason.to_string().into() }
+        KinesisError::Sink { stream, shard, failures, reason: reason.redacted().into() }
     }
 }

@@ -6,18 +6,21 @@ use crate::{
     config::{position_sink::PositionSink, redelivery::Reason, timing::SILENCE_LIMIT},
     error::KinesisError,
     state::{
-        shard::inner::{Shard, ShardInner},
+        shard::{
+            inner::{Shard, ShardInner},
+            set_retries::SetRetries,
+        },
         tracker::{Obstacle, Ticket},
         watchdog::{
             self,
             failed_records::Setback,
             rejections::RejectionRun,
-            waits::{Progress, Waiter},
+            waits::{Advanced, Waiter},
             watch::News,
         },
     },
     status::{
-        stall::{Action, Circumstances, Holder, Judgement, LastFailure},
+        stall::{Alarm, Circumstances, HeldBy, Judgement, LastFailure},
         stats::SinkFailure,
         warnings::{Cause, log_failure},
     },
@@ -83,7 +86,7 @@ impl Shard {
     }
 
     /// The first step of a check.
-    pub(crate) fn sample(&self, now: Instant) -> Progress {
+    pub(crate) fn sample(&self, now: Instant) -> Advanced {
         self.write(|inner| {
             debug_assert_eq!(inner.tracker.inconsistency(), None, "{:?}", inner.tracker);
             inner.watch.sample(&inner.tracker, inner.term.is_some(), now)
@@ -91,7 +94,7 @@ impl Shard {
     }
 
     /// The second step of a check, with the progress of all shards.
-    pub(crate) fn act_on_waits(&self, progress: Progress, now: Instant) {
+    pub(crate) fn act_on_waits(&self, progress: Advanced, now: Instant) {
         let is_paused = self.is_paused();
         let news = self.write(|inner| {
             inner.watch.follow(progress, now);
@@ -100,7 +103,7 @@ impl Shard {
                 return None;
             }
             let judgement = self.judge(inner, now);
-            Some((inner.watch.news(judgement)?, inner.tracker.open(), self.reached_bound(inner)))
+            Some((inner.watch.news(judgement, now)?, inner.tracker.open(), self.reached_bound(inner)))
         });
         let (context, shard) = (&self.context, &self.id);
         let (judgement, open, bound) = match news {
@@ -110,17 +113,17 @@ impl Shard {
         };
         let (sequence_number, age) = (&judgement.record.number, judgement.record.age.max(judgement.stalled_for));
         let error = judgement.reason();
-        match judgement.action {
-            Action::None => {}
-            Action::WarnOfAge => {
+        match judgement.alarm {
+            Alarm::None => {}
+            Alarm::WarnOfAge => {
                 let what = "a record is not settled for long";
                 let severity = context.warnings.severity(Cause::of_consumer(what));
                 log_failure!(severity, %shard, %sequence_number, ?age, open, error, "{what}: {judgement}");
             }
-            Action::WarnOfStall => {
+            Alarm::WarnOfStall => {
                 tracing::warn!(%shard, %sequence_number, ?age, open, bound, error, "the shard is stalled: {judgement}");
             }
-            Action::EndSubscription => context.fail(judgement.error(shard)),
+            Alarm::EndSubscription => context.fail(judgement.error(shard)),
         }
     }
 
@@ -131,6 +134,7 @@ impl Shard {
         let around = Circumstances {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_stopped: inner.watch.silence(now) >= SILENCE_LIMIT && (is_at_end || self.reached_bound(inner).is_some()),
+            is_outage: context.sink.is_open(),
             batch_wait: intended.batches,
             fold_wait: intended.folds,
             patience: context.settings.patience,
@@ -140,7 +144,7 @@ impl Shard {
 
     /// A record that waits for its dead letter is held up by the failure of the destination, and not by its own.
     pub(super) fn with_letter_failure(&self, mut judgement: Judgement) -> Judgement {
-        if judgement.record.holder == Holder::DeadLetter {
+        if judgement.record.holder == HeldBy::DeadLetter {
             let failure = self.context.dead_letter_failure();
             judgement.record.failure = failure.map(|reason| LastFailure { reason, repeated_for: None });
         }
@@ -191,7 +195,7 @@ impl ShardInner {
 
     /// Forgets the failures of earlier leases, because the shard has moved on.
     pub(super) fn moved_on(&mut self) {
-        self.set_retries = super::set_retries::SetRetries::default();
+        self.set_retries = SetRetries::default();
         self.watch.failed.forget_carried();
     }
 }

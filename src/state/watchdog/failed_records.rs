@@ -13,7 +13,7 @@ use crate::{
         timing::{FAILURE_MEMORY, STALL_LIMIT},
     },
     state::tracker::{Ticket, Tracker},
-    status::stall::{Holder, LastFailure, WatchedRecord},
+    status::stall::{HeldBy, LastFailure, WatchedRecord},
     types::id::SequenceNumber,
 };
 
@@ -32,7 +32,7 @@ pub(crate) struct Setback<'a> {
 
 /// The failed attempts of one record, or of the sets of a shard.
 #[derive(Clone, Debug)]
-struct History {
+struct FailedAttempts {
     since: Instant,
     /// The epoch of the first one.
     epoch: u64,
@@ -45,7 +45,7 @@ struct History {
     is_given_up: bool,
 }
 
-impl History {
+impl FailedAttempts {
     fn new(since: Instant, epoch: u64) -> Self {
         let (reason, failed_at, retry_at) = (Reason::Nacked, since, since);
         Self { since, epoch, attempts: 0, deferrals: 0, reason, failed_at, retry_at, is_given_up: false }
@@ -73,7 +73,7 @@ impl History {
 #[derive(Debug)]
 struct Carried {
     number: SequenceNumber,
-    history: History,
+    history: FailedAttempts,
     /// Sets have failed. Only a set that moves the checkpoint ends that.
     is_of_sets: bool,
     /// The latest epoch of the shard, and when this instance last held the shard or saw that epoch change.
@@ -93,13 +93,13 @@ impl Carried {
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct FailedRecords {
-    open: BTreeMap<Ticket, History>,
+    open: BTreeMap<Ticket, FailedAttempts>,
     carried: Option<Carried>,
     /// When the first failed record was last settled, or the shard paused. Records that have not failed since may
     /// merely wait for their turn.
     relieved_at: Option<Instant>,
     /// The failures of the record that was given up last, and the last one that the sink had taken by then.
-    given_up: Option<(History, Option<Ticket>)>,
+    given_up: Option<(FailedAttempts, Option<Ticket>)>,
 }
 
 impl FailedRecords {
@@ -119,7 +119,9 @@ impl FailedRecords {
                 *last_written == tracker.last_written() && now < before.failed_at + STALL_LIMIT
             });
             let carried = self.carried.take_if(is_same).map(|carried| carried.history);
-            carried.or_else(|| before.map(|(before, _)| before.clone())).unwrap_or_else(|| History::new(now, epoch))
+            carried
+                .or_else(|| before.map(|(before, _)| before.clone()))
+                .unwrap_or_else(|| FailedAttempts::new(now, epoch))
         };
         self.open.entry(ticket).or_insert_with(first_failure).add(setback, now);
         if self.open.len() > MOST_RECORDS {
@@ -136,7 +138,8 @@ impl FailedRecords {
 
     /// Notes a failed set, which ends the lease of this epoch. `number` is the first unsettled record of the shard.
     pub(crate) fn set_failed(&mut self, number: SequenceNumber, reason: &Reason, epoch: u64, now: Instant) {
-        let mut history = self.carried.take().map_or_else(|| History::new(now, epoch), |carried| carried.history);
+        let mut history =
+            self.carried.take().map_or_else(|| FailedAttempts::new(now, epoch), |carried| carried.history);
         history.add(&Setback { reason, pause: Duration::ZERO, is_deferral: false }, now);
         self.carried = Some(Carried { number, history, is_of_sets: true, epoch, seen_at: now });
     }
@@ -206,12 +209,12 @@ impl FailedRecords {
     /// The record that has failed under an earlier lease.
     pub(super) fn carried(&self, now: Instant) -> Option<WatchedRecord> {
         let carried = self.carried.as_ref()?;
-        let History { since, failed_at, is_given_up, .. } = carried.history;
+        let FailedAttempts { since, failed_at, is_given_up, .. } = carried.history;
         let (holder, idle) = match (is_given_up, carried.is_of_sets) {
-            (true, _) => (Holder::DeadLetter, now - failed_at),
-            (false, false) => (Holder::NextLease, now - since),
+            (true, _) => (HeldBy::DeadLetter, now - failed_at),
+            (false, false) => (HeldBy::NextLease, now - since),
             // The next set may stay open for long before it shows whether it fails, too.
-            (false, true) => (Holder::NextLease, Duration::ZERO),
+            (false, true) => (HeldBy::NextLease, Duration::ZERO),
         };
         let (number, failure, zero) = (carried.number.clone(), Some(carried.last_failure(now)), Duration::ZERO);
         Some(WatchedRecord { number, holder, age: zero, idle, awaited: zero, failure })

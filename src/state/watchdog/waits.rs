@@ -9,12 +9,12 @@ use crate::{config::timing::LONGEST_REPORT_GAP, state::tracker::Ticket};
 
 /// When the oldest records were delivered that have advanced since the last check.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct Advanced {
     pub(super) of_open: Option<Instant>,
     pub(super) of_sets: Option<Instant>,
 }
 
-impl Progress {
+impl Advanced {
     pub(super) fn merge(self, other: Self) -> Self {
         let earlier = |one: Option<Instant>, other| one.into_iter().chain(other).min();
         Self { of_open: earlier(self.of_open, other.of_open), of_sets: earlier(self.of_sets, other.of_sets) }
@@ -122,8 +122,8 @@ mod tests {
         ];
         for (second, offset, delivered, elsewhere, idle) in table {
             let ticket = Ticket::of(1, offset);
-            let own = Progress { of_open: first.sample(Some((ticket, at(delivered))), 1), of_sets: None };
-            first.follow(own.merge(Progress { of_open: elsewhere.map(at), of_sets: None }).of_open, at(second));
+            let own = Advanced { of_open: first.sample(Some((ticket, at(delivered))), 1), of_sets: None };
+            first.follow(own.merge(Advanced { of_open: elsewhere.map(at), of_sets: None }).of_open, at(second));
             assert_eq!(first.idle(ticket, at(second)).as_secs(), idle, "at {second} s");
         }
         assert_eq!(first.sample(None, 2), None, "the end of a lease is no progress");

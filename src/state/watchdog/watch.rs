@@ -5,15 +5,15 @@ use tokio::time::{Duration, Instant};
 use super::{
     failed_records::FailedRecords,
     rejections::{RejectionRun, Rejections},
-    waits::{AwaitedRecord, FirstRecord, Progress, Waiter},
+    waits::{Advanced, AwaitedRecord, FirstRecord, Waiter},
 };
 use crate::{
-    config::redelivery::Reason,
+    config::{redelivery::Reason, timing::RECOVERY_AFTER},
     state::{
         stage::{SinkId, Stage},
         tracker::{Obstacle, Ticket, Tracker},
     },
-    status::stall::{Action, Circumstances, Holder, Judgement, WatchedRecord, judge},
+    status::stall::{Alarm, Circumstances, HeldBy, Judgement, WatchedRecord, judge},
     types::id::SequenceNumber,
 };
 
@@ -28,7 +28,9 @@ pub(crate) struct ShardWatch {
     /// How many records the generation had delivered at the last check, and since when.
     delivered: Option<(u64, Instant)>,
     /// The explanations that were logged for the current stall. None stands for a record that keeps failing.
-    explained: Vec<Option<Holder>>,
+    explained: Vec<Option<HeldBy>>,
+    /// The last check that found the current stall.
+    stalled_at: Option<Instant>,
     /// The last record whose age was logged.
     old_record: Option<SequenceNumber>,
 }
@@ -42,18 +44,18 @@ pub(crate) enum News {
 
 impl ShardWatch {
     /// The first step of a check. Returns what has advanced since the last one.
-    pub(crate) fn sample(&mut self, tracker: &Tracker, is_held: bool, now: Instant) -> Progress {
+    pub(crate) fn sample(&mut self, tracker: &Tracker, is_held: bool, now: Instant) -> Advanced {
         self.failed.sample(tracker, is_held, now);
         self.delivered.take_if(|(records, _)| *records != tracker.delivered());
         self.delivered.get_or_insert((tracker.delivered(), now));
-        Progress {
+        Advanced {
             of_open: self.first_open.sample(tracker.first_open(), tracker.generation()),
             of_sets: self.first_in_set.sample(tracker.first_pinned(), tracker.generation()),
         }
     }
 
     /// The second step, with the progress of all shards.
-    pub(crate) fn follow(&mut self, progress: Progress, now: Instant) {
+    pub(crate) fn follow(&mut self, progress: Advanced, now: Instant) {
         self.first_open.follow(progress.of_open, now);
         self.first_in_set.follow(progress.of_sets, now);
     }
@@ -111,14 +113,14 @@ impl ShardWatch {
             });
             let first = if record.stage.is_some() { &self.first_open } else { &self.first_in_set };
             let holder = match record.stage {
-                _ if record.is_given_up => Holder::DeadLetter,
-                _ if record.is_nacked || self.failed.awaits_retry(ticket, now) => Holder::Retry,
-                _ if awaited.is_some_and(|awaited| awaited.is_for_set) => Holder::Set,
-                None if record.sink.is_some_and(|sink| sink != SinkId::default()) => Holder::Fold,
-                None => Holder::Set,
-                Some(stage) if stage < last_stage => Holder::Step,
-                Some(_) if around.is_exactly_once => Holder::Sink,
-                Some(_) => Holder::Program,
+                _ if record.is_given_up => HeldBy::DeadLetter,
+                _ if record.is_nacked || self.failed.awaits_retry(ticket, now) => HeldBy::Retry,
+                _ if awaited.is_some_and(|awaited| awaited.is_for_set) => HeldBy::Set,
+                None if record.sink.is_some_and(|sink| sink != SinkId::default()) => HeldBy::Fold,
+                None => HeldBy::Set,
+                Some(stage) if stage < last_stage => HeldBy::Step,
+                Some(_) if around.is_exactly_once => HeldBy::Sink,
+                Some(_) => HeldBy::Program,
             };
             Some(WatchedRecord {
                 number: tracker.number_of(ticket)?.clone(),
@@ -140,24 +142,27 @@ impl ShardWatch {
     }
 
     /// What is new in a judgement. A stall is logged once for each explanation, and an old record once.
-    pub(crate) fn news(&mut self, judgement: Option<Judgement>) -> Option<News> {
-        let action = judgement.as_ref().map_or(Action::None, |judgement| judgement.action);
-        if action < Action::WarnOfStall && !self.explained.is_empty() {
+    pub(crate) fn news(&mut self, judgement: Option<Judgement>, now: Instant) -> Option<News> {
+        let alarm = judgement.as_ref().map_or(Alarm::None, |judgement| judgement.alarm);
+        if alarm >= Alarm::WarnOfStall {
+            self.stalled_at = Some(now);
+        } else if self.stalled_at.is_some() {
+            self.stalled_at.take_if(|at| now - *at >= RECOVERY_AFTER)?;
             self.explained.clear();
             return Some(News::StallOver);
         }
         let judgement = judgement?;
         let WatchedRecord { number, holder, .. } = &judgement.record;
-        let is_new = match action {
-            Action::None => false,
-            Action::WarnOfAge => self.old_record.replace(number.clone()).as_ref() != Some(number),
-            Action::WarnOfStall => {
+        let is_new = match alarm {
+            Alarm::None => false,
+            Alarm::WarnOfAge => self.old_record.replace(number.clone()).as_ref() != Some(number),
+            Alarm::WarnOfStall => {
                 let explanation = Some(*holder).filter(|_| !judgement.keeps_failing());
                 let is_new = !self.explained.contains(&explanation);
                 self.explained.extend(is_new.then_some(explanation));
                 is_new
             }
-            Action::EndSubscription => true,
+            Alarm::EndSubscription => true,
         };
         is_new.then_some(News::Trouble(judgement))
     }

@@ -364,7 +364,7 @@ async fn a_new_column_ends_the_write_before_good_records_become_dead_letters() {
     assert!(error.contains("stop_after_rejections") && error.contains("SQLSTATE 23502"), "{error}");
     job.sql("ALTER TABLE {table} DROP region").await;
     job.start(job.sink(), job.stream(STREAM).stop_at_tip()).await.ended().await.unwrap();
-    let letters: Vec<i64> = job.letters().iter().map(|(number, _)| number.parse().unwrap()).collect();
-    assert!(letters.len() <= 21, "{letters:?}");
-    job.reaches((0..300).filter(|n| !letters.contains(n))).await;
+    assert!(job.letters().len() <= 21, "{:?}", job.letters());
+    // The position has not moved, so the records of the dead letters are written, too.
+    job.reaches(0..300).await;
 }
