@@ -87,14 +87,15 @@ async fn bad_records_among_good_ones_are_no_run_although_they_are_given_up_in_a_
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         harness.kinesis.put("a", 1_000);
         let stream = horizon().max_attempts(2).dead_letter("dead").stop_at_tip();
-        let items =
-            take_out(items(harness.instance("me").subscribe(stream).await), |item| index(item) % 3 == 0, verdict);
+        let items = take_out(
+            items(harness.instance("me").subscribe(stream).await),
+            |item| index(item).is_multiple_of(3),
+            verdict,
+        );
         to_end(items.batches(1_000).unwrap().map_ok(Batch::ack).try_collect::<()>()).await.unwrap();
         assert_eq!((dead(&harness).len(), logs.with(WARNING)), (334, Vec::new()));
     }
 }
-
-// The setting
 
 fn is_stop(ended: &Result<(), KinesisError>, reason: &str) -> bool {
     let is_named = |text: String| text.contains("stop_after_rejections") && text.contains(reason);

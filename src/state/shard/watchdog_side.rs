@@ -8,6 +8,7 @@ use crate::{
     state::{
         shard::{
             inner::{Shard, ShardInner},
+            lease_term::LeaseTerm,
             set_retries::SetRetries,
         },
         tracker::{Obstacle, Ticket},
@@ -31,7 +32,7 @@ impl Shard {
     pub(crate) fn attempt_failed(&self, ticket: Ticket, setback: &Setback<'_>, is_reject: bool) {
         let number = self.write(|inner| {
             let epoch = inner.term.as_ref().filter(|_| inner.tracker.is_open(ticket))?.held.epoch;
-            inner.watch.failed.failed(ticket, setback, &inner.tracker, epoch, Instant::now());
+            inner.watch.failed.failed((ticket, epoch), setback, &inner.tracker, Instant::now());
             inner.tracker.number_of(ticket).cloned()
         });
         let (Some(number), context) = (number, &self.context) else { return };
@@ -55,7 +56,7 @@ impl Shard {
     pub(crate) fn awaits(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
         let is_excused = self.is_paused() || self.context.sink.is_open();
         self.write(|inner| {
-            let is_exhausted = inner.term.as_ref().is_some_and(|term| term.is_exhausted());
+            let is_exhausted = inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted);
             let is_stopped = is_exhausted || !self.is_within_bounds(&inner.tracker);
             inner.watch.awaits(record, waiter, is_stopped && !is_excused, now);
         });
@@ -105,12 +106,18 @@ impl Shard {
             let judgement = self.judge(inner, now);
             Some((inner.watch.news(judgement, now)?, inner.tracker.open(), self.reached_bound(inner)))
         });
+        match news {
+            None => {}
+            Some((News::StallOver, ..)) => tracing::info!(shard = %self.id, "the shard is no longer stalled"),
+            Some((News::Trouble(judgement), open, bound)) => {
+                self.raise(&self.with_letter_failure(judgement), open, bound)
+            }
+        }
+    }
+
+    /// Raises the alarm of a judgement, for a shard that has so many `open` records and has reached this `bound`.
+    fn raise(&self, judgement: &Judgement, open: usize, bound: Option<&str>) {
         let (context, shard) = (&self.context, &self.id);
-        let (judgement, open, bound) = match news {
-            None => return,
-            Some((News::StallOver, ..)) => return tracing::info!(%shard, "the shard is no longer stalled"),
-            Some((News::Trouble(judgement), open, bound)) => (self.with_letter_failure(judgement), open, bound),
-        };
         let (sequence_number, age) = (&judgement.record.number, judgement.record.age.max(judgement.stalled_for));
         let error = judgement.reason();
         match judgement.alarm {

@@ -103,13 +103,12 @@ pub(crate) struct FailedRecords {
 }
 
 impl FailedRecords {
-    /// Notes a failed attempt of an open record.
+    /// Notes a failed attempt of an open record, under the lease with this epoch.
     pub(crate) fn failed(
         &mut self,
-        ticket: Ticket,
+        (ticket, epoch): (Ticket, u64),
         setback: &Setback<'_>,
         tracker: &Tracker,
-        epoch: u64,
         now: Instant,
     ) {
         let is_same = |carried: &mut Carried| !carried.is_of_sets && tracker.number_of(ticket) == Some(&carried.number);
@@ -258,7 +257,7 @@ mod tests {
             let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
             let ticket = deliver(&mut tracker, "a");
             for second in times {
-                failed.failed(ticket, &Setback { is_deferral, ..FAILURE }, &tracker, 1, at(*second));
+                failed.failed((ticket, 1), &Setback { is_deferral, ..FAILURE }, &tracker, at(*second));
             }
             assert_eq!(seconds(failed.of(ticket, at(20))), expected, "{times:?}, {is_deferral}");
         }
@@ -271,7 +270,7 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let after_a_lease = || {
             let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
-            failed.failed(deliver(&mut tracker, "a"), &FAILURE, &tracker, 1, at(0));
+            failed.failed((deliver(&mut tracker, "a"), 1), &FAILURE, &tracker, at(0));
             failed.end_generation(&tracker, 1, at(1));
             tracker.begin();
             (failed, tracker)
@@ -290,7 +289,7 @@ mod tests {
         }
         let (mut failed, mut tracker) = after_a_lease();
         let again = deliver(&mut tracker, "a");
-        failed.failed(again, &FAILURE, &tracker, 2, at(20));
+        failed.failed((again, 2), &FAILURE, &tracker, at(20));
         assert_eq!(seconds(failed.of(again, at(30))), Some(30));
     }
 }

@@ -172,6 +172,7 @@ pub(super) enum Setting {
     Aggregates,
     PauseOnOutage,
     AckOnDrop,
+    StopAfterRejections,
 }
 
 /// What happens besides the failures of single steps and writes.
@@ -242,9 +243,11 @@ impl Plan {
         self.any(|step| matches!(step, Step::Chunks(_)))
     }
 
-    /// Whether the error is the documented end of a wait for a chunk that cannot fill (A12).
+    /// Whether the error is the documented end of a wait for a chunk that cannot fill (A12), or of a run of
+    /// rejections (A13).
     pub(super) fn explains(&self, error: &KinesisError) -> bool {
-        self.has_chunks() && matches!(error, KinesisError::Invalid { what: "pipeline", .. })
+        let is_run = self.has(Setting::StopAfterRejections) && error.to_string().contains("stop_after_rejections");
+        (self.has_chunks() || is_run) && matches!(error, KinesisError::Invalid { what: "pipeline", .. })
     }
 
     /// Whether the sink says where a shard resumes.
@@ -294,6 +297,7 @@ impl Source {
             (Setting::Aggregates, 4),
             (Setting::PauseOnOutage, 5),
             (Setting::AckOnDrop, 5),
+            (Setting::StopAfterRejections, 3),
         ];
         Self {
             streams: 1 + usize::from(rng.one_in(5)),

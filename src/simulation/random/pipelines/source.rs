@@ -43,6 +43,7 @@ pub(super) fn settings(world: &Arc<World>, index: usize, archive: Option<&Archiv
             Setting::Aggregates => stream.deaggregate(),
             Setting::PauseOnOutage => stream.pause_on_outage(),
             Setting::AckOnDrop => stream.ack_on_drop(),
+            Setting::StopAfterRejections => stream.stop_after_rejections(20),
         };
     }
     if let Some(attempts) = source.max_attempts {
@@ -145,6 +146,7 @@ impl Watch {
         if error.class() != ErrorClass::Lasting && !self.world.plan.explains(error) {
             self.world.oracle().violate(format!("error: {}", Chain(error)));
         }
+        self.world.oracle().note(&format!("{} yields: {error}", self.owner));
         true
     }
 }
