@@ -13,6 +13,7 @@
 //! - [`trial`]: one read by an instance that could not read.
 
 use std::{
+    collections::BTreeSet,
     future::pending,
     mem,
     sync::{Arc, atomic::Ordering},
@@ -204,6 +205,8 @@ impl Coordinator {
             Action::Seen(ready) => {
                 // The rows show what became of earlier takes, and this pass makes those again that are still needed.
                 self.opener.forget_unconfirmed();
+                let ids: BTreeSet<_> = ready.iter().map(|(listed, _)| &listed.id).collect();
+                self.shards.all().iter().filter(|shard| !ids.contains(&shard.id)).for_each(|shard| shard.not_ready());
                 for (listed, row) in ready {
                     self.shards.get_or_open(context, &listed.id).seen(&listed, row.as_ref());
                 }

@@ -149,6 +149,15 @@ impl Shard {
         });
     }
 
+    /// Notes that the shard is not ready to be read: another instance has read it to its end, or a seek has moved it.
+    pub(crate) fn not_ready(&self) {
+        self.write(|inner| {
+            if inner.term.is_none() {
+                inner.watch.failed.forget_carried();
+            }
+        });
+    }
+
     /// Notes whether it is read to its end and a child is ready or done.
     pub(crate) fn set_succeeded(&self, is_succeeded: bool) {
         self.write(|inner| inner.succession.is_succeeded = is_succeeded);

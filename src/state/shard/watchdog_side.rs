@@ -110,7 +110,7 @@ impl Shard {
             None => {}
             Some((News::StallOver, ..)) => tracing::info!(shard = %self.id, "the shard is no longer stalled"),
             Some((News::Trouble(judgement), open, bound)) => {
-                self.raise(&self.with_letter_failure(judgement), open, bound)
+                self.raise(&self.with_letter_failure(judgement), open, bound);
             }
         }
     }

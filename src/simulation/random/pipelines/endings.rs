@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::{fleet::Fleet, node::Node, obstruction, plan::Setting, world::World};
-use crate::util::mutex::lock;
+use crate::{simulation::model::harness::millis, util::mutex::lock};
 
 /// Without faults, nothing makes no progress for longer than this, in milliseconds: a lease expires, a call times out,
 /// a reader that gave up is replaced, and a dead letter is retried.
@@ -94,12 +94,21 @@ impl Fleet {
         !self.is_healthy() && (is_logged("the shard is stalled") || is_logged("a record is not settled for long"))
     }
 
-    /// Checks that no alarm outlasts its cause. A chunk may rightly keep one on.
+    /// Whether a record is unsettled that was delivered by this time. The sinks may have all its items already.
+    fn has_unsettled_from(&self, time: u64) -> bool {
+        // The clocks of the processes are up to 5 % slow.
+        let age = millis((self.world.clock.millis() - time) * 9 / 10);
+        let shards = self.stats().into_iter().flat_map(|stats| stats.shards);
+        shards.filter_map(|shard| shard.oldest).any(|(_, oldest)| oldest >= age)
+    }
+
+    /// Waits for the last retries, and checks that no alarm outlasts its cause. A chunk may rightly keep one on.
     fn until_healthy(&mut self) {
+        let begun = self.world.clock.millis();
         self.until("health does not become ok", |fleet| {
             fleet.keep_one_running();
             fleet.trickle();
-            fleet.world.needs_traffic() || fleet.is_healthy()
+            fleet.world.needs_traffic() || fleet.is_healthy() && !fleet.has_unsettled_from(begun)
         });
     }
 
@@ -113,7 +122,7 @@ impl Fleet {
     }
 
     /// Tells items that are lost from those that are stuck.
-    fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let stats = self.stats();
         let in_flight: usize = stats.iter().flat_map(|stats| &stats.shards).map(|shard| shard.in_flight).sum();
         let health: Vec<_> = stats.iter().map(|stats| stats.health().to_string()).collect();

@@ -163,7 +163,7 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     if is_held && !plan.resumes() {
         // A resequencer that waits at a bound is a stall before any sink.
         let may_stall = world.needs_traffic() || plan.any(|step| step == Step::Resequence);
-        assert!(may_stall || fleet.is_healthy(), "false alarm: a slow record has not failed");
+        assert!(may_stall || fleet.is_healthy(), "false alarm: {}", fleet.describe());
         return;
     }
     let Some((shard, item, hits)) =
