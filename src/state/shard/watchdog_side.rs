@@ -1,4 +1,4 @@
-//! The steps of the [watchdog](crate::state::watchdog): what is reported to it, its check, and what it logs (L10).
+//! The steps of the [`watchdog`]: what is reported to it, its check, and what it logs (L10).
 
 use tokio::time::Instant;
 
