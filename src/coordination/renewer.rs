@@ -1,5 +1,5 @@
 //! The task that renews this instance's leases, stores checkpoints and releases leases, whether or not the user polls
-//! the subscription. `LeaseTerm::store_op` decides which call is due; this task makes it. It also runs the watchdog.
+//! the subscription. `LeaseTerm::store_op` decides which call is due; this task makes it.
 //!
 //! **The renewer keeps a queue of due times, one per shard.** A busy shard is due at a time that differs from the
 //! others', and checking all shards each time would cost shards times shards. Once per round the renewer still checks
@@ -32,7 +32,6 @@ use tokio::{
 use tracing::{Instrument, Span};
 
 use crate::{
-    config::timing::WATCHDOG_INTERVAL,
     coordination::due_queue::DueQueue,
     error::{
         KinesisError,
@@ -44,7 +43,7 @@ use crate::{
     state::{
         context::SubscriptionContext,
         shard::{Exit, GRAIN, InFlightOp, NextOp, Shard, Shards, StoreOp},
-        traces, watchdog,
+        traces,
     },
     types::{close_report::CloseReport, id::ShardId},
     util::{cut::cut, timer::sleep_until_some},
@@ -135,8 +134,6 @@ impl LeaseRenewer {
         let context = Arc::clone(&self.context);
         let mut rounds = interval(context.settings.round());
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut checks = interval(WATCHDOG_INTERVAL);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // With a call in flight it cannot be done. Testing that first spares checking every shard after each call.
         while !(self.in_flight.is_empty() && done(&self.shards)) {
             select! {
@@ -144,7 +141,6 @@ impl LeaseRenewer {
                 // Rounds go before responses: a busy user can produce responses without an end, and renewals depend on
                 // the rounds.
                 _ = rounds.tick() => self.round(),
-                _ = checks.tick() => watchdog::check(&context, &self.shards),
                 Some(response) = self.in_flight.next() => self.complete(*response),
                 shards = context.wakeups.due_shards() => self.send_woken(&shards),
                 () = sleep_until_some(self.due.next()) => self.send_due(),

@@ -279,11 +279,17 @@ impl SubscriptionContext {
     }
 
     /// Notes that the user acknowledged a record, which ends an outage of the sink (B2).
+    #[inline]
     pub(crate) fn sink_succeeded(&self) {
         if let Some(lasted) = self.sink.succeeded() {
-            tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
-            self.events.nudge();
+            self.outage_ended(lasted);
         }
+    }
+
+    #[cold]
+    fn outage_ended(&self, lasted: Duration) {
+        tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
+        self.events.nudge();
     }
 
     /// Notes that a whole record has reached a resequencer or a fold, which ends an outage of the steps above it (B2).

@@ -48,8 +48,14 @@ impl SinkWatch {
         breaker.failed(attempt, first, why, Instant::now())
     }
 
+    #[inline]
     pub(crate) fn succeeded(&self) -> Option<Duration> {
-        let mut breaker = self.is_failing.load(Relaxed).then(|| lock(&self.breaker))?;
+        if self.is_failing.load(Relaxed) { self.end_streak() } else { None }
+    }
+
+    #[cold]
+    fn end_streak(&self) -> Option<Duration> {
+        let mut breaker = lock(&self.breaker);
         self.is_failing.store(false, Relaxed);
         breaker.succeeded(Instant::now())
     }

@@ -9,17 +9,21 @@
 //! **The watchdog samples, so an ack costs it next to nothing.** Only failures and waits are reported to it.
 
 use std::{
-    sync::{Mutex, atomic::Ordering},
+    sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use tracing::Instrument;
 
 use self::waits::Advanced;
 use crate::{
-    config::position_sink::PositionSink,
+    config::{position_sink::PositionSink, timing::WATCHDOG_INTERVAL},
     error::KinesisError,
-    state::{context::SubscriptionContext, shard::Shards},
+    state::{
+        context::{EndsTheSubscription, SubscriptionContext},
+        shard::Shards,
+    },
     util::mutex::lock,
 };
 
@@ -56,11 +60,22 @@ impl Watchdog {
     }
 }
 
+/// Starts the task of the watchdog. It ends when the subscription begins to close.
+pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
+    let span = tracing::error_span!("watchdog", stream = %context.stream, consumer = %context.consumer);
+    let (context, shards) = (Arc::clone(context), Arc::clone(shards));
+    let watch = async move {
+        // A failed assertion must not leave the subscription running unwatched.
+        let _ends = EndsTheSubscription(Arc::clone(&context));
+        while timeout(WATCHDOG_INTERVAL, context.lifecycle.closing()).await.is_err() {
+            check(&context, &shards);
+        }
+    };
+    tokio::spawn(watch.instrument(span));
+}
+
 /// Checks every shard.
-pub(crate) fn check(context: &SubscriptionContext, shards: &Shards) {
-    if !context.lifecycle.is_running() {
-        return;
-    }
+fn check(context: &SubscriptionContext, shards: &Shards) {
     let (shards, now) = (shards.all(), Instant::now());
     let progress = shards.iter().map(|shard| shard.sample(now)).fold(Advanced::default(), Advanced::merge);
     for shard in &shards {

@@ -30,7 +30,7 @@ use crate::{
     lease::{Lease, Leases},
     position::{present::Present, stop::StopPoint},
     reading::consumer,
-    state::{context::SubscriptionContext, shard::Shards},
+    state::{context::SubscriptionContext, shard::Shards, watchdog},
     types::close_report::CloseReport,
     util::clock,
 };
@@ -90,6 +90,7 @@ pub(crate) async fn start_with(
         coordinator::start(Arc::clone(&context), Arc::clone(&shards), (beginning, plan), (opened, seeks), ready);
     renewer::start(Arc::clone(&context), Arc::clone(&shards), coordinator);
     dead_letters::start(&context, &shards);
+    watchdog::start(&context, &shards);
     #[cfg(feature = "metrics")]
     telemetry::start(&context, &shards);
     unstarted.0 = None;
