@@ -13,7 +13,7 @@ pub(crate) const UNSETTLED_LIMIT: Duration = Duration::from_mins(5);
 /// A record that keeps failing, or that holds up an exactly-once sink, stalls its shard this many times sooner.
 pub(crate) const STALL_DIVISOR: u32 = 12;
 
-/// That time by default.
+/// How long such a record waits before it stalls its shard, by default.
 pub(crate) const STALL_LIMIT: Duration = Duration::from_secs(UNSETTLED_LIMIT.as_secs() / STALL_DIVISOR as u64);
 
 /// How long after a stall the log says that it is over. If one record is given up, the next may be about to fail.

@@ -13,7 +13,7 @@ use crate::{
         shard::{GenerationOver, Shard},
         stage::{SinkId, Stage},
         tracker::{Obstacle, Reach, Ticket},
-        watchdog::{IntendedWaits, failed_records::Setback, waits::Waiter},
+        watchdog::{failed_records::Setback, subscription_watch::IntendedWaits, waits::Waiter},
     },
     types::{id::ShardId, sink_position::SinkPosition},
     util::{flush::FlushRequests, linger},

@@ -28,7 +28,8 @@ use crate::{
         context::advice::GivenAdvice, dead_letter_queue::DeadLetterQueue, distribution::Distribution, events::Events,
         lease_reads::LeaseReadLimit, lifecycle::Lifecycle, pauses::Pauses, push_consumer::PushConsumer,
         read_health::ReadHealth, retention::Retention, service_clock::ServiceClock, siblings::Siblings,
-        sink_watch::SinkWatch, stage::Stage, verdicts::VerdictLog, wakeups::Wakeups, watchdog::Watchdog,
+        sink_watch::SinkWatch, stage::Stage, verdicts::VerdictLog, wakeups::Wakeups,
+        watchdog::subscription_watch::SubscriptionWatch,
     },
     status::{
         failures::Failures,
@@ -76,7 +77,7 @@ pub(crate) struct SubscriptionContext {
     /// Whether the user's sink works.
     pub(crate) sink: SinkWatch,
     pub(crate) pauses: Pauses,
-    pub(crate) watchdog: Watchdog,
+    pub(crate) watchdog: SubscriptionWatch,
     /// How many leases were taken so far.
     leases_taken: AtomicU32,
     /// The most records that the next read of any shard asks for (R7).
@@ -142,7 +143,7 @@ impl SubscriptionContext {
             meter: Meter::new(&stream, &consumer),
             sink: SinkWatch::new(&settings, &owner, &stream),
             pauses: Pauses::default(),
-            watchdog: Watchdog::default(),
+            watchdog: SubscriptionWatch::default(),
             consumer,
             stream,
             owner,

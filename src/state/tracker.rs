@@ -78,7 +78,7 @@ enum RecordState {
         since: Instant,
         arrived_at: Option<i64>,
         nacked: bool,
-        /// It gets no more attempts, and waits for its dead letter or its error.
+        /// The record gets no more attempts, and waits for its dead letter or its error.
         is_given_up: bool,
         stage: Stage,
         setback: Option<Stage>,

@@ -4,14 +4,12 @@
 //! - [`waits`]: how long the first unsettled records of a shard have made no progress,
 //! - [`failed_records`]: which of them have failed, and since when,
 //! - [`rejections`]: whether nearly all records of a shard are given up,
-//! - [`watch`]: these together, and the facts that they give.
+//! - [`watch`]: these three for one shard, and the facts that they give,
+//! - [`subscription_watch`]: what holds for all shards.
 //!
 //! **The watchdog samples, so an ack costs it next to nothing.** Only failures and waits are reported to it.
 
-use std::{
-    sync::{Arc, Mutex, atomic::Ordering},
-    time::Duration,
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use tokio::time::{Instant, timeout};
 use tracing::Instrument;
@@ -29,36 +27,9 @@ use crate::{
 
 pub(crate) mod failed_records;
 pub(crate) mod rejections;
+pub(crate) mod subscription_watch;
 pub(crate) mod waits;
 pub(crate) mod watch;
-
-/// What the watchdog knows of the whole subscription.
-#[derive(Debug, Default)]
-pub(crate) struct Watchdog {
-    intended: Mutex<IntendedWaits>,
-    /// The error with which the subscription ends once its dead letters are written.
-    deferred_stop: Mutex<Option<KinesisError>>,
-}
-
-/// How long adapters hold a record on purpose.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct IntendedWaits {
-    /// In batches and chunks, where it stays open.
-    pub(crate) batches: Duration,
-    pub(crate) folds: Duration,
-}
-
-impl Watchdog {
-    pub(crate) fn intended_waits(&self) -> IntendedWaits {
-        *lock(&self.intended)
-    }
-
-    /// Notes waits that an adapter has declared. The longest ones count.
-    pub(crate) fn allow(&self, waits: IntendedWaits) {
-        let mut intended = lock(&self.intended);
-        (intended.batches, intended.folds) = (intended.batches.max(waits.batches), intended.folds.max(waits.folds));
-    }
-}
 
 /// Starts the task of the watchdog. It ends when the subscription begins to close.
 pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {

@@ -25,7 +25,7 @@ use crate::{
         events::{Event, Nacked, Redelivery},
         nack::Nack,
         shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
-        watchdog::IntendedWaits,
+        watchdog::subscription_watch::IntendedWaits,
     },
     status::stats::SubscriptionStats,
     subscription::{

@@ -149,7 +149,7 @@ impl Shard {
         inner.watch.judge(&inner.tracker, &around, context.last_stage(), now)
     }
 
-    /// A record that waits for its dead letter is held up by the failure of the destination, and not by its own.
+    /// Gives a record that waits for its dead letter the failure of the destination, which is what holds it up.
     pub(super) fn with_letter_failure(&self, mut judgement: Judgement) -> Judgement {
         if judgement.record.holder == HeldBy::DeadLetter {
             let failure = self.context.dead_letter_failure();

@@ -34,7 +34,7 @@ pub(crate) struct Setback<'a> {
 #[derive(Clone, Debug)]
 struct FailedAttempts {
     since: Instant,
-    /// The epoch of the first one.
+    /// The epoch of the first failed attempt.
     epoch: u64,
     attempts: u64,
     deferrals: u64,

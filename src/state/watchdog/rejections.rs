@@ -35,7 +35,7 @@ pub(super) struct Rejections {
 pub(crate) struct RejectionRun {
     pub(crate) records: u64,
     pub(crate) since: Instant,
-    /// That of the last record.
+    /// Why the last record was given up.
     pub(crate) reason: Reason,
     grew_at: Instant,
     /// The last record that the sink had taken by then.

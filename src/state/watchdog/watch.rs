@@ -54,7 +54,7 @@ impl ShardWatch {
         }
     }
 
-    /// The second step, with the progress of all shards.
+    /// The second step of a check, with the progress of all shards.
     pub(crate) fn follow(&mut self, progress: Advanced, now: Instant) {
         self.first_open.follow(progress.of_open, now);
         self.first_in_set.follow(progress.of_sets, now);

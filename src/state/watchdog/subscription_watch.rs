@@ -1,0 +1,33 @@
+//! What the watchdog keeps for the whole subscription.
+
+use std::{sync::Mutex, time::Duration};
+
+use crate::{error::KinesisError, util::mutex::lock};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct SubscriptionWatch {
+    intended: Mutex<IntendedWaits>,
+    /// The error with which the subscription ends once its dead letters are written.
+    pub(super) deferred_stop: Mutex<Option<KinesisError>>,
+}
+
+/// How long adapters hold a record on purpose.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IntendedWaits {
+    /// In batches and chunks, where it stays open.
+    pub(crate) batches: Duration,
+    pub(crate) folds: Duration,
+}
+
+impl SubscriptionWatch {
+    pub(crate) fn intended_waits(&self) -> IntendedWaits {
+        *lock(&self.intended)
+    }
+
+    /// Notes waits that an adapter has declared. The longest ones count.
+    pub(crate) fn allow(&self, waits: IntendedWaits) {
+        let mut intended = lock(&self.intended);
+        (intended.batches, intended.folds) = (intended.batches.max(waits.batches), intended.folds.max(waits.folds));
+    }
+}
