@@ -379,6 +379,14 @@ mod tests {
         assert_eq!(of(&seen, "kinesis_consumer_leases_held"), "1");
     }
 
+    // A13
+    #[test]
+    fn the_longest_run_of_rejections_is_a_gauge() {
+        let mut stats = stats();
+        (stats.shards[0].rejection_run, stats.shards[1].rejection_run) = (20, 109);
+        assert_eq!(exported(&[stats])[REJECTION_RUN], "109");
+    }
+
     // L8
     #[test]
     fn one_word_of_health_is_set() {

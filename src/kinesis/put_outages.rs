@@ -45,8 +45,9 @@ impl PutOutages {
             }
             return;
         };
-        // A refusal concerns one record, and its caller gets it.
-        if failure.kind() == FailureKind::Rejected {
+        // These failures are not retried for long, and the caller gets them.
+        let is_denial = failure.kind() == FailureKind::Denied && !failure.has_unknown_credentials();
+        if is_denial || matches!(failure.kind(), FailureKind::Rejected | FailureKind::NotFound) {
             return;
         }
         let since = now.checked_sub(took).unwrap_or(now);

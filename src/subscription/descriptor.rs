@@ -957,6 +957,7 @@ mod tests {
             (stream().drain_timeout(Duration::MAX), "drain_timeout", "86400s", "18446744073709551615"),
             (stream().renew_interval(Duration::ZERO), "renew_interval", "10ms", "0ns"),
             (stream().list_interval(Duration::ZERO), "list_interval", "10ms", "0ns"),
+            (stream().stop_after_rejections(19), "stop_after_rejections", "20", "19"),
             (stream().patience(milli * 999), "patience", "1s", "999ms"),
             (stream().lease_ttl(Duration::from_secs(8)), "lease_ttl", "9s", "8s"),
         ];

@@ -68,11 +68,13 @@ async fn a_new_constraint_stalls_the_health_until_records_are_written_again() {
         if (100..400).contains(&index(row)) { Err(Fault::Row.because("null value in column")) } else { Ok(()) }
     };
     let script = async {
-        harness.until(25_000).await;
+        harness.until(25_250).await;
         let health = stats.snapshot().health().to_string();
         assert!(health.starts_with("stalled") && health.contains("null value in column"), "{health}");
+        let run = || stats.snapshot().shards[0].rejection_run;
+        assert_eq!((run(), stats.snapshot().shards[0].rejected), (75, 75));
         harness.until(50_000).await;
-        assert!(stats.snapshot().health().is_ok());
+        assert_eq!((stats.snapshot().health().as_str(), run()), ("ok", 0));
     };
     during(table.write(rows, insert), join(produce(&harness, "a", 500, seconds(1)), script)).await;
     assert_eq!((dead(&harness).len(), table.rows().len()), (150, 100));

@@ -185,3 +185,17 @@ async fn a_minute_without_a_network_is_one_warning_with_the_cause_and_one_line_a
         assert!(warnings.iter().all(|line| line.contains("stream=s") && line.contains("error=kinesis:PutRecord")));
     }
 }
+
+// P4
+#[tokio::test(start_paused = true)]
+async fn failures_that_the_caller_gets_are_no_outage() {
+    for kind in [FailureKind::Rejected, FailureKind::Denied, FailureKind::NotFound] {
+        let logs = CapturedLogs::new();
+        let (_connection, publisher) = PutService::new(move |_, _| Outcome::Refused(kind)).publisher();
+        for _ in 0..2 {
+            publisher.publish("s", Outgoing::new("a", "0")).await.unwrap_err();
+            tokio::time::sleep(seconds(10)).await;
+        }
+        assert_eq!(logs.with("no record can be published"), Vec::<String>::new(), "{kind:?}");
+    }
+}
