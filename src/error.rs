@@ -177,7 +177,7 @@ pub enum KinesisError {
 
     /// The function of [`resume_from`](crate::KinesisStream::resume_from) failed, so it is unknown where the shard
     /// resumes. The library asks again after a pause that doubles from 1 s to 30 s, and reads nothing of the shard
-    /// until then.
+    /// until then. At the end of a shard, its children wait for the sink in the same way.
     #[error(
         "stream {stream}, shard {shard}: the sink did not say where to resume under epoch {epoch}; the library asks again"
     )]
@@ -274,7 +274,8 @@ pub enum KinesisError {
     },
 
     /// A record in which the Kinesis Producer Library aggregated several user records. The library does not deliver it
-    /// as data. This error takes its place in the order of the shard, and the record counts as settled.
+    /// as data. This error takes its place in the order of the shard, and the record is settled as with
+    /// [`AttemptsSpent`](Self::AttemptsSpent).
     ///
     /// [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate) delivers the user records instead. With it,
     /// this error means that a user record refers to a key that the aggregated record lacks: its producer is faulty.
@@ -305,6 +306,10 @@ pub enum KinesisError {
     /// A record used up its [`max_attempts`](crate::KinesisStream::max_attempts) or was
     /// [rejected](crate::Delivery::reject), and it cannot become a dead letter.
     /// The library does not redeliver it. This error takes its place and carries the record, which counts as settled.
+    ///
+    /// Before a sink that stores positions, the record is settled only once your program has handled the error and
+    /// polls the stream again. If the error ends the program instead, nothing behind the record is written, and the
+    /// next start delivers it again.
     #[error(
         "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {reason}{}",
         record.stream(), record.shard(), record.sequence_number(),

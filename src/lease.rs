@@ -425,7 +425,7 @@ impl Lease {
     /// unless [`quiet`](Self#structfield.quiet) was stored with this epoch and this checkpoint.
     #[must_use]
     pub fn quiet_until(&self) -> Option<i64> {
-        marks(self).quiet.map(|quiet| quiet.until)
+        marks(self).quiet_until
     }
 
     /// Whether the shard was read to its end.

@@ -11,12 +11,13 @@
 //! Library. Only the record itself shows whether it is a plain one or holds more user records.
 //!
 //! Also in this folder, all without I/O or a clock: `text` parses positions, [`present`] compares them with the
-//! service's clock, [`stream_shard`] orders shards, [`stop`] says where a bounded read ends, [`resume`] asks a sink
-//! where a shard resumes, and [`marks`] weighs its answer against the lease row.
+//! service's clock, [`stream_shard`] orders shards, [`stop`] says where a bounded read ends, [`resume`] has the
+//! questions to a sink, [`marks`] what a lease row adds, and [`sink`] all that follows from the two.
 
 pub(crate) mod marks;
 pub(crate) mod present;
 pub(crate) mod resume;
+pub(crate) mod sink;
 pub(crate) mod start;
 pub(crate) mod stop;
 pub(crate) mod stream_shard;
@@ -264,6 +265,11 @@ impl Checkpoint {
             }
             _ => return None,
         })
+    }
+
+    /// The time at which reading begins, if it names one.
+    pub(crate) fn time(&self) -> Option<i64> {
+        if let Self::Since(unix_millis) = self { Some(*unix_millis) } else { None }
     }
 
     pub(crate) fn is_end(&self) -> bool {

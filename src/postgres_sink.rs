@@ -27,7 +27,6 @@ use crate::{
     },
     delivery::Delivery,
     error::{KinesisError, chain::Chain, service::StoreErrorKind},
-    position::resume::ResumeFrom,
     postgres::failure,
     subscription::descriptor::KinesisStream,
 };
@@ -70,7 +69,11 @@ const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
 /// ```
 ///
 /// `format` is the version of a row. `stream` is the name or the ARN, as the subscription gives it. A stream of the
-/// same name in another region or account is refused.
+/// same name in another region or account is refused. `writer` names the process that has the claim, and also keeps
+/// where the shard began and whether it has ended. Back the table up and restore it together with your rows.
+///
+/// `consumer` is `default` unless you [name it](crate::KinesisBroker::consumer). Each program that writes the same
+/// stream needs its own name, or its own table of positions.
 ///
 /// # Connections
 ///
@@ -173,12 +176,7 @@ impl PostgresSink {
     /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only a person can end the
     /// failure, it becomes [`Lasting`](KinesisError::Lasting) after the [`patience`](KinesisStream::patience).
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {
-        let positions = self.positions.clone();
-        let claim = move |key, epoch| {
-            let positions = positions.clone();
-            async move { positions.claim(&key, epoch).await }
-        };
-        stream.into().resume_own(ResumeFrom::new(claim), self.own.clone())
+        stream.into().resume_own(self.positions.clone(), self.own.clone())
     }
 
     /// Writes and settles the items until their stream ends. Any steps may stand before it: it

@@ -45,6 +45,7 @@ pub(crate) mod settlement;
 pub(crate) mod shard;
 pub(crate) mod shard_queue;
 pub(crate) mod siblings;
+pub(crate) mod sink_calls;
 pub(crate) mod sink_watch;
 pub(crate) mod snapshot;
 pub(crate) mod stage;

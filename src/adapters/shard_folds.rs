@@ -23,6 +23,7 @@ use crate::{
         AckSet, Delivery,
         holder::{GapWatch, Hold, Obstacle, Place, ShardHandle, SinkId, Stage, Ticket, wait_at_the_end},
     },
+    position::sink::cover::{BeforeFold, FoldFate, Waited, fold_fate},
     types::sink_position::SinkPosition,
 };
 
@@ -203,21 +204,32 @@ impl<A> ShardFolds<A> {
     }
 
     fn judge(&self, fold: &Fold<A>, ended: Option<Instant>, now: Instant) -> FoldReadiness {
-        let passes = |obstacle: &Obstacle| match self.sink {
-            Some(sink) => obstacle.stage.is_none() && obstacle.sink == Some(sink) && obstacle.ticket <= fold.last,
-            None => obstacle.stage.is_none() || obstacle.is_nacked,
+        let (is_stored, redelivers) = (self.sink.is_some(), self.shard.assignment().redelivers());
+        let fate = |obstacle: &Obstacle, waited| {
+            let record = match obstacle.stage {
+                None if obstacle.sink == self.sink && obstacle.ticket <= fold.last => BeforeFold::OwnSet,
+                None => BeforeFold::OtherSet,
+                Some(_) if !obstacle.is_nacked => BeforeFold::UnderWay,
+                Some(_) if redelivers => BeforeFold::GivenBack,
+                Some(_) => BeforeFold::Abandoned,
+            };
+            fold_fate(is_stored, record, waited)
         };
+        let passes = |obstacle: &Obstacle| fate(obstacle, Waited::Briefly) == FoldFate::Complete;
         let Ok(reach) = self.shard.reach(passes) else { return FoldReadiness::Void };
         let Some(obstacle) = reach.obstacle_to(fold.last) else {
             return FoldReadiness::Complete(self.sink.and(reach.last));
         };
-        if self.sink.is_none() {
-            let has_waited = ended.is_some() || now - fold.since >= STRAGGLER_WAIT;
-            return if has_waited { FoldReadiness::Complete(None) } else { FoldReadiness::Waits(obstacle) };
+        let waited = match ended {
+            Some(since) if now - since >= wait_at_the_end(&self.shard) => Waited::ToTheEnd,
+            None if now - fold.since < STRAGGLER_WAIT => Waited::Briefly,
+            _ => Waited::ForStragglers,
+        };
+        match fate(&obstacle, waited) {
+            FoldFate::Complete => FoldReadiness::Complete(None),
+            FoldFate::Waits => FoldReadiness::Waits(obstacle),
+            FoldFate::Void => FoldReadiness::Void,
         }
-        let is_lost = obstacle.is_nacked && !self.shard.assignment().redelivers();
-        let is_late = ended.is_some_and(|since| now - since >= wait_at_the_end(&self.shard));
-        if is_lost || is_late { FoldReadiness::Void } else { FoldReadiness::Waits(obstacle) }
     }
 
     fn wait(&mut self, obstacle: &Obstacle, now: Instant) {

@@ -83,7 +83,7 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
         if acks.is_superseded() {
             return Ok(());
         }
-        let last = self.logs.head_for(shard, position.epoch()).await?;
+        let claim = self.logs.claim_for(shard, position.epoch()).await?;
         self.warn_if_early(shard, &open);
         let (due, mut memory) = open.into_due();
         let committed = async {
@@ -93,7 +93,7 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             memory.resize(files.iter().map(|file| file.content.len()).sum());
             self.warn_if_hidden(shard, &fields);
             let _upload = self.uploads.acquire().await;
-            self.logs.commit(&last, files, position.clone()).await
+            self.logs.commit(&claim, files, position.clone()).await
         };
         match committed.await.map_err(StoreError::from) {
             Ok(()) => {

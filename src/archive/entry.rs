@@ -4,12 +4,12 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::layout::FolderNames;
-use crate::types::sink_position::SinkPosition;
+use crate::{position::sink::progress::Progress, types::sink_position::SinkPosition};
 
 /// The version of the entries and of the layout around them.
 const VERSION: u32 = 1;
 
-/// A claim or a commit. The last entry of a shard holds its whole state.
+/// A claim, a note or a commit. The last entry of a shard holds its whole state.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct Entry {
     version: u32,
@@ -18,18 +18,26 @@ pub(super) struct Entry {
     pub(super) stream: String,
     pub(super) epoch: u64,
     pub(super) position: Option<SinkPosition>,
-    /// The committed files, relative to `data/`. A claim has none.
+    /// The committed files, relative to `data/`. Only a commit has any.
     pub(super) files: Vec<String>,
     /// Set if the folders have [`FolderNames::Hive`]. Release 0.1.2 ignores it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     hive_names: bool,
+    /// See [`Progress`]. Release 0.1.3 ignores and drops them.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    marks: String,
 }
 
 impl Entry {
-    pub(super) fn new(stream: &str, epoch: u64, position: Option<SinkPosition>, names: FolderNames) -> Self {
+    pub(super) fn new(stream: &str, epoch: u64, progress: Progress, names: FolderNames) -> Self {
         let id = Uuid::new_v4().simple().to_string();
         let hive_names = names == FolderNames::Hive;
-        Self { version: VERSION, id, stream: stream.to_owned(), epoch, position, files: Vec::new(), hive_names }
+        let (stream, marks, position) = (stream.to_owned(), progress.marks(), progress.position);
+        Self { version: VERSION, id, stream, epoch, position, files: Vec::new(), hive_names, marks }
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        Progress::parse(self.position.clone(), &self.marks)
     }
 
     pub(super) fn names(&self) -> FolderNames {

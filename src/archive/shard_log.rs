@@ -19,10 +19,16 @@ use super::{
     layout::{self, FolderNames, Layout},
     open_files::File,
 };
-use crate::types::{id::ShardId, sink_position::SinkPosition};
+use crate::{
+    position::sink::progress::Progress,
+    types::{id::ShardId, sink_position::SinkPosition},
+};
 
 /// Concurrent requests for the files of one commit.
 const REQUESTS: usize = 16;
+
+/// How many logs are searched for the beginning of the archive. Each new shard asks, so this keeps a start linear.
+const OLDEST_SHARDS: usize = 4;
 
 /// The sizes of staged files.
 type Staged = HashMap<Path, u64>;
@@ -55,16 +61,16 @@ impl<'a> ShardLog<'a> {
     ) -> Result<Head, ArchiveError> {
         let mut last = self.last().await?;
         loop {
-            let (number, kept, position) = match last {
-                None => (0, self.names_of_others().await?, None),
+            let (number, kept, progress) = match last {
+                None => (0, self.names_of_others().await?, Progress::default()),
                 Some(last) if last.entry.stream != stream => return Err(ArchiveError::OtherStream(last.entry.stream)),
                 Some(last) if last.entry.epoch > epoch => return Ok(last),
                 Some(last) => {
                     self.publish(&last, &self.staged().await?).await?;
-                    (last.number.saturating_add(1), last.entry.names(), last.entry.position)
+                    (last.number.saturating_add(1), last.entry.names(), last.entry.progress())
                 }
             };
-            let claim = Head { number, entry: Entry::new(stream, epoch, position, names.unwrap_or(kept)) };
+            let claim = Head { number, entry: Entry::new(stream, epoch, progress, names.unwrap_or(kept)) };
             last = self.append(&claim).await?;
             if last.is_none() {
                 // Some S3-compatible servers ignore the condition, and would fence nobody.
@@ -85,7 +91,8 @@ impl<'a> ShardLog<'a> {
         if last.entry.epoch != to.epoch() {
             return Err(ArchiveError::Fenced);
         }
-        let mut entry = Entry::new(&last.entry.stream, to.epoch(), Some(to), last.entry.names());
+        let progress = Progress { position: Some(to), ..last.entry.progress() };
+        let mut entry = Entry::new(&last.entry.stream, last.entry.epoch, progress, last.entry.names());
         let (number, mut staged, mut uploads) = (last.number.saturating_add(1), Staged::new(), Vec::new());
         for (index, File { folder, extension, content }) in files.into_iter().enumerate() {
             let path = self.layout.staged(number, &entry.id, index);
@@ -103,21 +110,43 @@ impl<'a> ShardLog<'a> {
         Ok(commit)
     }
 
-    /// The names of the newest other shard, so that the children of a split continue in the folders of their parent.
-    async fn names_of_others(&self) -> Result<FolderNames, ArchiveError> {
+    /// Appends an entry without files, if `last` is still the last one.
+    pub(super) async fn note(&self, last: &Head, progress: Progress) -> Result<Option<Head>, ArchiveError> {
+        let entry = Entry::new(&last.entry.stream, last.entry.epoch, progress, last.entry.names());
+        let note = Head { number: last.number.saturating_add(1), entry };
+        Ok(self.append(&note).await?.is_none().then_some(note))
+    }
+
+    /// The shards that have a log, the oldest first.
+    async fn shards(&self) -> Result<Vec<ShardId>, ArchiveError> {
         let mut logs = self.store.list_with_delimiter(Some(&self.layout.logs)).await?.common_prefixes;
         logs.sort_unstable();
-        let shards: Vec<ShardId> = logs.iter().rev().filter_map(|log| Some(log.filename()?.into())).collect();
-        for shard in shards {
-            if let Some(last) = Self::new(self.store, self.prefix, &shard).last().await? {
+        Ok(logs.iter().filter_map(|log| Some(log.filename()?.into())).collect())
+    }
+
+    /// The names of the newest other shard, so that the children of a split continue in the folders of their parent.
+    async fn names_of_others(&self) -> Result<FolderNames, ArchiveError> {
+        for shard in self.shards().await?.iter().rev() {
+            if let Some(last) = Self::new(self.store, self.prefix, shard).last().await? {
                 return Ok(last.entry.names());
             }
         }
         Ok(FolderNames::Hive)
     }
 
+    /// The time at which the archive began, as far as its oldest shards say.
+    pub(super) async fn began_of_others(&self) -> Result<Option<i64>, ArchiveError> {
+        for shard in self.shards().await?.iter().take(OLDEST_SHARDS) {
+            let last = Self::new(self.store, self.prefix, shard).last().await?;
+            if let Some(began) = last.and_then(|last| last.entry.progress().began) {
+                return Ok(Some(began).filter(|began| *began > 0));
+            }
+        }
+        Ok(None)
+    }
+
     /// Finds the last entry. Older ones may have expired, and listings need not be sorted.
-    async fn last(&self) -> Result<Option<Head>, ArchiveError> {
+    pub(super) async fn last(&self) -> Result<Option<Head>, ArchiveError> {
         let mut folders = self.store.list_with_delimiter(Some(&self.layout.log)).await?.common_prefixes;
         folders.sort_by_key(|folder| Reverse(layout::number(folder)));
         // On a file system, a crash can leave an empty folder.

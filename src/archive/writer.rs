@@ -16,7 +16,7 @@ use super::{
     encoder::Encoder,
     files::Files,
     layout::FolderNames,
-    logs::{Logs, NOT_CLAIMED},
+    logs::{Logs, NOT_CLAIMED, StreamLogs},
     memory::Memory,
     open_files::OpenFiles,
 };
@@ -24,8 +24,8 @@ use crate::{
     adapters::{delivery_stream_ext::DeliveryStreamExt, resequence::Resequence},
     config::position_sink::{OwnSink, PositionSink},
     delivery::{Delivery, holder::ShardHandle},
-    error::{KinesisError, chain::Chain, service::StoreError},
-    position::resume::{ResumeFrom, SinkKey},
+    error::{KinesisError, chain::Chain},
+    position::resume::SinkKey,
     subscription::descriptor::KinesisStream,
 };
 
@@ -70,11 +70,7 @@ impl Archive {
         if *self.logs.stream.get_or_init(|| Arc::clone(&name)) != name {
             self.second_stream.get_or_init(|| Arc::clone(&name));
         }
-        let claim = move |key: SinkKey, epoch| {
-            let (logs, name) = (logs.clone(), Arc::clone(&name));
-            async move { logs.claim(&name, &key.shard, epoch).await.map_err(StoreError::from) }
-        };
-        stream.resume_own(ResumeFrom::new(claim), self.sink.clone())
+        stream.resume_own(StreamLogs(logs, name), self.sink.clone())
     }
 
     /// Writes and settles the items until their stream ends. Any steps may stand before it: it
@@ -87,7 +83,8 @@ impl Archive {
     ///
     /// # Errors
     ///
-    /// - The first error of `items`, after the open files are committed.
+    /// - The first error of `items`, after the open files are committed. Without dead letters, a rejected record is
+    ///   one, and nothing behind it is committed.
     /// - [`KinesisError::Invalid`] if an item's subscription was not made with [`resume`](Self::resume), or if the
     ///   items come from two streams. Give each stream its own archive. Also if two folders of `files` have one name.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
@@ -114,7 +111,7 @@ impl Archive {
             let item = item.and_then(|item| Ok(self.admit(item, &mut source)?));
             ready(item.map_err(|failed| error = Some(failed)).ok().map(Ok))
         });
-        let completion = {
+        {
             let mut items = pin!(Resequence::new(items, true));
             let items = stream::poll_fn(|cx| {
                 task::ready!(memory.poll_room(cx));
@@ -125,8 +122,13 @@ impl Archive {
                 .fold_by_shard(open, |open, item| open.add(&files, item).map_err(|error| Chain(&*error).to_string()));
             let folds = pin!(folds.of_own_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
             Commits::new(&self.logs, &files).commit_all(folds).await?;
-            self.sink.completion(Vec::new())
-        };
+        }
+        // The items are dropped by now, so a bounded read that the user has cut off has ended.
+        let read = source.and_then(|source| {
+            let SinkKey { consumer, stream, .. } = source.sink_key();
+            self.sink.take(&[consumer, stream])
+        });
+        let completion = self.sink.completion(Vec::from_iter(read));
         error.map_or(Ok(()), Err)?;
         Ok(completion.await?)
     }

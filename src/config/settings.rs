@@ -38,6 +38,7 @@ pub(crate) struct Settings {
     pub(crate) start_at: Option<KinesisPosition>,
     pub(crate) initial_position: Option<KinesisPosition>,
     pub(crate) resume_from: Option<ResumeFrom>,
+    pub(crate) adopts_checkpoints: bool,
     /// A test subscription keeps this, though it calls no `resume_from`.
     pub(crate) position_sink: PositionSink,
     pub(crate) create_if_missing: Option<u32>,
@@ -73,6 +74,11 @@ impl Settings {
         self.resume_from.is_some()
     }
 
+    /// Whether that sink is one of the library's, and also stores the progress that has no rows (Z1).
+    pub(crate) fn sink_takes_notes(&self) -> bool {
+        self.sink_decides() && matches!(self.position_sink, PositionSink::Own(_))
+    }
+
     /// About how much of the past a weight remembers (E8).
     pub(crate) fn weight_memory(&self) -> Duration {
         10 * self.renew_interval
@@ -90,6 +96,7 @@ impl Default for Settings {
             start_at: None,
             initial_position: None,
             resume_from: None,
+            adopts_checkpoints: false,
             position_sink: PositionSink::None,
             create_if_missing: None,
             aggregates: Aggregates::default(),

@@ -88,6 +88,23 @@ pub(crate) const LATE_CLONE_RECHECK: Duration = Duration::from_millis(100);
 pub(crate) const HALVING_BURST: u32 = 100;
 pub(crate) const HALVING_INTERVAL: Duration = Duration::from_millis(100);
 
+// Sinks that store positions (Z1, Z2, Z7)
+
+/// How long one answer of the sink may take.
+pub(crate) const SINK_ANSWER_LIMIT: Duration = Duration::from_secs(30);
+
+/// The first and the longest pause after a question that has failed.
+pub(crate) const SINK_RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+
+/// How long after the last write for a shard the sink stores a front that has no rows.
+pub(crate) const FRONT_INTERVAL: Duration = Duration::from_mins(1);
+
+/// How long after its last claim another program still counts towards `patience`. Health forgets it much earlier.
+pub(crate) const RIVAL_MEMORY: Duration = Duration::from_hours(1);
+
+/// An error that carries a record counts as handled if the program keeps it this long, and polls on.
+pub(crate) const KEPT_ERROR_WAIT: Duration = Duration::from_secs(5);
+
 // The end of a bounded read (B6)
 
 /// After this time without a verdict, unfinished chunks are asked to go out.
@@ -107,6 +124,8 @@ const _: () = {
     // A stall is reported within 30 s, and before a bounded read gives up on the record.
     let reported = STALL_LIMIT.saturating_add(WATCHDOG_INTERVAL);
     assert!(is_shorter(reported, Duration::from_secs(30)) && is_shorter(reported, END_WITH_GAP_AFTER));
+    // A program that keeps an error does not stall its shard.
+    assert!(is_shorter(KEPT_ERROR_WAIT, SET_WAIT_LIMIT));
     // A new stall is logged as one.
     assert!(is_shorter(RECOVERY_AFTER, STALL_LIMIT));
     // The more exact warning comes first.

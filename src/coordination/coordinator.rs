@@ -165,6 +165,7 @@ impl Coordinator {
         let mut local = Local {
             shards: shards.iter().map(|shard| (shard.id.clone(), shard.view())).collect(),
             children: shards.iter().flat_map(|shard| shard.take_children()).collect(),
+            unfinished: shards.iter().flat_map(|shard| shard.take_unfinished()).collect(),
             sightings: mem::take(&mut *lock(&self.sightings)),
             pause: health.pause(),
             is_trial_due: health.is_trial_due(now),

@@ -229,6 +229,8 @@ impl Planner {
     pub(crate) fn handle(&mut self, input: Input, local: &Local, now: Instant) {
         self.known.stream.shards.add_children(&local.children, now);
         local.sightings.iter().for_each(|(shard, at)| self.known.stream.shards.saw(shard, *at));
+        self.known.stream.reopened.extend(local.unfinished.iter().cloned());
+        self.has_new_shards |= !local.unfinished.is_empty();
         // A pass under way may see an end before the request for a listing arrives.
         let ended_here = local.count(ShardView::ended_here);
         if ended_here > mem::replace(&mut self.ended_here, ended_here) {
@@ -309,6 +311,7 @@ impl Planner {
             return self.actions.push_back(Action::SeekDone(Err(refused)));
         }
         self.resets.seek(to, now);
+        self.known.stream.reopened.clear();
         self.rest = Rest::Busy;
         self.actions.push_back(Action::AllRead(false));
         self.begin_pass(now);

@@ -13,6 +13,9 @@
 //! in one moment. The same bound holds for the last checkpoints and the releases when a subscription closes. Only a
 //! call for a lease whose renewal is late by half an interval goes out at once: a slow store must not cost a lease.
 //!
+//! **It also sends the notes of a sink that stores positions,** beside those writes, so that a sink that hangs costs
+//! no lease. `SinkLedger` decides which is due.
+//!
 //! **Failed calls on the store are retried after 100 ms, doubling to 1 s;** each attempt is abandoned after one renewal
 //! interval. A waiting commit gets the error after five failures in a row. The record stays settled and the renewer
 //! keeps retrying.
@@ -40,9 +43,11 @@ use crate::{
         work::Work,
     },
     lease::{Lease, Renewal, Write},
+    position::sink::progress::Note,
     state::{
         context::SubscriptionContext,
         shard::{Exit, GRAIN, InFlightOp, NextOp, Shard, Shards, StoreOp},
+        sink_calls::SinkCalls,
         traces,
     },
     types::{close_report::CloseReport, id::ShardId},
@@ -60,6 +65,8 @@ pub(crate) struct LeaseRenewer {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     in_flight: FuturesUnordered<BoxFuture<'static, Box<StoreResponse>>>,
+    /// Each ends with its shard.
+    notes: FuturesUnordered<BoxFuture<'static, Arc<Shard>>>,
     /// When to check single shards between the rounds.
     due: DueQueue,
     /// How many of the calls in flight are bounded ones.
@@ -87,6 +94,7 @@ pub(crate) fn run(
         context,
         shards,
         in_flight: FuturesUnordered::new(),
+        notes: FuturesUnordered::new(),
         due: DueQueue::default(),
         bounded: 0,
         waiting: BTreeSet::new(),
@@ -142,6 +150,7 @@ impl LeaseRenewer {
                 // the rounds.
                 _ = rounds.tick() => self.round(),
                 Some(response) = self.in_flight.next() => self.complete(*response),
+                Some(shard) = self.notes.next() => self.send(&shard),
                 shards = context.wakeups.due_shards() => self.send_woken(&shards),
                 () = sleep_until_some(self.due.next()) => self.send_due(),
             }
@@ -178,6 +187,9 @@ impl LeaseRenewer {
     /// Starts the call that is due for this shard, if there is one.
     fn send(&mut self, shard: &Arc<Shard>) {
         let now = Instant::now();
+        if let Some((generation, note)) = shard.next_note(now) {
+            self.notes.push(send_note(Arc::clone(shard), generation, note).boxed());
+        }
         let op = match shard.next_op(now, self.bounded >= BOUNDED_CALLS_AT_ONCE) {
             NextOp::None => return self.due.set(&shard.id, shard.next_op_at(now)),
             NextOp::WaitsUntil(until) => {
@@ -241,6 +253,7 @@ impl LeaseRenewer {
         }
         if op.store_op == StoreOp::Release {
             shard.warn_if_undrained();
+            shard.check_for_rival(op.held.epoch);
             self.close(shard);
             if shard.view().sink_epoch() > op.held.epoch {
                 self.context.wakeups.pass_now();
@@ -314,6 +327,13 @@ impl Drop for EndOnDrop {
         self.shards.all().iter().for_each(|shard| shard.report_read(&mut report));
         self.context.finish(report);
     }
+}
+
+async fn send_note(shard: Arc<Shard>, generation: u64, note: Note) -> Arc<Shard> {
+    if let Some(calls) = SinkCalls::of(&shard) {
+        shard.noted(generation, &note, calls.note(&note).await);
+    }
+    shard
 }
 
 /// Makes one call on the store.

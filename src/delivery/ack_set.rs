@@ -213,7 +213,7 @@ impl AckSet {
             };
             let reach = range.shard.reach(range.last.0.generation(), is_own).ok()?;
             let place = if reach.obstacle_to(range.last.0).is_some() { reach.last? } else { range.last.clone() };
-            Some(range.shard.position(range.epoch, place))
+            Some(range.shard.offer_position(range.epoch, place))
         };
         self.ranges.values().filter_map(position).collect()
     }

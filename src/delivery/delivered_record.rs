@@ -3,7 +3,7 @@
 use std::{ops::Deref, sync::Arc, time::Duration};
 
 use crate::{
-    config::{max_age::TooOld, redelivery::Reason},
+    config::{max_age::TooOld, position_sink::PositionSink, redelivery::Reason},
     delivery::{
         part_stages::PartRank, part_verdicts::FailedPart, shard_handle::ShardHandle, split_record::SplitRecord,
     },
@@ -95,8 +95,10 @@ impl DeliveredRecord {
         if let Some(kept) = kept {
             return kept;
         }
-        // The key of a rejected record goes on at once, and does not wait for the dead letter.
-        let settlement = self.settlement.take_if(|_| nack == Nack::Reject);
+        // The key of a rejected record goes on at once, and does not wait for the dead letter. But the position of the
+        // next record must not pass it.
+        let is_passable = self.handle.settings().position_sink != PositionSink::User;
+        let settlement = self.settlement.take_if(|_| nack == Nack::Reject && is_passable);
         let disposition = self.release(charged, reason);
         if let Some(settlement) = settlement.filter(|_| disposition.is_local()) {
             settlement.settled();

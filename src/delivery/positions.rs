@@ -1,11 +1,14 @@
-//! The positions that a sink may store together with some deliveries (Z4).
+//! The positions that a sink may store together with some deliveries (Z4). This gathers the facts, and
+//! [`cover`](crate::position::sink::cover) decides.
 
 use std::collections::BTreeMap;
 
 use crate::{
     config::position_sink::PositionSink,
     delivery::record::Delivery,
+    position::sink::cover::{BatchFacts, Covers, Reached, Shape, Unsettled, is_awaited},
     state::{
+        shard::GenerationOver,
         stage::Stage,
         tracker::{Obstacle, Ticket},
     },
@@ -25,36 +28,36 @@ pub(crate) fn sink_positions<T>(deliveries: &[Delivery<T>]) -> Vec<(&Delivery<T>
 fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Option<SinkPosition>)> {
     deliveries.sort_by_key(|delivery| ticket(delivery));
     let last = *deliveries.last()?;
-    let is_cut = deliveries.iter().any(|delivery| delivery.is_part() || delivery.is_regrouped());
-    if last.stage() == Stage::SINK && !is_cut {
-        // The batch has waited for all that is `awaited`.
+    let shard = &last.handle().state;
+    let batch = BatchFacts {
+        is_in_order: last.stage() == Stage::SINK,
+        shape: deliveries.iter().map(|delivery| shape(delivery)).max()?,
+        is_users: shard.context.settings.position_sink == PositionSink::User,
+    };
+    if batch.is_exact() {
         return Some((last, Some(last.own_position())));
     }
-    let (held, shard) = (whole_records(&deliveries, |_| false), &last.handle().state);
-    // Whole records in their order may go in several batches, which the sink writes one after another. Those in earlier
-    // batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
+    // Earlier batches have passed the same resequencer. Without one, they lie before a position that the sink was given.
     let given = last.bypasses_resequencer().then(|| shard.last_exact_position());
     let is_ahead = |obstacle: &Obstacle| {
         let has_passed = |stage| given.map_or(stage >= last.stage(), |given| Some(obstacle.ticket) <= given);
-        !is_cut && !obstacle.is_set_back && obstacle.stage.is_none_or(has_passed)
+        !obstacle.is_set_back && obstacle.stage.is_none_or(has_passed)
     };
-    let mut is_held = walk(&held);
-    let reach = shard.reach(ticket(last).generation(), |obstacle| {
-        obstacle.ticket <= ticket(last) && (is_held(obstacle) || is_ahead(obstacle))
-    });
-    let Ok(reach) = reach else {
-        // The sink takes the rows until the next claim. A batch of `in_order` has waited until its records were whole.
-        let is_whole = last.stage() == Stage::SINK && !deliveries.iter().any(|delivery| delivery.is_regrouped());
-        return Some((last, (!is_cut || is_whole).then(|| last.own_position())));
+    let held = whole_records(&deliveries, |_| false);
+    let mut seen = walk(&held, ticket(last), is_ahead);
+    let (reached, walked) = match shard.reach(ticket(last).generation(), |obstacle| batch.passes(seen(obstacle))) {
+        Ok(reach) if reach.obstacle_to(ticket(last)).is_none() => (Reached::Last, reach.last),
+        Ok(reach) => (Reached::Before, reach.last),
+        Err(GenerationOver) => (Reached::Revoked, None),
     };
-    let is_exact = reach.obstacle_to(ticket(last)).is_none();
-    if is_exact && given.is_some() {
+    if reached == Reached::Last && given.is_some() {
         shard.exact_position_taken(ticket(last));
     }
-    // Records that have overtaken these are in the sink already, and a restart must not repeat them.
-    let may_be_overtaken = last.stage() != Stage::SINK && shard.context.settings.position_sink == PositionSink::User;
-    let place = |place| shard.position(last.epoch(), place);
-    let position = if is_exact && !may_be_overtaken { Some(last.own_position()) } else { reach.last.map(place) };
+    let position = match batch.covers(reached) {
+        Covers::Last => Some(last.own_position()),
+        Covers::Walked => walked.map(|place| shard.offer_position(last.epoch(), place)),
+        Covers::Nothing => None,
+    };
     Some((last, position))
 }
 
@@ -62,14 +65,22 @@ fn position<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery<T>, Optio
 /// order. The rest of a record that was cut by its keys comes in the next batches.
 pub(crate) fn awaited<T>(deliveries: &[Delivery<T>]) -> Option<Obstacle> {
     let (first, last) = deliveries.first().zip(deliveries.last())?;
-    if !deliveries.iter().any(Delivery::is_part)
-        && last.handle().state.is_front(ticket(first), ticket(last), deliveries.len())
-    {
+    let shard = &last.handle().state;
+    if !deliveries.iter().any(Delivery::is_part) && shard.is_front(ticket(first), ticket(last), deliveries.len()) {
         return None;
     }
     let held = whole_records(&Vec::from_iter(deliveries), Delivery::is_regrouped);
-    let mut is_held = walk(&held);
-    last.handle().state.reach(ticket(last).generation(), |obstacle| is_held(obstacle)).ok()?.obstacle_to(ticket(last))
+    let mut seen = walk(&held, ticket(last), |_| false);
+    let passes = |obstacle: &Obstacle| obstacle.ticket <= ticket(last) && !is_awaited(seen(obstacle));
+    shard.reach(ticket(last).generation(), passes).ok()?.obstacle_to(ticket(last))
+}
+
+fn shape<T>(delivery: &Delivery<T>) -> Shape {
+    match (delivery.is_regrouped(), delivery.is_part()) {
+        (true, _) => Shape::Regrouped,
+        (false, true) => Shape::Parts,
+        (false, false) => Shape::Records,
+    }
 }
 
 fn ticket<T>(delivery: &Delivery<T>) -> Ticket {
@@ -83,12 +94,20 @@ fn whole_records<T>(deliveries: &[&Delivery<T>], stands_for_all: impl Fn(&Delive
     whole.map(|parts| ticket(parts[0])).collect()
 }
 
-/// Whether an obstacle is one of these sorted records, and in no set. Obstacles are asked for in their order.
-fn walk(mut held: &[Ticket]) -> impl FnMut(&Obstacle) -> bool {
+/// How a batch sees each obstacle, if it holds these sorted records whole. Obstacles are asked for in their order.
+fn walk(mut held: &[Ticket], last: Ticket, is_ahead: impl Fn(&Obstacle) -> bool) -> impl FnMut(&Obstacle) -> Unsettled {
     move |obstacle| {
         while held.first().is_some_and(|ticket| *ticket < obstacle.ticket) {
             held = &held[1..];
         }
-        obstacle.pins == 0 && held.first() == Some(&obstacle.ticket)
+        if last < obstacle.ticket {
+            Unsettled::Behind
+        } else if obstacle.pins == 0 && held.first() == Some(&obstacle.ticket) {
+            Unsettled::InHand
+        } else if is_ahead(obstacle) {
+            Unsettled::Ahead
+        } else {
+            Unsettled::Missing
+        }
     }
 }

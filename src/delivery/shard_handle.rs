@@ -203,7 +203,6 @@ impl ShardHandle {
         &self.state.context.stream
     }
 
-    #[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
     pub(crate) fn sink_key(&self) -> crate::position::resume::SinkKey {
         self.state.sink_key()
     }

@@ -1,12 +1,15 @@
-//! The text that a row keeps beside its checkpoint. It has up to three parts, separated by `; `:
+//! The text that a row keeps beside its checkpoint. It has these parts, separated by `; `:
 //!
 //! | part | says |
 //! |---|---|
 //! | `quiet/1 EPOCH MILLISECONDS CHECKPOINT` | No record followed the checkpoint until then (R14). |
-//! | `sink/1 EPOCH.DELIVERY` | That stretch counts for a sink from this position on. |
+//! | `sink/1 EPOCH.DELIVERY` | A sink at this position lacks nothing up to that checkpoint. |
 //! | `move/1 EPOCH.DELIVERY CHECKPOINT` | A sink with an earlier position resumes at this checkpoint (Z1). |
+//! | `front/1 EPOCH.DELIVERY CHECKPOINT` | As `sink/1`, without a quiet stretch. The checkpoint may be `SHARD_END`. |
+//! | `began/1 MILLISECONDS` | A sink without a position is owed the records from this time on. |
 //!
-//! They share one text, so that no store needs another column and 0.1.2 still reads the row.
+//! They share one text, so that no store needs another column and 0.1.2 still reads the row. A release ignores a text
+//! with a part that it does not know. So the last two, which 0.1.3 lacks, never stand beside a move of an open shard.
 
 use std::fmt;
 
@@ -14,7 +17,7 @@ use crate::{
     lease::Lease,
     position::{
         Checkpoint,
-        marks::{Marks, Move, Quiet},
+        marks::{Marks, Move},
     },
     types::sink_position::Order,
 };
@@ -22,14 +25,16 @@ use crate::{
 const QUIET: &str = "quiet/1";
 const SINK: &str = "sink/1";
 const MOVE: &str = "move/1";
+const FRONT: &str = "front/1";
+const BEGAN: &str = "began/1";
 const SEPARATOR: &str = "; ";
 
 /// The text without parts. A renewal cannot remove a mark, only replace it.
 const NONE: &str = "none";
 
 /// Says that no record followed the checkpoint of a row until some time, so that the next reader of an idle shard need
-/// not walk the empty stretch again. Under [`resume_from`](crate::KinesisStream::resume_from) it also records a seek or
-/// a reset, until the sink has a newer position.
+/// not walk the empty stretch again. Under [`resume_from`](crate::KinesisStream::resume_from) it also records what the
+/// sink cannot know, such as a seek or a reset.
 ///
 /// A store keeps its text: see [`LeaseStore::renew_with`](crate::LeaseStore::renew_with). The text names the epochs
 /// and the checkpoint for which it counts, so a store never has to remove it.
@@ -48,11 +53,14 @@ pub struct QuietMark(Box<str>);
 impl QuietMark {
     /// The marks of a row with this epoch and this checkpoint.
     pub(crate) fn new(epoch: u64, checkpoint: Option<&Checkpoint>, marks: &Marks) -> Self {
-        let quiet = marks.quiet.zip(checkpoint);
+        let (quiet, front) = (marks.quiet_until.zip(checkpoint), marks.front.zip(checkpoint));
+        let has_room = marks.moved.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
         let parts = [
-            quiet.map(|(quiet, checkpoint)| format!("{QUIET} {epoch} {} {checkpoint}", quiet.until)),
-            quiet.and_then(|(quiet, _)| quiet.needs).map(|needs| format!("{SINK} {needs}")),
+            quiet.map(|(until, checkpoint)| format!("{QUIET} {epoch} {until} {checkpoint}")),
+            quiet.and(marks.front).map(|needs| format!("{SINK} {needs}")),
             marks.moved.as_ref().map(|Move { from, place }| format!("{MOVE} {from} {place}")),
+            front.filter(|_| has_room && quiet.is_none()).map(|(needs, at)| format!("{FRONT} {needs} {at}")),
+            marks.began.filter(|_| has_room).map(|millis| format!("{BEGAN} {millis}")),
         ];
         let text = parts.into_iter().flatten().collect::<Vec<_>>().join(SEPARATOR);
         Self(if text.is_empty() { NONE.into() } else { text.into() })
@@ -85,24 +93,30 @@ pub(crate) fn marks(row: &Lease) -> Marks {
 
 /// None if a part is unknown, because it may qualify the others.
 fn parse(text: &str, row: &Lease) -> Option<Marks> {
-    let (mut until, mut needs, mut moved) = (None, None, None);
+    let mut marks = Marks::default();
+    let is_rows = |checkpoint: &str| row.checkpoint.as_ref().is_some_and(|own| own.to_string() == checkpoint);
     for part in text.split(SEPARATOR) {
         match part.split_once(' ')? {
             (QUIET, rest) => {
                 let (epoch, rest) = rest.split_once(' ')?;
                 let (millis, checkpoint) = rest.split_once(' ')?;
                 let counts = epoch.parse() == Ok(row.epoch) && Some(Checkpoint::parse(checkpoint)?) == row.checkpoint;
-                until = counts.then_some(millis.parse().ok()?);
+                marks.quiet_until = counts.then_some(millis.parse().ok()?);
             }
-            (SINK, order) => needs = Some(Order::parse(order)?),
+            (SINK, order) => marks.front = marks.quiet_until.and(Some(Order::parse(order)?)),
             (MOVE, rest) => {
                 let (from, place) = rest.split_once(' ')?;
-                moved = Some(Move { from: Order::parse(from)?, place: Checkpoint::parse(place)? });
+                marks.moved = Some(Move { from: Order::parse(from)?, place: Checkpoint::parse(place)? });
             }
+            (FRONT, rest) => {
+                let (needs, checkpoint) = rest.split_once(' ')?;
+                marks.front = is_rows(checkpoint).then_some(Order::parse(needs)?);
+            }
+            (BEGAN, millis) => marks.began = Some(millis.parse().ok()?),
             _ => return None,
         }
     }
-    Some(Marks { quiet: until.map(|until| Quiet { until, needs }), moved })
+    Some(marks)
 }
 
 #[cfg(test)]
@@ -139,7 +153,7 @@ mod tests {
     fn the_marks_for_a_sink_are_their_text() {
         let checkpoint = Checkpoint::After(ExtendedSequenceNumber::new("49", 2));
         let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_checkpoint(Some(checkpoint.clone()));
-        let quiet = Some(Quiet { until: 7, needs: Some(Order { epoch: 3, delivery: 41 }) });
+        let (quiet, front) = (Some(7), Some(Order { epoch: 3, delivery: 41 }));
         let moved = |place| Some(Move { from: Order { epoch: 2, delivery: 5 }, place });
         let table = [
             ("none", None, None),
@@ -150,10 +164,19 @@ mod tests {
         ];
         let read = |text: &str| marks(&row.clone().with_quiet(Some(text.into())));
         for (text, quiet, moved) in table {
-            let marks = Marks { quiet, moved };
+            let marks = Marks { quiet_until: quiet, front: quiet.and(front), moved, began: None };
             assert_eq!(QuietMark::new(3, Some(&checkpoint), &marks).as_str(), text);
             assert_eq!(read(text), marks);
         }
+        let begun = Marks { front, began: Some(5), ..Marks::default() };
+        assert_eq!(QuietMark::new(3, Some(&checkpoint), &begun).as_str(), "front/1 3.41 after 49:2; began/1 5");
+        assert_eq!(read("front/1 3.41 after 49:2; began/1 5"), begun);
+        assert_eq!(read("front/1 3.41 after 49; began/1 5"), Marks { front: None, ..begun.clone() });
+        let moving = Marks { moved: moved(Checkpoint::Since(0)), ..begun };
+        assert_eq!(QuietMark::new(3, Some(&checkpoint), &moving).as_str(), "move/1 2.5 since 0 ms");
+        let ended = QuietMark::new(3, Some(&Checkpoint::ShardEnd), &moving);
+        assert_eq!(ended.as_str(), "move/1 2.5 since 0 ms; front/1 3.41 SHARD_END; began/1 5");
+        assert_eq!(marks(&row.clone().with_checkpoint(Some(Checkpoint::ShardEnd)).with_quiet(Some(ended))), moving);
         assert_eq!(read("quiet/1 2 7 after 49:2; sink/1 2.41; move/1 2.5 at 8"), read("move/1 2.5 at 8"));
         for unknown in ["move/2 2.5 at 8", "move/1 2 at 8", "move/1 2.5", "quiet/1 3 7 after 49:2; sink/2 3.41"] {
             assert_eq!(read(unknown), Marks::default(), "{unknown}");

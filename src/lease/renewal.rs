@@ -43,7 +43,7 @@ impl Renewal {
     pub fn moving_to(held: &Held, checkpoint: Checkpoint) -> Self {
         let from = Order::first_of(held.epoch.saturating_add(1));
         let moved = (!checkpoint.is_end()).then(|| Move { from, place: checkpoint.clone() });
-        let mark = QuietMark::new(held.epoch, None, &Marks { quiet: None, moved });
+        let mark = QuietMark::new(held.epoch, None, &Marks { moved, ..Marks::default() });
         Self { checkpoint: Some(checkpoint), quiet: Some(mark), weight: None }
     }
 

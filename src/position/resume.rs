@@ -1,10 +1,13 @@
-//! The function with which a sink says where a shard resumes (Z1, Z2).
+//! The questions to a sink that stores positions, and its answers (Z1, Z2).
 
 use std::{error::Error, fmt, sync::Arc};
 
-use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 
-use crate::types::{id::ShardId, sink_position::SinkPosition};
+use crate::{
+    position::sink::progress::{Note, Progress},
+    types::{id::ShardId, sink_position::SinkPosition},
+};
 
 /// What a sink answers when this instance opens a shard: see
 /// [`resume_from`](crate::KinesisStream::resume_from).
@@ -14,8 +17,8 @@ use crate::types::{id::ShardId, sink_position::SinkPosition};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the library needs the answer to open the shard"]
 pub struct SinkClaim {
-    epoch: Option<u64>,
-    position: Option<SinkPosition>,
+    pub(crate) epoch: Option<u64>,
+    pub(crate) progress: Progress,
 }
 
 impl SinkClaim {
@@ -25,7 +28,7 @@ impl SinkClaim {
     /// It gives the lease up, and takes it again under an epoch above that of the sink, if no other instance has it. It
     /// does the same if the position has the epoch that asked: then lease rows were lost, and epochs began again.
     pub fn new(epoch: u64, position: Option<SinkPosition>) -> Self {
-        Self { epoch: Some(epoch), position }
+        Self { epoch: Some(epoch), ..position.into() }
     }
 
     /// An epoch above this one, if the sink has seen this one or a higher one before.
@@ -33,19 +36,20 @@ impl SinkClaim {
     /// Nothing is delivered under an epoch before its claim. So a position with the same epoch is from a lease row that
     /// was lost, and new records would compare as older than it.
     pub(crate) fn overtakes(&self, epoch: u64) -> Option<u64> {
-        let used = self.position.as_ref().map(SinkPosition::epoch).filter(|used| *used >= epoch);
+        let used = self.progress.position.as_ref().map(SinkPosition::epoch).filter(|used| *used >= epoch);
         let used = used.map(|used| used.max(epoch.saturating_add(1)));
         self.epoch.filter(|held| *held > epoch).max(used)
     }
 
+    #[cfg(test)]
     pub(crate) fn into_position(self) -> Option<SinkPosition> {
-        self.position
+        self.progress.position
     }
 }
 
 impl From<Option<SinkPosition>> for SinkClaim {
     fn from(position: Option<SinkPosition>) -> Self {
-        Self { epoch: None, position }
+        Self { epoch: None, progress: Progress { position, ..Progress::default() } }
     }
 }
 
@@ -69,36 +73,80 @@ pub(crate) struct SinkKey {
 /// The error of a sink.
 pub(crate) type SinkError = Box<dyn Error + Send + Sync>;
 
-type ClaimFuture = BoxFuture<'static, Result<SinkClaim, SinkError>>;
+/// The answer of a sink.
+pub(crate) type SinkFuture<'a, T> = BoxFuture<'a, Result<T, SinkError>>;
 
-/// The function that the user set. Two settings are equal if they share one function.
+/// What a sink holds besides the shard that it was asked about.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Elsewhere {
+    /// When the consumer began with another shard of the stream, in Unix milliseconds.
+    pub(crate) began: Option<i64>,
+    /// The other consumers and streams with a position in a shard of this id, for the log.
+    pub(crate) holders: Vec<String>,
+    /// One of those positions was not written by the library, so it may be meant for this consumer.
+    pub(crate) has_migrated: bool,
+}
+
+/// Where a sink keeps its progress. A `resume_from` of the user's only claims, and the other calls make do with that.
+pub(crate) trait ProgressStore: Send + Sync {
+    /// Stores the epoch, unless the sink holds a higher one. Returns what it then holds.
+    fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim>;
+
+    /// Reads without a claim. `epoch` is that of the lease row, or 0: a claim with it fences no current owner.
+    fn look<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
+        self.claim(key, epoch)
+    }
+
+    /// Stores a note. Returns what the sink then holds, or none if it is not as this instance left it.
+    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
+        let checked = |SinkClaim { epoch, progress }| {
+            Some(progress).filter(|stored| epoch <= Some(note.epoch) && !note.is_ahead_of(stored))
+        };
+        self.claim(key, note.epoch).map_ok(checked).boxed()
+    }
+
+    fn elsewhere<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
+        futures::future::ok(Elsewhere::default()).boxed()
+    }
+}
+
+/// The function of `resume_from`.
+struct ClaimFunction<F>(F);
+
+impl<F, Fut, C, E> ProgressStore for ClaimFunction<F>
+where
+    F: Fn(ShardId, u64) -> Fut + Send + Sync,
+    Fut: Future<Output = Result<C, E>> + Send + 'static,
+    C: Into<SinkClaim>,
+    E: Into<SinkError>,
+{
+    fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
+        let claimed = (self.0)(key.shard.clone(), epoch);
+        Box::pin(async move {
+            let claim: SinkClaim = claimed.await.map_err(Into::into)?.into();
+            match &claim.progress.position {
+                Some(position) if *position.shard() != key.shard => {
+                    Err(format!("the sink returned the position of another shard: {position}").into())
+                }
+                _ => Ok(claim),
+            }
+        })
+    }
+}
+
+/// The sink that the user set. Two settings are equal if they share one.
 #[derive(Clone)]
-pub(crate) struct ResumeFrom(Arc<dyn Fn(SinkKey, u64) -> ClaimFuture + Send + Sync>);
+pub(crate) struct ResumeFrom(pub(crate) Arc<dyn ProgressStore>);
 
 impl ResumeFrom {
     pub(crate) fn new<F, Fut, C, E>(claim: F) -> Self
     where
-        F: Fn(SinkKey, u64) -> Fut + Send + Sync + 'static,
+        F: Fn(ShardId, u64) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<C, E>> + Send + 'static,
         C: Into<SinkClaim>,
         E: Into<SinkError>,
     {
-        Self(Arc::new(move |key, epoch| {
-            let claimed = claim(key, epoch);
-            Box::pin(async move { claimed.await.map(Into::into).map_err(Into::into) })
-        }))
-    }
-
-    /// Asks the sink once.
-    pub(crate) async fn ask(&self, key: SinkKey, epoch: u64) -> Result<SinkClaim, SinkError> {
-        let shard = key.shard.clone();
-        let claim = (self.0)(key, epoch).await?;
-        match &claim.position {
-            Some(position) if *position.shard() != shard => {
-                Err(format!("the sink returned the position of another shard: {position}").into())
-            }
-            _ => Ok(claim),
-        }
+        Self(Arc::new(ClaimFunction(claim)))
     }
 }
 

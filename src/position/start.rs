@@ -1,4 +1,4 @@
-//! Where a shard opens: pure, and the only place that decides it.
+//! Where a shard opens: pure. A sink that stores positions may then [decide otherwise](super::sink).
 //!
 //! **The lease row holds the position.** A shard opens at the checkpoint of its row. A row without one gets the
 //! [first place](Start::first_place) with its take, and a seek or a forced start is a [reset](Start::reset) of rows. So
@@ -119,33 +119,14 @@ impl Start {
         }
     }
 
-    /// Where a shard opens whose row has this checkpoint.
-    ///
-    /// With `has_sink` it is where the shard opens if the sink has no position (Z1). A settled record in the row then
-    /// says nothing about the sink, so the shard begins anew, unless only the row still shows when the consumer began.
-    pub(crate) fn place(
-        &self,
-        shard: &ShardId,
-        ancestry: Ancestry,
-        row: Option<&Checkpoint>,
-        has_sink: bool,
-    ) -> OpeningPlace {
-        match row {
-            None => self.first_place(shard, ancestry),
-            Some(settled @ Checkpoint::After(_)) if has_sink && !self.is_relative(shard, ancestry) => {
-                OpeningPlace { checkpoint: settled.clone(), ..self.first_place(shard, ancestry) }
-            }
-            Some(checkpoint) => checkpoint.clone().into(),
-        }
-    }
-
     /// Whether a later instance with the same settings could choose a later first place for this shard. The row must
     /// then hold this one, also if this instance has no room to read the shard.
     pub(crate) fn must_be_stored(&self, shard: &ShardId, ancestry: Ancestry) -> bool {
         self.time == StartTime::Recreated || self.is_relative(shard, ancestry)
     }
 
-    fn is_relative(&self, shard: &ShardId, ancestry: Ancestry) -> bool {
+    /// Whether the first place of this shard counts from the present start.
+    pub(crate) fn is_relative(&self, shard: &ShardId, ancestry: Ancestry) -> bool {
         let is_relative =
             matches!((self.time, ancestry), (StartTime::Relative(_), _) | (StartTime::Tip(_), Ancestry::Root));
         is_relative && self.named_shard() != Some(shard)
@@ -225,37 +206,12 @@ mod tests {
         let a = ShardId::new("a");
         for (name, places, stored, passes_over) in table {
             let start = start(name);
-            assert_eq!(ANCESTRIES.map(|ancestry| text(&start.place(&a, ancestry, None, false))), places, "{name}");
+            assert_eq!(ANCESTRIES.map(|ancestry| text(&start.first_place(&a, ancestry))), places, "{name}");
             assert_eq!(ANCESTRIES.map(|ancestry| start.must_be_stored(&a, ancestry)), stored, "{name}");
             assert_eq!(start.passes_over(&a), passes_over, "{name}");
         }
         let after = start("after").first_place(&a, Ancestry::Root);
         assert_eq!((after.checkpoint.to_string(), after.origin), ("after 7".to_owned(), Origin::After("7".into())));
-    }
-
-    // R4, Z1
-    #[test]
-    fn a_checkpoint_decides_unless_it_is_progress_that_the_sink_lacks() {
-        let settled = Checkpoint::After(ExtendedSequenceNumber::new("3", 0));
-        // With a sink and a settled record in the row: a root, and a child.
-        let table = [
-            ("horizon", ["after 3/Horizon", "after 3/Horizon"]),
-            ("time", ["after 3/Timestamp(5)", "after 3/Timestamp(5)"]),
-            ("ago", ["after 3", "after 3"]),
-            ("latest", ["after 3", "after 3/Horizon"]),
-            ("recreated", ["after 3/Horizon", "after 3/Horizon"]),
-        ];
-        for (name, with_sink) in table {
-            let place = |ancestry, row, has_sink| start(name).place(&"a".into(), ancestry, Some(row), has_sink);
-            let places = [Ancestry::Root, Ancestry::KnownLine].map(|ancestry| text(&place(ancestry, &settled, true)));
-            assert_eq!(places, with_sink, "{name}");
-            let (since, at) = (Checkpoint::Since(2), Checkpoint::At("3".into()));
-            for ancestry in ANCESTRIES {
-                for (row, has_sink) in [(&settled, false), (&since, false), (&since, true), (&at, false), (&at, true)] {
-                    assert_eq!(place(ancestry, row, has_sink), row.clone().into(), "{name}");
-                }
-            }
-        }
     }
 
     // R6, A6

@@ -2,6 +2,9 @@
 //!
 //! **A claim stores the epoch and a random name of the sink.** The name fences a second process with the same epoch,
 //! which a lease store gives out if it loses a write.
+//!
+//! **The [marks](crate::position::sink::progress) follow that name in its column,** after a `;`. So the table needs no
+//! other column, and 0.1.3 still reads the row. Its claim drops them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,12 +16,16 @@ use crate::{
         KinesisError,
         service::{StoreError, StoreErrorKind},
     },
-    position::resume::{SinkClaim, SinkKey},
+    position::{
+        resume::{Elsewhere, ProgressStore, SinkClaim, SinkFuture, SinkKey},
+        sink::progress::{Note, Progress},
+    },
     postgres::{
         failure::{Failure, TableKind},
         table::{LIMIT_WAIT, Parameter, PooledTable},
     },
     types::sink_position::SinkPosition,
+    util::cut::cut,
 };
 
 /// The version in the column `format`.
@@ -36,7 +43,8 @@ const KIND: TableKind = TableKind {
 };
 
 /// The row of a shard, if this sink has claimed it under this epoch. [`PositionTable::claimed`] binds the parameters.
-const IS_CLAIMED: &str = "consumer = $1 AND stream = $2 AND shard = $3 AND epoch = $4 AND writer = $5";
+const IS_CLAIMED: &str =
+    "consumer = $1 AND stream = $2 AND shard = $3 AND epoch = $4 AND split_part(writer, ';', 1) = $5";
 
 /// A setting that lasts as long as the transaction that has locked the row.
 const IS_LOCKED: &str = "kinesis_stream.locked";
@@ -60,9 +68,9 @@ impl PositionTable {
         self.claim_as("EXPLAIN", &key, 0).await.map(drop)
     }
 
-    /// Stores the epoch, unless the row holds a higher one. Returns what the row then holds.
-    pub(super) async fn claim(&self, key: &SinkKey, epoch: u64) -> Result<SinkClaim, StoreError> {
-        let Some(row) = self.claim_as("", key, epoch).await?.pop() else {
+    /// What a row holds. There is none if it is of another stream or format.
+    fn held(&self, key: &SinkKey, row: Option<&Row>) -> Result<SinkClaim, StoreError> {
+        let Some(row) = row else {
             let problem = format!(
                 "its `arn` is of a stream in another region or account, or its format is not {FORMAT}. Give that \
                  stream its own table, or use the version of kinesis-stream that wrote the row"
@@ -70,7 +78,32 @@ impl PositionTable {
             return Err(self.unreadable(key, &problem));
         };
         let held: i64 = row.try_get("epoch").map_err(|error| self.table.error(Failure::Column(error)))?;
-        Ok(SinkClaim::new(held.try_into().unwrap_or_default(), self.position(key, &row)?))
+        let progress = Progress::parse(self.position(key, row)?, self.text(row, "writer")?.unwrap_or_default());
+        Ok(SinkClaim { epoch: Some(held.try_into().unwrap_or_default()), progress })
+    }
+
+    fn text<'a>(&self, row: &'a Row, column: &str) -> Result<Option<&'a str>, StoreError> {
+        row.try_get(column).map_err(|error| self.table.error(Failure::Column(error)))
+    }
+
+    /// Stores a note, if the position is still as it was read. A transaction of this instance may come between.
+    async fn store(&self, key: &SinkKey, note: &Note) -> Result<Option<Progress>, StoreError> {
+        let (name, claimed) = (&self.table.name, self.claimed(key, note.epoch));
+        let read = format!("SELECT epoch, position, writer FROM {name} WHERE {IS_CLAIMED} AND format = {FORMAT}");
+        let write = format!(
+            "UPDATE {name} SET position = $6, writer = $7 WHERE {IS_CLAIMED} AND position IS NOT DISTINCT FROM $8 \
+             AND {LIMIT_WAIT} RETURNING epoch"
+        );
+        loop {
+            let Some(row) = self.table.query(&read, &claimed.parameters()).await?.pop() else { return Ok(None) };
+            let Some(noted) = note.apply(&self.held(key, Some(&row))?.progress) else { return Ok(None) };
+            let (position, before) = (noted.position.as_ref().map(ToString::to_string), self.text(&row, "position")?);
+            let writer = format!("{}; {}", self.writer, noted.marks());
+            let new: [Parameter<'_>; 3] = [(&position, Type::TEXT), (&writer, Type::TEXT), (&before, Type::TEXT)];
+            if !self.table.query(&write, &[&claimed.parameters()[..], &new].concat()).await?.is_empty() {
+                return Ok(Some(noted));
+            }
+        }
     }
 
     async fn claim_as(&self, verb: &str, key: &SinkKey, epoch: u64) -> Result<Vec<Row>, StoreError> {
@@ -78,8 +111,9 @@ impl PositionTable {
             "{verb} INSERT INTO {} AS held (consumer, stream, shard, format, epoch, writer, arn) \
              SELECT $1, $2, $3, {FORMAT}, $4, $5, $6 WHERE {LIMIT_WAIT} \
              ON CONFLICT (consumer, stream, shard) DO UPDATE SET arn = $6, \
-             epoch = greatest(held.epoch, $4), writer = CASE WHEN held.epoch > $4 THEN held.writer ELSE $5 END \
-             WHERE held.format = {FORMAT} AND (held.arn IS NULL OR held.arn = $6) RETURNING epoch, position",
+             epoch = greatest(held.epoch, $4), writer = CASE WHEN held.epoch > $4 THEN held.writer \
+             ELSE concat($5, substring(held.writer FROM ';.*')) END \
+             WHERE held.format = {FORMAT} AND (held.arn IS NULL OR held.arn = $6) RETURNING epoch, position, writer",
             self.table.name
         );
         let (claimed, arn) = (self.claimed(key, epoch), key.arn.as_deref());
@@ -131,8 +165,7 @@ impl PositionTable {
 
     /// The position in a row.
     pub(super) fn position(&self, key: &SinkKey, row: &Row) -> Result<Option<SinkPosition>, StoreError> {
-        let text: Option<&str> = row.try_get("position").map_err(|error| self.table.error(Failure::Column(error)))?;
-        match text.map(str::parse::<SinkPosition>).transpose() {
+        match self.text(row, "position")?.map(str::parse::<SinkPosition>).transpose() {
             Ok(Some(other)) if *other.shard() != key.shard => {
                 Err(self.unreadable(key, "its position is of another shard"))
             }
@@ -147,6 +180,54 @@ impl PositionTable {
 
     fn claimed<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> Claimed<'a> {
         Claimed([&key.consumer, &key.stream, key.shard.as_str(), &self.writer], epoch.try_into().unwrap_or(i64::MAX))
+    }
+}
+
+impl ProgressStore for PositionTable {
+    fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
+        Box::pin(async move { Ok(self.held(key, self.claim_as("", key, epoch).await?.first())?) })
+    }
+
+    fn look<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
+        Box::pin(async move {
+            let look = format!(
+                "SELECT epoch, position, writer, format = {FORMAT} AND (arn IS NULL OR arn = $4) AS fits FROM {} \
+                 WHERE consumer = $1 AND stream = $2 AND shard = $3",
+                self.table.name
+            );
+            let (claimed, arn) = (self.claimed(key, 0), key.arn.as_deref());
+            let rows = self.table.query(&look, &[&claimed.parameters()[..3], &[(&arn, Type::TEXT)]].concat()).await?;
+            let Some(row) = rows.first() else { return Ok(SinkClaim::new(0, None)) };
+            Ok(self.held(key, Some(row).filter(|row| matches!(row.try_get("fits"), Ok(true))))?)
+        })
+    }
+
+    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
+        Box::pin(async move { Ok(self.store(key, note).await?) })
+    }
+
+    fn elsewhere<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
+        Box::pin(async move {
+            let others = format!(
+                "(SELECT writer, NULL AS holder FROM {0} WHERE consumer = $1 AND stream = $2 AND shard <> $3 \
+                 AND writer ~ 'began/1 [1-9]' ORDER BY shard LIMIT 1) UNION ALL \
+                 (SELECT writer, concat('consumer ', consumer, ' of stream ', stream) FROM {0} WHERE shard = $3 \
+                 AND position IS NOT NULL AND (consumer, stream) <> ($1, $2) ORDER BY writer NULLS FIRST LIMIT 5)",
+                self.table.name
+            );
+            let mut elsewhere = Elsewhere::default();
+            for row in self.table.query(&others, &self.claimed(key, 0).parameters()[..3]).await? {
+                let writer = self.text(&row, "writer")?;
+                match self.text(&row, "holder")? {
+                    None => elsewhere.began = Progress::parse(None, writer.unwrap_or_default()).began,
+                    Some(holder) => {
+                        elsewhere.holders.push(cut(holder).to_string());
+                        elsewhere.has_migrated |= writer.is_none();
+                    }
+                }
+            }
+            Ok(elsewhere)
+        })
     }
 }
 

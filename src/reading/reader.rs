@@ -211,7 +211,7 @@ impl Reader {
     }
 
     async fn open_first(&mut self) {
-        if self.ask_sink().await != Asked::Answered {
+        if self.ask_sink().await != Asked::Answered || matches!(self.cursor, Cursor::End(_)) {
             return;
         }
         let sent_at = Instant::now();

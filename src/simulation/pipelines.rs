@@ -9,6 +9,7 @@ mod rejections;
 mod resequence;
 mod retries;
 mod stalls;
+mod starts;
 mod steps;
 mod table;
 mod two_sinks;

@@ -10,7 +10,10 @@ use std::{
 };
 
 use futures::FutureExt;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, timeout, timeout_at},
+};
 
 use crate::{
     budget::{Budget, ReturnedBytes},
@@ -76,6 +79,8 @@ pub(crate) struct SubscriptionContext {
     pub(crate) read_health: ReadHealth,
     /// Whether the user's sink works.
     pub(crate) sink: SinkWatch,
+    /// See [`Answers::has_outlived_leases`](crate::position::sink::family::Answers::has_outlived_leases).
+    pub(crate) sink_outlived_leases: OnceCell<bool>,
     pub(crate) pauses: Pauses,
     pub(crate) watchdog: SubscriptionWatch,
     /// How many leases were taken so far.
@@ -142,6 +147,7 @@ impl SubscriptionContext {
         Arc::new(Self {
             meter: Meter::new(&stream, &consumer),
             sink: SinkWatch::new(&settings, &owner, &stream),
+            sink_outlived_leases: OnceCell::new(),
             pauses: Pauses::default(),
             watchdog: SubscriptionWatch::default(),
             consumer,

@@ -14,7 +14,8 @@
 //! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
 //! - `set_side`: the steps of sets; `set_retries`: what is remembered of those that failed,
-//! - `sink_side`: the claims of a sink; `denial`: its failures that need a person,
+//! - `sink_side`: the claims and notes of a sink; `sink_ledger`: which note it is owed,
+//! - `denial` and `rivalry`: the failures of a sink that need a person,
 //! - `write_rate`: whether commits cost many writes,
 //! - `throughput`: the weight that renewals store,
 //! - `watchdog_side`: the steps of the watchdog,
@@ -38,9 +39,11 @@ mod nacked;
 mod order_side;
 mod reader_side;
 mod reading_state;
+mod rivalry;
 mod set_retries;
 mod set_side;
 mod shards;
+mod sink_ledger;
 mod sink_side;
 mod store_op;
 mod store_side;

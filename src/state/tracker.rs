@@ -50,8 +50,7 @@ impl Ticket {
         (self.generation << OFFSET_BITS) | self.offset.min((1 << OFFSET_BITS) - 1)
     }
 
-    /// For tests that only compare tickets.
-    #[cfg(test)]
+    /// The ticket of the record at this offset of a generation.
     pub(crate) fn of(generation: u64, offset: u64) -> Self {
         Self { generation, offset }
     }

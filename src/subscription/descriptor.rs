@@ -172,9 +172,12 @@ impl KinesisStream {
     ///
     /// - **Without a position,** the shard opens at the [`initial_position`](Self::initial_position), and the child of
     ///   a split or merge at its first record. [`latest`](KinesisPosition::latest) stays the time at which the consumer
-    ///   began.
-    /// - **The lease store** still decides which instance reads a shard, and which shards are finished. Use one that
-    ///   lasts.
+    ///   began. See also [`adopt_checkpoints`](Self::adopt_checkpoints).
+    /// - **A parent is finished only if the sink has all of it.** To find that out, the library also calls `claim` at
+    ///   the end of a shard, and for shards that it does not open. The epoch is then one that the shard has had, or 0.
+    /// - **The lease store** keeps what the sink cannot: when the consumer began, and which records had no rows. If it
+    ///   is lost, and `latest` or `ago` would skip records of a shard without a position, the subscription ends with
+    ///   [`KinesisError::Invalid`].
     /// - **The position stands for all records before it.** So [`batches`](crate::DeliveryStreamExt::batches) and
     ///   [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard)
     ///   [resequence](crate::DeliveryStreamExt::resequence) their input. Any steps may stand before
@@ -197,15 +200,38 @@ impl KinesisStream {
         C: Into<SinkClaim>,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
-        self.settings.resume_from = Some(ResumeFrom::new(move |key, epoch| claim(key.shard, epoch)));
+        self.settings.resume_from = Some(ResumeFrom::new(claim));
         self.settings.position_sink = PositionSink::User;
+        self
+    }
+
+    /// Lets an exactly-once sink continue at the checkpoints of this consumer, in the shards where it has no position.
+    /// By default such a shard begins at the [`initial_position`](Self::initial_position), with a warning.
+    ///
+    /// Set it to move an at-least-once consumer to `PostgresSink`, an `Archive` or [`resume_from`](Self::resume_from),
+    /// under the same consumer name and lease store. The sink continues after the last record that the checkpoint
+    /// covers, also inside an aggregated record. Without such a sink, the setting has no effect.
+    ///
+    /// ```
+    /// # use kinesis_stream::prelude::*;
+    /// let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).adopt_checkpoints();
+    /// ```
+    ///
+    /// Remove it once all instances run with the sink. It cannot tell a new sink from one that was emptied, and would
+    /// not fill that one again.
+    pub fn adopt_checkpoints(mut self) -> Self {
+        self.settings.adopts_checkpoints = true;
         self
     }
 
     /// `resume_from` for a sink of the library.
     #[cfg(any(feature = "object-store", feature = "postgres"))]
-    pub(crate) fn resume_own(mut self, claim: ResumeFrom, sink: crate::config::position_sink::OwnSink) -> Self {
-        self.settings.resume_from = Some(claim);
+    pub(crate) fn resume_own(
+        mut self,
+        store: impl crate::position::resume::ProgressStore + 'static,
+        sink: crate::config::position_sink::OwnSink,
+    ) -> Self {
+        self.settings.resume_from = Some(ResumeFrom(Arc::new(store)));
         self.settings.position_sink = PositionSink::Own(sink);
         self
     }

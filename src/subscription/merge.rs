@@ -12,6 +12,7 @@ use futures::{StreamExt, stream::SelectAll};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
+use super::carried::CarriedRecords;
 use crate::{
     delivery::Delivery,
     error::KinesisError,
@@ -33,11 +34,12 @@ pub(super) struct Merge {
     pages: SelectAll<Pages>,
     /// The page whose records are being delivered.
     current: Option<(Arc<Shard>, Page)>,
+    pub(super) carried: CarriedRecords,
 }
 
 impl Merge {
     pub(super) fn new(opened: mpsc::UnboundedReceiver<Pages>) -> Self {
-        Self { opened: opened.into(), pages: SelectAll::new(), current: None }
+        Self { opened: opened.into(), pages: SelectAll::new(), current: None, carried: CarriedRecords::default() }
     }
 
     #[inline]
@@ -47,7 +49,7 @@ impl Merge {
 
     /// Whether every shard that was opened has ended, and is delivered.
     pub(super) fn is_empty(&self) -> bool {
-        self.current.is_none() && self.pages.is_empty()
+        self.current.is_none() && self.pages.is_empty() && self.carried.is_empty()
     }
 
     /// Takes the next page of any shard that has one. Call it only without a current page.
@@ -106,8 +108,8 @@ impl Merge {
                 Poll::Pending
             }
             PageEntry::Aggregated { record, lacks_keys } => {
-                shard.settle_spent(ticket, None);
-                let (stream, shard_id) = (Arc::clone(&shard.context.stream), shard.id.clone());
+                let (stream, shard_id) = (Arc::from(&*shard.context.stream), shard.id.clone());
+                self.carried.carry(Arc::clone(&shard), ticket, None, &stream);
                 let partition_key = record.partition_key().map(Arc::from);
                 let error = KinesisError::AggregatedRecord {
                     stream,

@@ -283,7 +283,11 @@ impl Subscription {
     fn note(&mut self, item: &Poll<Option<Item>>, admitted: Admitted) {
         self.last_verdicts = LastVerdicts::default();
         match item {
-            Poll::Ready(Some(Err(error))) => self.last_error = Some(error.class()),
+            Poll::Ready(Some(Err(error))) => {
+                self.last_error = Some(error.class());
+                // The error may carry a record, which a later poll settles.
+                self.check_events_at = Some(Instant::now());
+            }
             Poll::Ready(Some(Ok(_))) if admitted.next_probe.is_some() => {
                 self.context.sink.probed();
                 // The shards take turns in a probe.
@@ -306,6 +310,7 @@ impl Subscription {
         if self.check_events_at.is_none_or(|at| now < at) {
             return Poll::Pending;
         }
+        self.merge.carried.settle_handled(now);
         let may_redeliver = admitted.redeliveries && !(self.has_redelivered && admitted.new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {
             match event {
@@ -325,12 +330,13 @@ impl Subscription {
                 }
             }
         }
-        self.check_events_at = if may_redeliver { self.context.events.next_due() } else { Some(now) };
+        let next_due = if may_redeliver { self.context.events.next_due() } else { Some(now) };
+        self.check_events_at = next_due.into_iter().chain(self.merge.carried.recheck_at(now)).min();
         Poll::Pending
     }
 
     /// Delivers a record that is due. None if its generation is over, if it has to wait longer, or if it is too old.
-    fn redeliver(&self, redelivery: Redelivery, now: Instant) -> Option<Item> {
+    fn redeliver(&mut self, redelivery: Redelivery, now: Instant) -> Option<Item> {
         let nacked = redelivery.record();
         let shard = self.shards.get(&nacked.shard)?;
         let (old, by) = match &redelivery {
@@ -347,7 +353,7 @@ impl Subscription {
                 shard.nack(Nacked { reason, ..nacked }, Nack::TooOld(becomes));
                 None
             }
-            (Permit::Granted(..), Redelivery::Spent(spent)) => Some(Err(self.give_up(&shard, spent))),
+            (Permit::Granted(..), Redelivery::Spent(spent)) => Some(Err(self.give_up(shard, spent))),
             (Permit::NotNow, redelivery) => {
                 shard.keep_for_later(redelivery, now);
                 None
@@ -356,13 +362,13 @@ impl Subscription {
         }
     }
 
-    /// Settles a record whose attempts are spent, and makes the error that carries it.
-    fn give_up(&self, shard: &Shard, spent: Nacked) -> KinesisError {
+    /// Makes the error that carries a record whose attempts are spent.
+    fn give_up(&mut self, shard: Arc<Shard>, spent: Nacked) -> KinesisError {
         let Nacked { ticket, shard: id, record, attempts, is_rejected: rejected, reason, refusal, settlement, .. } =
             spent;
-        shard.settle_spent(ticket, settlement);
         let record = Arc::new(record.into_record(Arc::clone(&self.context.stream), id));
         let (reason, source) = (reason.to_string().into(), refusal.map(|failure| *failure));
+        self.merge.carried.carry(shard, ticket, settlement, &reason);
         let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source };
         self.context.count_error(&error);
         error

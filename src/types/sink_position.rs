@@ -76,6 +76,16 @@ impl SinkPosition {
         Order { epoch: self.epoch, delivery: self.delivery }
     }
 
+    /// Equal for equal positions of a shard, and else different. A position without an epoch has no order, so its stamp
+    /// is the FNV-1a hash of its record. Lease rows store it.
+    pub(crate) fn stamp(&self) -> Order {
+        let hash = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        match self.epoch {
+            0 => Order { epoch: 0, delivery: self.record.to_string().bytes().fold(0xcbf2_9ce4_8422_2325, hash) },
+            _ => self.order(),
+        }
+    }
+
     /// The shard.
     #[must_use]
     pub fn shard(&self) -> &ShardId {

@@ -122,7 +122,7 @@ impl Opener {
 
     async fn open_held(&self, shard: &Arc<Shard>, step: &Step) -> StepOutcome {
         let mut placed = None;
-        if let (None, Some(_), Purpose::Reset(until)) = (&step.take, step.reader, step.purpose) {
+        if let (None, Some(_), Purpose::Reset(until)) = (&step.take, &step.reader, step.purpose) {
             let late =
                 |_| Err(ServiceFailure::new(Action::GetShardIterator, FailureKind::Unreachable, "no iterator in time"));
             match timeout_at(until, self.find_place(shard, &step.place.origin)).await.unwrap_or_else(late) {
@@ -137,7 +137,7 @@ impl Opener {
         let Some(opened) = shard.open_at(step.place.checkpoint.clone(), cause, step.reader.is_some()) else {
             return StepOutcome::Interrupted;
         };
-        if let Some((opening, plan)) = opened.reading.clone().zip(step.reader) {
+        if let Some((opening, plan)) = opened.reading.clone().zip(step.reader.clone()) {
             let reader = self.reader(shard, opening, (step, plan), placed).await;
             // It fails only if the subscription was dropped, and then no one needs the pages.
             let _ = self.opened.send(pages(reader));
@@ -184,7 +184,7 @@ impl Opener {
         let origin = if is_late { tip.clone() } else { place.origin.clone() };
         let must_ask = self.context.settings.sink_decides() && shard.view().sink_epoch() < opening.epoch;
         // The reader logs an origin that the sink decides, once it has the answer.
-        if !must_ask || plan.sink == SinkDecides::Nothing {
+        if !must_ask || matches!(plan.sink, SinkDecides::Nothing) {
             tracing::info!(shard = %shard.id, epoch = opening.epoch, ?origin, "opened the shard");
         }
         let mut reader = Reader::new(Arc::clone(shard), opening, origin);

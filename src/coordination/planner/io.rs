@@ -61,6 +61,8 @@ pub(crate) struct Local {
     pub(crate) shards: BTreeMap<ShardId, ShardView>,
     /// The shards that the last pages of their parents named since the input before.
     pub(crate) children: Vec<ListedShard>,
+    /// The shards whose end the sink was found to lack since the input before, each with the epoch of its row.
+    pub(crate) unfinished: Vec<(ShardId, u64)>,
     /// The shards that a listing under way has shown since the input before.
     pub(crate) sightings: Vec<(ShardId, Instant)>,
     /// If this instance could not read: how long a lease must have stood free before it takes it (R10).
@@ -167,7 +169,7 @@ pub(crate) enum Purpose {
 }
 
 /// How a reader begins.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ReaderPlan {
     /// What the answer of the sink decides, if there is a sink.
     pub(crate) sink: SinkDecides,

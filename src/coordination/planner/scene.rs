@@ -11,9 +11,13 @@ use crate::{
     config::settings::Settings,
     coordination::lineage::ShardVerdict,
     kinesis::ListedShard,
-    lease::{Lease, LeaseKey, Take},
-    position::Checkpoint,
+    lease::{Lease, LeaseKey, Take, marks},
+    position::{
+        Checkpoint,
+        sink::family::{Family, Member},
+    },
     state::context::Identity,
+    types::id::ShardId,
 };
 
 /// What the planner knows between two inputs.
@@ -60,6 +64,31 @@ impl Scene<'_> {
             .with_since(since)
             .with_weight(self.settings.balance_by_throughput.then(|| row.and_then(|row| row.weight).unwrap_or(0)))
             .with_epoch_above(self.local.of(&shard.id).sink_epoch())
+    }
+
+    /// What the readers weigh against the answers of a sink.
+    pub(super) fn family(&self) -> Family {
+        let Self { stream, table, local, settings, .. } = *self;
+        let member = |shard: &ShardId| {
+            let (lease, row) = (table.row(shard), stream.checkpoint(table, shard));
+            let mut marks = row.and(lease).map(marks).unwrap_or_default();
+            marks.front = marks.front.or(local.of(shard).end_stamp().filter(|_| row.is_some_and(Checkpoint::is_end)));
+            Member {
+                is_listed: stream.shards.is_takeable(shard),
+                parents: stream.shards.get(shard).map(|listed| listed.parents.clone()).unwrap_or_default(),
+                row: row.cloned(),
+                epoch: lease.map_or(0, |lease| lease.epoch),
+                marks,
+            }
+        };
+        let shards = stream.shards.takeable().map(|shard| &shard.id).chain(table.rows().map(|row| &row.key.shard));
+        Family {
+            members: shards.map(|shard| (shard.clone(), member(shard))).collect(),
+            start: stream.start.clone(),
+            created: stream.created,
+            adopts: settings.adopts_checkpoints,
+            takes_notes: settings.sink_takes_notes(),
+        }
     }
 
     /// Whether a bounded read has read all that this instance should read. A shard at its stop counts as at its tip.

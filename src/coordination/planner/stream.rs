@@ -35,6 +35,8 @@ pub(super) struct StreamState {
     pub(super) removed: Vec<RemovedShard>,
     /// The shards that other instances held at the opening (E5).
     pub(super) held_by_others: BTreeSet<ShardId>,
+    /// The shards whose end the sink lacks (Z1). Each counts as unread until its row has a higher epoch than this one.
+    pub(super) reopened: BTreeMap<ShardId, u64>,
     phase: Phase,
 }
 
@@ -51,7 +53,15 @@ enum Phase {
 impl StreamState {
     pub(super) fn new(created: Option<i64>, start: Start) -> Self {
         let (shards, held_by_others) = (ShardList::default(), BTreeSet::new());
-        Self { created, start, shards, removed: Vec::new(), held_by_others, phase: Phase::Unlisted }
+        Self {
+            created,
+            start,
+            shards,
+            removed: Vec::new(),
+            held_by_others,
+            reopened: BTreeMap::new(),
+            phase: Phase::Unlisted,
+        }
     }
 
     pub(super) fn is_listed(&self) -> bool {
@@ -105,7 +115,7 @@ impl StreamState {
 
     /// The verdicts by the rows, and by what is known to be `newer` than they are. None before the opening.
     pub(super) fn verdicts<'a>(
-        &self,
+        &'a self,
         table: &'a LeaseTable,
         local: &Local,
         newer: impl Iterator<Item = (&'a ShardId, Progress)>,
@@ -117,7 +127,13 @@ impl StreamState {
         let spoilt = table.unreadable.iter().map(|row| &row.key.shard);
         let spoilt = spoilt
             .map(|shard| (shard, if local.of(shard).can_move() { Progress::Begun } else { Progress::Unreadable }));
-        let progress = rows.chain(newer).chain(spoilt).map(|(shard, progress)| (shard.clone(), progress));
+        let is_unread = |(shard, epoch): &(&ShardId, &u64)| {
+            let is_untouched = table.row(shard).is_none_or(|row| row.epoch <= **epoch);
+            self.shards.is_takeable(shard) && (is_untouched || local.of(shard).is_share())
+        };
+        let reopened = self.reopened.iter().filter(is_unread).map(|(shard, _)| (shard, Progress::Open));
+        let progress =
+            rows.chain(reopened).chain(newer).chain(spoilt).map(|(shard, progress)| (shard.clone(), progress));
         Some(lineage::verdicts(self.shards.shards(), &progress.collect(), initial))
     }
 

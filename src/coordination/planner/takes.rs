@@ -9,7 +9,7 @@
 //! **A shard for which this instance has no room still gets its row,** if its place is that of a reset or counts from
 //! this start. The instance that reads it later then begins there, too (R5).
 
-use std::collections::BTreeSet;
+use std::{cell::LazyCell, collections::BTreeSet, sync::Arc};
 
 use tokio::time::{Duration, Instant};
 
@@ -26,6 +26,7 @@ use crate::{
     lease::marks,
     position::{
         marks::Marks,
+        sink::family::Family,
         start::{Ancestry, OpeningPlace},
     },
     reading::reader::SinkDecides,
@@ -59,6 +60,7 @@ impl Takes {
     pub(super) fn add_ready(&mut self, scene: Scene<'_>, verdicts: &Verdicts, resets: &Resets) {
         let Scene { stream, table, local, .. } = scene;
         let pause = table.holds_back(local);
+        let family = LazyCell::new(|| Arc::new(scene.family()));
         for shard in stream.shards.takeable().filter(|shard| !local.of(&shard.id).is_held()) {
             let Some(ShardVerdict::Ready(ancestry)) = verdicts.get(&shard.id) else { continue };
             if local.of(&shard.id).gave_up() {
@@ -69,7 +71,7 @@ impl Takes {
                 && !leaves_to_others(scene, &shard.id, pause)
                 && self.is_fresh(scene, shard)
             {
-                self.candidates.push(ready(scene, shard, *ancestry));
+                self.candidates.push(ready(scene, shard, *ancestry, &family));
             }
         }
     }
@@ -142,15 +144,20 @@ impl Takes {
 }
 
 /// The take of a shard that is ready.
-fn ready(scene: Scene<'_>, shard: &ListedShard, ancestry: Ancestry) -> Candidate {
+fn ready(
+    scene: Scene<'_>,
+    shard: &ListedShard,
+    ancestry: Ancestry,
+    family: &LazyCell<Arc<Family>, impl FnOnce() -> Arc<Family>>,
+) -> Candidate {
     let Scene { stream, table, settings, .. } = scene;
     let (id, checkpoint) = (&shard.id, stream.checkpoint(table, &shard.id));
     let asks_sink = settings.sink_decides();
-    let Marks { quiet, moved } = checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
-    let place = stream.start.place(id, ancestry, checkpoint, asks_sink);
+    let Marks { quiet_until, moved, .. } = checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
+    let place = checkpoint.map_or_else(|| stream.start.first_place(id, ancestry), |row| row.clone().into());
     let reader = ReaderPlan {
-        sink: if asks_sink { SinkDecides::Beginning(quiet) } else { SinkDecides::Nothing },
-        quiet_until: quiet.filter(|_| !asks_sink).map(|quiet| quiet.until),
+        sink: if asks_sink { SinkDecides::Beginning(Arc::clone(family), ancestry) } else { SinkDecides::Nothing },
+        quiet_until: quiet_until.filter(|_| !asks_sink),
         awaited_until: None,
     };
     let step = Step {

@@ -90,6 +90,9 @@ impl Reader {
         let Some(first) = records.sequence_number(0).map(SequenceNumber::from) else {
             return ReadStep::Again;
         };
+        if !self.has_read && self.refuses_first(records.positions().next().and_then(|(_, arrived_at)| arrived_at)) {
+            return ReadStep::Stopped;
+        }
         grant.ready(held_bytes);
         let held = HeldBytes::new(&self.shard.bytes_held, held_bytes);
         let records = records.with_owned(HeldBytes::new(&self.context.gauges.page_bytes, held_bytes));

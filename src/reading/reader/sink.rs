@@ -1,44 +1,52 @@
-//! How a reader learns from the sink where it begins (Z1, Z2).
+//! How a reader learns from the sink where it begins (Z1, Z2). [`sink`](crate::position::sink) decides, and this asks.
 //!
-//! **The sink is asked once per lease, before anything is read.** The question is also the claim: from the answer on,
-//! the sink refuses what older owners write. So a seek that comes before the answer does not spare the question.
+//! **The shard is claimed once per lease, before anything is read.** From the answer on, the sink refuses what older
+//! owners write. So a seek that comes before the answer does not spare the claim.
 //!
 //! **Without an answer nothing is read.** A reader that began elsewhere could repeat records that took effect. The
 //! lease is kept meanwhile, because another instance would have to ask the same sink.
 
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::Reader;
+use super::{Cursor, Reader};
 use crate::{
     budget::Forecast,
-    error::{KinesisError, service::StoreError},
-    position::marks::{Quiet, Resumption},
-    state::shard::{Exit, ShardCounts},
+    config::timing::SINK_RETRY_PAUSES,
+    error::{KinesisError, chain::Chain},
+    position::{
+        Checkpoint, Origin,
+        resume::{Elsewhere, SinkError},
+        sink::{
+            family::{Ancestors, Answers, Family},
+            opening::Opening,
+            place::{Basis, InitialKind, Records},
+        },
+        start::Ancestry,
+    },
+    state::{
+        shard::ShardCounts,
+        sink_calls::{SinkCalls, of_this_stream},
+    },
     util::backoff::doubled,
 };
 
-/// How long one answer may take. The question is then repeated.
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
-
-/// The pauses after failed answers.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-
 /// What the answer of the sink decides.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) enum SinkDecides {
-    /// Where the reader begins. The row had this quiet stretch.
-    Beginning(Option<Quiet>),
+    /// Where the reader begins.
+    Beginning(Arc<Family>, Ancestry),
     /// Nothing: a seek says where the reader begins. The sink only learns of the epoch.
     Nothing,
 }
 
 /// A question that the sink has to answer before the reader begins.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct SinkQuestion {
     decides: SinkDecides,
+    /// Whether the sink knew the shard and nobody knows where it began. A claim hides that, so it is asked first.
+    is_forgotten: Option<bool>,
     /// Failed answers in a row.
     failures: u32,
 }
@@ -48,15 +56,15 @@ pub(super) struct SinkQuestion {
 pub(super) enum Asked {
     /// The reader may begin.
     Answered,
-    /// The sink knows this epoch or a higher one, so the lease is given up.
-    Overtaken,
+    /// The lease is given up: the sink knows a higher epoch, or lacks the end of an ancestor.
+    Left,
     Failed,
 }
 
 impl Reader {
-    /// The same reader, which asks the sink before it begins. Its origin applies if the sink has no position.
+    /// The same reader, which asks the sink before it begins. Its origin is that of the row, or of a new consumer.
     pub(crate) fn after_sink(self, decides: SinkDecides) -> Self {
-        Self { question: Some(SinkQuestion { decides, failures: 0 }), ..self }
+        Self { question: Some(SinkQuestion { decides, is_forgotten: None, failures: 0 }), ..self }
     }
 
     /// Asks the sink until it answers. None if the lease is given up.
@@ -65,11 +73,12 @@ impl Reader {
     ///
     /// Cancel safe: the next call asks again.
     pub(super) async fn begin_after_sink(&mut self) -> Option<()> {
-        while let Some(question) = self.question {
-            if question.failures > 0 {
-                sleep(doubled(FIRST_PAUSE, LONGEST_PAUSE, question.failures)).await;
+        while let Some(SinkQuestion { failures, .. }) = self.question {
+            if failures > 0 {
+                let [first, longest] = SINK_RETRY_PAUSES;
+                sleep(doubled(first, longest, failures)).await;
             }
-            if self.ask_sink().await == Asked::Overtaken {
+            if self.ask_sink().await == Asked::Left {
                 return None;
             }
         }
@@ -78,67 +87,152 @@ impl Reader {
 
     /// Asks the sink once, if it was not asked yet.
     pub(super) async fn ask_sink(&mut self) -> Asked {
-        let (Some(question), Some(sink)) = (self.question, &self.context.settings.resume_from) else {
+        let (Some(question), Some(calls)) = (self.question.clone(), SinkCalls::of(&self.shard)) else {
             return Asked::Answered;
         };
-        let epoch = self.opening.epoch;
         self.shard.count(|counts| counts.asked(Instant::now(), false));
-        let late = |_| Err(format!("no answer within {ANSWER_LIMIT:?}").into());
-        let claim = match timeout(ANSWER_LIMIT, sink.ask(self.shard.sink_key(), epoch)).await.unwrap_or_else(late) {
-            Ok(claim) => claim,
+        // The questions are rare, and their future is large.
+        match Box::pin(self.inquire(&calls, &question)).await {
+            Ok(asked) => {
+                self.question.take_if(|_| asked == Asked::Answered);
+                self.shard.count(ShardCounts::placed);
+                asked
+            }
             Err(source) => {
                 let failures = question.failures.saturating_add(1);
-                self.question = Some(SinkQuestion { failures, ..question });
-                let (stream, shard) = (Arc::clone(&self.context.stream), self.shard.id.clone());
-                // Only an error of this type says what can end it.
-                let needs_person = source.downcast_ref().is_some_and(StoreError::needs_person);
-                let error = KinesisError::resume(stream, shard, epoch, failures, source);
-                self.context.log_error("the sink did not say where to resume", &error);
-                self.shard.report(error.clone());
-                if needs_person {
-                    self.shard.sink_denied(|_| error);
-                }
-                return Asked::Failed;
+                self.question.iter_mut().for_each(|question| question.failures = failures);
+                self.shard.sink_failed(self.opening.epoch, failures, source);
+                Asked::Failed
             }
-        };
-        if let Some(held) = claim.overtakes(epoch) {
-            tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
-            self.shard.overtaken_in_sink(self.opening.generation, held);
-            self.shard.leave(Exit::Release { generation: self.opening.generation });
-            return Asked::Overtaken;
         }
-        self.shard.claimed_in_sink(epoch);
-        self.question = None;
-        self.shard.count(ShardCounts::placed);
-        let position = claim.into_position();
-        if let SinkDecides::Beginning(quiet) = question.decides
-            && let Some(resumed) = self.shard.resume(self.opening.generation, position.as_ref(), quiet)
-        {
-            let decided_by = match &resumed {
-                Resumption { moved: Some(_), .. } => "a seek or a reset that is newer than the sink's position",
-                Resumption { place: Some(_), .. } if position.is_some() => "the sink",
-                _ => "the initial position, since the sink has no position",
-            };
-            self.resume_at(resumed);
-            let position = position.as_ref().map(tracing::field::display);
-            tracing::info!(shard = %self.shard.id, epoch, origin = ?self.resume, decided_by, position, "opened the shard");
-        }
-        Asked::Answered
     }
 
-    fn resume_at(&mut self, Resumption { place, quiet_until, lacks, .. }: Resumption) {
-        match (&place, lacks) {
-            (None, Some(checkpoint)) if checkpoint.origin() != self.resume => tracing::warn!(
-                %checkpoint, "the sink has no position, although the consumer has a checkpoint: the shard begins anew"
-            ),
-            (Some(place), Some(checkpoint)) => tracing::warn!(
-                %checkpoint, %place, "the sink is older than a move, after which records were settled: it resumes there"
-            ),
-            _ => {}
+    async fn inquire(&mut self, calls: &SinkCalls, question: &SinkQuestion) -> Result<Asked, SinkError> {
+        let (generation, epoch) = (self.opening.generation, self.opening.epoch);
+        let is_forgotten = match (&question.decides, question.is_forgotten) {
+            (SinkDecides::Beginning(family, ancestry), None) => self.is_forgotten(calls, family, *ancestry).await?,
+            (_, is_forgotten) => is_forgotten == Some(true),
+        };
+        self.question.iter_mut().for_each(|question| question.is_forgotten = Some(is_forgotten));
+        let claim = calls.claim(epoch).await?;
+        if let Some(held) = claim.overtakes(epoch) {
+            tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
+            self.shard.overtaken_in_sink(generation, held);
+            return Ok(Asked::Left);
         }
-        if let Some(place) = place {
-            (self.resume, self.forecast) = (place.origin(), Forecast::Unknown);
-            self.quiet_until(quiet_until);
+        self.shard.claimed_in_sink(epoch, &claim.progress);
+        let SinkDecides::Beginning(family, ancestry) = &question.decides else { return Ok(Asked::Answered) };
+        let (id, claim) = (self.shard.id.clone(), of_this_stream(claim, family));
+        let (mut row, mut marks) = (family.member(&id).row.clone(), family.member(&id).marks.clone());
+        if is_forgotten {
+            (row, marks.began) = (Some(Checkpoint::Since(0)), Some(0));
         }
+        marks.moved = marks.moved.into_iter().chain(self.shard.last_seek()).max_by_key(|moved| moved.from);
+        let progress = claim.progress.clone();
+        let records = Records { row: row.as_ref(), marks: &marks, sink: &progress };
+        let (mut setup, mut ancestors, mut elsewhere) =
+            (family.setup(&id, *ancestry), Ancestors::default(), Elsewhere::default());
+        if !records.has_begun() {
+            elsewhere = calls.elsewhere().await?;
+            let own_time = records.row.unwrap_or(&setup.initial).time().filter(|_| setup.kind == InitialKind::Relative);
+            setup.earlier = elsewhere.began.filter(|began| Some(*began) < own_time);
+            let mut answers = Answers { earlier: setup.earlier, ..calls.answers() };
+            answers.shards.insert(id.clone(), claim);
+            ancestors = calls.gather(family, &mut answers, |answers| family.ancestors(&id, answers)).await?;
+            setup.line = ancestors.line;
+        }
+        let opening = Opening::new(records, setup);
+        if !ancestors.unfinished.is_empty() {
+            let unfinished: Vec<_> = ancestors.unfinished.iter().map(|(shard, _)| shard.as_str()).collect();
+            tracing::info!(?unfinished, "the sink lacks the end of an ancestor of the shard, which is opened first");
+            _ = self.shard.resume(generation, opening.resumption());
+            self.shard.await_ancestors(generation, ancestors.unfinished);
+            return Ok(Asked::Left);
+        }
+        if let Some(note) = opening.first_note(&self.shard.id, epoch).filter(|_| family.takes_notes) {
+            let stored = calls.note(&note).await?.ok_or("the sink no longer holds the claim of this instance")?;
+            self.shard.claimed_in_sink(epoch, &stored);
+        }
+        for shard in ancestors.lost {
+            let error = KinesisError::ShardGone { stream: Arc::clone(&self.context.stream), shard };
+            tracing::error!(error = %Chain(&error), "a shard is gone");
+            self.shard.report(error);
+        }
+        warn_of_repeats(&opening, &elsewhere);
+        self.begin_at(&opening, &family.start.first_place(&id, *ancestry).origin);
+        Ok(Asked::Answered)
+    }
+
+    /// Whether a sink of the user's knows this shard, which has no lease row and would begin at the present start.
+    async fn is_forgotten(&self, calls: &SinkCalls, family: &Family, ancestry: Ancestry) -> Result<bool, SinkError> {
+        let (id, setup) = (&self.shard.id, family.setup(&self.shard.id, ancestry));
+        if family.takes_notes || family.member(id).row.is_some() || setup.kind != InitialKind::Relative {
+            return Ok(false);
+        }
+        let mut answers = calls.survey(family).await?;
+        let is_forgotten = calls.gather(family, &mut answers, |answers| family.has_forgotten(id, answers)).await?;
+        if let Some(until) = setup.initial.time().filter(|_| is_forgotten) {
+            self.shard.doubt_beginning(self.opening.generation, until);
+        }
+        Ok(is_forgotten)
+    }
+
+    /// `initial` is the origin of a new consumer, which may be more exact than a checkpoint.
+    fn begin_at(&mut self, opening: &Opening<'_>, initial: &Origin) {
+        let Opening { records, setup, place, basis } = opening;
+        if self.shard.resume(self.opening.generation, opening.resumption()).is_err() {
+            return;
+        }
+        if records.has_begun() || setup.line == Some(0) {
+            self.shard.take_doubt();
+        }
+        match (basis, records.row) {
+            _ if place.is_end() => self.cursor = Cursor::End(Vec::new()),
+            (Basis::Initial, None) => {}
+            (Basis::Initial, Some(_)) => self.resume = initial.clone(),
+            _ => (self.resume, self.forecast) = (place.origin(), Forecast::Unknown),
+        }
+        self.quiet_until(records.marks.quiet_until.filter(|_| records.row == Some(place)));
+        let (epoch, position) = (self.opening.epoch, records.sink.position.as_ref().map(tracing::field::display));
+        let (shard, origin, decided_by) = (&self.shard.id, &self.resume, basis.text());
+        tracing::info!(%shard, epoch, ?origin, decided_by, position, "opened the shard");
+    }
+
+    /// Ends the subscription if the first record shows that the initial position would have skipped it, and nobody
+    /// knows whether the sink is owed it.
+    pub(super) fn refuses_first(&self, arrived_at: Option<i64>) -> bool {
+        let is_refused = self.shard.take_doubt().is_some_and(|until| arrived_at < Some(until));
+        if is_refused {
+            let problem = format!(
+                "shard {} has records from before this start. The sink has been used, but has no position there, and \
+                 no lease row says where the consumer began, so they might be lost. Set it to `horizon()` or to the \
+                 time of the first start, and use a `lease_store` that lasts",
+                self.shard.id
+            );
+            self.context.fail(KinesisError::invalid("initial_position", problem));
+        }
+        is_refused
+    }
+}
+
+/// Warns if the sink may get records a second time.
+fn warn_of_repeats(Opening { records, place, basis, .. }: &Opening<'_>, elsewhere: &Elsewhere) {
+    let positions_of = (!elsewhere.holders.is_empty()).then(|| elsewhere.holders.join(", "));
+    let checkpoint = records.row.map(tracing::field::display);
+    match (basis, records.row) {
+        (Basis::Initial | Basis::Beginning, Some(Checkpoint::After(_))) => tracing::warn!(
+            checkpoint, %place, positions_of,
+            "the sink has no position, although the consumer has a checkpoint: the shard begins anew. To continue at the \
+             checkpoint, set `adopt_checkpoints`"
+        ),
+        (Basis::Move, Some(row @ Checkpoint::After(_))) if row != place => tracing::warn!(
+            checkpoint, %place, "the sink is older than a move, after which records were settled: it resumes there"
+        ),
+        _ if elsewhere.has_migrated && records.sink.position.is_none() => tracing::warn!(
+            %place, positions_of,
+            "the sink has no position for this consumer and stream, but one that was migrated under other names. If that \
+             is meant for this program, stop it and correct the names"
+        ),
+        _ => {}
     }
 }

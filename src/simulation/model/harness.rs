@@ -19,7 +19,7 @@ use crate::{
     delivery::Delivery,
     error::KinesisError,
     kinesis::Service,
-    lease::{Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Take},
+    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Take},
     position::KinesisPosition,
     state::{
         context::{Identity, SubscriptionContext},
@@ -116,6 +116,16 @@ impl Harness {
     /// Direct access to the table.
     pub(crate) fn table(&self) -> &dyn LeaseStore {
         &*self.rows
+    }
+
+    /// Writes the epoch, the checkpoint and the mark of a row into a table that lacks it.
+    pub(crate) async fn restore(&self, row: Lease) {
+        let take = Take::new(row.key.clone(), "backup").with_stream_created(row.stream_created);
+        self.rows.take(&take.with_epoch_above(row.epoch - 1)).await.unwrap();
+        let held = Held::new(row.key, "backup", row.epoch);
+        let renewal = Renewal::default().with_checkpoint(row.checkpoint).with_quiet(row.quiet);
+        self.rows.renew_with(&held, &renewal).await.unwrap();
+        self.rows.release(&held).await.unwrap();
     }
 
     /// Takes a lease as another owner, also while somebody holds it.

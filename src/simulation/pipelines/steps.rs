@@ -16,7 +16,6 @@ use crate::{
     adapters::transactions::{self, BatchWrite, Failed, write_all},
     archive::{Archive, Files, JsonLines},
     config::position_sink::OwnSink,
-    position::resume::{ResumeFrom, SinkKey},
     simulation::{
         model::{
             harness::{Instance, name, range, seconds},
@@ -138,10 +137,12 @@ pub(super) struct Transactions {
 }
 
 impl Transactions {
+    pub(super) fn on(table: &Sink) -> Self {
+        Self { table: table.clone(), own: OwnSink::default() }
+    }
+
     pub(super) fn resumes(&self, stream: KinesisStream) -> KinesisStream {
-        let table = self.table.clone();
-        let claim = move |key: SinkKey, epoch| ready(Ok::<_, Infallible>(table.claim(&key.shard, epoch)));
-        stream.resume_own(ResumeFrom::new(claim), self.own.clone())
+        stream.resume_own(self.table.clone(), self.own.clone())
     }
 
     /// Writes the items. A transaction fails if `insert` does for one of its rows.
@@ -165,13 +166,21 @@ impl Transactions {
 }
 
 /// An object store that instances share.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Bucket(Arc<InMemory>);
 
 impl Bucket {
     /// The archive of one instance.
     pub(super) fn archive(&self) -> Archive {
         Archive::new(Arc::clone(&self.0) as Arc<dyn ObjectStore>, "")
+    }
+
+    pub(super) fn backup(&self) -> Self {
+        Self(Arc::new(self.0.fork()))
+    }
+
+    pub(super) async fn objects(&self) -> usize {
+        self.0.list(None).count().await
     }
 
     /// The items of all committed files.

@@ -3,6 +3,7 @@
 //! dead letters hold:
 //!
 //! 1. Every item is in the sink or in a dead letter, or was filtered. An exactly-once sink has it once, seeks aside.
+//!    That holds from the first start on, whatever a later one finds ([`starts`]), or that start fails and says why.
 //! 2. After the last fault the pipeline finishes. A chunk that cannot fill is reported, and repairing the program
 //!    loses nothing.
 //! 3. `is_complete()` and an `Ok` of a bounded write imply the first rule.
@@ -31,6 +32,7 @@ mod plain_sinks;
 mod plan;
 mod position_sinks;
 mod source;
+mod starts;
 mod steps;
 mod table;
 mod world;

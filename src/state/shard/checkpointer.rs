@@ -4,12 +4,9 @@
 //! over, its reader gave up or the subscription closes.
 
 use crate::{
-    position::{
-        Checkpoint,
-        marks::{Marks, Move, Resumption},
-    },
+    position::{Checkpoint, marks::Move},
     state::tracker::Watermark,
-    types::sink_position::{Order, SinkPosition},
+    types::sink_position::Order,
 };
 
 /// A checkpoint that says where reading begins, and not what was settled.
@@ -96,17 +93,18 @@ impl Checkpointer {
         }
     }
 
-    /// Weighs the position of the sink against the row and what else is known, before anything is read. The row is owed
-    /// the result.
-    pub(super) fn resume(&mut self, position: Option<&SinkPosition>, known: Marks) -> Option<Resumption> {
-        let row = self.beginning.as_ref()?.checkpoint.clone();
-        let moved = known.moved.into_iter().chain(self.moved.take()).max_by_key(|moved| moved.from);
-        let resumed = Marks { moved, ..known }.resume(&row, position);
-        self.moved.clone_from(&resumed.moved);
-        if let Some(place) = resumed.place.as_ref().filter(|place| **place != row) {
-            self.begin_at(place.clone(), 0);
+    /// Owes the row the place that the sink has decided, before anything is read. `moved` is the move that still holds.
+    pub(super) fn resume(&mut self, place: Option<Checkpoint>, moved: Option<Move>) {
+        self.moved = moved;
+        let begun = self.beginning.as_ref().map(|beginning| &beginning.checkpoint);
+        if let Some(place) = place.filter(|place| Some(place) != begun) {
+            self.begin_at(place, 0);
         }
-        Some(resumed)
+    }
+
+    /// The checkpoint of the row, and the offset below which it covers every record, if it is of this generation.
+    pub(super) fn row(&self) -> Option<(&Checkpoint, u64)> {
+        Some((self.row.as_ref().filter(|_| self.has_begun())?, self.stored))
     }
 
     /// Owes the row the place of the first record, if it would otherwise name only a time (R13).

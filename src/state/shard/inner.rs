@@ -16,7 +16,9 @@ use crate::{
         assignment::Assignment,
         context::SubscriptionContext,
         page::Page,
-        shard::{counts::ShardCounts, lease_term::LeaseTerm, set_retries::SetRetries},
+        shard::{
+            counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries, sink_side::Inquiry,
+        },
         stage::SinkId,
         tracker::{Ticket, Tracker},
         watchdog::watch::ShardWatch,
@@ -65,8 +67,8 @@ pub(super) struct ShardInner {
     pub(super) watch: ShardWatch,
     /// This subscription has begun to read the shard.
     pub(super) was_opened: bool,
-    /// The highest epoch that the sink of `resume_from` is known to hold. 0 if it was not asked.
-    pub(super) sink_epoch: u64,
+    pub(super) inquiry: Inquiry,
+    pub(super) rivalry: Rivalry,
     /// This subscription has stored the end of the shard.
     pub(super) ended_here: bool,
     /// The generation of which an `AckSet` was nacked. The shard is read again in the next one.
@@ -140,7 +142,8 @@ impl Shard {
             aside: None,
             watch: ShardWatch::default(),
             was_opened: false,
-            sink_epoch: 0,
+            inquiry: Inquiry::default(),
+            rivalry: Rivalry::default(),
             ended_here: false,
             rewound: None,
             set_retries: SetRetries::default(),

@@ -17,13 +17,15 @@ use crate::{
     lease::{Held, Lease, QuietMark, marks},
     position::{
         Checkpoint,
-        marks::{Marks, Move, Quiet, Resumption},
+        marks::{Marks, Move},
+        sink::{opening::Resumption, progress::Note},
     },
     state::{
         assignment::Assignment,
         shard::{
             checkpointer::Checkpointer,
             reading_state::{Reading, TermView},
+            sink_ledger::{Settled, SinkLedger},
             store_op::{StoreOp, StoredProgress},
             throughput::WeightMeter,
             write_rate::WriteRate,
@@ -63,10 +65,11 @@ pub(crate) struct LeaseTerm {
     /// Records that are read and not delivered.
     unread: usize,
     checkpointer: Checkpointer,
-    /// What a sink must have for a quiet stretch to count: see [`Quiet::needs`].
-    sink_needs: Order,
-    /// The row may hold a move. Each write replaces that, so it is gone once it no longer holds.
-    had_move: bool,
+    pub(super) sink: SinkLedger,
+    /// When the stream was created.
+    created: Option<i64>,
+    /// The row may hold marks for a sink. Each write replaces those, so they are gone once they no longer hold.
+    had_marks: bool,
     saved_at: Instant,
     commits: WriteRate,
     /// None unless the row keeps a weight.
@@ -87,6 +90,7 @@ pub(crate) struct LeaseTerm {
 impl LeaseTerm {
     /// A lease that a call sent at `sent_at` has just taken, with this row.
     pub(crate) fn new(held: Held, sent_at: Instant, row: &Lease, settings: &Settings) -> Self {
+        let marks = marks(row);
         Self {
             held,
             stop: CancellationToken::new(),
@@ -95,8 +99,9 @@ impl LeaseTerm {
             leave_at: None,
             unread: 0,
             checkpointer: Checkpointer::new(row.checkpoint.clone()),
-            sink_needs: Order::NONE,
-            had_move: marks(row).moved.is_some(),
+            sink: SinkLedger::of_row(&marks),
+            created: row.stream_created,
+            had_marks: Marks { quiet_until: None, ..marks } != Marks::default(),
             saved_at: sent_at,
             commits: WriteRate::default(),
             throughput: None,
@@ -175,7 +180,7 @@ impl LeaseTerm {
     /// Asks for this place to be stored instead of a position that is lost, and of each record read before.
     pub(crate) fn restart_at(&mut self, place: Checkpoint, tracker: &Tracker, settings: &Settings) {
         if settings.sink_decides() {
-            self.had_move = true;
+            self.had_marks = true;
             self.checkpointer.owe_move(self.move_to(place.clone(), tracker.generation()));
         }
         self.checkpointer.begin_at(place, self.read(tracker));
@@ -186,14 +191,46 @@ impl LeaseTerm {
         Move { from: self.order(Ticket::first_of(generation)), place }
     }
 
-    /// See [`Checkpointer::resume`].
-    pub(crate) fn resume(&mut self, position: Option<&SinkPosition>, known: Marks) -> Option<Resumption> {
-        self.checkpointer.resume(position, known).inspect(|resumed| self.sink_needs = resumed.needs)
+    /// Owes the row what the answer of the sink has decided.
+    pub(crate) fn resume(&mut self, Resumption { place, is_row_foreign, stamp, moved, began }: Resumption) {
+        self.checkpointer.resume(place, moved);
+        self.sink.resumed(stamp, is_row_foreign);
+        self.sink.began = began;
     }
 
-    /// See [`Checkpointer::sink_has`].
-    pub(crate) fn sink_has(&mut self, position: Order) {
+    /// Owes the row the oldest record as the place where the consumer began.
+    pub(crate) fn begin_at_oldest(&mut self) {
+        self.checkpointer.resume(Some(Checkpoint::Since(0)), None);
+        self.sink.began = Some(0);
+    }
+
+    /// Notes that the sink has this position.
+    pub(crate) fn sink_has(&mut self, position: Order, now: Instant) {
         self.checkpointer.sink_has(position);
+        self.sink.committed(position, now);
+    }
+
+    /// The note that the sink is owed now, if there is one. No other is due until its result is known.
+    pub(crate) fn send_note(&mut self, tracker: &Tracker, now: Instant, settings: &Settings) -> Option<Note> {
+        let settled = self.settled(tracker, now, settings);
+        if !self.sink.is_due(settled, now) || self.leave_at.is_some_and(|at| now >= at) {
+            return None;
+        }
+        self.sink.sent();
+        let front = settled.front.zip(tracker.watermark()).map(|(Order { epoch, delivery }, mark)| {
+            SinkPosition::of_delivery(self.held.key.shard.clone(), epoch, delivery, mark.number.clone())
+        });
+        let (epoch, known, created) = (self.held.epoch, self.sink.holds(), self.created);
+        Some(Note { epoch, known, front, began: None, is_end: settled.is_drained, created })
+    }
+
+    fn settled(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> Settled {
+        let last = tracker.watermark().filter(|_| settings.sink_takes_notes());
+        Settled {
+            front: last.map(|mark| self.order(Ticket::of(tracker.generation(), mark.upto - 1))),
+            is_drained: self.is_drained(tracker),
+            is_last_chance: self.is_due_to_leave(tracker, now),
+        }
     }
 
     /// See [`Checkpointer::outrank`].
@@ -204,7 +241,7 @@ impl LeaseTerm {
     /// Notes that a record of the current generation was acknowledged, and not skipped.
     #[inline]
     pub(super) fn written(&mut self, ticket: Ticket) {
-        self.sink_needs = self.sink_needs.max(self.order(ticket));
+        self.sink.written(self.order(ticket));
     }
 
     fn order(&self, ticket: Ticket) -> Order {
@@ -242,9 +279,8 @@ impl LeaseTerm {
     pub(crate) fn open_at(&mut self, checkpoint: Checkpoint, moved: Option<Move>, reads: bool, now: Instant) -> bool {
         let reads = reads && self.view().can_move();
         self.checkpointer.open_at(checkpoint);
-        self.sink_needs = Order::NONE;
         if let Some(moved) = moved {
-            self.had_move = true;
+            self.had_marks = true;
             self.checkpointer.owe_move(moved);
         }
         mem::take(&mut self.stop).cancel();
@@ -262,7 +298,9 @@ impl LeaseTerm {
         if self.is_busy || self.retry.as_ref().is_some_and(|retry| now < retry.at) {
             return None;
         }
-        let leaves = self.is_due_to_leave(tracker, now);
+        let awaits_note = self.leave_at.is_some_and(|at| now < at)
+            && (self.sink.is_under_way() || self.sink.is_due(self.settled(tracker, now, settings), now));
+        let leaves = self.is_due_to_leave(tracker, now) && !awaits_note;
         // A checkpoint that cannot be written must not cost the lease. Conversely, a stored checkpoint renews the
         // lease.
         if !leaves && self.retry.as_ref().is_some_and(|retry| retry.saves) && now >= self.renew_at {
@@ -271,7 +309,7 @@ impl LeaseTerm {
         if self.reading == Reading::EndStored {
             return Some(StoreOp::Release);
         }
-        if self.is_drained(tracker) {
+        if self.is_drained(tracker) && (self.sink.has_end() || !settings.sink_decides()) {
             return Some(StoreOp::Save(Checkpoint::ShardEnd, tracker.delivered()));
         }
         let (soon, mark) = (now + GRAIN, tracker.watermark());
@@ -317,11 +355,15 @@ impl LeaseTerm {
         if let StoreOp::Save(..) = store_op {
             self.checkpointer.sent();
         }
-        let (row, until) = self.checkpointer.quiet(self.read(tracker)).unzip();
-        let quiet = until.map(|until| Quiet { until, needs: settings.sink_decides().then_some(self.sink_needs) });
-        let marks = Marks { quiet, moved: self.checkpointer.moved().cloned() };
-        let mark = (self.had_move || marks != Marks::default()).then(|| QuietMark::new(self.held.epoch, row, &marks));
-        if quiet.is_some() {
+        let quiet_until = self.checkpointer.quiet(self.read(tracker)).map(|(_, until)| until);
+        let row = if let StoreOp::Save(to, upto) = store_op { Some((to, *upto)) } else { self.checkpointer.row() };
+        let next = |upto| self.order(Ticket::of(tracker.generation(), upto));
+        let front = row.and_then(|(checkpoint, upto)| self.sink.front(checkpoint, next(upto), upto == 0));
+        let (front, began) = if settings.sink_decides() { (front, self.sink.began) } else { (None, None) };
+        let marks = Marks { quiet_until, front, moved: self.checkpointer.moved().cloned(), began };
+        let mark = (self.had_marks || marks != Marks::default())
+            .then(|| QuietMark::new(self.held.epoch, row.map(|(checkpoint, _)| checkpoint), &marks));
+        if quiet_until.is_some() {
             self.checkpointer.quiet_sent();
         }
         mark

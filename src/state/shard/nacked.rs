@@ -1,7 +1,7 @@
 //! A record from its nack to its redelivery or its end. [`decide`] says what becomes of it, and this carries that out.
 //!
 //! **A spent or rejected record without a dead-letter stream is reported like an aggregated one.** It counts as settled
-//! once the stream has yielded its error. Each spent record yields an error that carries it, and no newer error
+//! once the stream has yielded its error, or under Z7 once the program has handled that. Each spent record yields an error that carries it, and no newer error
 //! replaces it.
 
 use tokio::time::{Duration, Instant};
@@ -104,6 +104,14 @@ impl Shard {
             inner.counts.redeliveries += u64::from(by == Recipient::User);
             Permit::Granted(ticket, term.held.epoch)
         })
+    }
+
+    /// Leaves a record unsettled whose error the stream yields. Nobody holds it, so no drain waits for it.
+    pub(crate) fn await_error(&self, ticket: Ticket) {
+        self.write_and_wake(|inner| {
+            inner.tracker.give_up(ticket);
+            inner.tracker.nack(ticket);
+        });
     }
 
     /// Postpones a redelivery while the shard is paused or its lease is in doubt.

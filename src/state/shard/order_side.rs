@@ -133,6 +133,12 @@ impl Shard {
         self.write(|inner| inner.marks.last_exact_position)
     }
 
+    /// The position of a record that the sink is about to store, although the record itself may have no row.
+    pub(crate) fn offer_position(&self, epoch: u64, place: Place) -> SinkPosition {
+        self.write(|inner| inner.written(place.0));
+        self.position(epoch, place)
+    }
+
     /// The position of a record of this shard.
     pub(crate) fn position(&self, epoch: u64, (ticket, number): Place) -> SinkPosition {
         SinkPosition::of_delivery(self.id.clone(), epoch, ticket.ordinal(), number)

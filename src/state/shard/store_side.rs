@@ -99,11 +99,14 @@ impl Shard {
             let generation = inner.begin_generation(now);
             if let OpenCause::Reset = cause {
                 inner.moved_on();
+                inner.inquiry.in_doubt_until = None;
             }
+            inner.inquiry.end_stamp = None;
             let term = inner.term.as_mut()?;
             let moved = match cause {
                 OpenCause::Row(moved) => moved,
                 OpenCause::Reset => {
+                    term.sink.moved_to(&checkpoint);
                     inner.seek = (!checkpoint.is_end()).then(|| term.move_to(checkpoint.clone(), generation));
                     inner.seek.clone()
                 }
@@ -185,7 +188,7 @@ impl Shard {
         self.write(|inner| {
             (inner.was_opened, inner.last_covered, inner.succession.children) = (false, None, Vec::new());
             (inner.ended_here, inner.gave_up, inner.service) = (false, false, ServiceStatus::default());
-            inner.seek = None;
+            (inner.seek, inner.inquiry.end_stamp, inner.inquiry.in_doubt_until) = (None, None, None);
             inner.moved_on();
         });
     }

@@ -9,6 +9,7 @@ use crate::{
         lease_term::LeaseTerm,
         reading_state::TermView,
     },
+    types::sink_position::Order,
     wire::hash_keys::HashKeys,
 };
 
@@ -21,6 +22,7 @@ pub(crate) struct ShardView {
     gave_up: bool,
     ended_here: bool,
     sink_epoch: u64,
+    end_stamp: Option<Order>,
 }
 
 impl Shard {
@@ -34,7 +36,8 @@ impl Shard {
                 was_opened: inner.was_opened,
                 gave_up: inner.gave_up,
                 ended_here: inner.ended_here,
-                sink_epoch: inner.sink_epoch,
+                sink_epoch: inner.inquiry.epoch,
+                end_stamp: inner.inquiry.end_stamp,
             }
         })
     }
@@ -87,6 +90,11 @@ impl ShardView {
     /// The highest epoch that the sink of `resume_from` is known to hold.
     pub(crate) fn sink_epoch(&self) -> u64 {
         self.sink_epoch
+    }
+
+    /// The stamp of the position that the sink had when this subscription finished the shard.
+    pub(crate) fn end_stamp(&self) -> Option<Order> {
+        self.end_stamp
     }
 
     /// Whether the last reader gave up.

@@ -13,6 +13,7 @@ use tokio::{process::Command, select, time::timeout};
 use super::{PATIENCE, Site, key, store, taken};
 
 mod sink;
+mod starts;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL"]

@@ -5,8 +5,14 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use futures::future::ok;
+
 use crate::{
     SinkClaim,
+    position::{
+        resume::{Elsewhere, ProgressStore, SinkFuture, SinkKey},
+        sink::progress::{Note, Progress},
+    },
     subscription::descriptor::KinesisStream,
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,
@@ -23,11 +29,15 @@ pub(super) enum LeftOut {
     Transaction,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Tables {
     shards: BTreeMap<ShardId, (u64, Option<SinkPosition>)>,
+    /// What only a sink of the library stores.
+    marks: BTreeMap<ShardId, String>,
     rows: Vec<String>,
     claims: Vec<String>,
+    /// Claims, transactions and notes.
+    writes: usize,
     /// How many claims fail next.
     failing: u32,
 }
@@ -53,6 +63,15 @@ impl Sink {
         })
     }
 
+    /// A copy of all that it holds.
+    pub(crate) fn backup(&self) -> Self {
+        Self { tables: Arc::new(Mutex::new(lock(&self.tables).clone())), flaw: self.flaw }
+    }
+
+    pub(crate) fn writes(&self) -> usize {
+        lock(&self.tables).writes
+    }
+
     /// Makes the next claims fail.
     pub(super) fn fail(&self, claims: u32) {
         lock(&self.tables).failing = claims;
@@ -68,6 +87,7 @@ impl Sink {
     /// The first step of the recipe.
     pub(crate) fn claim(&self, shard: &ShardId, epoch: u64) -> SinkClaim {
         let mut tables = lock(&self.tables);
+        tables.writes += 1;
         let (held, position) = tables.shards.entry(shard.clone()).or_default();
         let is_refused = *held > epoch;
         if self.flaw != Some(LeftOut::Claim) {
@@ -81,6 +101,7 @@ impl Sink {
     /// The second step: one transaction, which moves the shard to this position. Each row has a position, too.
     pub(crate) fn write(&self, to: &SinkPosition, rows: Vec<(SinkPosition, String)>) -> Result<(), &'static str> {
         let mut tables = lock(&self.tables);
+        tables.writes += 1;
         let Tables { shards, rows: table, .. } = &mut *tables;
         let (held, position) = shards.entry(to.shard().clone()).or_default();
         let holds = match self.flaw {
@@ -114,5 +135,45 @@ impl Sink {
 
     pub(crate) fn rows(&self) -> Vec<String> {
         lock(&self.tables).rows.clone()
+    }
+}
+
+impl Tables {
+    fn held(&self, shard: &ShardId) -> SinkClaim {
+        let (epoch, position) = self.shards.get(shard).cloned().unwrap_or_default();
+        SinkClaim {
+            epoch: Some(epoch),
+            progress: Progress::parse(position, self.marks.get(shard).map_or("", |marks| marks)),
+        }
+    }
+}
+
+/// As the table of a `PostgresSink`.
+impl ProgressStore for Sink {
+    fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
+        drop(Self::claim(self, &key.shard, epoch));
+        self.look(key, epoch)
+    }
+
+    fn look<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
+        Box::pin(ok(lock(&self.tables).held(&key.shard)))
+    }
+
+    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
+        let mut tables = lock(&self.tables);
+        let held = tables.held(&key.shard);
+        let noted = note.apply(&held.progress).filter(|_| held.epoch == Some(note.epoch));
+        if let Some(noted) = &noted {
+            tables.writes += 1;
+            tables.marks.insert(key.shard.clone(), noted.marks());
+            tables.shards.insert(key.shard.clone(), (note.epoch, noted.position.clone()));
+        }
+        Box::pin(ok(noted))
+    }
+
+    fn elsewhere<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
+        let tables = lock(&self.tables);
+        let began = tables.marks.keys().filter_map(|shard| tables.held(shard).progress.began).find(|began| *began > 0);
+        Box::pin(ok(Elsewhere { began, ..Elsewhere::default() }))
     }
 }

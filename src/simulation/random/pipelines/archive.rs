@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, mpsc},
 };
 
-use futures::{FutureExt, stream::BoxStream};
+use futures::{FutureExt, TryStreamExt, stream::BoxStream};
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, memory::InMemory, path::Path,
@@ -35,7 +35,26 @@ pub(super) struct Bucket {
     published: Mutex<BTreeSet<Path>>,
 }
 
+/// The objects and the known files at one moment.
+pub(super) struct BucketBackup(InMemory, BTreeSet<Path>);
+
 impl Bucket {
+    pub(super) fn backup(&self) -> BucketBackup {
+        BucketBackup(self.objects.fork(), lock(&self.published).clone())
+    }
+
+    pub(super) fn restore(&self, BucketBackup(objects, published): BucketBackup) {
+        let paths = |store: &InMemory| at_once(store.list(None).map_ok(|file| file.location).try_collect::<Vec<_>>());
+        for path in paths(&self.objects).unwrap() {
+            at_once(self.objects.delete(&path)).unwrap();
+        }
+        for path in paths(&objects).unwrap() {
+            let content = at_once(at_once(objects.get(&path)).unwrap().bytes()).unwrap();
+            at_once(self.objects.put(&path, content.into())).unwrap();
+        }
+        *lock(&self.published) = published;
+    }
+
     /// Copies an object, which is how the archive publishes a file. Returns the items of a file that is new.
     async fn copy(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<Vec<Item>> {
         self.objects.copy_opts(from, to, options).await?;

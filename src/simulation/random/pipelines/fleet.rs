@@ -8,7 +8,8 @@ use tokio::time::sleep;
 use super::{
     super::nemesis::{inject_faults, inject_outage, take_table_away},
     node::Node,
-    plan::{Plan, Setting, Weather},
+    plan::{Leases, Plan, Setting, Weather},
+    starts::{Backup, SINK_DELAY},
     world::World,
 };
 use crate::{
@@ -32,7 +33,8 @@ pub(super) struct Fleet {
     pub(super) leaving: Vec<(Node, Option<u64>)>,
     pub(super) world: Arc<World>,
     pub(super) rng: Rng,
-    leases: Arc<MemoryLeaseStore>,
+    pub(super) leases: Arc<MemoryLeaseStore>,
+    pub(super) backup: Option<Backup>,
     started: usize,
     /// When a process last ran.
     last_alive: Option<u64>,
@@ -44,9 +46,8 @@ impl Fleet {
     pub(super) fn begin(plan: Plan, mut rng: Rng) -> Self {
         let (world, leases) = (World::new(plan, &mut rng), Arc::new(MemoryLeaseStore::new()));
         let (nodes, leaving, logs) = (Vec::new(), Vec::new(), CapturedLogs::new());
-        let mut fleet = Self { nodes, leaving, world, rng, leases, started: 0, last_alive: None, logs };
-        fleet.put();
-        fleet.join();
+        let mut fleet = Self { nodes, leaving, world, rng, leases, backup: None, started: 0, last_alive: None, logs };
+        fleet.start_first();
         fleet
     }
 
@@ -54,10 +55,9 @@ impl Fleet {
         let (weather, stream) = (self.world.plan.weather, self.rng.index(self.world.streams.len()));
         match self.rng.below(28) {
             0..10 => self.put(),
-            10..12 => {
-                let what = lock(&self.world.streams[stream]).reshard(&mut self.rng);
-                self.note(&what);
-            }
+            10..12 => self.reshard(stream),
+            17..20 if self.world.plan.starts.stops => self.stop_all(),
+            20..23 if self.world.plan.starts.stops => self.back_up(),
             _ if weather == Weather::Calm || self.nodes.is_empty() => {}
             12..15 => self.join(),
             15 => {
@@ -77,6 +77,11 @@ impl Fleet {
         }
         let pause = if self.rng.one_in(2) { self.rng.below(400) } else { self.rng.below(5_000) };
         self.pass(pause);
+    }
+
+    pub(super) fn reshard(&mut self, stream: usize) {
+        let what = lock(&self.world.streams[stream]).reshard(&mut self.rng);
+        self.note(&what);
     }
 
     /// Does something to one process.
@@ -130,10 +135,13 @@ impl Fleet {
         self.note(&format!("{} {what}", program.owner));
     }
 
-    /// Starts a process, if there is room. A bounded read speaks only for its own shards, so it runs alone.
+    /// Starts a process, if there is room. A bounded read speaks only for its own shards, so it runs alone, as
+    /// does a process without a lease store.
     pub(super) fn join(&mut self) {
-        let is_alone = self.last_alive.is_none_or(|at| self.world.clock.millis() > at + LONGEST_DELAY);
-        if self.nodes.len() < MOST && (is_alone || !self.world.plan.has(Setting::Bounded)) {
+        let is_in_memory = self.world.plan.starts.leases == Leases::InMemory;
+        let delay = if is_in_memory { SINK_DELAY } else { LONGEST_DELAY };
+        let is_alone = self.last_alive.is_none_or(|at| self.world.clock.millis() > at + delay);
+        if self.nodes.len() < MOST && (is_alone || !is_in_memory && !self.world.plan.has(Setting::Bounded)) {
             self.started += 1;
             self.last_alive = Some(self.world.clock.millis());
             self.note(&format!("i{} joins", self.started));

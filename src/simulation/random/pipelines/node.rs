@@ -15,8 +15,10 @@ use super::{
     obstruction,
     oracle::Place,
     plain_sinks,
-    plan::{Setting, Sink, Weather},
-    position_sinks, source, steps,
+    plan::{Leases, Setting, Sink, Weather},
+    position_sinks, source,
+    starts::{self, SINK_DELAY},
+    steps,
     world::World,
 };
 use crate::{
@@ -26,7 +28,12 @@ use crate::{
     error::chain::Chain,
     kinesis::Service,
     lease::LeaseStore,
-    simulation::model::{harness::seconds, host::Host, network::NetworkedTable, scripted_service::ScriptedService},
+    simulation::model::{
+        harness::{millis, seconds},
+        host::Host,
+        network::NetworkedTable,
+        scripted_service::ScriptedService,
+    },
     state::context::{Identity, SubscriptionContext},
     subscription::start::start,
     util::mutex::lock,
@@ -80,7 +87,7 @@ impl Node {
         let (world, links) = (Arc::clone(world), links.collect());
         let program = Arc::new(Program { world, owner, links, handles: Mutex::default(), is_closing: false.into() });
         drop(entered);
-        Self { task: host.runtime.spawn(Arc::clone(&program).supervise()), host, program }
+        Self { task: host.runtime.spawn(Arc::clone(&program).supervise(Arc::clone(leases))), host, program }
     }
 
     /// Begins to close its subscriptions. Its task ends when the pipeline has.
@@ -112,10 +119,14 @@ impl Program {
         self.is_closing.load(Ordering::Relaxed)
     }
 
-    async fn supervise(self: Arc<Self>) {
+    async fn supervise(self: Arc<Self>, leases: Arc<MemoryLeaseStore>) {
+        let is_in_memory = self.world.plan.starts.leases == Leases::InMemory;
         while !self.is_closing() {
+            if is_in_memory {
+                starts::forget(&leases);
+            }
             self.run().await;
-            sleep(seconds(1)).await;
+            sleep(if is_in_memory && !self.is_closing() { millis(SINK_DELAY * 11 / 10) } else { seconds(1) }).await;
         }
     }
 

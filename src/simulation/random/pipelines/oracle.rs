@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     env,
     hash::{DefaultHasher, Hash, Hasher},
+    mem,
 };
 
 use super::{
@@ -28,6 +29,11 @@ pub(super) struct Oracle {
     clock: Clock,
     /// What has yet to arrive, each with the time at which its record was put.
     owed: BTreeMap<(Item, Place), u64>,
+    /// What the sink has got, in order, each with that time if it was owed.
+    arrived: Vec<(Item, Option<u64>)>,
+    given_up: BTreeSet<RecordId>,
+    /// What was put before the first start of a consumer that does not read history.
+    history: BTreeSet<Item>,
     rows: BTreeSet<Item>,
     /// The last row of each shard.
     last: BTreeMap<(usize, u64), Item>,
@@ -40,7 +46,8 @@ pub(super) struct Oracle {
 impl Oracle {
     pub(super) fn new(plan: Plan, clock: Clock) -> Self {
         let (owed, rows, last, sought) = Default::default();
-        Self { plan, clock, owed, rows, last, sought, violation: None, log: Vec::new() }
+        let (arrived, given_up, history) = Default::default();
+        Self { plan, clock, owed, arrived, given_up, history, rows, last, sought, violation: None, log: Vec::new() }
     }
 
     /// Notes a record, and what the steps will make of it.
@@ -63,9 +70,13 @@ impl Oracle {
     pub(super) fn written(&mut self, place: Place, items: &[Item]) {
         self.note(&format!("{place:?} stores {items:?}"));
         for item in items {
-            self.owed.remove(&(*item, place));
+            let put = self.owed.remove(&(*item, place));
+            self.arrived.extend((place == Place::Sink).then_some((*item, put)));
             if place != Place::Sink || self.sought.contains(&item.record.stream) {
                 continue;
+            }
+            if self.history.contains(item) && !self.plan.may_forget_its_beginning() {
+                self.violate(format!("too early: {item:?} is from before the first start"));
             }
             if !self.rows.insert(*item) && self.plan.is_exactly_once() {
                 self.violate(format!("repeated: {item:?} is in the sink twice"));
@@ -81,6 +92,27 @@ impl Oracle {
     pub(super) fn given_up(&mut self, record: RecordId) {
         self.note(&format!("{record:?} is given up"));
         self.owed.retain(|(item, _), _| item.record != record);
+        self.given_up.insert(record);
+    }
+
+    /// Notes the first start at `latest` or `ago`: nothing that was put so far is to be read.
+    pub(super) fn begins(&mut self) {
+        self.history = mem::take(&mut self.owed).into_keys().map(|(item, _)| item).collect();
+    }
+
+    /// How many rows the sink has got.
+    pub(super) fn rows(&self) -> usize {
+        self.arrived.len()
+    }
+
+    /// Notes that the sink has only its first rows again.
+    pub(super) fn restored(&mut self, rows: usize) {
+        for (item, put) in self.arrived.split_off(rows) {
+            let put = put.filter(|_| !self.given_up.contains(&item.record));
+            self.owed.extend(put.map(|put| ((item, Place::Sink), put)));
+        }
+        self.rows = self.arrived.iter().map(|(item, _)| *item).collect();
+        self.last = self.arrived.iter().map(|(item, _)| ((item.record.stream, item.record.shard), *item)).collect();
     }
 
     pub(super) fn seeks(&mut self, stream: usize) {

@@ -18,6 +18,34 @@ pub(super) struct Plan {
     pub(super) source: Source,
     pub(super) weather: Weather,
     pub(super) obstruction: Option<Obstruction>,
+    pub(super) starts: Starts,
+}
+
+/// What the starts of a consumer have to cope with. All but the default needs a sink that stores positions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Starts {
+    pub(super) initial: Initial,
+    pub(super) leases: Leases,
+    /// Now and then all processes stop, and the sink may be restored.
+    pub(super) stops: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Initial {
+    #[default]
+    Horizon,
+    Latest,
+    Ago,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Leases {
+    #[default]
+    Kept,
+    /// The table may be emptied while nothing runs.
+    Lost,
+    /// Each start has an empty table, and runs alone.
+    InMemory,
 }
 
 /// What stops a shard for a minute, once the other faults are over.
@@ -189,7 +217,8 @@ impl Plan {
         loop {
             let source = Source::draw(rng);
             let steps = Step::draw_all(rng, source.max_in_flight);
-            let plan = Self {
+            let mut plan = Self {
+                starts: Starts::default(),
                 obstruction: rng.one_in(3).then(|| Obstruction::draw(rng, steps.len())),
                 steps,
                 sink: Sink::draw(rng, source.max_in_flight),
@@ -202,6 +231,11 @@ impl Plan {
                     Weather::FaultsAndSeeks,
                 ]),
             };
+            if plan.resumes() && plan.weather != Weather::Calm && rng.one_in(2) {
+                let initial = *rng.pick(&[Initial::Horizon, Initial::Latest, Initial::Latest, Initial::Ago]);
+                plan.starts =
+                    Starts { initial, leases: *rng.pick(&[Leases::Kept, Leases::Lost, Leases::InMemory]), stops: true };
+            }
             if plan.is_valid() {
                 return plan;
             }
@@ -244,10 +278,20 @@ impl Plan {
     }
 
     /// Whether the error is the documented end of a wait for a chunk that cannot fill (A12), or of a run of
-    /// rejections (A13).
+    /// rejections (A13), or of a start that cannot tell where to begin (Z1).
     pub(super) fn explains(&self, error: &KinesisError) -> bool {
         let is_run = self.has(Setting::StopAfterRejections) && error.to_string().contains("stop_after_rejections");
-        (self.has_chunks() || is_run) && matches!(error, KinesisError::Invalid { what: "pipeline", .. })
+        match error {
+            KinesisError::Invalid { what: "pipeline", .. } => self.has_chunks() || is_run,
+            KinesisError::Invalid { what: "initial_position", .. } => self.may_forget_its_beginning(),
+            _ => false,
+        }
+    }
+
+    /// Whether only the leases know where the consumer began, and may not last (Z1).
+    pub(super) fn may_forget_its_beginning(&self) -> bool {
+        let is_users = !matches!(self.sink, Sink::Archive(_) | Sink::Transactions(_));
+        is_users && self.starts.initial != Initial::Horizon && self.starts.leases != Leases::Kept
     }
 
     /// Whether the sink says where a shard resumes.

@@ -2,23 +2,25 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering},
 };
 
-use futures::{StreamExt, future::ready};
+use futures::{StreamExt, future::ready, stream::poll_fn};
+use tokio::time::Instant;
 
 use super::{
     item::{Flow, Item, Payload, RecordId, STREAMS, generation},
     oracle::MAX_AGE,
-    plan::{Letters, Setting, Sink},
+    plan::{Initial, Letters, Setting, Sink},
+    starts::AGO,
+    table::TableOf,
     world::{Failure, STOP, World},
 };
 use crate::{
     DeadLetter, Delivery, ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, Subscription,
     archive::Archive,
-    config::position_sink::OwnSink,
+    config::{position_sink::OwnSink, timing::KEPT_ERROR_WAIT},
     error::chain::Chain,
-    position::resume::{ResumeFrom, SinkKey},
     simulation::model::{
         harness::{millis, seconds},
         kinesis::EPOCH,
@@ -29,8 +31,13 @@ use crate::{
 /// The settings of a subscription to one of the streams. Those that the plan leaves open differ from one to the next.
 pub(super) fn settings(world: &Arc<World>, index: usize, archive: Option<&Archive>, own: &OwnSink) -> KinesisStream {
     let source = &world.plan.source;
+    let initial = match world.plan.starts.initial {
+        Initial::Latest if !world.reads_history.load(Ordering::Relaxed) => KinesisPosition::latest(),
+        Initial::Ago if !world.reads_history.load(Ordering::Relaxed) => KinesisPosition::ago(millis(AGO)),
+        _ => KinesisPosition::horizon(),
+    };
     let mut stream = KinesisStream::new(STREAMS[index])
-        .initial_position(KinesisPosition::horizon())
+        .initial_position(initial)
         .max_in_flight(source.max_in_flight)
         .retry_backoff(millis(200)..=seconds(4))
         .read_limit(if world.below(3) == 0 { 5 } else { 100 })
@@ -81,27 +88,30 @@ fn with_dead_letters(world: Arc<World>, index: usize, stream: KinesisStream) -> 
 }
 
 fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream, own: &OwnSink) -> KinesisStream {
-    let is_own = matches!(world.plan.sink, Sink::Transactions(_));
-    let claim = move |shard, epoch| {
+    if matches!(world.plan.sink, Sink::Transactions(_)) {
+        return stream.resume_own(TableOf(world, index), own.clone());
+    }
+    stream.resume_from(move |shard, epoch| {
         let world = Arc::clone(&world);
         async move { world.call(Vec::new(), move |world| Ok(world.table.claim((index, shard), epoch))).await }
-    };
-    if is_own {
-        stream.resume_own(ResumeFrom::new(move |key: SinkKey, epoch| claim(key.shard, epoch)), own.clone())
-    } else {
-        stream.resume_from(claim)
-    }
+    })
 }
 
 /// The items of a subscription, without the errors that a program tolerates.
 pub(super) fn flow(world: &Arc<World>, index: usize, subscription: Subscription) -> Flow {
     let owner = subscription.stats().owner;
-    let mut watch = Watch { world: Arc::clone(world), index, owner, held: BTreeMap::new() };
-    let observe = move |result| match result {
-        Ok(delivery) => ready(Some(Ok(watch.delivered(delivery)))),
-        Err(error) => ready(watch.passes(&error).then_some(Err(error))),
+    let mut watch = Watch { world: Arc::clone(world), index, owner, held: BTreeMap::new(), carried: Vec::new() };
+    let mut results = subscription.tolerant();
+    let observe = move |cx: &mut std::task::Context<'_>| {
+        watch.polled();
+        results.poll_next_unpin(cx).map(|result| {
+            Some(match result? {
+                Ok(delivery) => Some(Ok(watch.delivered(delivery))),
+                Err(error) => watch.passes(&error).then_some(Err(error)),
+            })
+        })
     };
-    subscription.tolerant().filter_map(observe).boxed()
+    poll_fn(observe).filter_map(ready).boxed()
 }
 
 /// Watches what one subscription yields.
@@ -111,9 +121,18 @@ struct Watch {
     owner: Arc<str>,
     /// The records that the pipeline may still hold, by generation.
     held: BTreeMap<(usize, u64), Vec<Weak<()>>>,
+    /// The records whose errors are on their way to a sink that stores positions, and since when.
+    carried: Vec<(RecordId, Instant)>,
 }
 
 impl Watch {
+    /// A step that holds an error back for long looks like a program that keeps its errors and goes on (Z7).
+    fn polled(&self) {
+        if self.carried.first().is_some_and(|(_, since)| since.elapsed() >= KEPT_ERROR_WAIT) {
+            self.carried.iter().for_each(|(record, _)| self.world.oracle().given_up(*record));
+        }
+    }
+
     /// Names a delivery, and checks that the pipeline holds no more of its shard than a resequencer admits.
     fn delivered(&mut self, delivery: Delivery) -> Delivery<Payload> {
         let record = RecordId::new(self.index, &delivery.extended_sequence_number());
@@ -138,10 +157,22 @@ impl Watch {
     }
 
     /// Whether an error goes on to the sink.
-    fn passes(&self, error: &KinesisError) -> bool {
+    fn passes(&mut self, error: &KinesisError) -> bool {
         if let KinesisError::AttemptsSpent { record, .. } = error {
-            self.world.oracle().given_up(RecordId::new(self.index, &record.extended_sequence_number()));
-            return self.world.plan.source.letters != Letters::FilteredErrors;
+            let (world, record) = (&self.world, RecordId::new(self.index, &record.extended_sequence_number()));
+            // A malformed record ends every start, until the program is given a filter.
+            let is_mended = world.plan.resumes() && world.faults_are_over.load(Ordering::Relaxed);
+            let passes = world.plan.source.letters != Letters::FilteredErrors && !is_mended;
+            if passes && world.plan.resumes() {
+                world.oracle().note(&format!("{record:?} ends the start of {}", self.owner));
+                self.carried.push((record, Instant::now()));
+            } else {
+                world.oracle().given_up(record);
+            }
+            return passes;
+        }
+        if let KinesisError::Invalid { what: "initial_position", .. } = error {
+            self.world.reads_history.store(true, Ordering::Relaxed);
         }
         if error.class() != ErrorClass::Lasting && !self.world.plan.explains(error) {
             self.world.oracle().violate(format!("error: {}", Chain(error)));

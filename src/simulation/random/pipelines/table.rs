@@ -12,6 +12,10 @@ use super::{
 };
 use crate::{
     SinkClaim,
+    position::{
+        resume::{Elsewhere, ProgressStore, SinkFuture, SinkKey},
+        sink::progress::{Note, Progress},
+    },
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,
 };
@@ -19,22 +23,78 @@ use crate::{
 /// A stream and one of its shards.
 type Key = (usize, ShardId);
 
+/// The epoch and the progress of each shard.
+pub(super) type Rows = BTreeMap<Key, (u64, Progress)>;
+
 #[derive(Default)]
-pub(super) struct Table(Mutex<BTreeMap<Key, (u64, Option<SinkPosition>)>>);
+pub(super) struct Table(Mutex<Rows>);
 
 impl Table {
+    pub(super) fn rows(&self) -> Rows {
+        lock(&self.0).clone()
+    }
+
+    pub(super) fn restore(&self, rows: Rows) {
+        *lock(&self.0) = rows;
+    }
+
     /// Stores the epoch, unless the row holds a higher one. Returns what the row then holds.
     pub(super) fn claim(&self, key: Key, epoch: u64) -> SinkClaim {
         let mut shards = lock(&self.0);
-        let (held, position) = shards.entry(key).or_default();
+        let (held, progress) = shards.entry(key).or_default();
         *held = epoch.max(*held);
-        SinkClaim::new(*held, position.clone())
+        SinkClaim { epoch: Some(*held), progress: progress.clone() }
     }
 
     /// Reads the row of a shard, which has to hold this epoch.
     pub(super) fn begin(&self, key: Key, epoch: u64) -> Result<Transaction, Failure> {
         let (_, stored) = lock(&self.0).get(&key).filter(|row| row.0 == epoch).ok_or(Failure::Overtaken)?.clone();
-        Ok(Transaction { key, epoch, stored })
+        Ok(Transaction { key, epoch, stored: stored.position })
+    }
+}
+
+/// The rows of one stream, as `PostgresSink` reaches them.
+pub(super) struct TableOf(pub(super) Arc<World>, pub(super) usize);
+
+impl TableOf {
+    fn call<T: Send + 'static>(
+        &self,
+        key: &SinkKey,
+        act: impl FnOnce(&World, Key) -> T + Send + 'static,
+    ) -> SinkFuture<'_, T> {
+        let key = (self.1, key.shard.clone());
+        Box::pin(async { Ok(self.0.call(Vec::new(), move |world| Ok(act(world, key))).await?) })
+    }
+}
+
+impl ProgressStore for TableOf {
+    fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
+        self.call(key, move |world, key| world.table.claim(key, epoch))
+    }
+
+    fn look<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
+        self.claim(key, 0)
+    }
+
+    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
+        let note = note.clone();
+        self.call(key, move |world, key| {
+            let mut shards = lock(&world.table.0);
+            let (_, stored) = shards.get_mut(&key).filter(|row| row.0 == note.epoch)?;
+            *stored = note.apply(stored)?;
+            world.oracle().note(&format!("shard {} has {stored:?}", key.1));
+            Some(stored.clone())
+        })
+    }
+
+    fn elsewhere<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
+        self.call(key, |world, (stream, _)| {
+            let of_stream = world.table.rows().into_iter().filter(|(key, _)| key.0 == stream);
+            Elsewhere {
+                began: of_stream.filter_map(|(_, row)| row.1.began).find(|began| *began > 0),
+                ..Elsewhere::default()
+            }
+        })
     }
 }
 
@@ -57,11 +117,14 @@ impl Transaction {
         let shards = shards(&rows);
         let commit = move |world: &World| {
             let mut shards = lock(&world.table.0);
-            let row = shards.get_mut(&key).filter(|row| row.0 == epoch && row.1 == stored).ok_or(Failure::Overtaken)?;
+            let row = shards
+                .get_mut(&key)
+                .filter(|row| row.0 == epoch && row.1.position == stored)
+                .ok_or(Failure::Overtaken)?;
             world.oracle().written(Place::Sink, &rows);
             if let Some(to) = to {
                 world.oracle().note(&format!("the position is {to}"));
-                row.1 = Some(to);
+                row.1.position = Some(to);
             }
             Ok(())
         };

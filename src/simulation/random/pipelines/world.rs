@@ -62,6 +62,8 @@ pub(super) struct World {
     pub(super) obstructed: Mutex<Obstructed>,
     /// The program was given `chunks_timeout` in place of `chunks`.
     pub(super) is_repaired: AtomicBool,
+    /// The program was given `horizon()`, after a start had asked for that.
+    pub(super) reads_history: AtomicBool,
     pub(super) faults_are_over: AtomicBool,
     oracle: Mutex<Oracle>,
     rng: Mutex<Rng>,
@@ -80,6 +82,7 @@ impl World {
             down_until: AtomicU64::new(0),
             obstructed: Mutex::default(),
             is_repaired: AtomicBool::new(false),
+            reads_history: AtomicBool::new(false),
             faults_are_over: AtomicBool::new(false),
             oracle: Mutex::new(Oracle::new(plan.clone(), clock.clone())),
             rng: Mutex::new(Rng(rng.below(u64::MAX))),

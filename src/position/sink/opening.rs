@@ -1,0 +1,80 @@
+//! What the two records of progress are owed once the place of a shard is decided (Z1).
+
+use super::{
+    place::{Basis, InitialKind, Records, Setup},
+    progress::{Note, Progress},
+};
+use crate::{
+    position::{Checkpoint, marks::Move},
+    types::{
+        id::ShardId,
+        sink_position::{Order, SinkPosition},
+    },
+};
+
+/// Where a shard opens, and why.
+#[derive(Debug)]
+pub(crate) struct Opening<'a> {
+    pub(crate) records: Records<'a>,
+    pub(crate) setup: Setup,
+    pub(crate) place: Checkpoint,
+    pub(crate) basis: Basis,
+}
+
+/// What the lease row is owed.
+#[derive(Debug)]
+pub(crate) struct Resumption {
+    /// None if the row stays as it is for now.
+    pub(crate) place: Option<Checkpoint>,
+    /// The row holds a checkpoint that this sink has never reached.
+    pub(crate) is_row_foreign: bool,
+    /// That of the sink's position.
+    pub(crate) stamp: Order,
+    /// The move, if it still holds.
+    pub(crate) moved: Option<Move>,
+    /// See [`Marks::began`](crate::position::marks::Marks::began).
+    pub(crate) began: Option<i64>,
+}
+
+impl<'a> Opening<'a> {
+    pub(crate) fn new(records: Records<'a>, setup: Setup) -> Self {
+        let (place, basis) = records.place(&setup);
+        Self { records, setup, place, basis }
+    }
+
+    /// Whether the shard begins anew, although its consumer has read it without this sink. Both records then stay as
+    /// they are until a record is settled, so that `adopt_checkpoints` still works after a start that has failed.
+    fn is_row_foreign(&self) -> bool {
+        let is_anew = self.basis == Basis::Initial && self.records.sink.began.is_none();
+        is_anew && matches!(self.records.row, Some(Checkpoint::After(_)))
+    }
+
+    fn began(&self) -> Option<i64> {
+        self.place.time().or(self.records.began())
+    }
+
+    pub(crate) fn resumption(&self) -> Resumption {
+        Resumption {
+            // The end goes to the row only once the sink has it.
+            place: Some(self.place.clone()).filter(|place| !place.is_end() && !self.is_row_foreign()),
+            is_row_foreign: self.is_row_foreign(),
+            stamp: self.records.sink.stamp(),
+            moved: self.records.moved().cloned(),
+            began: self.began().filter(|_| self.setup.kind != InitialKind::Fixed),
+        }
+    }
+
+    /// What a sink of the library stores before the first record of this lease, if it has nothing of the shard yet.
+    pub(crate) fn first_note(&self, shard: &ShardId, epoch: u64) -> Option<Note> {
+        let Progress { position: None, began: None, .. } = self.records.sink else { return None };
+        let front = match &self.place {
+            place if place.is_end() || self.is_row_foreign() => return None,
+            // The position precedes every delivery of this lease.
+            Checkpoint::After(record) if self.records.moved().is_none() => {
+                Some(SinkPosition::of_delivery(shard.clone(), epoch.saturating_sub(1), 0, record.clone()))
+            }
+            _ => None,
+        };
+        Some(Note { epoch, front, began: Some(self.began().unwrap_or(0)), ..Note::default() })
+    }
+}

@@ -1,0 +1,154 @@
+//! What a sink holds for one shard: its position, and in the sinks of the library up to two marks.
+//!
+//! | mark | says |
+//! |---|---|
+//! | `began/1 MILLISECONDS` | The ancestors of the shard are finished, and its records are owed from this time on. |
+//! | `end/1 EPOCH.DELIVERY CREATED` | No row follows this position, in the stream that was created then (or `-`). |
+//!
+//! The marks share one text, separated by `; `. Each only spares a question or a read, so a release that drops them
+//! loses no record, and an unknown one is ignored.
+
+use crate::types::sink_position::{Order, SinkPosition};
+
+const BEGAN: &str = "began/1";
+const END: &str = "end/1";
+
+/// See the module.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub(crate) position: Option<SinkPosition>,
+    /// In Unix milliseconds; 0 is the oldest record.
+    pub(crate) began: Option<i64>,
+    pub(crate) end: Option<End>,
+}
+
+/// The end of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct End {
+    /// It counts only while the position has this [stamp](Progress::stamp).
+    stamp: Order,
+    /// When the stream was created. One that replaces it has shards with the same ids.
+    pub(crate) created: Option<i64>,
+}
+
+impl Progress {
+    /// A position, and the text of the marks.
+    #[cfg(any(test, feature = "object-store", feature = "postgres"))]
+    pub(crate) fn parse(position: Option<SinkPosition>, marks: &str) -> Self {
+        let mut progress = Self { position, ..Self::default() };
+        for mark in marks.split(';') {
+            match mark.split_whitespace().collect::<Vec<_>>()[..] {
+                [BEGAN, millis] => progress.began = millis.parse().ok(),
+                [END, stamp, created] => {
+                    progress.end = Order::parse(stamp).map(|stamp| End { stamp, created: created.parse().ok() });
+                }
+                _ => {}
+            }
+        }
+        progress
+    }
+
+    /// The text of the marks. It is empty if there are none.
+    #[cfg(any(test, feature = "object-store", feature = "postgres"))]
+    pub(crate) fn marks(&self) -> String {
+        let end = |End { stamp, created }| match created {
+            Some(created) => format!("{END} {stamp} {created}"),
+            None => format!("{END} {stamp} -"),
+        };
+        let marks = [self.began.map(|millis| format!("{BEGAN} {millis}")), self.end.map(end)];
+        marks.into_iter().flatten().collect::<Vec<_>>().join("; ")
+    }
+
+    pub(crate) fn order(&self) -> Order {
+        self.position.as_ref().map_or(Order::NONE, SinkPosition::order)
+    }
+
+    /// Tells the position from every other one of its shard.
+    pub(crate) fn stamp(&self) -> Order {
+        self.position.as_ref().map_or(Order::NONE, SinkPosition::stamp)
+    }
+
+    pub(crate) fn has_end(&self) -> bool {
+        self.end.is_some_and(|end| end.stamp == self.stamp())
+    }
+}
+
+/// Progress that no rows carry into the sink.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Note {
+    /// That of the claim, which must still hold.
+    pub(crate) epoch: u64,
+    /// The sink is known to have held this position.
+    pub(crate) known: Order,
+    /// All up to this position is settled.
+    pub(crate) front: Option<SinkPosition>,
+    pub(crate) began: Option<i64>,
+    /// The front is the end of the shard.
+    pub(crate) is_end: bool,
+    /// When the stream was created.
+    pub(crate) created: Option<i64>,
+}
+
+impl Note {
+    /// Whether the sink has lost transactions, as in a failover. The front would then pass their rows.
+    pub(crate) fn is_ahead_of(&self, stored: &Progress) -> bool {
+        stored.order() < self.known
+    }
+
+    /// What a sink holds after the note. None if the note [is ahead of it](Self::is_ahead_of).
+    #[cfg(any(test, feature = "object-store", feature = "postgres"))]
+    pub(crate) fn apply(&self, stored: &Progress) -> Option<Progress> {
+        let front = self.front.clone().filter(|front| stored.position.is_none() || stored.order() < front.order());
+        let position = front.or_else(|| stored.position.clone());
+        let mut noted = Progress { position, began: stored.began.or(self.began), end: stored.end };
+        if self.is_end {
+            noted.end = Some(End { stamp: noted.stamp(), created: self.created });
+        }
+        (!self.is_ahead_of(stored)).then_some(noted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Z1. Sinks hold these texts: a change means that version 1 is no longer read.
+    #[test]
+    fn the_marks_are_their_text_and_an_end_counts_only_with_its_position() {
+        // The position, the marks, the beginning, and whether the shard has ended.
+        let table = [
+            ("", "", None, false),
+            ("", "began/1 1767225600000", Some(1_767_225_600_000), false),
+            ("", "end/1 0.0 -", None, true),
+            ("a.3.40.9.0", "began/1 0; end/1 3.40 1767225600000", Some(0), true),
+            ("a.3.39.8.0", "end/1 3.40 -", None, false),
+            ("a.4.1.2.0", "end/1 3.40 -", None, false),
+            ("a.0.0.9.0", "end/1 0.0 -", None, false),
+        ];
+        for (position, marks, began, has_end) in table {
+            let progress = Progress::parse(position.parse().ok(), marks);
+            assert_eq!((progress.began, progress.has_end(), progress.marks()), (began, has_end, marks.to_owned()));
+        }
+        assert_eq!(Progress::parse(None, "began/2 5; end/1 x -; began/1 7").marks(), "began/1 7");
+    }
+
+    // Z1
+    #[test]
+    fn a_note_moves_the_position_forward_unless_the_sink_has_lost_transactions() {
+        // What is stored, the front, and the position afterwards.
+        let table = [
+            ("a.3.40.9.0", "a.3.50.19.0", Some("a.3.50.19.0")),
+            ("a.3.60.29.0", "a.3.50.19.0", Some("a.3.60.29.0")),
+            ("a.3.40.9.0", "", Some("a.3.40.9.0")),
+            ("a.3.39.8.0", "a.3.50.19.0", None),
+            ("", "a.3.50.19.0", None),
+        ];
+        for (stored, front, expected) in table {
+            let (known, front) = (Order { epoch: 3, delivery: 40 }, front.parse().ok());
+            let note = Note { known, front, began: Some(7), is_end: true, ..Note::default() };
+            let noted = note.apply(&Progress::parse(stored.parse().ok(), "began/1 5"));
+            assert!(noted.iter().all(|noted| noted.has_end() && noted.began == Some(5)));
+            assert_eq!(noted.and_then(|noted| noted.position), expected.map(|text| text.parse().unwrap()), "{stored}");
+        }
+    }
+}

@@ -1,0 +1,503 @@
+//! Where the shards of a stream begin and resume, for each kind of sink that stores positions (Z1, Z7).
+
+use std::future::ready;
+
+use futures::{
+    FutureExt, StreamExt, TryStreamExt,
+    future::{join, select_all},
+};
+use tokio::time::{sleep, timeout};
+
+use super::steps::{
+    Bucket, EACH_ONCE, Item, Items, Tally, Transactions, files, index, into_table, items, take_out, tally, to_end,
+};
+use crate::{
+    Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore, Subscription,
+    error::chain::Chain,
+    simulation::{
+        model::harness::{CapturedLogs, Harness, horizon, latest, millis, range, seconds},
+        positions::exactly_once::sink::Sink,
+        sinks::database::{during, produce},
+    },
+};
+
+/// A sink, as each process finds it.
+enum Target {
+    Table(Sink),
+    Archive(Bucket),
+    /// A `resume_from` that keeps the protocol.
+    User(Sink),
+    /// A `resume_from` that answers with its position alone.
+    UserWithoutEpochs(Sink),
+}
+
+impl Target {
+    fn all() -> [Self; 4] {
+        let ([table, archive], [user, without_epochs]) = (Self::of_the_library(), Self::of_users());
+        [table, archive, user, without_epochs]
+    }
+
+    fn of_the_library() -> [Self; 2] {
+        [Self::Table(Sink::default()), Self::Archive(Bucket::default())]
+    }
+
+    fn of_users() -> [Self; 2] {
+        [Self::User(Sink::default()), Self::UserWithoutEpochs(Sink::default())]
+    }
+
+    fn backup(&self) -> Self {
+        match self {
+            Self::Table(sink) => Self::Table(sink.backup()),
+            Self::Archive(bucket) => Self::Archive(bucket.backup()),
+            Self::User(sink) => Self::User(sink.backup()),
+            Self::UserWithoutEpochs(sink) => Self::UserWithoutEpochs(sink.backup()),
+        }
+    }
+
+    async fn tally(&self, expected: &[Vec<String>]) -> Tally {
+        let rows = match self {
+            Self::Archive(bucket) => bucket.rows().await,
+            Self::Table(sink) | Self::User(sink) | Self::UserWithoutEpochs(sink) => sink.rows(),
+        };
+        tally(&rows, &expected.concat())
+    }
+
+    /// Runs one process until its pipeline ends.
+    async fn run(
+        &self,
+        harness: &Harness,
+        stream: KinesisStream,
+        steps: impl FnOnce(Subscription) -> Items,
+    ) -> Result<(), KinesisError> {
+        let subscribe = async |stream| steps(harness.instance(&harness.millis().to_string()).subscribe(stream).await);
+        let written = match self {
+            Self::Table(sink) => {
+                let table = Transactions::on(sink);
+                table.write(subscribe(table.resumes(stream)).await, |_| Ok(())).await
+            }
+            Self::Archive(bucket) => {
+                let archive = bucket.archive();
+                archive.write(subscribe(archive.resume(stream)).await, files(1)).await
+            }
+            Self::User(sink) => into_table(subscribe(sink.resumes(stream)).await, 100, sink).await,
+            Self::UserWithoutEpochs(sink) => {
+                let claims = sink.clone();
+                let claim =
+                    move |shard, epoch| ready(Ok::<_, KinesisError>(claims.claim(&shard, epoch).into_position()));
+                into_table(subscribe(stream.resume_from(claim)).await, 100, sink).await
+            }
+        };
+        sleep(seconds(5)).await;
+        written
+    }
+
+    /// Runs a process for half a minute. `arrive` runs once it has subscribed.
+    async fn serve(
+        &self,
+        harness: &Harness,
+        stream: KinesisStream,
+        arrive: impl FnOnce(),
+        steps: impl FnOnce(Items) -> Items,
+    ) -> Result<(), KinesisError> {
+        let begin = |subscription: Subscription| {
+            arrive();
+            steps(items(subscription.close_on(sleep(seconds(30)))))
+        };
+        to_end(self.run(harness, stream, begin)).await
+    }
+}
+
+fn plain(items: Items) -> Items {
+    items
+}
+
+/// The stream with a new lease store in memory, as a process without one has it.
+fn forgetting(harness: &Harness) -> Harness {
+    harness.with_table(MemoryLeaseStore::new())
+}
+
+/// A stream whose shards have records from before the consumer.
+async fn with_history(shards: &[&str]) -> Harness {
+    let harness = Harness::new(shards);
+    shards.iter().for_each(|shard| harness.kinesis.put(shard, 5));
+    sleep(seconds(60)).await;
+    harness
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn shards_that_split_and_merge_while_nothing_runs_are_read_whole() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = with_history(&["a"]).await;
+        let kinesis = &harness.kinesis;
+        target.serve(&forgetting(&harness), latest(), || kinesis.put("a", 100), plain).await.unwrap();
+        kinesis.put("a", 100);
+        kinesis.split("a", ["b", "c"]);
+        kinesis.put("b", 50);
+        kinesis.put("c", 30);
+        kinesis.merge(["b", "c"], "d");
+        kinesis.put("d", 20);
+        sleep(seconds(60)).await;
+        target.serve(&forgetting(&harness), latest(), || kinesis.put("d", 100), plain).await.unwrap();
+        let expected = [range("a", 5..205), range("b", 0..50), range("c", 0..30), range("d", 0..120)];
+        assert_eq!(target.tally(&expected).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn the_child_of_a_shard_that_has_expired_begins_at_its_oldest_record() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let (harness, logs) = (with_history(&["a"]).await, CapturedLogs::new());
+        let kinesis = &harness.kinesis;
+        target.serve(&forgetting(&harness), latest(), || kinesis.put("a", 10), plain).await.unwrap();
+        kinesis.split("a", ["b", "c"]);
+        kinesis.put("b", 50);
+        kinesis.forget("a");
+        sleep(seconds(60)).await;
+        target.serve(&forgetting(&harness), latest(), || (), plain).await.unwrap();
+        assert_eq!(target.tally(&[range("a", 5..15), range("b", 0..50)]).await, EACH_ONCE, "{kind}");
+        // Only the sinks of the library know that they lack its end.
+        assert_eq!(logs.with("a shard is gone").is_empty(), kind > 1, "{kind}");
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_sink_that_is_restored_from_before_a_split_gets_the_rest_of_the_parent() {
+    for stream in [horizon, latest] {
+        for (kind, target) in Target::all().into_iter().enumerate() {
+            let harness = Harness::new(&["a"]);
+            let kinesis = &harness.kinesis;
+            let before_the_first_start = target.backup();
+            target.serve(&harness, stream(), || kinesis.put("a", 100), plain).await.unwrap();
+            let before_the_split = target.backup();
+            kinesis.put("a", 100);
+            kinesis.split("a", ["b", "c"]);
+            kinesis.put("b", 100);
+            for sink in [target, before_the_split, before_the_first_start] {
+                sink.serve(&harness, stream(), || (), plain).await.unwrap();
+                let expected = [range("a", 0..200), range("b", 0..100)];
+                assert_eq!(sink.tally(&expected).await, EACH_ONCE, "{kind}, {:?}", stream());
+            }
+        }
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_shard_without_rows_resumes_where_the_sink_first_began() {
+    for (kind, target) in Target::of_the_library().into_iter().enumerate() {
+        let harness = with_history(&["a", "b", "c"]).await;
+        let kinesis = &harness.kinesis;
+        // The first process has no room for `c`.
+        target.serve(&forgetting(&harness), latest().max_leases(2), || kinesis.put("a", 10), plain).await.unwrap();
+        kinesis.put("b", 10);
+        kinesis.put("c", 10);
+        sleep(seconds(60)).await;
+        target.serve(&forgetting(&harness), latest(), || (), plain).await.unwrap();
+        let expected = ["a", "b", "c"].map(|shard| range(shard, 5..15));
+        assert_eq!(target.tally(&expected).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_start_at_latest_fails_only_if_it_would_skip_records_that_a_users_sink_may_be_owed() {
+    for (kind, target) in Target::of_users().into_iter().enumerate() {
+        let harness = Harness::new(&["a", "b"]);
+        let kinesis = &harness.kinesis;
+        for _ in 0..2 {
+            target.serve(&forgetting(&harness), latest(), || kinesis.put("a", 10), plain).await.unwrap();
+        }
+        kinesis.put("b", 10);
+        sleep(seconds(60)).await;
+        let failed = target.serve(&forgetting(&harness), latest(), || (), plain).await.unwrap_err().to_string();
+        assert!(failed.contains("shard b") && failed.contains("`horizon()`"), "{kind}: {failed}");
+        target.serve(&forgetting(&harness), horizon(), || (), plain).await.unwrap();
+        assert_eq!(target.tally(&[range("a", 0..20), range("b", 0..10)]).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// Z1, H5
+#[tokio::test(start_paused = true)]
+async fn shards_that_were_closed_before_the_first_start_stay_unread() {
+    let ago = || latest().initial_position(KinesisPosition::ago(seconds(10)));
+    for stream in [latest, ago] {
+        for (kind, target) in Target::all().into_iter().enumerate() {
+            let harness = with_history(&["a"]).await;
+            let kinesis = &harness.kinesis;
+            kinesis.split("a", ["b", "c"]);
+            kinesis.put("b", 5);
+            sleep(seconds(60)).await;
+            for _ in 0..3 {
+                target.serve(&forgetting(&harness), stream(), || kinesis.put("b", 10), plain).await.unwrap();
+            }
+            assert_eq!(target.tally(&[range("b", 5..35)]).await, EACH_ONCE, "{kind}, {:?}", stream());
+        }
+    }
+}
+
+// Z1, A6
+#[tokio::test(start_paused = true)]
+async fn a_parent_that_a_seek_has_passed_stays_finished() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = Harness::new(&["a"]);
+        let kinesis = &harness.kinesis;
+        target.serve(&harness, horizon(), || kinesis.put("a", 10), plain).await.unwrap();
+        kinesis.put("a", 10);
+        kinesis.split("a", ["b", "c"]);
+        let seek = |subscription: Subscription| {
+            subscription.pauser().pause();
+            let seeker = subscription.seeker();
+            items(subscription.close_on(async move { seeker.seek(KinesisPosition::latest()).await.unwrap() }))
+        };
+        target.run(&harness, horizon(), seek).await.unwrap();
+        for _ in 0..2 {
+            target.serve(&harness, horizon(), || kinesis.put("b", 5), plain).await.unwrap();
+        }
+        assert_eq!(target.tally(&[range("a", 0..10), range("b", 0..10)]).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// Z7
+#[tokio::test(start_paused = true)]
+async fn starts_that_end_at_a_record_without_a_dead_letter_skip_nothing() {
+    let refuses_all: fn(&Item) -> bool = |_| true;
+    for refuses in [refuses_all, |item| index(item) % 25 == 7] {
+        for (kind, target) in Target::all().into_iter().enumerate() {
+            let shards = ["a", "b", "c", "d"];
+            let harness = with_history(&shards).await;
+            for start in 0..3 {
+                let arrive = || shards.iter().filter(|_| start == 0).for_each(|shard| harness.kinesis.put(shard, 250));
+                let refuse = |items| take_out(items, refuses, |item| item.reject("null value in column"));
+                let failed = target.serve(&harness, latest(), arrive, refuse).await;
+                assert!(matches!(failed, Err(KinesisError::AttemptsSpent { .. })), "{kind}: {failed:?}");
+            }
+            target.serve(&harness, latest(), || (), plain).await.unwrap();
+            assert_eq!(target.tally(&shards.map(|shard| range(shard, 5..255))).await, EACH_ONCE, "{kind}");
+        }
+    }
+}
+
+// Z7, R12
+#[tokio::test(start_paused = true)]
+async fn a_start_that_ends_at_an_aggregated_record_skips_nothing() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = with_history(&["a"]).await;
+        let arrive = || {
+            harness.kinesis.put_aggregate("a", 1);
+            harness.kinesis.put("a", 4);
+        };
+        let failed = target.serve(&harness, latest(), arrive, plain).await;
+        assert!(matches!(failed, Err(KinesisError::AggregatedRecord { .. })), "{kind}: {failed:?}");
+        target.serve(&harness, latest().deaggregate(), || (), plain).await.unwrap();
+        assert_eq!(target.tally(&[range("a", 5..10)]).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// Z7
+#[tokio::test(start_paused = true)]
+async fn a_program_that_takes_the_errors_out_goes_on_whether_or_not_it_keeps_them() {
+    for keeps_errors in [false, true] {
+        for (kind, target) in Target::all().into_iter().enumerate() {
+            let (harness, mut kept) = (Harness::new(&["a"]), Vec::new());
+            harness.kinesis.put("a", 100);
+            let take_errors_out = move |result: Result<Item, _>| match result {
+                Ok(item) => ready(Some(Ok(item))),
+                Err(error) => {
+                    kept.extend(keeps_errors.then_some(error));
+                    ready(None)
+                }
+            };
+            let steps = |subscription| {
+                let rejecting =
+                    take_out(items(subscription), |item| index(item) >= 90, |item| item.reject("malformed"));
+                rejecting.filter_map(take_errors_out).boxed()
+            };
+            to_end(target.run(&harness, horizon().stop_at_tip(), steps)).await.unwrap();
+            assert_eq!(target.tally(&[range("a", 0..90)]).await, EACH_ONCE, "{kind}");
+            assert_eq!(harness.checkpoint("a").await, "after a99", "{kind}");
+        }
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_bounded_read_repeats_no_record_that_was_filtered_or_is_a_dead_letter() {
+    let with_memory = Target::of_the_library().map(|target| (target, true));
+    for (kind, (target, forgets)) in
+        Target::all().map(|target| (target, false)).into_iter().chain(with_memory).enumerate()
+    {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 1_000);
+        for expected in [1_000, 0, 0] {
+            let (anew, mut stats) = (forgetting(&harness), None);
+            let steps = |subscription: Subscription| {
+                stats = Some(subscription.stats_handle());
+                let decoded = take_out(items(subscription), |item| index(item) == 500, |item| item.reject("malformed"));
+                decoded.filter_acking(|item| index(item) == 0).boxed()
+            };
+            let stream = horizon().dead_letter("dead").stop_at_tip();
+            to_end(target.run(if forgets { &anew } else { &harness }, stream, steps)).await.unwrap();
+            assert_eq!(stats.unwrap().snapshot().shards[0].records, expected, "{kind}");
+        }
+        assert_eq!(
+            (target.tally(&[range("a", 0..1)]).await, harness.kinesis.written().len()),
+            (EACH_ONCE, 1),
+            "{kind}"
+        );
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_stream_without_rows_costs_the_sink_at_most_one_write_a_minute() {
+    for (records, writes) in [(0, 0..=0), (6_000, 9..=10)] {
+        let (harness, sink, bucket) = (Harness::new(&["a"]), Sink::default(), Bucket::default());
+        let (table, archive) = (Target::Table(sink.clone()), Target::Archive(bucket.clone()));
+        let filter = |subscription| items(subscription).filter_acking(|_| false).boxed();
+        let own_leases = forgetting(&harness);
+        let both = join(table.run(&harness, latest(), filter), archive.run(&own_leases, latest(), filter));
+        let script = async {
+            sleep(seconds(5)).await;
+            let before = [sink.writes(), bucket.objects().await];
+            join(produce(&harness, "a", records, seconds(1)), sleep(seconds(600))).await;
+            [sink.writes() - before[0], bucket.objects().await - before[1]]
+        };
+        let counted = during(both, script).await;
+        assert!(counted.iter().all(|count| writes.contains(count)), "{records} records: {counted:?}");
+    }
+}
+
+// Z1, R14
+#[tokio::test(start_paused = true)]
+async fn a_record_that_follows_a_quiet_stretch_is_written_once_although_its_checkpoint_is_not_stored() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 1);
+        let script = async {
+            sleep(seconds(200)).await;
+            let quiet = harness.row("a").await.unwrap();
+            harness.kinesis.put("a", 1);
+            sleep(seconds(5)).await;
+            quiet
+        };
+        let quiet = during(target.run(&harness, horizon(), items), script).await;
+        // A process that dies at once leaves the row as it was.
+        let crashed = forgetting(&harness);
+        crashed.restore(quiet).await;
+        target.serve(&crashed, horizon(), || (), plain).await.unwrap();
+        assert_eq!(target.tally(&[range("a", 0..2)]).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn a_backfill_that_is_cut_off_is_incomplete() {
+    for (kind, target) in Target::of_the_library().into_iter().enumerate() {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 500);
+        let cut_off = |subscription| items(subscription).take(100).boxed();
+        let written = to_end(target.run(&harness, horizon().stop_at_tip(), cut_off)).await;
+        assert!(matches!(written, Err(KinesisError::Incomplete { .. })), "{kind}: {written:?}");
+    }
+}
+
+// Z2
+#[tokio::test(start_paused = true)]
+async fn two_programs_that_share_a_position_are_told_to_name_their_consumers() {
+    for (kind, target) in Target::of_the_library().into_iter().enumerate() {
+        let (one, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        let other = forgetting(&one);
+        let programs = [(&one, 0), (&other, 5)]
+            .map(|(harness, delay)| Box::pin(sleep(seconds(delay)).then(|()| target.run(harness, latest(), items))));
+        let ended = tokio::select! {
+            (ended, ..) = select_all(programs) => ended,
+            () = produce(&one, "a", 3_000, seconds(1)) => Ok(()),
+        };
+        let error = Chain(&ended.unwrap_err()).to_string();
+        assert!(error.contains("`consumer`"), "{kind}: {error}");
+        assert!(!logs.with("another program writes the same positions").is_empty(), "{kind}");
+    }
+}
+
+// Z2
+#[tokio::test(start_paused = true)]
+async fn the_health_recovers_after_two_processes_without_a_lease_store_have_overlapped() {
+    let (old, target, stats) = (Harness::new(&["a"]), Target::Table(Sink::default()), std::cell::OnceCell::new());
+    let new = forgetting(&old);
+    let watched = |subscription: Subscription| {
+        stats.get_or_init(|| subscription.stats_handle());
+        items(subscription)
+    };
+    let script = async {
+        _ = timeout(seconds(30), Box::pin(target.run(&old, horizon(), items))).await;
+        let health = stats.get().unwrap().snapshot().health().to_string();
+        assert!(health.contains("`consumer`"), "{health}");
+        sleep(seconds(200)).await;
+        assert_eq!(stats.get().unwrap().snapshot().health().as_str(), "ok");
+    };
+    during(
+        sleep(seconds(5)).then(|()| target.run(&new, horizon(), watched)),
+        join(produce(&old, "a", 2_000, seconds(1)), script),
+    )
+    .await;
+    assert_eq!(target.tally(&[range("a", 0..2_000)]).await, EACH_ONCE);
+}
+
+/// A consumer without a sink has read `a` to its end, and `b` into an aggregated record. `c` has had no record.
+async fn at_least_once() -> Harness {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 10);
+    harness.kinesis.split("a", ["b", "c"]);
+    harness.kinesis.put("b", 10);
+    harness.kinesis.put_aggregate("b", 3);
+    let mut subscription = harness.instance("old").subscribe(horizon().deaggregate()).await;
+    (&mut subscription).take(21).map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+    subscription.close().await;
+    sleep(millis(1)).await;
+    harness
+}
+
+// Z1, R12
+#[tokio::test(start_paused = true)]
+async fn a_sink_adopts_the_checkpoints_of_its_consumer() {
+    for stream in [horizon, latest] {
+        for (kind, target) in Target::all().into_iter().enumerate() {
+            let harness = at_least_once().await;
+            harness.kinesis.put("c", 2);
+            let with_sub_sequence = |item: Item| {
+                let sub = item.extended_sequence_number().sub_sequence_number();
+                item.map(|name| format!("{name}:{sub}"))
+            };
+            let steps = |items: Items| items.map_ok(with_sub_sequence).boxed();
+            let adopting = || stream().deaggregate().adopt_checkpoints();
+            // The sink keeps what it has adopted, also if no row follows and the setting or the leases are gone.
+            let paused = |subscription: Subscription| {
+                subscription.pauser().pause();
+                items(subscription.close_on(sleep(seconds(30))))
+            };
+            to_end(target.run(&harness, adopting(), paused)).await.unwrap();
+            let later = if kind < 2 { forgetting(&harness) } else { harness };
+            target.serve(&later, stream().deaggregate(), || (), steps).await.unwrap();
+            let expected = ["b10:1", "b10:2", "c0:0", "c1:0"].map(String::from).to_vec();
+            assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}, {:?}", stream());
+        }
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn without_the_setting_a_sink_begins_at_the_initial_position_with_a_warning() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        harness.kinesis.put("a", 10);
+        let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
+        old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+        sleep(seconds(5)).await;
+        target.serve(&harness, horizon(), || (), plain).await.unwrap();
+        assert_eq!(target.tally(&[range("a", 0..10)]).await, EACH_ONCE, "{kind}");
+        assert_eq!(logs.with("`adopt_checkpoints`").len(), 1, "{kind}");
+    }
+}

@@ -1,0 +1,106 @@
+//! The starts of a consumer whose sink stores positions (Z1): where it first begins, and what it finds after all its
+//! processes have stopped. Meanwhile records arrive and shards split, the leases may be lost, and the sink may be
+//! restored from a backup.
+
+use futures::FutureExt;
+
+use super::{
+    archive::BucketBackup,
+    fleet::Fleet,
+    item::STREAMS,
+    node::Node,
+    plan::{Initial, Leases},
+    table::Rows,
+};
+use crate::{Lease, LeaseStore, MemoryLeaseStore, util::mutex::lock};
+
+/// By then, in milliseconds, the last call of a dead process has reached the sink.
+pub(super) const SINK_DELAY: u64 = 16_000;
+
+/// `ago` reaches back this many milliseconds.
+pub(super) const AGO: u64 = 2_000;
+
+/// All that the sink held at one moment.
+pub(super) struct Backup {
+    table: Rows,
+    bucket: BucketBackup,
+    rows: usize,
+}
+
+fn rows(leases: &MemoryLeaseStore) -> Vec<Lease> {
+    STREAMS.iter().flat_map(|stream| leases.leases("test", stream).now_or_never().unwrap().unwrap()).collect()
+}
+
+/// Empties a lease table that nobody uses.
+pub(super) fn forget(leases: &MemoryLeaseStore) {
+    for row in rows(leases) {
+        leases.delete(&row.key, row.seen()).now_or_never().unwrap().unwrap();
+    }
+}
+
+impl Fleet {
+    /// Starts the first process. Under `latest` and `ago` the streams have a history that nobody is to read, and the
+    /// first start is over once the lease rows say where it has begun.
+    pub(super) fn start_first(&mut self) {
+        if self.world.plan.starts.initial == Initial::Horizon {
+            self.put();
+            return self.join();
+        }
+        self.change_streams();
+        self.world.oracle().begins();
+        self.pass(AGO + 3_000);
+        self.join();
+        let open: usize = self.world.streams.iter().map(|content| lock(content).open_shards().len()).sum();
+        let has_begun = |row: &&Lease| !row.is_ended() && row.quiet.iter().any(|mark| mark.as_str().contains("began"));
+        for _ in 0..60 {
+            let rows = rows(&self.leases);
+            if rows.iter().filter(has_begun).count() == open
+                && rows.iter().filter(|row| !row.is_ended()).count() == open
+            {
+                break;
+            }
+            self.pass(1_000);
+        }
+    }
+
+    fn change_streams(&mut self) {
+        for _ in 0..self.rng.below(3) {
+            self.put();
+            let stream = self.rng.index(self.world.streams.len());
+            self.reshard(stream);
+        }
+        self.put();
+    }
+
+    pub(super) fn back_up(&mut self) {
+        self.note("the sink is backed up");
+        let (table, bucket) = (self.world.table.rows(), self.world.bucket.backup());
+        self.backup = Some(Backup { table, bucket, rows: self.world.oracle().rows() });
+    }
+
+    /// Stops all processes for a while.
+    pub(super) fn stop_all(&mut self) {
+        self.note("all processes stop");
+        if self.rng.one_in(2) {
+            self.nodes.iter().for_each(Node::close);
+            self.leaving.extend(self.nodes.drain(..).map(|node| (node, None)));
+            let grace = self.rng.below(8_000);
+            self.pass(grace);
+        }
+        self.nodes.clear();
+        self.leaving.clear();
+        self.change_streams();
+        self.pass(SINK_DELAY + 1);
+        if self.world.plan.starts.leases == Leases::Lost && self.rng.one_in(2) {
+            self.note("the leases are lost");
+            forget(&self.leases);
+        }
+        if let Some(Backup { table, bucket, rows }) = self.backup.take_if(|_| self.rng.one_in(2)) {
+            self.note("the sink is restored");
+            self.world.table.restore(table);
+            self.world.bucket.restore(bucket);
+            self.world.oracle().restored(rows);
+            lock(&self.world.complete).clear();
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! What a sink that stores positions holds under one lease, and which note it is owed (Z1): pure, with the time passed
+//! in.
+//!
+//! **The end of a shard goes to the sink before it goes to the lease row.** A sink of the user's stores no notes. It is
+//! asked for its last position instead, and the row keeps that.
+
+use tokio::time::Instant;
+
+use crate::{
+    config::timing::{FRONT_INTERVAL, SINK_RETRY_PAUSES},
+    position::{Checkpoint, marks::Marks, sink::progress::Progress},
+    types::sink_position::Order,
+    util::backoff::doubled,
+};
+
+/// The state of the notes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Notes {
+    /// The sink has not answered the claim.
+    #[default]
+    Unclaimed,
+    /// The sink was last written, or tried, at this time.
+    Idle(Instant),
+    UnderWay,
+    /// The shard leaves, and its last note was tried.
+    Over,
+}
+
+/// How far the shard is.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Settled {
+    /// The last record of the settled run, if the sink takes notes.
+    pub(super) front: Option<Order>,
+    /// The shard has ended, and all its records are settled.
+    pub(super) is_drained: bool,
+    /// The lease is released next.
+    pub(super) is_last_chance: bool,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct SinkLedger {
+    /// The sink has held this position.
+    holds: Order,
+    /// The stamp of the position with which the sink has every acknowledged record.
+    needs: Option<Order>,
+    /// The checkpoint of the row is not where reading began, until a record is settled.
+    is_row_foreign: bool,
+    /// See [`Marks::began`].
+    pub(super) began: Option<i64>,
+    /// The sink has the end of this generation.
+    has_end: bool,
+    notes: Notes,
+    /// Failed notes in a row.
+    failures: u32,
+}
+
+impl SinkLedger {
+    /// Keeps what the row says, until the sink has answered.
+    pub(super) fn of_row(marks: &Marks) -> Self {
+        Self { needs: marks.front, began: marks.began, ..Self::default() }
+    }
+
+    /// Notes the answer to the claim.
+    pub(super) fn claimed(&mut self, stored: &Progress, now: Instant) {
+        (self.holds, self.notes) = (stored.order(), Notes::Idle(now));
+    }
+
+    /// Notes that reading begins where a sink with this stamp lacks nothing.
+    pub(super) fn resumed(&mut self, stamp: Order, is_row_foreign: bool) {
+        (self.needs, self.is_row_foreign) = (Some(stamp), is_row_foreign);
+    }
+
+    /// Notes a seek or a forced start. The sink is owed nothing before this place.
+    pub(super) fn moved_to(&mut self, place: &Checkpoint) {
+        (self.needs, self.is_row_foreign, self.has_end) = ((!place.is_end()).then_some(Order::NONE), false, false);
+        self.began = self.began.and(place.time());
+    }
+
+    /// Notes that a record was acknowledged, and not skipped.
+    #[inline]
+    pub(super) fn written(&mut self, record: Order) {
+        self.needs = self.needs.max(Some(record));
+    }
+
+    /// Notes that the sink has stored this position.
+    pub(super) fn committed(&mut self, position: Order, now: Instant) {
+        self.written(position);
+        if self.holds < position {
+            self.holds = position;
+            if let Notes::Idle(at) = &mut self.notes {
+                *at = now;
+            }
+        }
+    }
+
+    pub(super) fn holds(&self) -> Order {
+        self.holds
+    }
+
+    pub(super) fn has_end(&self) -> bool {
+        self.has_end
+    }
+
+    /// See [`Marks::front`]. The checkpoint covers the records before `next`, of which `is_first` says that there is
+    /// none in this generation.
+    pub(super) fn front(&self, checkpoint: &Checkpoint, next: Order, is_first: bool) -> Option<Order> {
+        self.needs.filter(|needs| checkpoint.is_end() || *needs < next && !(is_first && self.is_row_foreign))
+    }
+
+    /// Whether a note is due now.
+    pub(super) fn is_due(&self, settled: Settled, now: Instant) -> bool {
+        let Notes::Idle(at) = self.notes else { return false };
+        let [first, longest] = SINK_RETRY_PAUSES;
+        let due_at = match (settled.is_drained, self.failures) {
+            (true, _) if self.has_end => return false,
+            (true, 0) => now,
+            (true, failures) => at + doubled(first, longest, failures),
+            (false, _) if settled.front <= Some(self.holds) => return false,
+            (false, _) => at + FRONT_INTERVAL,
+        };
+        settled.is_last_chance || now >= due_at
+    }
+
+    pub(super) fn is_under_way(&self) -> bool {
+        self.notes == Notes::UnderWay
+    }
+
+    pub(super) fn sent(&mut self) {
+        self.notes = Notes::UnderWay;
+    }
+
+    /// Notes that the sink holds this after a note. `is_end`: that was the end of the current generation.
+    pub(super) fn noted(&mut self, stored: &Progress, is_end: bool, now: Instant) {
+        (self.holds, self.notes, self.failures) = (self.holds.max(stored.order()), Notes::Idle(now), 0);
+        if is_end {
+            (self.needs, self.has_end) = (Some(stored.stamp()), true);
+        }
+    }
+
+    /// Returns the failures in a row.
+    pub(super) fn failed(&mut self, is_leaving: bool, now: Instant) -> u32 {
+        self.notes = if is_leaving { Notes::Over } else { Notes::Idle(now) };
+        self.failures = self.failures.saturating_add(1);
+        self.failures
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Duration;
+
+    use super::*;
+
+    // Z1
+    #[test]
+    fn a_front_is_due_once_a_minute_and_before_the_release_and_an_end_at_once() {
+        let (start, order) = (Instant::now(), |delivery| Order { epoch: 1, delivery });
+        // The front, whether it is the end, whether the release follows, failed notes, and the first second it is due.
+        let table = [
+            (None, false, true, 0, None),
+            (Some(5), false, true, 0, None),
+            (Some(6), false, false, 0, Some(60)),
+            (Some(6), false, false, 3, Some(60)),
+            (Some(6), false, true, 0, Some(0)),
+            (None, true, false, 0, Some(0)),
+            (Some(5), true, false, 3, Some(4)),
+            (Some(5), true, true, 3, Some(0)),
+        ];
+        for (front, is_drained, is_last_chance, failures, expected) in table {
+            let (mut ledger, settled) =
+                (SinkLedger::default(), Settled { front: front.map(order), is_drained, is_last_chance });
+            assert!(!ledger.is_due(settled, start + Duration::from_hours(1)), "nothing is due before the claim");
+            ledger.claimed(&Progress::parse("a.1.5.9.0".parse().ok(), ""), start);
+            (0..failures).for_each(|_| _ = ledger.failed(false, start));
+            let due = (0..100).find(|seconds| ledger.is_due(settled, start + Duration::from_secs(*seconds)));
+            assert_eq!(due, expected, "{settled:?}, {failures}");
+        }
+    }
+
+    // Z1
+    #[test]
+    fn a_checkpoint_that_lies_before_a_written_record_is_no_front() {
+        let (mut ledger, order) = (SinkLedger::default(), |delivery| Order { epoch: 1, delivery });
+        let checkpoint = Checkpoint::parse("after 9").unwrap();
+        ledger.written(order(5));
+        assert_eq!([5, 6].map(|next| ledger.front(&checkpoint, order(next), false)), [None, Some(order(5))]);
+        ledger.resumed(Order::NONE, true);
+        assert_eq!(
+            [true, false].map(|is_first| ledger.front(&checkpoint, order(1), is_first)),
+            [None, Some(Order::NONE)]
+        );
+    }
+}

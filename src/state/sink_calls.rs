@@ -1,0 +1,102 @@
+//! The calls on a sink that stores positions, for one shard. Each is abandoned after [`SINK_ANSWER_LIMIT`].
+
+use std::sync::Arc;
+
+use tokio::time::timeout;
+
+use crate::{
+    config::timing::SINK_ANSWER_LIMIT,
+    lease::is_same_stream,
+    position::{
+        resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
+        sink::{
+            family::{Answers, Ask, Family},
+            progress::{Note, Progress},
+        },
+    },
+    state::{context::SubscriptionContext, shard::Shard},
+    types::id::ShardId,
+};
+
+/// See the module.
+pub(crate) struct SinkCalls {
+    context: Arc<SubscriptionContext>,
+    store: Arc<dyn ProgressStore>,
+    key: SinkKey,
+}
+
+impl SinkCalls {
+    /// None if the subscription has no such sink.
+    pub(crate) fn of(shard: &Shard) -> Option<Self> {
+        let store = Arc::clone(&shard.context.settings.resume_from.as_ref()?.0);
+        Some(Self { context: Arc::clone(&shard.context), store, key: shard.sink_key() })
+    }
+
+    pub(crate) async fn claim(&self, epoch: u64) -> Result<SinkClaim, SinkError> {
+        in_time(self.store.claim(&self.key, epoch)).await
+    }
+
+    pub(crate) async fn note(&self, note: &Note) -> Result<Option<Progress>, SinkError> {
+        in_time(self.store.note(&self.key, note)).await
+    }
+
+    pub(crate) async fn elsewhere(&self) -> Result<Elsewhere, SinkError> {
+        in_time(self.store.elsewhere(&self.key)).await
+    }
+
+    /// Asks about one shard after another, until `decide` has all that it needs.
+    pub(crate) async fn gather<T>(
+        &self,
+        family: &Family,
+        answers: &mut Answers,
+        decide: impl Fn(&Answers) -> Result<T, Ask>,
+    ) -> Result<T, SinkError> {
+        loop {
+            match decide(answers) {
+                Ok(decided) => return Ok(decided),
+                Err(Ask(shard)) => drop(answers.shards.insert(shard.clone(), self.look(family, &shard).await?)),
+            }
+        }
+    }
+
+    /// What is known before any question about a shard.
+    pub(crate) fn answers(&self) -> Answers {
+        Answers { has_outlived_leases: self.context.sink_outlived_leases.get() == Some(&true), ..Answers::default() }
+    }
+
+    /// Asks about this shard, which has no lease row. A sink without epochs shows no earlier claim, so the first call of
+    /// a subscription then looks for a position in any such shard. The others wait, since they would soon write one.
+    pub(crate) async fn survey(&self, family: &Family) -> Result<Answers, SinkError> {
+        let own = self.look(family, &self.key.shard).await?;
+        let has_position = async || {
+            for shard in family.without_rows() {
+                if self.look(family, shard).await?.progress.position.is_some() {
+                    return Ok(true);
+                }
+            }
+            Ok::<_, SinkError>(false)
+        };
+        if own.epoch.is_none() {
+            self.context.sink_outlived_leases.get_or_try_init(has_position).await?;
+        }
+        Ok(Answers { shards: [(self.key.shard.clone(), own)].into(), ..self.answers() })
+    }
+
+    async fn look(&self, family: &Family, shard: &ShardId) -> Result<SinkClaim, SinkError> {
+        let key = SinkKey { shard: shard.clone(), ..self.key.clone() };
+        let member = family.member(shard);
+        let epoch = if member.row.is_some() { member.epoch } else { 0 };
+        Ok(of_this_stream(in_time(self.store.look(&key, epoch)).await?, family))
+    }
+}
+
+/// The answer without the end of a shard of a deleted stream of the same name (H7).
+pub(crate) fn of_this_stream(mut claim: SinkClaim, family: &Family) -> SinkClaim {
+    claim.progress.end.take_if(|end| !is_same_stream(end.created, family.created));
+    claim
+}
+
+async fn in_time<T>(call: SinkFuture<'_, T>) -> Result<T, SinkError> {
+    let late = |_| Err(format!("no answer within {SINK_ANSWER_LIMIT:?}").into());
+    timeout(SINK_ANSWER_LIMIT, call).await.unwrap_or_else(late)
+}
