@@ -7,9 +7,10 @@
 //! | `move/1 EPOCH.DELIVERY CHECKPOINT` | A sink with an earlier position resumes at this checkpoint (Z1). |
 //! | `front/1 EPOCH.DELIVERY CHECKPOINT` | As `sink/1`, without a quiet stretch. The checkpoint may be `SHARD_END`. |
 //! | `began/1 MILLISECONDS` | A sink without a position is owed the records from this time on. |
+//! | `tentative/1 CHECKPOINT` | That checkpoint holds only if the sink does not know the shard. |
 //!
 //! They share one text, so that no store needs another column and 0.1.2 still reads the row. A release ignores a text
-//! with a part that it does not know. So the last two, which 0.1.3 lacks, never stand beside a move of an open shard.
+//! with a part that it does not know. So the last three, which 0.1.3 lacks, never stand beside a move of an open shard.
 
 use std::fmt;
 
@@ -27,6 +28,7 @@ const SINK: &str = "sink/1";
 const MOVE: &str = "move/1";
 const FRONT: &str = "front/1";
 const BEGAN: &str = "began/1";
+const TENTATIVE: &str = "tentative/1";
 const SEPARATOR: &str = "; ";
 
 /// The text without parts. A renewal cannot remove a mark, only replace it.
@@ -61,6 +63,7 @@ impl QuietMark {
             marks.moved.as_ref().map(|Move { from, place }| format!("{MOVE} {from} {place}")),
             front.filter(|_| has_room && quiet.is_none()).map(|(needs, at)| format!("{FRONT} {needs} {at}")),
             marks.began.filter(|_| has_room).map(|millis| format!("{BEGAN} {millis}")),
+            checkpoint.filter(|_| has_room && marks.is_tentative).map(|at| format!("{TENTATIVE} {at}")),
         ];
         let text = parts.into_iter().flatten().collect::<Vec<_>>().join(SEPARATOR);
         Self(if text.is_empty() { NONE.into() } else { text.into() })
@@ -113,6 +116,7 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
                 marks.front = is_rows(checkpoint).then_some(Order::parse(needs)?);
             }
             (BEGAN, millis) => marks.began = Some(millis.parse().ok()?),
+            (TENTATIVE, checkpoint) => marks.is_tentative = is_rows(checkpoint),
             _ => return None,
         }
     }
@@ -164,7 +168,7 @@ mod tests {
         ];
         let read = |text: &str| marks(&row.clone().with_quiet(Some(text.into())));
         for (text, quiet, moved) in table {
-            let marks = Marks { quiet_until: quiet, front: quiet.and(front), moved, began: None };
+            let marks = Marks { quiet_until: quiet, front: quiet.and(front), moved, ..Marks::default() };
             assert_eq!(QuietMark::new(3, Some(&checkpoint), &marks).as_str(), text);
             assert_eq!(read(text), marks);
         }
@@ -172,6 +176,9 @@ mod tests {
         assert_eq!(QuietMark::new(3, Some(&checkpoint), &begun).as_str(), "front/1 3.41 after 49:2; began/1 5");
         assert_eq!(read("front/1 3.41 after 49:2; began/1 5"), begun);
         assert_eq!(read("front/1 3.41 after 49; began/1 5"), Marks { front: None, ..begun.clone() });
+        let tentative = Marks { is_tentative: true, ..Marks::default() };
+        assert_eq!(QuietMark::new(3, Some(&checkpoint), &tentative).as_str(), "tentative/1 after 49:2");
+        assert_eq!([read("tentative/1 after 49:2"), read("tentative/1 since 5 ms")], [tentative, Marks::default()]);
         let moving = Marks { moved: moved(Checkpoint::Since(0)), ..begun };
         assert_eq!(QuietMark::new(3, Some(&checkpoint), &moving).as_str(), "move/1 2.5 since 0 ms");
         let ended = QuietMark::new(3, Some(&Checkpoint::ShardEnd), &moving);

@@ -35,4 +35,6 @@ pub(crate) struct Marks {
     pub(crate) moved: Option<Move>,
     /// When a consumer began whose initial position counts from its first start, in Unix milliseconds.
     pub(crate) began: Option<i64>,
+    /// The checkpoint is the time of a start that has not yet asked a sink of the user's whether it knows the shard.
+    pub(crate) is_tentative: bool,
 }

@@ -183,6 +183,7 @@ impl Subscription {
             return Poll::Ready(None);
         }
         if self.last_error.take_if(|class| *class != ErrorClass::Fatal).is_some() {
+            self.merge.carried.note_drop();
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -331,7 +332,7 @@ impl Subscription {
             }
         }
         let next_due = if may_redeliver { self.context.events.next_due() } else { Some(now) };
-        self.check_events_at = next_due.into_iter().chain(self.merge.carried.recheck_at(now)).min();
+        self.check_events_at = next_due.into_iter().chain(self.merge.carried.due_at()).min();
         Poll::Pending
     }
 

@@ -133,10 +133,16 @@ impl Opener {
         let cause = match step.purpose {
             Purpose::Reset(_) => OpenCause::Reset,
             Purpose::Resume | Purpose::Begin => OpenCause::Row(step.moved.clone()),
+            Purpose::BeginTentatively => OpenCause::Tentative,
         };
         let Some(opened) = shard.open_at(step.place.checkpoint.clone(), cause, step.reader.is_some()) else {
             return StepOutcome::Interrupted;
         };
+        if step.purpose == Purpose::BeginTentatively {
+            // The take has not stored the place. The renewer keeps trying if this takes longer.
+            let stored = opened.progress.wait_for(|stored| stored.has_begun.then_some(()));
+            let _ = timeout(self.context.settings.renew_interval, stored).await;
+        }
         if let Some((opening, plan)) = opened.reading.clone().zip(step.reader.clone()) {
             let reader = self.reader(shard, opening, (step, plan), placed).await;
             // It fails only if the subscription was dropped, and then no one needs the pages.

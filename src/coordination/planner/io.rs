@@ -164,6 +164,9 @@ pub(crate) enum Purpose {
     Resume,
     /// Its row has no checkpoint.
     Begin,
+    /// Its row has no checkpoint, and gets one that counts from this start. A sink of the user's may know the shard
+    /// from an earlier one, so the take stores no checkpoint, and the first write a tentative one.
+    BeginTentatively,
     /// A seek or a forced start. The step is done once the row holds the place, and has failed at this time.
     Reset(Instant),
 }

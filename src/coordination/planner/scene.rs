@@ -76,7 +76,8 @@ impl Scene<'_> {
             Member {
                 is_listed: stream.shards.is_takeable(shard),
                 parents: stream.shards.get(shard).map(|listed| listed.parents.clone()).unwrap_or_default(),
-                row: row.cloned(),
+                row: row.filter(|_| !marks.is_tentative).cloned(),
+                tentative: row.filter(|_| marks.is_tentative).cloned(),
                 epoch: lease.map_or(0, |lease| lease.epoch),
                 marks,
             }

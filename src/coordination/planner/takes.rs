@@ -160,12 +160,19 @@ fn ready(
         quiet_until: quiet_until.filter(|_| !asks_sink),
         awaited_until: None,
     };
+    let purpose = match checkpoint {
+        Some(_) => Purpose::Resume,
+        None if asks_sink && !settings.sink_takes_notes() && stream.start.is_relative(id, ancestry) => {
+            Purpose::BeginTentatively
+        }
+        None => Purpose::Begin,
+    };
     let step = Step {
         shard: shard.clone(),
-        take: Some(scene.take(shard, checkpoint.is_none().then_some(&place.checkpoint))),
+        take: Some(scene.take(shard, (purpose == Purpose::Begin).then_some(&place.checkpoint))),
         place,
         moved,
-        purpose: if checkpoint.is_some() { Purpose::Resume } else { Purpose::Begin },
+        purpose,
         reader: Some(reader),
     };
     let must_be_stored = checkpoint.is_none() && stream.start.must_be_stored(id, ancestry);

@@ -25,7 +25,9 @@ pub(crate) struct Member {
     /// The stream lists it, so it can be read.
     pub(crate) is_listed: bool,
     pub(crate) parents: Vec<ShardId>,
+    /// The checkpoint, unless it is [tentative](Marks::is_tentative).
     pub(crate) row: Option<Checkpoint>,
+    pub(crate) tentative: Option<Checkpoint>,
     /// That of the row, or 0.
     pub(crate) epoch: u64,
     pub(crate) marks: Marks,
@@ -35,8 +37,9 @@ static UNKNOWN: Member = Member {
     is_listed: false,
     parents: Vec::new(),
     row: None,
+    tentative: None,
     epoch: 0,
-    marks: Marks { quiet_until: None, front: None, moved: None, began: None },
+    marks: Marks { quiet_until: None, front: None, moved: None, began: None, is_tentative: false },
 };
 
 /// The shards of a stream as one pass over the lease rows saw them, before its takes.
@@ -101,7 +104,8 @@ impl Family {
             [false, true] => InitialKind::ChildAtLatest,
             [false, false] => InitialKind::Fixed,
         };
-        let initial = self.start.first_place(shard, ancestry).checkpoint;
+        let tentative = self.member(shard).tentative.clone().filter(|_| kind == InitialKind::Relative);
+        let initial = tentative.unwrap_or_else(|| self.start.first_place(shard, ancestry).checkpoint);
         Setup { initial, kind, adopts: self.adopts, line: None, earlier: None }
     }
 

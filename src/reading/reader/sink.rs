@@ -171,13 +171,11 @@ impl Reader {
         }
         let mut answers = calls.survey(family).await?;
         let is_forgotten = calls.gather(family, &mut answers, |answers| family.has_forgotten(id, answers)).await?;
-        if let Some(until) = setup.initial.time().filter(|_| is_forgotten) {
-            self.shard.doubt_beginning(self.opening.generation, until);
-        }
+        self.shard.confirm_beginning(self.opening.generation, setup.initial.time().filter(|_| is_forgotten)).await;
         Ok(is_forgotten)
     }
 
-    /// `initial` is the origin of a new consumer, which may be more exact than a checkpoint.
+    /// `initial` is the origin of a new consumer.
     fn begin_at(&mut self, opening: &Opening<'_>, initial: &Origin) {
         let Opening { records, setup, place, basis } = opening;
         if self.shard.resume(self.opening.generation, opening.resumption()).is_err() {
@@ -188,8 +186,9 @@ impl Reader {
         }
         match (basis, records.row) {
             _ if place.is_end() => self.cursor = Cursor::End(Vec::new()),
-            (Basis::Initial, None) => {}
-            (Basis::Initial, Some(_)) => self.resume = initial.clone(),
+            // The origin of a new consumer may be more exact than a checkpoint.
+            (Basis::Initial, None) if setup.kind == InitialKind::Relative => {}
+            (Basis::Initial, _) => self.resume = initial.clone(),
             _ => (self.resume, self.forecast) = (place.origin(), Forecast::Unknown),
         }
         self.quiet_until(records.marks.quiet_until.filter(|_| records.row == Some(place)));

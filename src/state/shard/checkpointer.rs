@@ -26,13 +26,13 @@ struct IdleStretch {
     was_sent: bool,
 }
 
-/// Whether the row holds the move of this generation.
+/// Whether the row holds the marks that must precede the reading of this generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum MoveDebt {
+enum MarkDebt {
     #[default]
     None,
     Owed,
-    /// A checkpoint that carries it was sent.
+    /// A checkpoint that carries them was sent.
     Sent,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Checkpointer {
     wanted: u64,
     quiet: Option<IdleStretch>,
     moved: Option<Move>,
-    move_debt: MoveDebt,
+    mark_debt: MarkDebt,
 }
 
 impl Checkpointer {
@@ -71,7 +71,12 @@ impl Checkpointer {
 
     /// Owes the row this move, with the next checkpoint.
     pub(super) fn owe_move(&mut self, moved: Move) {
-        (self.moved, self.move_debt) = (Some(moved), MoveDebt::Owed);
+        (self.moved, self.mark_debt) = (Some(moved), MarkDebt::Owed);
+    }
+
+    /// Owes the row a checkpoint at once, for the marks that go with it.
+    pub(super) fn owe_marks(&mut self) {
+        self.mark_debt = MarkDebt::Owed;
     }
 
     /// The move that outranks older positions of the sink.
@@ -126,7 +131,7 @@ impl Checkpointer {
 
     /// Whether the row holds the move and the beginning, or progress since.
     pub(super) fn has_begun(&self) -> bool {
-        self.move_debt == MoveDebt::None && self.beginning.as_ref().is_none_or(|beginning| beginning.is_stored)
+        self.mark_debt == MarkDebt::None && self.beginning.as_ref().is_none_or(|beginning| beginning.is_stored)
     }
 
     /// Whether settled records are not covered yet.
@@ -155,8 +160,8 @@ impl Checkpointer {
     /// Notes that a checkpoint was sent.
     pub(super) fn sent(&mut self) {
         self.row = None;
-        if self.move_debt == MoveDebt::Owed {
-            self.move_debt = MoveDebt::Sent;
+        if self.mark_debt == MarkDebt::Owed {
+            self.mark_debt = MarkDebt::Sent;
         }
     }
 
@@ -165,8 +170,8 @@ impl Checkpointer {
         self.row = Some(checkpoint.clone());
         let Some(upto) = upto else { return };
         self.stored = self.stored.max(upto);
-        if self.move_debt == MoveDebt::Sent {
-            self.move_debt = MoveDebt::None;
+        if self.mark_debt == MarkDebt::Sent {
+            self.mark_debt = MarkDebt::None;
         }
         if let Some(beginning) = &mut self.beginning {
             beginning.is_stored |=

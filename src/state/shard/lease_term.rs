@@ -198,10 +198,16 @@ impl LeaseTerm {
         self.sink.began = began;
     }
 
-    /// Owes the row the oldest record as the place where the consumer began.
-    pub(crate) fn begin_at_oldest(&mut self) {
-        self.checkpointer.resume(Some(Checkpoint::Since(0)), None);
-        self.sink.began = Some(0);
+    /// Owes the row a checkpoint that is no longer tentative: the same one, or the oldest record if the sink has known
+    /// the shard.
+    pub(crate) fn confirm_beginning(&mut self, is_forgotten: bool) {
+        if is_forgotten {
+            self.checkpointer.resume(Some(Checkpoint::Since(0)), None);
+            self.sink.began = Some(0);
+        }
+        self.sink.is_tentative = false;
+        self.checkpointer.owe_marks();
+        self.progress.change(|progress| progress.has_begun = false);
     }
 
     /// Notes that the sink has this position.
@@ -359,8 +365,13 @@ impl LeaseTerm {
         let row = if let StoreOp::Save(to, upto) = store_op { Some((to, *upto)) } else { self.checkpointer.row() };
         let next = |upto| self.order(Ticket::of(tracker.generation(), upto));
         let front = row.and_then(|(checkpoint, upto)| self.sink.front(checkpoint, next(upto), upto == 0));
-        let (front, began) = if settings.sink_decides() { (front, self.sink.began) } else { (None, None) };
-        let marks = Marks { quiet_until, front, moved: self.checkpointer.moved().cloned(), began };
+        let (moved, SinkLedger { began, is_tentative, .. }) = (self.checkpointer.moved().cloned(), &self.sink);
+        let marks = if settings.sink_decides() {
+            Marks { quiet_until, front, moved, began: *began, is_tentative: *is_tentative }
+        } else {
+            Marks { quiet_until, ..Marks::default() }
+        };
+        self.had_marks |= marks.is_tentative;
         let mark = (self.had_marks || marks != Marks::default())
             .then(|| QuietMark::new(self.held.epoch, row.map(|(checkpoint, _)| checkpoint), &marks));
         if quiet_until.is_some() {

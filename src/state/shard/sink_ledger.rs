@@ -48,6 +48,8 @@ pub(super) struct SinkLedger {
     is_row_foreign: bool,
     /// See [`Marks::began`].
     pub(super) began: Option<i64>,
+    /// See [`Marks::is_tentative`].
+    pub(super) is_tentative: bool,
     /// The sink has the end of this generation.
     has_end: bool,
     notes: Notes,
@@ -58,7 +60,7 @@ pub(super) struct SinkLedger {
 impl SinkLedger {
     /// Keeps what the row says, until the sink has answered.
     pub(super) fn of_row(marks: &Marks) -> Self {
-        Self { needs: marks.front, began: marks.began, ..Self::default() }
+        Self { needs: marks.front, began: marks.began, is_tentative: marks.is_tentative, ..Self::default() }
     }
 
     /// Notes the answer to the claim.
@@ -68,13 +70,13 @@ impl SinkLedger {
 
     /// Notes that reading begins where a sink with this stamp lacks nothing.
     pub(super) fn resumed(&mut self, stamp: Order, is_row_foreign: bool) {
-        (self.needs, self.is_row_foreign) = (Some(stamp), is_row_foreign);
+        (self.needs, self.is_row_foreign, self.is_tentative) = (Some(stamp), is_row_foreign, false);
     }
 
     /// Notes a seek or a forced start. The sink is owed nothing before this place.
     pub(super) fn moved_to(&mut self, place: &Checkpoint) {
         (self.needs, self.is_row_foreign, self.has_end) = ((!place.is_end()).then_some(Order::NONE), false, false);
-        self.began = self.began.and(place.time());
+        (self.began, self.is_tentative) = (self.began.and(place.time()), false);
     }
 
     /// Notes that a record was acknowledged, and not skipped.

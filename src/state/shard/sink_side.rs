@@ -97,17 +97,25 @@ impl Shard {
         self.write(|inner| inner.seek.clone())
     }
 
-    /// Opens the shard at its oldest record, since nobody knows where the sink began. A record from before this time
-    /// then shows that the initial position would have skipped something.
-    pub(crate) fn doubt_beginning(&self, generation: u64, until: i64) {
-        self.write_and_wake(|inner| {
-            inner.current(generation)?.begin_at_oldest();
-            inner.inquiry.in_doubt_until = Some(until);
-            Some(())
+    /// Waits until the row has a beginning that is no longer tentative. With `in_doubt_until` that is the oldest record,
+    /// and a record from before that time then shows that the initial position would have skipped something.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the renewer stores the checkpoint even if this future is dropped.
+    pub(crate) async fn confirm_beginning(&self, generation: u64, in_doubt_until: Option<i64>) {
+        let progress = self.write_and_wake(|inner| {
+            inner.inquiry.in_doubt_until = in_doubt_until;
+            let term = inner.current(generation)?;
+            term.confirm_beginning(in_doubt_until.is_some());
+            Some(term.progress())
         });
+        if let Some(progress) = progress {
+            progress.wait_for(|stored| stored.has_begun.then_some(())).await;
+        }
     }
 
-    /// Ends the doubt of [`doubt_beginning`](Self::doubt_beginning), and returns its time.
+    /// Ends the doubt of [`confirm_beginning`](Self::confirm_beginning), and returns its time.
     pub(crate) fn take_doubt(&self) -> Option<i64> {
         self.write(|inner| inner.inquiry.in_doubt_until.take())
     }

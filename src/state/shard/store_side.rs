@@ -61,6 +61,8 @@ pub(crate) enum NextOp {
 pub(crate) enum OpenCause {
     /// The row says so. It had this move.
     Row(Option<Move>),
+    /// The initial position, unless the sink knows the shard.
+    Tentative,
     /// A seek or a forced start.
     Reset,
 }
@@ -105,6 +107,10 @@ impl Shard {
             let term = inner.term.as_mut()?;
             let moved = match cause {
                 OpenCause::Row(moved) => moved,
+                OpenCause::Tentative => {
+                    term.sink.is_tentative = true;
+                    None
+                }
                 OpenCause::Reset => {
                     term.sink.moved_to(&checkpoint);
                     inner.seek = (!checkpoint.is_end()).then(|| term.move_to(checkpoint.clone(), generation));

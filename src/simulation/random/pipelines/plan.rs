@@ -261,7 +261,9 @@ impl Plan {
                 Step::Fail(verdict, _) => verdict == Verdict::Drop,
                 _ => !matches!(step, Step::Split(_) | Step::Filter | Step::Decode(_) | Step::Resequence),
             });
-        fits_sink && !(self.has(Setting::AckOnDrop) && drops)
+        // A start that lies after the stop is refused.
+        let has_range = !(self.has(Setting::Bounded) && self.starts.initial == Initial::Ago);
+        fits_sink && has_range && !(self.has(Setting::AckOnDrop) && drops)
     }
 
     pub(super) fn has(&self, setting: Setting) -> bool {
