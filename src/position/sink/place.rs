@@ -117,6 +117,10 @@ impl<'a> Records<'a> {
         use Checkpoint::{After, At, ShardEnd, Since};
         match (self.row, *kind, self.began().or(*line)) {
             (Some(row), ..) if *adopts && self.sink.began.or(*line).is_none() => (row.clone(), Basis::Adoption),
+            // A start under another initial position has left that time.
+            (Some(Since(time)), InitialKind::Fixed, Some(line)) if line < *time && self.began().is_none() => {
+                (Since(line), Basis::Beginning)
+            }
             (Some(row @ (Since(_) | At(_))), InitialKind::Fixed, _) => (row.clone(), Basis::Checkpoint),
             (_, InitialKind::Fixed, _) => (initial.clone(), Basis::Initial),
             (Some(row @ At(_)), ..) if self.began().is_some() => (row.clone(), Basis::Checkpoint),
@@ -213,6 +217,9 @@ mod tests {
         let table = [
             ("horizon", "", "", "since 0 ms", Initial),
             ("horizon", "at 10", "", "at 10", Row),
+            ("horizon", "since 50 ms", "", "since 50 ms", Row),
+            ("horizon", "since 50 ms", "|began/1 7", "since 50 ms", Row),
+            ("horizon line", "since 50 ms", "", "since 3 ms", Beginning),
             ("horizon", "after 20", "", "since 0 ms", Initial),
             ("horizon", "end", "", "since 0 ms", Initial),
             ("horizon", "", "|began/1 7", "since 0 ms", Initial),

@@ -43,12 +43,15 @@ struct FailedAttempts {
     retry_at: Instant,
     /// The record gets no more attempts, and waits for its dead letter.
     is_given_up: bool,
+    /// When an earlier lease gave the record up, and ended before the dead letter was written.
+    letter_owed_since: Option<Instant>,
 }
 
 impl FailedAttempts {
     fn new(since: Instant, epoch: u64) -> Self {
         let (reason, failed_at, retry_at) = (Reason::Nacked, since, since);
-        Self { since, epoch, attempts: 0, deferrals: 0, reason, failed_at, retry_at, is_given_up: false }
+        let (is_given_up, letter_owed_since) = (false, None);
+        Self { since, epoch, attempts: 0, deferrals: 0, reason, failed_at, retry_at, is_given_up, letter_owed_since }
     }
 
     fn add(&mut self, setback: &Setback<'_>, now: Instant) {
@@ -119,7 +122,7 @@ impl FailedRecords {
             });
             let carried = self.carried.take_if(is_same).map(|carried| carried.history);
             carried
-                .or_else(|| before.map(|(before, _)| before.clone()))
+                .or_else(|| before.map(|(before, _)| FailedAttempts { letter_owed_since: None, ..before.clone() }))
                 .unwrap_or_else(|| FailedAttempts::new(now, epoch))
         };
         self.open.entry(ticket).or_insert_with(first_failure).add(setback, now);
@@ -146,10 +149,11 @@ impl FailedRecords {
     /// Carries the first failure over into the next generation. Call it before the tracker begins that.
     pub(crate) fn end_generation(&mut self, tracker: &Tracker, epoch: u64, now: Instant) {
         let mut failed = std::mem::take(&mut self.open).into_iter().filter(|(ticket, _)| tracker.is_open(*ticket));
-        if let Some((ticket, history)) = failed.next()
+        if let Some((ticket, mut history)) = failed.next()
             && let Some(number) = tracker.number_of(ticket).cloned()
             && !self.carried.as_ref().is_some_and(|carried| carried.is_of_sets)
         {
+            history.letter_owed_since = history.letter_owed_since.or(history.is_given_up.then_some(history.failed_at));
             self.carried = Some(Carried { number, history, is_of_sets: false, epoch, seen_at: now });
         }
     }
@@ -199,6 +203,12 @@ impl FailedRecords {
         self.open.get(&ticket).is_some_and(|history| now < history.retry_at)
     }
 
+    /// How long a record has waited for its dead letter, if an earlier lease has given it up, too.
+    pub(super) fn letter_owed_for(&self, ticket: Ticket, now: Instant) -> Option<Duration> {
+        let since = self.open.get(&ticket).filter(|history| history.is_given_up)?.letter_owed_since?;
+        Some(now - since.max(self.relieved_at.unwrap_or(since)))
+    }
+
     pub(super) fn of(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
         let history = self.open.get(&ticket)?;
         let since = self.relieved_at.filter(|at| history.failed_at < *at).unwrap_or(history.since);
@@ -208,9 +218,9 @@ impl FailedRecords {
     /// The record that has failed under an earlier lease.
     pub(super) fn carried(&self, now: Instant) -> Option<WatchedRecord> {
         let carried = self.carried.as_ref()?;
-        let FailedAttempts { since, failed_at, is_given_up, .. } = carried.history;
+        let FailedAttempts { since, failed_at, is_given_up, letter_owed_since, .. } = carried.history;
         let (holder, idle) = match (is_given_up, carried.is_of_sets) {
-            (true, _) => (HeldBy::DeadLetter, now - failed_at),
+            (true, _) => (HeldBy::DeadLetter, now - letter_owed_since.unwrap_or(failed_at)),
             (false, false) => (HeldBy::NextLease, now - since),
             // The next set may stay open for long before it shows whether it fails, too.
             (false, true) => (HeldBy::NextLease, Duration::ZERO),
@@ -291,5 +301,21 @@ mod tests {
         let again = deliver(&mut tracker, "a");
         failed.failed((again, 2), &FAILURE, &tracker, at(20));
         assert_eq!(seconds(failed.of(again, at(30))), Some(30));
+    }
+
+    // L10
+    #[test]
+    fn the_wait_for_a_dead_letter_outlasts_its_lease() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+        for (epoch, second, owed_for) in [(1, 0, None), (2, 20, Some(21)), (3, 30, Some(31))] {
+            let ticket = deliver(&mut tracker, "a");
+            failed.failed((ticket, epoch), &FAILURE, &tracker, at(second));
+            failed.give_up(ticket, &tracker);
+            assert_eq!(failed.letter_owed_for(ticket, at(second + 1)), owed_for.map(Duration::from_secs));
+            failed.end_generation(&tracker, epoch, at(second + 2));
+            tracker.begin();
+        }
     }
 }

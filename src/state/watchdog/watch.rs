@@ -126,7 +126,7 @@ impl ShardWatch {
                 number: tracker.number_of(ticket)?.clone(),
                 holder,
                 age: now - delivered_at,
-                idle: first.idle(ticket, now),
+                idle: self.failed.letter_owed_for(ticket, now).unwrap_or_else(|| first.idle(ticket, now)),
                 awaited: awaited.map_or(Duration::ZERO, |awaited| awaited.lasted),
                 failure: self.failed.of(ticket, now).filter(|_| record.stage.is_some()),
             })

@@ -108,7 +108,8 @@ impl Fleet {
         self.until("health does not become ok", |fleet| {
             fleet.keep_one_running();
             fleet.trickle();
-            fleet.world.needs_traffic() || fleet.is_healthy() && !fleet.has_unsettled_from(begun)
+            let has_caught_up = !fleet.has_unsettled_from(begun) && fleet.world.missing(begun).is_empty();
+            fleet.world.needs_traffic() || fleet.is_healthy() && has_caught_up
         });
     }
 
