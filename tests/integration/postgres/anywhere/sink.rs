@@ -304,7 +304,7 @@ async fn a_table_of_the_recipe_is_refused_until_it_is_migrated() {
 
     let page = include_str!("../../../../docs/exactly-once.md");
     let migration = page.split("```sql\n").find(|block| block.starts_with("ALTER")).unwrap().split("```").next();
-    let migration = migration.unwrap().replace("'order-table'", "'default'").replace("'orders'", "'numbers'");
+    let migration = migration.unwrap().replace("'orders'", "'numbers'");
     job.sql(&migration.replace("positions", "{table}_positions")).await;
     job.start(job.sink(), job.stream(STREAM).stop_at_tip()).await.ended().await.unwrap();
     job.reaches(0..10).await;
