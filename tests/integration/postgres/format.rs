@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::{PATIENCE, Site, key, taken, url};
 use crate::releases::{
     self, fixed_stream,
-    sinks::{RecordId, missing_from_the_sink},
+    sinks::{MISSING_BY_THE_MARKS, RecordId, missing_from_the_sink},
 };
 
 const VERSION_1: &str = include_str!("../../data/postgres-v1.sql");
@@ -81,15 +81,19 @@ async fn a_table_of_version_1_opens_whole_and_is_what_this_version_writes() {
     assert_eq!(checkpoints(sorted(&old.store).await), checkpoints(rows()));
 }
 
+/// Restores the dump of a table under another name.
+async fn restore(site: &Site, release: &str, table: &str, new_name: &str) {
+    let dump = fs::read_to_string(releases::path(release, &format!("postgres-{table}.sql"))).unwrap();
+    // The index of a primary key has its name, which must be unique too.
+    let dump = dump.replace(&format!("{table}_pkey"), &format!("{new_name}_pkey"));
+    site.run(&dump.replace(&format!("public.{table}"), new_name)).await;
+}
+
 /// The leases of 0.1.3 in the site's table, and the positions of its sink in `{table}_positions`.
 async fn of_release() -> Site {
     let site = Site::new().await;
-    for (table, new_name) in [("leases", "{table}"), ("positions", "{table}_positions")] {
-        let dump = fs::read_to_string(releases::path("61715a1", &format!("postgres-{table}.sql"))).unwrap();
-        // The index of a primary key has its name, which must be unique too.
-        let dump = dump.replace(&format!("{table}_pkey"), &format!("{new_name}_pkey"));
-        site.run(&dump.replace(&format!("public.{table}"), new_name)).await;
-    }
+    restore(&site, "61715a1", "leases", "{table}").await;
+    restore(&site, "61715a1", "positions", "{table}_positions").await;
     site
 }
 
@@ -119,13 +123,10 @@ async fn each_kind_of_checkpoint_of_a_release_opens_with_every_column() {
     assert_eq!(rows, expected);
 }
 
-// R14, Z1
-#[tokio::test]
-#[ignore = "needs PostgreSQL"]
-async fn a_sink_resumes_where_the_positions_and_marks_of_a_release_say() {
-    let site = of_release().await;
+/// What a sink with the positions of this site writes.
+async fn resumed(site: Site, shards: usize) -> Vec<RecordId> {
     let sink = PostgresSink::new(&url(), &format!("{}_positions", site.name)).unwrap();
-    let (_server, broker) = fixed_stream::start(5, site.store).await;
+    let (_server, broker) = fixed_stream::start(shards, site.store).await;
     let records = broker.subscribe(sink.resume(KinesisStream::new("stream").stop_at_tip())).await.unwrap();
     let written = Mutex::new(Vec::new());
     let writing = sink.write(records.decode_each(payload::json::<RecordId>), async |_, rows| {
@@ -135,7 +136,23 @@ async fn a_sink_resumes_where_the_positions_and_marks_of_a_release_say() {
     timeout(PATIENCE, writing).await.unwrap().unwrap();
     let mut written = written.into_inner().unwrap();
     written.sort_unstable();
-    assert_eq!(written, missing_from_the_sink());
+    written
+}
+
+// R14, Z1
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_sink_resumes_where_the_positions_and_marks_of_a_release_say() {
+    assert_eq!(resumed(of_release().await, 5).await, missing_from_the_sink());
+}
+
+// Z1
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn the_table_of_a_sink_says_where_its_shards_began_and_ended() {
+    let site = Site::new().await;
+    restore(&site, "0.1.4", "positions", "{table}_positions").await;
+    assert_eq!(resumed(site, 3).await, MISSING_BY_THE_MARKS);
 }
 
 // X3

@@ -1,4 +1,4 @@
-//! Exactly-once sinks resume where 0.1.3 left them. `postgres/format.rs` has the same for PostgreSQL.
+//! Exactly-once sinks resume where 0.1.3 and 0.1.4 left them. `postgres/format.rs` has the same for PostgreSQL.
 
 use std::{collections::BTreeMap, convert::Infallible, fs, future::ready, sync::Arc};
 
@@ -23,10 +23,13 @@ pub(crate) fn missing_from_the_sink() -> Vec<RecordId> {
     resumes_at.into_iter().enumerate().flat_map(|(shard, first)| (first..=7).map(move |n| (shard, n))).collect()
 }
 
+/// The records that the sinks of 0.1.4 lack.
+pub(crate) const MISSING_BY_THE_MARKS: [RecordId; 5] = [(1, 7), (2, 4), (2, 5), (2, 6), (2, 7)];
+
 /// What is delivered with these leases, to a sink with the positions that go with `file`.
-async fn resumed(store: impl LeaseStore, file: &str) -> Vec<RecordId> {
-    let positions = json::<BTreeMap<String, Vec<SinkPosition>>>(RELEASE, "sink-positions.json").remove(file).unwrap();
-    let (_server, broker) = fixed_stream::start(5, store).await;
+async fn resumed(store: impl LeaseStore, release: &str, shards: usize, file: &str) -> Vec<RecordId> {
+    let positions = json::<BTreeMap<String, Vec<SinkPosition>>>(release, "sink-positions.json").remove(file).unwrap();
+    let (_server, broker) = fixed_stream::start(shards, store).await;
     let stream = KinesisStream::new(STREAM).stop_at_tip().ack_on_drop().resume_from(move |shard, _| {
         ready(Ok::<_, Infallible>(positions.iter().find(|position| *position.shard() == shard).cloned()))
     });
@@ -42,7 +45,7 @@ async fn resumed(store: impl LeaseStore, file: &str) -> Vec<RecordId> {
 #[tokio::test]
 async fn the_marks_in_a_lease_file_say_where_a_sink_resumes() {
     let copy = unpacked(RELEASE, "leases.redb.gz");
-    assert_eq!(resumed(EmbeddedLeaseStore::open(&copy).unwrap(), "leases.redb.gz").await, missing_from_the_sink());
+    assert_eq!(resumed(EmbeddedLeaseStore::open(&copy).unwrap(), RELEASE, 5, "leases.redb.gz").await, missing_from_the_sink());
     fs::remove_file(copy).unwrap();
 }
 
@@ -50,7 +53,34 @@ async fn the_marks_in_a_lease_file_say_where_a_sink_resumes() {
 #[tokio::test]
 async fn the_marks_in_a_lease_table_say_where_a_sink_resumes() {
     let (_server, store) = table(items(RELEASE)).await;
-    assert_eq!(resumed(store, "dynamodb.json").await, missing_from_the_sink());
+    assert_eq!(resumed(store, RELEASE, 5, "dynamodb.json").await, missing_from_the_sink());
+}
+
+// Z1
+#[tokio::test]
+async fn a_lease_file_says_where_a_sink_began_and_which_records_had_no_rows() {
+    let copy = unpacked("0.1.4", "leases.redb.gz");
+    let store = EmbeddedLeaseStore::open(&copy).unwrap();
+    assert_eq!(resumed(store, "0.1.4", 3, "leases.redb.gz").await, MISSING_BY_THE_MARKS);
+    fs::remove_file(copy).unwrap();
+}
+
+// Z1
+#[tokio::test]
+async fn an_archive_says_where_its_shards_began_and_ended() {
+    let old = stored("0.1.4", "archive.json");
+    let bucket = bucket_with(&old).await;
+    let (_server, broker) = fixed_stream::start(3, MemoryLeaseStore::new()).await;
+    let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
+    let records = broker.subscribe(archive.resume(KinesisStream::new(STREAM).stop_at_tip())).await.unwrap();
+    let writing = archive.write(records.decode_each(payload::json::<RecordId>), Files::new(JsonLines::plain));
+    timeout(PATIENCE, writing).await.unwrap().unwrap();
+
+    let mut new = objects(&bucket).await;
+    new.retain(|path, _| path.starts_with("archive/data/") && !old.contains_key(path));
+    let mut added: Vec<RecordId> = new.values().flat_map(|content| payload::json_lines(content).unwrap()).collect();
+    added.sort_unstable();
+    assert_eq!(added, MISSING_BY_THE_MARKS);
 }
 
 #[tokio::test]
