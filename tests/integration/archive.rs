@@ -28,10 +28,10 @@ use tokio::{task::JoinHandle, time::timeout};
 use self::store::{Fault, FaultyStore};
 use crate::wire::{PATIENCE, eventually, item, quick, reading, rows};
 
-/// The writes of a claim are its entry and the check of conditional puts.
-const FIRST_CLAIM: Range<usize> = 0..2;
+/// The writes of a claim are its entry, the check of conditional puts, and the entry that says where the shard began.
+const FIRST_CLAIM: Range<usize> = 0..3;
 /// The writes of a commit by `two_files` are two uploads, the entry and two copies.
-const FIRST_COMMIT: Range<usize> = 2..7;
+const FIRST_COMMIT: Range<usize> = 3..8;
 const LOG: &str = "_log/shardId-000000000000";
 
 /// A stream of numbers, and the bucket of its archive.
@@ -199,7 +199,7 @@ async fn the_open_files_of_a_shard_are_bounded() {
     let files = Files::new(JsonLines::plain).partition_by("n", |n: &Delivery<u64>| n.payload().to_string());
     job.run(job.archive(), files.max_files(501)).await;
     let files = |entry: Bytes| payload::json::<Value>(&entry).unwrap()["files"].as_array().unwrap().len();
-    assert_eq!(job.objects(LOG).await.into_values().map(files).collect::<Vec<_>>(), [0, 502, 98]);
+    assert_eq!(job.objects(LOG).await.into_values().map(files).collect::<Vec<_>>(), [0, 0, 502, 98]);
 }
 
 #[tokio::test]

@@ -229,7 +229,7 @@ fn warn_of_repeats(Opening { records, place, basis, .. }: &Opening<'_>, elsewher
         ),
         _ if elsewhere.has_migrated && records.sink.position.is_none() => tracing::warn!(
             %place, positions_of,
-            "the sink has no position for this consumer and stream, but one that was migrated under other names. If that \
+            "the sink has no position for this consumer and stream, but one that was migrated under other names: if that \
              is meant for this program, stop it and correct the names"
         ),
         _ => {}

@@ -45,7 +45,10 @@ async fn resumed(store: impl LeaseStore, release: &str, shards: usize, file: &st
 #[tokio::test]
 async fn the_marks_in_a_lease_file_say_where_a_sink_resumes() {
     let copy = unpacked(RELEASE, "leases.redb.gz");
-    assert_eq!(resumed(EmbeddedLeaseStore::open(&copy).unwrap(), RELEASE, 5, "leases.redb.gz").await, missing_from_the_sink());
+    assert_eq!(
+        resumed(EmbeddedLeaseStore::open(&copy).unwrap(), RELEASE, 5, "leases.redb.gz").await,
+        missing_from_the_sink()
+    );
     fs::remove_file(copy).unwrap();
 }
 

@@ -11,7 +11,7 @@
 //! | read what a sink holds | [`ArchiveReader`], [`Tables`] |
 //! | watch a subscription, measure memory | [`Monitor`], [`soak`] |
 //!
-//! `.ci/build-released-worker` compiles this module with the library of the last release.
+//! `.ci/build-released-examples` compiles this module with the library of the last release.
 
 #![expect(clippy::missing_errors_doc, reason = "every error ends the program, which prints it")]
 
