@@ -31,6 +31,13 @@ pub(crate) enum Aggregates {
     DeliverOwn,
 }
 
+/// Where a shard with a checkpoint opens if its sink has nothing of it (Z1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NewSink {
+    BeginsAnew,
+    AdoptsCheckpoints,
+}
+
 /// The settings of a subscription. The setters of [`KinesisStream`](crate::KinesisStream) document each.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Settings {
@@ -38,7 +45,7 @@ pub(crate) struct Settings {
     pub(crate) start_at: Option<KinesisPosition>,
     pub(crate) initial_position: Option<KinesisPosition>,
     pub(crate) resume_from: Option<ResumeFrom>,
-    pub(crate) adopts_checkpoints: bool,
+    pub(crate) new_sink: NewSink,
     /// A test subscription keeps this, though it calls no `resume_from`.
     pub(crate) position_sink: PositionSink,
     pub(crate) create_if_missing: Option<u32>,
@@ -96,7 +103,7 @@ impl Default for Settings {
             start_at: None,
             initial_position: None,
             resume_from: None,
-            adopts_checkpoints: false,
+            new_sink: NewSink::BeginsAnew,
             position_sink: PositionSink::None,
             create_if_missing: None,
             aggregates: Aggregates::default(),

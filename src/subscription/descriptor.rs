@@ -12,7 +12,7 @@ use crate::{
         max_age::TooOld,
         position_sink::PositionSink,
         redelivery::{DeadLetterFormat, SHORTEST_RUN},
-        settings::{Aggregates, OnDrop, Settings},
+        settings::{Aggregates, NewSink, OnDrop, Settings},
         stream_arn::{check_stream, is_arn},
     },
     error::KinesisError,
@@ -220,7 +220,7 @@ impl KinesisStream {
     /// Remove it once all instances run with the sink. It cannot tell a new sink from one that was emptied, and would
     /// not fill that one again.
     pub fn adopt_checkpoints(mut self) -> Self {
-        self.settings.adopts_checkpoints = true;
+        self.settings.new_sink = NewSink::AdoptsCheckpoints;
         self
     }
 

@@ -54,5 +54,5 @@ async fn a_rolling_deploy_and_its_rollback_keep_each_row_once() {
     for (example, _folder) in running {
         assert!(stop(example, term).await.success());
     }
-    assert_eq!(rows().await, Vec::from_iter(ids));
+    assert_eq!(rows().await, ids.collect::<Vec<_>>());
 }

@@ -8,7 +8,7 @@ use super::{
     table::LeaseTable,
 };
 use crate::{
-    config::settings::Settings,
+    config::settings::{NewSink, Settings},
     coordination::lineage::ShardVerdict,
     kinesis::ListedShard,
     lease::{Lease, LeaseKey, Take, marks},
@@ -87,7 +87,7 @@ impl Scene<'_> {
             members: shards.map(|shard| (shard.clone(), member(shard))).collect(),
             start: stream.start.clone(),
             created: stream.created,
-            adopts: settings.adopts_checkpoints,
+            adopts: settings.new_sink == NewSink::AdoptsCheckpoints,
             takes_notes: settings.sink_takes_notes(),
         }
     }

@@ -119,7 +119,9 @@ fn forgetting(harness: &Harness) -> Harness {
 /// A stream whose shards have records from before the consumer.
 async fn with_history(shards: &[&str]) -> Harness {
     let harness = Harness::new(shards);
-    shards.iter().for_each(|shard| harness.kinesis.put(shard, 5));
+    for shard in shards {
+        harness.kinesis.put(shard, 5);
+    }
     sleep(seconds(60)).await;
     harness
 }

@@ -79,7 +79,7 @@ async fn a_backup_from_before_a_split_is_filled_up() {
     )
     .await;
     catch_up(&job, job.stream(STREAM)).await;
-    assert_eq!(job.rows().await, Vec::from_iter(0..300));
+    assert_eq!(job.rows().await, (0..300).collect::<Vec<_>>());
 }
 
 // Z7
@@ -97,7 +97,7 @@ async fn starts_that_end_at_a_refused_row_skip_nothing() {
         }
         job.sql("ALTER TABLE {table} DROP CONSTRAINT mistake").await;
         catch_up(&job, at_latest()).await;
-        assert_eq!(job.rows().await, Vec::from_iter(0..records));
+        assert_eq!(job.rows().await, (0..records).collect::<Vec<_>>());
     }
 }
 
