@@ -13,7 +13,9 @@ use uuid::Uuid;
 use crate::{archive::s3, util::mutex::lock};
 use crate::{
     aws::config::{self, Access},
-    config::{fan_out::FanOut, limits::check_name, stream_arn::check_stream, wire_format::WireFormat},
+    config::{
+        fan_out::FanOut, limits::check_name, settings::Settings, stream_arn::check_stream, wire_format::WireFormat,
+    },
     connection::{BrokerId, Connection},
     error::KinesisError,
     kinesis::SdkService,
@@ -65,9 +67,11 @@ enum Store {
 }
 
 impl Store {
-    fn for_subscription(&self) -> Arc<dyn LeaseStore> {
+    fn for_subscription(&self, settings: &Settings) -> Arc<dyn LeaseStore> {
         match self {
             Self::Named(store) => Arc::clone(store),
+            // A sink of the library holds the whole progress (Z1).
+            Self::Default(store, _) if settings.sink_takes_notes() => Arc::new(store.clone()),
             Self::Default(store, warning) => {
                 warning.call_once(|| {
                     tracing::warn!(
@@ -311,7 +315,8 @@ impl ConnectedKinesisBroker {
         }
         let service = self.connection.service(&name)?;
         let identity = Identity { consumer, stream: name.into(), owner: Arc::clone(&self.names.owner) };
-        let context = SubscriptionContext::new(identity, settings, service, self.store.for_subscription());
+        let store = self.store.for_subscription(&settings);
+        let context = SubscriptionContext::new(identity, settings, service, store);
         self.connection.enter(self.id, &context).await?;
         start::start_with(context, &self.connection.describes).await
     }

@@ -28,6 +28,7 @@ pub(crate) mod context;
 pub(crate) mod dead_letter_queue;
 pub(crate) mod distribution;
 pub(crate) mod events;
+pub(crate) mod intake;
 #[cfg(test)]
 mod interleavings;
 pub(crate) mod lease_reads;

@@ -20,7 +20,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{
         Delivery,
-        holder::{Buffered, Stage, StageArrival, next_recheck, wait_at_the_end},
+        holder::{Buffered, Intake, Stage, StageArrival, next_recheck, wait_at_the_end},
     },
     util::timer::Timer,
 };
@@ -69,6 +69,9 @@ pub(super) struct Resequencer<T> {
     /// The lanes whose first record may be able to pass.
     due: Vec<LaneKey>,
     source: Source,
+    intake: Intake,
+    /// The serial number of the shard whose subscription was last told of the intake.
+    fed_by: Option<usize>,
     /// When a record was last held, and when to check the lanes. None before the next poll has read the clock.
     held_at: Option<Instant>,
     recheck_at: Option<Instant>,
@@ -84,6 +87,8 @@ impl<T> Resequencer<T> {
             lanes: BTreeMap::new(),
             due: Vec::new(),
             source: Source::Open,
+            intake: Intake::default(),
+            fed_by: None,
             held_at: None,
             recheck_at: None,
             timer: Timer::default(),
@@ -152,8 +157,14 @@ impl<T> Resequencer<T> {
                 return Poll::Ready(Some(Ok(Passed::Parts(parts))));
             }
             if self.source == Source::Open {
-                match source.as_mut().poll_next(cx)? {
-                    Poll::Ready(Some(mut delivery)) => {
+                self.intake.waits();
+                match source.as_mut().poll_next(cx) {
+                    Poll::Ready(Some(Err(error))) => {
+                        self.intake.took_error();
+                        return Poll::Ready(Some(Err(error)));
+                    }
+                    Poll::Ready(Some(Ok(mut delivery))) => {
+                        self.intake.took_item();
                         let Some(arrival) = self.arrive(&mut delivery) else {
                             return Poll::Ready(Some(Ok(Passed::One(delivery))));
                         };
@@ -185,7 +196,7 @@ impl<T> Resequencer<T> {
 
     /// Moves a delivery to this stage. None if it passes at once.
     #[inline]
-    fn arrive(&self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
+    fn arrive(&mut self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
         let is_ordered = match self.scope {
             Scope::Nothing => false,
             Scope::Resumed => matches!(delivery.handle().settings().position_sink, PositionSink::User),
@@ -193,6 +204,10 @@ impl<T> Resequencer<T> {
         };
         if !is_ordered {
             return None;
+        }
+        let shard = delivery.handle().key().shard;
+        if self.fed_by.replace(shard) != Some(shard) {
+            delivery.handle().feeds(&self.intake);
         }
         let arrival = delivery.arrive(if self.feeds_sink { Stage::SINK } else { delivery.stage().next() });
         let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));

@@ -105,6 +105,12 @@ pub(crate) const RIVAL_MEMORY: Duration = Duration::from_hours(1);
 /// An error that carries a record counts as handled if the program keeps it this long, and polls on.
 pub(crate) const KEPT_ERROR_WAIT: Duration = Duration::from_secs(5);
 
+/// How long such an error may be queued behind records that are in the program's steps.
+pub(crate) const ERROR_BEHIND_STEPS: Duration = Duration::from_secs(20);
+
+/// How long such an error may take to reach the sink once nothing is before it.
+pub(crate) const ERROR_IN_TRANSIT: Duration = Duration::from_millis(20);
+
 // The end of a bounded read (B6)
 
 /// After this time without a verdict, unfinished chunks are asked to go out.
@@ -126,6 +132,7 @@ const _: () = {
     assert!(is_shorter(reported, Duration::from_secs(30)) && is_shorter(reported, END_WITH_GAP_AFTER));
     // A program that keeps an error does not stall its shard.
     assert!(is_shorter(KEPT_ERROR_WAIT, SET_WAIT_LIMIT));
+    assert!(is_shorter(KEPT_ERROR_WAIT, ERROR_BEHIND_STEPS) && is_shorter(ERROR_BEHIND_STEPS, STALL_LIMIT));
     // A new stall is logged as one.
     assert!(is_shorter(RECOVERY_AFTER, STALL_LIMIT));
     // The more exact warning comes first.

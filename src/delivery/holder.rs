@@ -27,6 +27,7 @@ pub(crate) use crate::{
     },
     state::{
         assignment::Assignment,
+        intake::Intake,
         nack::Nack,
         settlement::{Outcome, OutcomeWatch, RecordKey, TrackedOutcome},
         stage::{SinkId, Stage},

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::{redelivery::Reason, settings::Settings},
+    config::{position_sink::PositionSink, redelivery::Reason, settings::Settings},
     error::KinesisError,
     state::{
         assignment::Assignment,
+        intake::Intake,
         settlement::RecordKey,
         shard::{GenerationOver, Shard},
         stage::{SinkId, Stage},
@@ -160,6 +161,13 @@ impl ShardHandle {
     #[inline]
     pub(crate) fn settings(&self) -> &Settings {
         &self.state.context.settings
+    }
+
+    /// Tells the subscription that its deliveries reach a resequencer with this intake.
+    pub(crate) fn feeds(&self, intake: &Intake) {
+        if self.settings().position_sink != PositionSink::None {
+            self.state.context.feeds(intake.watch());
+        }
     }
 
     /// Whether the subscription runs or drains.

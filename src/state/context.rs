@@ -29,9 +29,9 @@ use crate::{
     position::stop::StopPoint,
     state::{
         context::advice::GivenAdvice, dead_letter_queue::DeadLetterQueue, distribution::Distribution, events::Events,
-        lease_reads::LeaseReadLimit, lifecycle::Lifecycle, pauses::Pauses, push_consumer::PushConsumer,
-        read_health::ReadHealth, retention::Retention, service_clock::ServiceClock, siblings::Siblings,
-        sink_watch::SinkWatch, stage::Stage, verdicts::VerdictLog, wakeups::Wakeups,
+        intake::IntakeWatch, lease_reads::LeaseReadLimit, lifecycle::Lifecycle, pauses::Pauses,
+        push_consumer::PushConsumer, read_health::ReadHealth, retention::Retention, service_clock::ServiceClock,
+        siblings::Siblings, sink_watch::SinkWatch, stage::Stage, verdicts::VerdictLog, wakeups::Wakeups,
         watchdog::subscription_watch::SubscriptionWatch,
     },
     status::{
@@ -121,6 +121,8 @@ pub(crate) struct Gauges {
     pub(crate) is_filling_batch: AtomicBool,
     /// The last stage of the pipeline that a delivery has reached.
     last_stage: AtomicU8,
+    /// That of the resequencer which a delivery has reached last.
+    intake: Mutex<Option<IntakeWatch>>,
     /// The number of the stream's last [request to flush](crate::util::flush).
     pub(crate) flush_request: AtomicUsize,
     /// The serial number of the shard whose set last moved a checkpoint, and when. None if that shard has failed since.
@@ -313,6 +315,15 @@ impl SubscriptionContext {
         if self.gauges.last_stage.load(Ordering::Relaxed) < stage.0 {
             self.gauges.last_stage.fetch_max(stage.0, Ordering::Relaxed);
         }
+    }
+
+    /// Notes that deliveries reach a resequencer with this intake.
+    pub(crate) fn feeds(&self, intake: IntakeWatch) {
+        *lock(&self.gauges.intake) = Some(intake);
+    }
+
+    pub(crate) fn intake(&self) -> Option<IntakeWatch> {
+        lock(&self.gauges.intake).clone()
     }
 
     /// The last stage of the pipeline, as far as it is known. One that stores positions has a stage before any record

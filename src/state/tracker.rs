@@ -467,6 +467,14 @@ impl Tracker {
         self.entries.iter().any(|entry| matches!(entry.state, RecordState::Open { is_given_up: true, .. }))
     }
 
+    /// Whether a record that was delivered up to this time is on its way to the first resequencer.
+    pub(crate) fn has_in_steps(&self, until: Instant) -> bool {
+        self.entries.iter().any(|entry| match entry.state {
+            RecordState::Open { since, nacked, stage, .. } => !nacked && stage == Stage::DELIVERED && since <= until,
+            RecordState::Settled => false,
+        })
+    }
+
     /// How many records from `first` to `last` the sink has taken or may still take, at most, if so many of them are
     /// given up. A settled record behind the last written one was filtered.
     pub(crate) fn spared(&self, first: Ticket, last: Ticket, given_up: u64) -> u64 {

@@ -1,34 +1,84 @@
 //! Records that an error carries, because they can become no dead letter (Z7).
 //!
 //! If a sink stores positions, settling such a record lets the position pass it. That is right only if the program
-//! handles the error, and wrong if the error ends it. So the record is settled when the stream is polled again,
-//! if the program has dropped the error before its next poll. An error that it drops later may have ended a sink behind
-//! a channel. A program that keeps its errors shows that by polling on for a while.
+//! handles the error, and wrong if the error ends it. The error may wait in a buffer or a channel meanwhile, also as
+//! text. So the record is settled only after three signs, one after another:
+//!
+//! 1. The program has dropped the error before its next poll, or has kept it for a while and polls on.
+//! 2. The records that were delivered until then have come through the program's steps, as the error would have.
+//! 3. A moment later, the sink still takes input.
 
 use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
 
 use crate::{
-    config::{position_sink::PositionSink, timing::KEPT_ERROR_WAIT},
-    state::{settlement::Settlement, shard::Shard, tracker::Ticket},
+    config::{
+        position_sink::PositionSink,
+        timing::{ERROR_BEHIND_STEPS, ERROR_IN_TRANSIT, KEPT_ERROR_WAIT},
+    },
+    state::{
+        intake::IntakeWatch,
+        settlement::Settlement,
+        shard::{Shard, Shards},
+        tracker::Ticket,
+    },
 };
+
+/// The sign that an error is waiting for.
+enum Awaits {
+    /// The program's decision. Only the error holds this text.
+    Program(Weak<str>),
+    /// The records that were delivered up to this time.
+    Steps(Instant),
+    /// The sink, which had this count of its intake when the steps were passed.
+    Sink { since: Instant, count: Option<u64> },
+}
 
 struct Carried {
     shard: Arc<Shard>,
     ticket: Ticket,
     settlement: Option<Settlement>,
-    /// A text that only the error holds. None if the error was dropped at once.
-    error: Option<Weak<str>>,
+    awaits: Awaits,
     yielded_at: Instant,
+}
+
+/// What earlier errors have shown of the program, so that it pays each long wait once.
+#[derive(Default)]
+struct Habits {
+    keeps_errors: bool,
+    /// A step holds records until the carried one is settled, as `buffer_by_key` does, or until more arrive.
+    holds_records: bool,
+}
+
+impl Carried {
+    /// Takes the signs that have come. Returns whether the error counts as handled.
+    fn advance(&mut self, habits: &mut Habits, shards: &Shards, now: Instant) -> bool {
+        if matches!(self.awaits, Awaits::Program(_)) {
+            habits.keeps_errors |= now >= self.yielded_at + KEPT_ERROR_WAIT;
+            if habits.keeps_errors {
+                self.awaits = Awaits::Steps(now);
+            }
+        }
+        let sink = self.shard.context.intake();
+        if let Awaits::Steps(until) = self.awaits {
+            habits.holds_records |= now >= self.yielded_at + ERROR_BEHIND_STEPS;
+            if habits.holds_records || !shards.all().iter().any(|shard| shard.has_in_steps(until)) {
+                self.awaits = Awaits::Sink { since: now, count: sink.as_ref().and_then(IntakeWatch::count) };
+            }
+        }
+        let Awaits::Sink { since, count } = self.awaits else { return false };
+        now >= since + ERROR_IN_TRANSIT && sink.is_none_or(|sink| sink.takes_input(count))
+    }
 }
 
 /// See the module.
 #[derive(Default)]
 pub(super) struct CarriedRecords {
     open: Vec<Carried>,
-    /// The program has kept an error, and has gone on.
-    keeps_errors: bool,
+    habits: Habits,
+    /// When the signs are checked next. None without records.
+    due_at: Option<Instant>,
 }
 
 impl CarriedRecords {
@@ -38,36 +88,34 @@ impl CarriedRecords {
             return shard.settle_spent(ticket, settlement);
         }
         shard.await_error(ticket);
-        self.open.push(Carried {
-            shard,
-            ticket,
-            settlement,
-            error: Some(Arc::downgrade(text)),
-            yielded_at: Instant::now(),
-        });
+        let (awaits, yielded_at) = (Awaits::Program(Arc::downgrade(text)), Instant::now());
+        self.open.push(Carried { shard, ticket, settlement, awaits, yielded_at });
+        self.due_at.get_or_insert(yielded_at);
     }
 
     /// Call it at the poll that follows an error.
     pub(super) fn note_drop(&mut self) {
-        if let Some(last) = self.open.last_mut() {
-            last.error.take_if(|error| error.strong_count() == 0);
+        if let Some(last) = self.open.last_mut()
+            && matches!(&last.awaits, Awaits::Program(text) if text.strong_count() == 0)
+        {
+            last.awaits = Awaits::Steps(last.yielded_at);
         }
     }
 
     /// Settles the records whose errors were handled. Call it when the stream is polled.
-    pub(super) fn settle_handled(&mut self, now: Instant) {
-        let is_kept = |carried: &Carried| carried.error.is_some();
-        self.keeps_errors |= self.open.iter().any(|open| is_kept(open) && now >= open.yielded_at + KEPT_ERROR_WAIT);
-        for Carried { shard, ticket, settlement, .. } in
-            self.open.extract_if(.., |open| self.keeps_errors || !is_kept(open))
-        {
-            shard.settle_spent(ticket, settlement);
+    pub(super) fn settle_handled(&mut self, shards: &Shards, now: Instant) {
+        if self.due_at.is_none_or(|at| now < at) {
+            return;
         }
+        for handled in self.open.extract_if(.., |open| open.advance(&mut self.habits, shards, now)) {
+            handled.shard.warn_of_passing(handled.ticket);
+            handled.shard.settle_spent(handled.ticket, handled.settlement);
+        }
+        self.due_at = (!self.open.is_empty()).then(|| now + ERROR_IN_TRANSIT);
     }
 
-    /// When the oldest error counts as kept.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        self.open.first().map(|open| open.yielded_at + KEPT_ERROR_WAIT)
+        self.due_at
     }
 
     pub(super) fn is_empty(&self) -> bool {

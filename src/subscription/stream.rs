@@ -311,7 +311,7 @@ impl Subscription {
         if self.check_events_at.is_none_or(|at| now < at) {
             return Poll::Pending;
         }
-        self.merge.carried.settle_handled(now);
+        self.merge.carried.settle_handled(&self.shards, now);
         let may_redeliver = admitted.redeliveries && !(self.has_redelivered && admitted.new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {
             match event {

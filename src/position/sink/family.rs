@@ -6,7 +6,7 @@
 //!
 //! **A function that lacks an answer of the sink returns the shard to ask about,** and is then called again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::place::{Basis, InitialKind, Records, Setup};
 use crate::{
@@ -106,7 +106,20 @@ impl Family {
         };
         let tentative = self.member(shard).tentative.clone().filter(|_| kind == InitialKind::Relative);
         let initial = tentative.unwrap_or_else(|| self.start.first_place(shard, ancestry).checkpoint);
-        Setup { initial, kind, adopts: self.adopts, line: None, earlier: None }
+        let has_read = |below| matches!(self.member(below).row, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
+        let was_finished = self.descendants(shard).any(has_read);
+        Setup { initial, kind, adopts: self.adopts, was_finished, line: None, earlier: None }
+    }
+
+    fn descendants<'a>(&'a self, shard: &'a ShardId) -> impl Iterator<Item = &'a ShardId> {
+        let (mut open, mut seen) = (VecDeque::from([shard]), BTreeSet::from([shard]));
+        let next = move || {
+            let parent = open.pop_front()?;
+            let children = self.members.iter().filter(|(_, member)| member.parents.contains(parent));
+            open.extend(children.map(|(child, _)| child).filter(|child| seen.insert(child)));
+            Some(parent)
+        };
+        std::iter::from_fn(next).skip(1)
     }
 
     /// Whether an earlier start has come to this shard, and nothing says any more where it began there.
@@ -132,13 +145,9 @@ impl Family {
     }
 
     fn has_begun_below(&self, shard: &ShardId, answers: &Answers) -> Result<bool, Ask> {
-        let (mut open, mut seen) = (vec![shard], BTreeSet::from([shard]));
-        while let Some(parent) = open.pop() {
-            for (child, _) in self.members.iter().filter(|(_, member)| member.parents.contains(parent)) {
-                if self.records(child, answers)?.has_begun() {
-                    return Ok(true);
-                }
-                open.extend(seen.insert(child).then_some(child));
+        for below in self.descendants(shard) {
+            if self.records(below, answers)?.has_begun() {
+                return Ok(true);
             }
         }
         Ok(false)

@@ -45,8 +45,18 @@ impl<'a> Opening<'a> {
     /// Whether the shard begins anew, although its consumer has read it without this sink. Both records then stay as
     /// they are until a record is settled, so that `adopt_checkpoints` still works after a start that has failed.
     fn is_row_foreign(&self) -> bool {
-        let is_anew = self.basis == Basis::Initial && self.records.sink.began.is_none();
-        is_anew && matches!(self.records.row, Some(Checkpoint::After(_)))
+        self.repeats_checkpoint() && self.basis != Basis::Beginning && self.records.sink.began.is_none()
+    }
+
+    /// Whether the sink has no position, and the shard opens before the place that its consumer has reached.
+    pub(crate) fn repeats_checkpoint(&self) -> bool {
+        let has_read = matches!(self.records.row, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
+        let is_anew = match self.basis {
+            Basis::Initial | Basis::Beginning => has_read || self.setup.was_finished,
+            Basis::Checkpoint => !has_read && self.setup.was_finished,
+            _ => false,
+        };
+        is_anew && !self.place.is_end()
     }
 
     fn began(&self) -> Option<i64> {

@@ -26,6 +26,8 @@ pub(crate) struct Setup {
     pub(crate) kind: InitialKind,
     /// `adopt_checkpoints`
     pub(crate) adopts: bool,
+    /// A descendant has a checkpoint, so the consumer has finished this shard once, whatever its row says now.
+    pub(crate) was_finished: bool,
     /// From when on the ancestors of the shard are owed to the sink, if it knows one.
     pub(crate) line: Option<i64>,
     /// When the sink began with other shards, if that was at an earlier start.
@@ -60,7 +62,7 @@ impl Basis {
     /// For the log.
     pub(crate) fn text(self) -> &'static str {
         match self {
-            Self::Front => "the checkpoint, up to which the sink lacks nothing",
+            Self::Front => "the lease row, since the sink lacks nothing before that place",
             Self::Move => "a seek or a reset that is newer than the sink's position",
             Self::End => "the sink, which has the end of the shard",
             Self::Position => "the sink",
@@ -113,10 +115,13 @@ impl<'a> Records<'a> {
         })
     }
 
-    fn begins(self, Setup { initial, kind, adopts, line, earlier }: &Setup) -> (Checkpoint, Basis) {
+    fn begins(self, Setup { initial, kind, adopts, was_finished, line, earlier }: &Setup) -> (Checkpoint, Basis) {
         use Checkpoint::{After, At, ShardEnd, Since};
+        let adopts = *adopts && self.sink.began.or(*line).is_none();
         match (self.row, *kind, self.began().or(*line)) {
-            (Some(row), ..) if *adopts && self.sink.began.or(*line).is_none() => (row.clone(), Basis::Adoption),
+            // A start without the setting has opened the shard again.
+            (Some(Since(_) | At(_)), ..) if adopts && *was_finished => (ShardEnd, Basis::Adoption),
+            (Some(row), ..) if adopts => (row.clone(), Basis::Adoption),
             // A start under another initial position has left that time.
             (Some(Since(time)), InitialKind::Fixed, Some(line)) if line < *time && self.began().is_none() => {
                 (Since(line), Basis::Beginning)
@@ -148,7 +153,7 @@ mod tests {
             _ => (Checkpoint::Since(0), InitialKind::ChildAtLatest),
         };
         let (line, earlier) = (name.contains("line").then_some(3), name.contains("earlier").then_some(4));
-        Setup { initial, kind, adopts: name.contains("adopts"), line, earlier }
+        Setup { initial, kind, adopts: name.contains("adopts"), was_finished: name.contains("finished"), line, earlier }
     }
 
     /// `sink` is a position and marks, separated by `|`.
@@ -225,6 +230,8 @@ mod tests {
             ("horizon", "", "|began/1 7", "since 0 ms", Initial),
             ("horizon adopts", "after 20:3", "", "after 20:3", Adoption),
             ("horizon adopts", "end", "", "end", Adoption),
+            ("horizon adopts finished", "at 10", "", "end", Adoption),
+            ("horizon finished", "at 10", "", "at 10", Row),
             ("horizon adopts", "", "", "since 0 ms", Initial),
             ("horizon adopts", "after 20", "|began/1 0", "since 0 ms", Initial),
             ("horizon adopts line", "after 20", "", "since 0 ms", Initial),

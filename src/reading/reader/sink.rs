@@ -116,7 +116,11 @@ impl Reader {
         self.question.iter_mut().for_each(|question| question.is_forgotten = Some(is_forgotten));
         let claim = calls.claim(epoch).await?;
         if let Some(held) = claim.overtakes(epoch) {
-            tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
+            if epoch == 1 {
+                tracing::info!(held, "the lease row is newer than the sink's claim, so the lease is taken again");
+            } else {
+                tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
+            }
             self.shard.overtaken_in_sink(generation, held);
             return Ok(Asked::Left);
         }
@@ -158,7 +162,7 @@ impl Reader {
             tracing::error!(error = %Chain(&error), "a shard is gone");
             self.shard.report(error);
         }
-        warn_of_repeats(&opening, &elsewhere);
+        warn_of_repeats(&opening, family, &elsewhere);
         self.begin_at(&opening, &family.start.first_place(&id, *ancestry).origin);
         Ok(Asked::Answered)
     }
@@ -215,15 +219,21 @@ impl Reader {
 }
 
 /// Warns if the sink may get records a second time.
-fn warn_of_repeats(Opening { records, place, basis, .. }: &Opening<'_>, elsewhere: &Elsewhere) {
+fn warn_of_repeats(opening: &Opening<'_>, family: &Family, elsewhere: &Elsewhere) {
+    let Opening { records, place, basis, .. } = opening;
     let positions_of = (!elsewhere.holders.is_empty()).then(|| elsewhere.holders.join(", "));
     let checkpoint = records.row.map(tracing::field::display);
     match (basis, records.row) {
-        (Basis::Initial | Basis::Beginning, Some(Checkpoint::After(_))) => tracing::warn!(
+        _ if opening.repeats_checkpoint() => tracing::warn!(
             checkpoint, %place, positions_of,
             "the sink has no position, although the consumer has a checkpoint: the shard begins anew. To continue at the \
-             checkpoint, set `adopt_checkpoints`"
+             checkpoint, set `adopt_checkpoints` before the sink writes, or `reset` the shard to it"
         ),
+        (Basis::Initial, None) if family.adopts && family.without_rows().count() == family.members.len() => {
+            tracing::warn!(
+                %place, "`adopt_checkpoints` finds no checkpoint: check the name of the consumer and its lease store"
+            )
+        }
         (Basis::Move, Some(row @ Checkpoint::After(_))) if row != place => tracing::warn!(
             checkpoint, %place, "the sink is older than a move, after which records were settled: it resumes there"
         ),

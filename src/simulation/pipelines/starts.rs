@@ -282,6 +282,57 @@ async fn starts_that_end_at_a_record_without_a_dead_letter_skip_nothing() {
     }
 }
 
+/// Passes the items through a task and a channel, as far as its receiver lives.
+fn through_channel(mut items: Items) -> Items {
+    let (sender, mut receiver) = tokio::sync::mpsc::channel(64);
+    tokio::spawn(async move {
+        while let Some(item) = items.next().await
+            && sender.send(item).await.is_ok()
+        {}
+    });
+    futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed()
+}
+
+/// Keeps the order, and takes 7 s for one item.
+fn with_slow_lookup(items: Items) -> Items {
+    let look_up = async |result: Result<Item, KinesisError>| {
+        if result.as_ref().is_ok_and(|item| index(item) == 20) {
+            sleep(seconds(7)).await;
+        }
+        result
+    };
+    items.map(look_up).buffered(64).boxed()
+}
+
+/// Replaces each error by one that does not carry its record.
+fn as_text(items: Items) -> Items {
+    items.map_err(|error| KinesisError::invalid("step", error.to_string())).boxed()
+}
+
+// Z7
+#[tokio::test(start_paused = true)]
+async fn an_error_that_waits_in_a_buffer_or_a_channel_before_it_ends_the_start_skips_nothing() {
+    let pipelines: [fn(Items) -> Items; 4] = [
+        with_slow_lookup,
+        |items| with_slow_lookup(as_text(items)),
+        |items| with_slow_lookup(through_channel(items)),
+        |items| through_channel(as_text(items)),
+    ];
+    let mut wrong = Vec::new();
+    for (pipeline, steps) in pipelines.into_iter().enumerate() {
+        for (kind, target) in Target::all().into_iter().enumerate() {
+            let harness = Harness::new(&["a"]);
+            harness.kinesis.put("a", 26);
+            let refuse = |items| take_out(steps(items), |item| index(item) == 5, |item| item.reject("malformed"));
+            target.serve(&harness, horizon(), || (), refuse).await.unwrap_err();
+            sleep(seconds(60)).await;
+            target.serve(&harness, horizon(), || (), plain).await.unwrap();
+            wrong.extend((target.tally(&[range("a", 0..26)]).await != EACH_ONCE).then_some((pipeline, kind)));
+        }
+    }
+    assert_eq!(wrong, []);
+}
+
 // Z7, R12
 #[tokio::test(start_paused = true)]
 async fn a_start_that_ends_at_an_aggregated_record_skips_nothing() {
@@ -486,6 +537,33 @@ async fn a_sink_adopts_the_checkpoints_of_its_consumer() {
             let expected = ["b10:1", "b10:2", "c0:0", "c1:0"].map(String::from).to_vec();
             assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}, {:?}", stream());
         }
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_start_that_fails_without_the_setting_warns_and_leaves_the_checkpoints_to_adopt() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let (harness, logs) = (at_least_once().await, CapturedLogs::new());
+        let fail = |items: Items| items.and_then(|_| ready(Err(KinesisError::invalid("table", "missing")))).boxed();
+        for _ in 0..2 {
+            target.serve(&harness, horizon().deaggregate(), || (), fail).await.unwrap_err();
+        }
+        assert_eq!(logs.with("`adopt_checkpoints`").len(), 2, "{kind}");
+        harness.kinesis.put("c", 2);
+        let of_others = |items: Items| items.filter_acking(|item| !item.payload().starts_with("b10")).boxed();
+        target.serve(&harness, horizon().deaggregate().adopt_checkpoints(), || (), of_others).await.unwrap();
+        assert_eq!(target.tally(&[range("c", 0..2)]).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn the_setting_warns_if_the_consumer_has_no_checkpoints() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        target.serve(&harness, latest().adopt_checkpoints(), || (), plain).await.unwrap();
+        assert_eq!(logs.with("`adopt_checkpoints` finds no checkpoint").len(), 1, "{kind}");
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{
         context::SubscriptionContext,
         page::Page,
         shard::{
-            counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries, sink_side::Inquiry,
+            counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries, sink_ledger::Inquiry,
         },
         stage::SinkId,
         tracker::{Ticket, Tracker},

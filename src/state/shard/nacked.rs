@@ -1,22 +1,25 @@
 //! A record from its nack to its redelivery or its end. [`decide`] says what becomes of it, and this carries that out.
 //!
 //! **A spent or rejected record without a dead-letter stream is reported like an aggregated one.** It counts as settled
-//! once the stream has yielded its error, or under Z7 once the program has handled that. Each spent record yields an error that carries it, and no newer error
-//! replaces it.
+//! once the stream has yielded its error, or under Z7 once the program has handled that. Each spent record yields an
+//! error that carries it, and no newer error replaces it.
 
 use tokio::time::{Duration, Instant};
 
-use crate::config::position_sink::PositionSink;
-use crate::state::{
-    assignment::Assignment,
-    events::{Nacked, Redelivery},
-    nack::{Disposition, Nack, decide},
-    shard::{
-        consumer_side::Permit,
-        inner::{Shard, ShardInner},
+use crate::{
+    config::position_sink::PositionSink,
+    state::{
+        assignment::Assignment,
+        events::{Nacked, Redelivery},
+        nack::{Disposition, Nack, decide},
+        shard::{
+            consumer_side::Permit,
+            inner::{Shard, ShardInner},
+        },
+        stage::Stage,
+        tracker::Ticket,
     },
-    stage::Stage,
-    tracker::Ticket,
+    status::warnings::{Cause, log_failure},
 };
 
 /// Who takes a nacked record out of its queue.
@@ -112,6 +115,21 @@ impl Shard {
             inner.tracker.give_up(ticket);
             inner.tracker.nack(ticket);
         });
+    }
+
+    /// Whether a record that was delivered up to this time is still in the program's steps.
+    pub(crate) fn has_in_steps(&self, until: Instant) -> bool {
+        self.write(|inner| inner.tracker.has_in_steps(until))
+    }
+
+    /// Logs that the position of the sink may now pass a record of [`await_error`](Self::await_error).
+    pub(crate) fn warn_of_passing(&self, ticket: Ticket) {
+        let Some(number) = self.write(|inner| inner.tracker.number_of(ticket).cloned()) else { return };
+        let (context, what) = (&self.context, "the sink skips a record, because the program has handled its error");
+        log_failure!(
+            context.warnings.severity(Cause::of_consumer(what)),
+            stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number, "{what}"
+        );
     }
 
     /// Postpones a redelivery while the shard is paused or its lease is in doubt.

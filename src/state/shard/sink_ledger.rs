@@ -9,9 +9,22 @@ use tokio::time::Instant;
 use crate::{
     config::timing::{FRONT_INTERVAL, SINK_RETRY_PAUSES},
     position::{Checkpoint, marks::Marks, sink::progress::Progress},
-    types::sink_position::Order,
+    types::{id::ShardId, sink_position::Order},
     util::backoff::doubled,
 };
+
+/// What outlasts a lease of the questions to the sink.
+#[derive(Debug, Default)]
+pub(super) struct Inquiry {
+    /// The highest epoch that the sink is known to hold. 0 if it was not asked.
+    pub(super) epoch: u64,
+    /// The stamp of the sink's position at the end of the shard, for a lease store that keeps no marks.
+    pub(super) end_stamp: Option<Order>,
+    /// Nobody knows whether the records from before this time are owed to the sink.
+    pub(super) in_doubt_until: Option<i64>,
+    /// Ancestors that the coordinator has to open again, each with the epoch of its row.
+    pub(super) unfinished: Vec<(ShardId, u64)>,
+}
 
 /// The state of the notes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

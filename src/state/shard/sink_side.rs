@@ -21,24 +21,8 @@ use crate::{
         inner::{GenerationOver, Shard},
     },
     status::stats::OngoingFailure,
-    types::{
-        id::ShardId,
-        sink_position::{Order, SinkPosition},
-    },
+    types::{id::ShardId, sink_position::SinkPosition},
 };
-
-/// What outlasts a lease of the questions to the sink.
-#[derive(Debug, Default)]
-pub(super) struct Inquiry {
-    /// The highest epoch that the sink is known to hold. 0 if it was not asked.
-    pub(super) epoch: u64,
-    /// The stamp of the sink's position at the end of the shard, for a lease store that keeps no marks.
-    pub(super) end_stamp: Option<Order>,
-    /// Nobody knows whether the records from before this time are owed to the sink.
-    pub(super) in_doubt_until: Option<i64>,
-    /// Ancestors that the coordinator has to open again, each with the epoch of its row.
-    unfinished: Vec<(ShardId, u64)>,
-}
 
 impl Shard {
     pub(crate) fn sink_key(&self) -> SinkKey {

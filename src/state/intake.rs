@@ -1,0 +1,89 @@
+//! Whether the sink of a pipeline still takes input. An error that the stream has yielded may be on its way there (Z7).
+
+use std::sync::{
+    Arc, Weak,
+    atomic::{AtomicU64, Ordering},
+};
+
+use tokio::task;
+
+/// The state of [`Intake`] after an error.
+const FAILED: u64 = 0;
+
+/// Counts the polls that a resequencer makes of its input. The count is odd while it waits for an item.
+#[derive(Debug, Default)]
+pub(crate) struct Intake {
+    polls: u64,
+    shared: Arc<AtomicU64>,
+}
+
+impl Intake {
+    #[inline]
+    pub(crate) fn waits(&mut self) {
+        self.polls += 2;
+        self.shared.store(self.polls - 1, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn took_item(&self) {
+        self.shared.store(self.polls, Ordering::Relaxed);
+    }
+
+    pub(crate) fn took_error(&self) {
+        self.shared.store(FAILED, Ordering::Relaxed);
+    }
+
+    /// Call it on the task that polls.
+    pub(crate) fn watch(&self) -> IntakeWatch {
+        IntakeWatch { shared: Arc::downgrade(&self.shared), task: task::try_id() }
+    }
+}
+
+/// The subscription's view of an [`Intake`].
+#[derive(Clone, Debug)]
+pub(crate) struct IntakeWatch {
+    shared: Weak<AtomicU64>,
+    task: Option<task::Id>,
+}
+
+impl IntakeWatch {
+    /// None if the resequencer was dropped.
+    pub(crate) fn count(&self) -> Option<u64> {
+        self.shared.upgrade().map(|count| count.load(Ordering::Relaxed))
+    }
+
+    /// Whether the sink waits for input, or has taken more since it had this count. A sink that was dropped has a
+    /// successor only if its own task polls the subscription.
+    pub(crate) fn takes_input(&self, earlier: Option<u64>) -> bool {
+        match self.count() {
+            None => self.task == task::try_id(),
+            Some(count) => count % 2 == 1 || count != FAILED && Some(count) != earlier,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Z7
+    #[tokio::test]
+    async fn a_sink_takes_input_while_it_waits_or_once_it_has_taken_an_item() {
+        let mut intake = Intake::default();
+        let watch = intake.watch();
+        intake.waits();
+        assert!(watch.takes_input(watch.count()));
+        intake.took_item();
+        let busy = watch.count();
+        assert!(!watch.takes_input(busy));
+        intake.waits();
+        intake.took_item();
+        assert!(watch.takes_input(busy));
+        intake.waits();
+        intake.took_error();
+        assert!(!watch.takes_input(busy));
+        drop(intake);
+        assert!(watch.takes_input(busy));
+        assert!(!tokio::spawn(async move { watch.takes_input(busy) }).await.unwrap());
+    }
+}
