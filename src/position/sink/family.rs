@@ -187,8 +187,8 @@ impl<'a> Walk<'a> {
             setup.initial = Checkpoint::ShardEnd;
         }
         let (place, basis) = records.place(&setup);
-        // Under `latest`, a shard is claimed only if it was open at some start.
-        let was_open = family.start.passes_over(shard) && family.was_only_claimed(shard, answers)?;
+        // A shard is claimed only if some start has opened it.
+        let was_open = family.was_only_claimed(shard, answers)?;
         let lacks_end = match basis {
             _ if above.is_awaited || !place.is_end() => true,
             // Opening it stores the end, which then outlasts the setting.

@@ -79,6 +79,11 @@ impl SetRetries {
         lasts.then_some(streak)
     }
 
+    /// Whether this was the oldest unsettled record at the last failure.
+    pub(super) fn failed_from(&self, record: Option<&SequenceNumber>) -> bool {
+        record.is_some() && self.streak.as_ref().is_some_and(|streak| streak.last.from.as_ref() == record)
+    }
+
     /// When the next reader may begin. Only the first call after a failure says so.
     pub(super) fn take_retry_at(&mut self) -> Option<Instant> {
         self.streak.as_mut()?.retry_at.take()

@@ -29,7 +29,9 @@ impl Shard {
         let has_moved = self.settle(&[], |inner, _| {
             inner.written(last);
             let has_moved = inner.tracker.unpin(pin, records) && inner.tracker.covers(pin.ticket);
-            if has_moved && inner.rewound != Some(pin.ticket.generation()) {
+            // The set of another sink may end before the record at which the failures began.
+            let oldest = inner.tracker.oldest().map(|(number, _)| number);
+            if has_moved && inner.rewound != Some(pin.ticket.generation()) && !inner.set_retries.failed_from(oldest) {
                 inner.moved_on();
             }
             has_moved
