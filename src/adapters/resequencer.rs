@@ -160,7 +160,7 @@ impl<T> Resequencer<T> {
                 self.intake.waits();
                 match source.as_mut().poll_next(cx) {
                     Poll::Ready(Some(Err(error))) => {
-                        self.intake.took_error();
+                        self.intake.stops();
                         return Poll::Ready(Some(Err(error)));
                     }
                     Poll::Ready(Some(Ok(mut delivery))) => {
@@ -172,6 +172,7 @@ impl<T> Resequencer<T> {
                         continue;
                     }
                     Poll::Ready(None) => {
+                        self.intake.stops();
                         (self.source, self.recheck_at) = (Source::Ended(Instant::now()), None);
                         continue;
                     }

@@ -7,8 +7,8 @@ use std::sync::{
 
 use tokio::task;
 
-/// The state of [`Intake`] after an error.
-const FAILED: u64 = 0;
+/// The count after an error or the end of the input.
+const STOPPED: u64 = 0;
 
 /// Counts the polls that a resequencer makes of its input. The count is odd while it waits for an item.
 #[derive(Debug, Default)]
@@ -29,8 +29,8 @@ impl Intake {
         self.shared.store(self.polls, Ordering::Relaxed);
     }
 
-    pub(crate) fn took_error(&self) {
-        self.shared.store(FAILED, Ordering::Relaxed);
+    pub(crate) fn stops(&self) {
+        self.shared.store(STOPPED, Ordering::Relaxed);
     }
 
     /// Call it on the task that polls.
@@ -57,7 +57,7 @@ impl IntakeWatch {
     pub(crate) fn takes_input(&self, earlier: Option<u64>) -> bool {
         match self.count() {
             None => self.task == task::try_id(),
-            Some(count) => count % 2 == 1 || count != FAILED && Some(count) != earlier,
+            Some(count) => count % 2 == 1 || count != STOPPED && Some(count) != earlier,
         }
     }
 }
@@ -80,7 +80,7 @@ mod tests {
         intake.took_item();
         assert!(watch.takes_input(busy));
         intake.waits();
-        intake.took_error();
+        intake.stops();
         assert!(!watch.takes_input(busy));
         drop(intake);
         assert!(watch.takes_input(busy));

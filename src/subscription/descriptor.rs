@@ -217,8 +217,9 @@ impl KinesisStream {
     /// let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).adopt_checkpoints();
     /// ```
     ///
-    /// Remove it once all instances run with the sink. It cannot tell a new sink from one that was emptied, and would
-    /// not fill that one again.
+    /// Stop the old instances first: the sink repeats what one of them writes after taking a shard back. Remove the
+    /// setting at the next deploy. It cannot tell a new sink from one that was emptied, and would not fill that one
+    /// again.
     pub fn adopt_checkpoints(mut self) -> Self {
         self.settings.new_sink = NewSink::AdoptsCheckpoints;
         self

@@ -284,10 +284,14 @@ impl LeaseTerm {
     /// Returns whether the shard is read from there. If not, the lease is released once the row holds the checkpoint.
     pub(crate) fn open_at(&mut self, checkpoint: Checkpoint, moved: Option<Move>, reads: bool, now: Instant) -> bool {
         let reads = reads && self.view().can_move();
+        let is_reopened = checkpoint.is_end();
         self.checkpointer.open_at(checkpoint);
-        if let Some(moved) = moved {
-            self.had_marks = true;
-            self.checkpointer.owe_move(moved);
+        self.had_marks |= moved.is_some();
+        match moved {
+            // Storing the end again would end the lease before the sink is asked.
+            Some(moved) if is_reopened => self.checkpointer.resume(None, Some(moved)),
+            Some(moved) => self.checkpointer.owe_move(moved),
+            None => {}
         }
         mem::take(&mut self.stop).cancel();
         let progress = StoredProgress { has_begun: self.checkpointer.has_begun(), ..StoredProgress::default() };
