@@ -116,11 +116,7 @@ impl Reader {
         self.question.iter_mut().for_each(|question| question.is_forgotten = Some(is_forgotten));
         let claim = calls.claim(epoch).await?;
         if let Some(held) = claim.overtakes(epoch) {
-            if epoch == 1 {
-                tracing::info!(held, "the lease row is newer than the sink's claim, so the lease is taken again");
-            } else {
-                tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
-            }
+            log_overtaken(epoch, held);
             self.shard.overtaken_in_sink(generation, held);
             return Ok(Asked::Left);
         }
@@ -162,7 +158,8 @@ impl Reader {
             tracing::error!(error = %Chain(&error), "a shard is gone");
             self.shard.report(error);
         }
-        warn_of_repeats(&opening, family, &elsewhere);
+        warn_of_nothing_to_adopt(&opening, family);
+        warn_of_repeats(&opening, &elsewhere);
         self.begin_at(&opening, &family.start.first_place(&id, *ancestry).origin);
         Ok(Asked::Answered)
     }
@@ -218,8 +215,28 @@ impl Reader {
     }
 }
 
+/// Logs that the sink holds the epoch `held`, which is not below that of the lease.
+fn log_overtaken(epoch: u64, held: u64) {
+    if epoch == 1 {
+        tracing::info!(held, "the lease row is newer than the sink's claim, so the lease is taken again");
+    } else {
+        tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
+    }
+}
+
+/// Warns if the setting has no effect on any shard.
+fn warn_of_nothing_to_adopt(opening: &Opening<'_>, family: &Family) {
+    let has_no_rows = || family.without_rows().count() == family.members.len();
+    if family.adopts && opening.basis == Basis::Initial && opening.records.row.is_none() && has_no_rows() {
+        let place = &opening.place;
+        tracing::warn!(
+            %place, "`adopt_checkpoints` finds no checkpoint: check the name of the consumer and its lease store"
+        );
+    }
+}
+
 /// Warns if the sink may get records a second time.
-fn warn_of_repeats(opening: &Opening<'_>, family: &Family, elsewhere: &Elsewhere) {
+fn warn_of_repeats(opening: &Opening<'_>, elsewhere: &Elsewhere) {
     let Opening { records, place, basis, .. } = opening;
     let positions_of = (!elsewhere.holders.is_empty()).then(|| elsewhere.holders.join(", "));
     let checkpoint = records.row.map(tracing::field::display);
@@ -229,11 +246,6 @@ fn warn_of_repeats(opening: &Opening<'_>, family: &Family, elsewhere: &Elsewhere
             "the sink has no position, although the consumer has a checkpoint: the shard begins anew. To continue at the \
              checkpoint, set `adopt_checkpoints` before the sink writes, or `reset` the shard to it"
         ),
-        (Basis::Initial, None) if family.adopts && family.without_rows().count() == family.members.len() => {
-            tracing::warn!(
-                %place, "`adopt_checkpoints` finds no checkpoint: check the name of the consumer and its lease store"
-            )
-        }
         (Basis::Move, Some(row @ Checkpoint::After(_))) if row != place => tracing::warn!(
             checkpoint, %place, "the sink is older than a move, after which records were settled: it resumes there"
         ),

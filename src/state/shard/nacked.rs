@@ -125,7 +125,8 @@ impl Shard {
     /// Logs that the position of the sink may now pass a record of [`await_error`](Self::await_error).
     pub(crate) fn warn_of_passing(&self, ticket: Ticket) {
         let Some(number) = self.write(|inner| inner.tracker.number_of(ticket).cloned()) else { return };
-        let (context, what) = (&self.context, "the sink skips a record, because the program has handled its error");
+        let context = &self.context;
+        let what = "the sink skips a record, because the program has handled its error";
         log_failure!(
             context.warnings.severity(Cause::of_consumer(what)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number, "{what}"
