@@ -15,6 +15,8 @@
 //! - **commit**: the same with [`Delivery::commit`], 64 at a time, on a store in memory;
 //! - **readme**: the README's program: `map`, `buffer_unordered(64)`, `chunks_timeout(500)` and `commit_all`;
 //! - **batches**: the same with [`batches`](Subscription::batches) of a page each, with one commit per batch;
+//! - **by-hand**: a function for each record, 32 at a time, in `try_for_each_concurrent` with an ack or a nack;
+//! - **handle**: the same function in [`handle`](DeliveryStreamExt::handle);
 //! - **json**: as **ack**, in JSON instead of CBOR;
 //! - **pushed**: as **ack**, with enhanced fan-out: the endpoint pushes the pages as events;
 //! - **deaggregate**: as **ack**, with the same user records in aggregates of up to 50 KiB, as the Kinesis Producer
@@ -35,7 +37,10 @@
 //! This is not a criterion bench: criterion measures one function after another by the wall clock. This bench needs the
 //! CPU time of whole runs that take turns.
 
-use std::{io, iter, process};
+use std::{
+    io, iter, process,
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+};
 
 use aws_sdk_kinesis::{Client, types::ShardIteratorType};
 use clap::{Parser, ValueEnum};
@@ -57,6 +62,9 @@ mod reading;
 
 /// Commits that wait for the store at the same time.
 const COMMITS: usize = 64;
+
+/// Calls of a function that run at the same time.
+const CALLS: usize = 32;
 
 /// The size at which the Kinesis Producer Library closes an aggregate.
 const AGGREGATE_BYTES: usize = 50 << 10;
@@ -101,6 +109,8 @@ enum Way {
     Commit,
     Readme,
     Batches,
+    ByHand,
+    Handle,
     Json,
     Pushed,
     Deaggregate,
@@ -190,6 +200,9 @@ impl Setup {
                     let size = canned.records_per_page;
                     subscribed(broker, stream(), canned, |subscription| batches(subscription, size, all)).await
                 }
+                Way::ByHand | Way::Handle => {
+                    subscribed(broker, stream(), canned, |subscription| call_each(subscription, all, way)).await
+                }
                 Way::Json => subscribed(in_json, stream(), canned, |subscription| ack(subscription, all)).await,
                 Way::Pushed => {
                     let pushed = stream().fan_out(FanOut::arn(CONSUMER));
@@ -278,6 +291,28 @@ async fn commit(subscription: Subscription, records: u32) -> Result<u32> {
         })
         .try_buffer_unordered(COMMITS);
     Ok(committed.try_fold(0, async |read, seen| Ok(read + seen)).await?)
+}
+
+async fn call_each(subscription: Subscription, records: u32, way: Way) -> Result<u32> {
+    let read = AtomicU32::new(0);
+    let call = async |delivery: &Delivery| {
+        read.fetch_add(look(delivery.payload()), Relaxed);
+        io::Result::Ok(())
+    };
+    let deliveries = subscription.tolerant().take(usize::try_from(records)?);
+    if way == Way::Handle {
+        deliveries.handle(CALLS, call).await?;
+    } else {
+        let settle = |delivery: Delivery| async move {
+            match call(&delivery).await {
+                Ok(()) => delivery.ack(),
+                Err(error) => delivery.nack_because(error),
+            }
+            Ok(())
+        };
+        deliveries.try_for_each_concurrent(CALLS, settle).await?;
+    }
+    Ok(read.into_inner())
 }
 
 async fn batches(subscription: Subscription, size: usize, records: u32) -> Result<u32> {

@@ -23,22 +23,6 @@ use kinesis_stream::{
     payload::{self, LogEvent},
     prelude::*,
 };
-use tokio::signal::unix::{SignalKind, signal};
-
-async fn consume(broker: &ConnectedKinesisBroker) -> anyhow::Result<()> {
-    // For S3, use `broker.s3_store("bucket")?` and the feature `object-store-aws`.
-    let archive = Archive::new(Arc::new(LocalFileSystem::new_with_prefix("archive")?.with_fsync(true)), "logs");
-    let logs = KinesisStream::new("logs").initial_position(KinesisPosition::horizon()).deaggregate();
-    let logs = logs.dead_letter("logs-dead").dead_letter_if_missing(1).stop_after_rejections(100);
-    let logs = broker.subscribe(archive.resume(logs)).await?;
-    let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let logs = logs.close_on(async move {
-        tokio::select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} }
-    });
-    let files = Files::new(JsonLines::gzip)
-        .partition_by("log_group", |event: &Delivery<LogEvent>| event.payload().log_group.to_string());
-    Ok(archive.write(logs.tolerant().split_each(payload::cloudwatch_logs), files).await?)
-}
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -46,7 +30,14 @@ async fn main() -> anyhow::Result<()> {
     std::fs::create_dir_all("archive")?;
     let leases = EmbeddedLeaseStore::open("archive/leases.redb")?;
     let broker = KinesisBroker::new().consumer("log-files").lease_store(leases).owner_id("only").connect().await?;
-    let consumed = consume(&broker).await;
+    // For S3, use `broker.s3_store("bucket")?` and the feature `object-store-aws`.
+    let archive = Archive::new(Arc::new(LocalFileSystem::new_with_prefix("archive")?.with_fsync(true)), "logs");
+    let files = Files::new(JsonLines::gzip)
+        .partition_by("log_group", |event: &Delivery<LogEvent>| event.payload().log_group.to_string());
+    let logs = KinesisStream::new("logs").initial_position(KinesisPosition::horizon()).deaggregate();
+    let logs = logs.dead_letter("logs-dead").dead_letter_if_missing(1).stop_after_rejections(100);
+    let logs = broker.subscribe(archive.resume(logs)).await?.close_on_signals()?;
+    let written = archive.write(logs.tolerant().split_each(payload::cloudwatch_logs), files).await;
     broker.shutdown().await;
-    consumed
+    Ok(written?)
 }

@@ -11,12 +11,10 @@
 //!
 //! Without AWS, use the variables that `kinesis-stream serve orders` prints, and run
 //! `echo '{"id": 1, "customer": 3}' | kinesis-stream put`.
-
-use std::time::Duration;
+#![expect(clippy::unused_async, reason = "`look_up` stands for a call to a service")]
 
 use anyhow::Context;
 use kinesis_stream::{PostgresLeaseStore, PostgresSink, payload, prelude::*, tokio_postgres::Transaction};
-use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(serde::Deserialize)]
 struct Order {
@@ -24,16 +22,9 @@ struct Order {
     customer: i64,
 }
 
-async fn look_up(order: Delivery<Order>) -> Result<Option<Delivery<(i64, String)>>, KinesisError> {
-    // Your call to a service goes here.
-    let call = async { anyhow::Ok(format!("customer {}", order.payload().customer)) };
-    match tokio::time::timeout(Duration::from_secs(5), call).await.unwrap_or_else(|late| Err(late.into())) {
-        Ok(name) => Ok(Some(order.map(|order| (order.id, name)))),
-        Err(error) => {
-            order.nack_because(error.context("the lookup failed"));
-            Ok(None)
-        }
-    }
+async fn look_up(order: &Delivery<Order>) -> anyhow::Result<(i64, String)> {
+    // Your call to a service goes here. If it fails or takes more than 5 s, it is retried.
+    Ok((order.payload().id, format!("customer {}", order.payload().customer)))
 }
 
 async fn insert(transaction: &Transaction<'_>, orders: &[Delivery<(i64, String)>]) -> anyhow::Result<()> {
@@ -42,25 +33,16 @@ async fn insert(transaction: &Transaction<'_>, orders: &[Delivery<(i64, String)>
     Ok(transaction.execute(insert, &[&ids, &names]).await.map(drop)?)
 }
 
-async fn consume(broker: &ConnectedKinesisBroker, sink: PostgresSink) -> anyhow::Result<()> {
-    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).deaggregate();
-    let orders = orders.max_attempts(5).pause_on_outage().dead_letter("orders-dead").dead_letter_if_missing(1);
-    let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?;
-    let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let orders = orders.close_on(async move {
-        tokio::select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} }
-    });
-    let rows = orders.tolerant().decode_each(payload::json).map_ok(look_up).try_buffer_unordered(64);
-    Ok(sink.write(rows.try_filter_map(future::ok), insert).await?)
-}
-
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     let url = std::env::var("DATABASE_URL").context("set DATABASE_URL")?;
     let (sink, leases) = (PostgresSink::new(&url, "positions")?, PostgresLeaseStore::new(&url, "leases")?);
     let broker = KinesisBroker::new().consumer("order-table").lease_store(leases.create_if_missing()).connect().await?;
-    let consumed = consume(&broker, sink).await;
+    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).deaggregate();
+    let orders = orders.max_attempts(5).pause_on_outage().dead_letter("orders-dead").dead_letter_if_missing(1);
+    let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?.close_on_signals()?;
+    let written = sink.write(orders.tolerant().decode_each(payload::json).map_retrying(64, look_up), insert).await;
     broker.shutdown().await;
-    consumed
+    Ok(written?)
 }

@@ -13,38 +13,30 @@
 use std::{io::Write, time::Duration};
 
 use kinesis_stream::prelude::*;
-use tokio::signal::unix::{SignalKind, signal};
 
 async fn enrich(quake: Delivery) -> Result<Delivery<String>, KinesisError> {
     Ok(quake.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
-}
-
-async fn consume(broker: &ConnectedKinesisBroker) -> anyhow::Result<()> {
-    let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-    let quakes = broker.subscribe(quakes).await?;
-    let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let stop = async move {
-        tokio::select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} }
-    };
-    let mut chunks = quakes
-        .close_on(stop)
-        .tolerant() // Drops the errors that the library logs and handles.
-        .map(async |quake| enrich(quake?).await)
-        .buffer_unordered(64)
-        .chunks_timeout(500, Duration::from_millis(50));
-    while let Some(chunk) = chunks.next().await {
-        let rows = chunk.into_iter().collect::<Result<Vec<_>, KinesisError>>()?;
-        rows.iter().try_for_each(|row| writeln!(std::io::stdout(), "{}", row.payload()))?;
-        commit_all(rows).await?; // A checkpoint never passes an unsettled record.
-    }
-    Ok(())
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let broker = KinesisBroker::new().consumer("quake-archive").connect().await?;
-    let consumed = consume(&broker).await;
-    broker.shutdown().await;
+    let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
+    let quakes = broker.subscribe(quakes).await?.close_on_signals()?;
+    let consumed = quakes
+        .tolerant() // Drops the errors that the library logs and handles.
+        .map(async |quake| enrich(quake?).await)
+        .buffer_unordered(64)
+        .chunks_timeout(500, Duration::from_millis(50))
+        .map(Ok)
+        .try_for_each(async |chunk| {
+            let rows = chunk.into_iter().collect::<Result<Vec<_>, KinesisError>>()?;
+            rows.iter().try_for_each(|row| writeln!(std::io::stdout(), "{}", row.payload()))?;
+            commit_all(rows).await?; // A checkpoint never passes an unsettled record.
+            Ok(())
+        })
+        .await;
+    broker.shutdown().await; // Stores the checkpoints and releases the leases, also after an error.
     consumed
 }

@@ -14,7 +14,7 @@ use clap::Parser;
 use jiff::Timestamp;
 use kinesis_stream::prelude::*;
 use kinesis_stream_support::programs::{Failure, Kinesis, exit_code, trickle};
-use tokio::{select, signal};
+use tokio::select;
 
 /// Print a Kinesis stream as it arrives: time, shard, partition key, headers, payload.
 #[derive(Debug, Parser)]
@@ -44,7 +44,7 @@ async fn run(mut options: Options) -> Result<(), Failure> {
     let stream = KinesisStream::new(name).start_at(options.from).ack_on_drop();
     let subscription = broker.subscribe(stream).await?;
     let printing = subscription
-        .close_on(signal::ctrl_c().map(drop))
+        .close_on_signals()?
         .tolerant()
         .take(options.limit.unwrap_or(usize::MAX))
         .map_err(Failure::from)

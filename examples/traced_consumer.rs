@@ -1,5 +1,5 @@
 //! Handles the events of `http_publisher.rs` at least once, each in a span with the trace id of its HTTP request.
-//! It keeps no order: `buffer_by_key` does. Events that are malformed or keep failing go to the stream `events-dead`.
+//! It keeps no order: `in_key_order` does. Events that are malformed or keep failing go to the stream `events-dead`.
 //!
 //! ```toml
 //! anyhow = "1"
@@ -11,11 +11,11 @@
 //! ```
 //!
 //! Without AWS, use the variables that `kinesis-stream serve events` prints, and run `http_publisher.rs` beside it.
+#![expect(clippy::unused_async, reason = "`work` stands for a call to a service")]
 
 use std::time::Duration;
 
 use kinesis_stream::{EmbeddedLeaseStore, payload, prelude::*};
-use tokio::signal::unix::{SignalKind, signal};
 use tracing::Instrument;
 
 /// With `tracing-opentelemetry`, extract a context from the headers instead, and `set_parent` on `event.span()`.
@@ -26,35 +26,9 @@ fn continue_trace<T>(event: &Delivery<T>) -> tracing::Span {
     tracing::info_span!(parent: &event.span(), "event", trace_id = id(1, 32), parent_id = id(2, 16))
 }
 
-async fn handle(event: Delivery<serde_json::Value>) -> Result<(), KinesisError> {
-    let work = async {
-        tracing::info!("handled {}", event.payload()); // Your work goes here.
-        anyhow::Ok(())
-    };
-    match tokio::time::timeout(Duration::from_secs(5), work).await.unwrap_or_else(|late| Err(late.into())) {
-        Ok(()) => event.ack(),
-        Err(error) => {
-            tracing::warn!("the work failed: {error:#}");
-            event.nack_because(error);
-        }
-    }
+async fn work(event: &Delivery<serde_json::Value>) -> anyhow::Result<()> {
+    tracing::info!("handled {}", event.payload()); // Your work goes here.
     Ok(())
-}
-
-async fn consume(broker: &ConnectedKinesisBroker) -> anyhow::Result<()> {
-    let events = KinesisStream::new("events").initial_position(KinesisPosition::horizon()).deaggregate();
-    let events = events.max_attempts(5).pause_on_outage().stop_after_rejections(100);
-    let events = events.dead_letter("events-dead").dead_letter_if_missing(1);
-    let events = broker.subscribe(events).await?;
-    let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let events = events.close_on(async move {
-        tokio::select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} }
-    });
-    let traced = |event| {
-        let span = continue_trace(&event);
-        handle(event).instrument(span)
-    };
-    Ok(events.tolerant().decode_each(payload::json).try_for_each_concurrent(64, traced).await?)
 }
 
 #[tokio::main]
@@ -62,7 +36,10 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     let leases = EmbeddedLeaseStore::open("leases.redb")?;
     let broker = KinesisBroker::new().consumer("event-log").lease_store(leases).owner_id("only").connect().await?;
-    let consumed = consume(&broker).await;
-    broker.shutdown().await;
-    consumed
+    let events = KinesisStream::new("events").initial_position(KinesisPosition::horizon()).deaggregate();
+    let events = events.max_attempts(5).pause_on_outage().stop_after_rejections(100);
+    let events = events.dead_letter("events-dead").dead_letter_if_missing(1);
+    let events = broker.subscribe(events).await?.close_on_signals()?.decode_each(payload::json);
+    let traced = events.handle(64, async |event| work(event).instrument(continue_trace(event)).await);
+    Ok(traced.timeout(Duration::from_secs(5)).await?)
 }

@@ -2,15 +2,17 @@
 //! engine only through [`holder`](crate::delivery::holder), which has the rules for a new one.
 //!
 //! 1. [`batches`]: many records at a time, over [`batch_builder`] and [`batch`] (what the user gets).
-//! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`halving_pace`] and
-//!    [`part_retries`].
-//! 3. [`buffer_by`]: parallel work in the order of each key, over [`key_queues`] and [`frontiers`].
+//! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`evidence`],
+//!    [`halving_pace`] and [`part_retries`].
+//! 3. [`buffer_by`]: parallel work in the order of each key, over [`keyed_work`], [`key_queues`] and [`frontiers`].
 //! 4. [`split`]: one delivery into another, many or none. [`fold`]: many into one value, over [`shard_folds`].
 //! 5. [`resequencer`]: whole records in the order of their shard, over [`lane`]. It is part of `batches` and
 //!    `buffer_by`, and a stream in [`resequence`].
-//! 6. [`delivery_stream_ext`]: these adapters on every stream of deliveries.
-//! 7. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
-//! 8. `transactions`: `process` for a sink of the library that stores rows and position together.
+//! 6. [`map_retrying`] and [`handle`]: a function for each delivery, over [`calls`], [`retry_queue`] and
+//!    [`handler_error`].
+//! 7. [`delivery_stream_ext`]: these adapters on every stream of deliveries, and `close_on` on a [`closable`] one.
+//! 8. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
+//! 9. `transactions`: `process` for a sink of the library that stores rows and position together.
 
 pub(crate) mod batch;
 mod batch_builder;
@@ -18,18 +20,26 @@ pub(crate) mod batch_failures;
 mod batch_parts;
 pub(crate) mod batches;
 pub(crate) mod buffer_by;
+mod calls;
 pub(crate) mod chunks;
+mod closable;
 pub(crate) mod delivery_stream_ext;
+mod evidence;
 pub(crate) mod fold;
 mod frontiers;
 mod halving_pace;
+pub(crate) mod handle;
+pub(crate) mod handler_error;
 mod key_queues;
+mod keyed_work;
 mod lane;
+pub(crate) mod map_retrying;
 mod measure;
 mod part_retries;
 pub(crate) mod process;
 pub(crate) mod resequence;
 mod resequencer;
+mod retry_queue;
 pub(crate) mod shard_folds;
 pub(crate) mod split;
 #[cfg(any(feature = "postgres", all(test, feature = "object-store")))]

@@ -8,7 +8,8 @@
 //!
 //! - `record`: [`Delivery`], the record with its payload,
 //! - `acker`: [`Acker`], which settles one record, or one part of it; `delivered_record`: the way of a nack,
-//! - [`holder`]: the interface for adapters, over `buffered`, `shard_handle` and `gap_watch`,
+//! - [`holder`]: the interface for adapters, over `buffered`, `shard_handle`, `gap_watch`, `step_retries` and
+//!   [`sources`],
 //! - `split_record`: what the parts share: their verdicts (`part_verdicts`), and where they are (`part_stages`),
 //! - `ack_set`: [`AckSet`], many ackers without their records,
 //! - `positions`: what a sink may store with some deliveries,
@@ -34,7 +35,9 @@ mod part_verdicts;
 mod positions;
 mod record;
 mod shard_handle;
+pub(crate) mod sources;
 mod split_record;
+mod step_retries;
 
 pub use crate::delivery::{
     ack_set::AckSet,

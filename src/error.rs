@@ -496,8 +496,8 @@ pub enum KinesisError {
         reason: Arc<str>,
     },
 
-    /// A [bounded read](crate::KinesisStream::stop_at) into a sink of the library has ended with work left. Nothing is
-    /// lost: run it again.
+    /// A [bounded read](crate::KinesisStream::stop_at) into a sink of the library, or into
+    /// [`handle`](crate::DeliveryStreamExt::handle), has ended with work left. Nothing is lost: run it again.
     #[error("the bounded read is incomplete; run it again ({report})")]
     #[non_exhaustive]
     Incomplete {
@@ -587,6 +587,16 @@ impl KinesisError {
             | Self::Incomplete { .. }
             | Self::StreamGone { .. } => ErrorClass::Fatal,
         }
+    }
+
+    /// Whether the library deals with it, so that a pipeline can pass over it.
+    pub(crate) fn is_handled(&self) -> bool {
+        matches!(self.class(), ErrorClass::Transient | ErrorClass::Loss)
+    }
+
+    /// Fails if this report of a bounded read shows work left (B6).
+    pub(crate) fn if_incomplete(report: Arc<CloseReport>) -> Result<(), Self> {
+        if report.reached_stop && report.unfinished.is_empty() { Ok(()) } else { Err(Self::Incomplete { report }) }
     }
 
     /// The error for a failed call that concerns the whole stream.

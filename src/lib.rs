@@ -13,28 +13,26 @@
 //!     Ok(quake.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 //! }
 //!
-//! async fn consume(broker: &ConnectedKinesisBroker) -> Result<(), KinesisError> {
-//!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-//!     let quakes = broker.subscribe(quakes).await?.close_on(tokio::signal::ctrl_c().map(drop));
-//!     let mut chunks = quakes
-//!         .tolerant() // Drops the errors that the library logs and handles.
-//!         .map(async |quake| enrich(quake?).await)
-//!         .buffer_unordered(64)
-//!         .chunks_timeout(500, Duration::from_millis(50));
-//!     while let Some(chunk) = chunks.next().await {
-//!         let rows = chunk.into_iter().collect::<Result<Vec<_>, KinesisError>>()?;
-//!         rows.iter().for_each(|row| println!("{}", row.payload()));
-//!         commit_all(rows).await?; // A checkpoint never passes an unsettled record.
-//!     }
-//!     Ok(())
-//! }
-//!
 //! #[tokio::main]
 //! async fn main() -> Result<(), KinesisError> {
 //!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
 //!     let broker = KinesisBroker::new().consumer("quake-archive").connect().await?;
-//!     let consumed = consume(&broker).await;
-//!     broker.shutdown().await;
+//!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
+//!     let quakes = broker.subscribe(quakes).await?.close_on_signals()?;
+//!     let consumed = quakes
+//!         .tolerant() // Drops the errors that the library logs and handles.
+//!         .map(async |quake| enrich(quake?).await)
+//!         .buffer_unordered(64)
+//!         .chunks_timeout(500, Duration::from_millis(50))
+//!         .map(Ok)
+//!         .try_for_each(async |chunk| {
+//!             let rows = chunk.into_iter().collect::<Result<Vec<_>, KinesisError>>()?;
+//!             rows.iter().for_each(|row| println!("{}", row.payload()));
+//!             commit_all(rows).await?; // A checkpoint never passes an unsettled record.
+//!             Ok(())
+//!         })
+//!         .await;
+//!     broker.shutdown().await; // Stores the checkpoints and releases the leases, also after an error.
 //!     consumed
 //! }
 //! ```
@@ -98,6 +96,8 @@
 //! | [`KinesisBroker`], [`ConnectedKinesisBroker`] | the configuration, and the connection made from it |
 //! | [`KinesisStream`], [`KinesisPosition`], [`OnDrop`] | what to read, from where, and how |
 //! | [`Subscription`], [`Tolerant`] | the stream of all shards |
+//! | [`DeliveryStreamExt::handle`], [`HandlerError`] | a function for each record: its result settles the record |
+//! | [`DeliveryStreamExt::map_retrying`] | a step that can fail, such as a lookup, retried in place |
 //! | [`Batches`], [`Batch`] | the same stream in batches |
 //! | [`Delivery`], [`Acker`], [`commit_all`], [`Commit`] | a record, the duty to settle it, and the result of a commit |
 //! | [`LeaseToken`] | whether this instance still holds the shard of a delivery, for long work |
@@ -109,7 +109,7 @@
 //! | [`KinesisStream::max_attempts`], [`KinesisStream::dead_letter`] | records that keep failing |
 //! | [`KinesisStream::max_age`], [`TooOld`] | records that are too old |
 //! | [`KinesisStream::stop_at`] | bounded replays and backfills |
-//! | [`Closer`], [`CloseReport`] | graceful shutdown |
+//! | [`Subscription::close_on_signals`], [`Closer`], [`CloseReport`] | graceful shutdown |
 //! | `PostgresSink`, [`KinesisStream::resume_from`], [`SinkPosition`], [`SinkClaim`] | exactly once, where the sink stores the position |
 //! | [`Delivery::unavailable`], [`KinesisStream::pause_on_outage`], [`Pauser`] | outages of your sink, and pauses |
 //! | [`Seeker`] | moving a running subscription to another position |
@@ -225,6 +225,9 @@ pub use crate::{
         chunks::{ChunkStreamExt, ChunksTimeout, TryChunkStreamExt, TryChunksTimeout},
         delivery_stream_ext::DeliveryStreamExt,
         fold::FoldByShard,
+        handle::Handle,
+        handler_error::HandlerError,
+        map_retrying::MapRetrying,
         process::Process,
         resequence::Resequence,
         shard_folds::Folded,

@@ -183,9 +183,10 @@ impl PostgresSink {
     /// [resequences](crate::DeliveryStreamExt::resequence) them.
     ///
     /// `insert` gets a transaction and items of one shard that are not in the database yet, in their order. A clone of
-    /// it is called for each transaction, and again with the same items if that fails. So it should have no effect
-    /// outside of the transaction. Its error may wrap that of the server, as long as that remains a
-    /// [`source`](Error::source).
+    /// it is called for each transaction, and again with the same items if that fails. With
+    /// [`pause_on_outage`](KinesisStream::pause_on_outage), it may also get a later record in a transaction that is
+    /// rolled back, to tell a poison record from an outage. So it should have no effect outside of the transaction. Its
+    /// error may wrap that of the server, as long as that remains a [`source`](Error::source).
     ///
     /// | failure | what happens |
     /// |---|---|

@@ -10,6 +10,8 @@
 //!
 //! | to | use | an error of the stream or the handler |
 //! |---|---|---|
+//! | call a function for each record, and have it settled | [`handle`](DeliveryStreamExt::handle) | ends the pipeline; one from the function retries the record |
+//! | map through a function that can fail | [`map_retrying`](DeliveryStreamExt::map_retrying) | is passed on; one from the function retries the item |
 //! | work on many records at once | [`try_for_each_concurrent`] | ends the pipeline |
 //! | do so and handle every error yourself | [`for_each_concurrent`] | reaches your function |
 //! | pass results on as they complete | [`try_buffer_unordered`] | is passed on |

@@ -10,6 +10,7 @@
 //! - `mutex`: how this crate locks a mutex.
 //! - `redacted`: what `Debug` shows of payloads and keys.
 //! - `serialized`: how shared texts are serialized, with the feature `serde`.
+//! - `signals`: Ctrl-C and SIGTERM, and their like on Windows.
 //! - `surrogates`: mends JSON that has half a surrogate pair.
 //! - `timer`: a timer for hand-written streams.
 //! - `watched`: a shared value. Tasks can wait for a change; the first to wait wakes first.
@@ -28,6 +29,7 @@ pub(crate) mod mutex;
 pub(crate) mod redacted;
 #[cfg(feature = "serde")]
 pub(crate) mod serialized;
+pub(crate) mod signals;
 pub(crate) mod surrogates;
 pub(crate) mod timer;
 pub(crate) mod watched;

@@ -61,6 +61,8 @@ pub struct Batch<T = Bytes> {
     lacks_position: AtomicBool,
     /// The user has looked at the deliveries.
     was_read: AtomicBool,
+    /// It only shows whether a sink of the library works, and must take no effect (B3).
+    pub(super) is_trial: bool,
 }
 
 #[cfg(feature = "json")]
@@ -87,7 +89,7 @@ impl Batch {
 
 impl<T> Batch<T> {
     pub(super) fn of(deliveries: Vec<Delivery<T>>) -> Self {
-        Self { deliveries, lacks_position: false.into(), was_read: false.into() }
+        Self { deliveries, lacks_position: false.into(), was_read: false.into(), is_trial: false }
     }
 
     /// For a batch of one generation of one shard. An empty one counts as revoked.

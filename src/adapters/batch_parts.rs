@@ -4,6 +4,9 @@
 //! It goes to the stream only once this instance cannot retry it, and then blocks what is behind it.
 //!
 //! **A sink that stores positions gets a part only once all before it is settled** (Z4), and a part has whole records.
+//!
+//! **In order, no later record can succeed while one fails,** so `pause_on_outage` would wait out its grace for each
+//! poison record (B3). [`Evidence`] finds other signs that the sink works.
 
 use std::{fmt::Display, mem, sync::Arc, thread, time::Duration};
 
@@ -12,13 +15,14 @@ use tokio::time::Instant;
 use super::{
     batch::Batch,
     batch_failures::{AfterCall, BatchFailures, RecordEnd, after_call},
+    evidence::Evidence,
 };
 use crate::{
     config::timing::{ASSIGNMENT_RECHECK, CLONE_LIMIT, CLONE_RECHECK, LATE_CLONE_RECHECK},
     delivery::{
         Delivery,
         holder::{
-            Assignment, Buffered, Hold, Notice, RecordKey, RetryPlace, SinkId, Stage, Waiter, ack_all, awaited,
+            Assignment, Buffered, Hold, Nack, Notice, RecordKey, RetryPlace, SinkId, Stage, Waiter, ack_all, awaited,
             next_recheck,
         },
     },
@@ -37,6 +41,7 @@ pub(super) struct BatchParts<T> {
     /// Set with `in_order`.
     sink: Option<SinkId>,
     is_halved: bool,
+    evidence: Evidence,
     /// Since when the next part waits for records that are held elsewhere.
     waits_since: Option<Instant>,
     _work: Option<Hold>,
@@ -58,7 +63,7 @@ pub(super) enum NextStep<T> {
 
 impl<T> BatchParts<T> {
     /// The whole batch is one part.
-    pub(super) fn new(batch: Batch<T>, sink: Option<SinkId>) -> Self {
+    pub(super) fn new(batch: Batch<T>, sink: Option<SinkId>, takes_trials: bool) -> Self {
         let work = batch.deliveries.first().map(|first| Hold::of_work(first.handle()));
         Self {
             called: Arc::default(),
@@ -67,6 +72,7 @@ impl<T> BatchParts<T> {
             rest: vec![Buffered::new(batch)],
             sink,
             is_halved: false,
+            evidence: Evidence::new(takes_trials),
             waits_since: None,
             _work: work,
         }
@@ -76,6 +82,10 @@ impl<T> BatchParts<T> {
     pub(super) fn next(&mut self) -> NextStep<T> {
         if self.must_wait() {
             return NextStep::Pause(ASSIGNMENT_RECHECK);
+        }
+        if let Some(trial) = self.take_trial() {
+            self.called = Arc::new(trial);
+            return NextStep::Call(Arc::clone(&self.called));
         }
         let part = match self.retry.take() {
             Some((failed, _)) if failed.assignment() == Assignment::Revoked => failed,
@@ -107,6 +117,49 @@ impl<T> BatchParts<T> {
         }
         self.called = Arc::new(part);
         NextStep::Call(Arc::clone(&self.called))
+    }
+
+    /// The last record that waits, if a trial is due. It is the farthest from a run of poison records.
+    fn take_trial(&mut self) -> Option<Batch<T>> {
+        let last = self.rest.first_mut().filter(|_| self.evidence.wants_trial())?;
+        let shard = last.records.deliveries.last()?.handle();
+        if !shard.assignment().redelivers() || shard.is_suspended() {
+            return None;
+        }
+        let (key, deliveries) = (shard.key(), &last.records.deliveries);
+        let mut trial = last.records.split_off(deliveries.iter().position(|part| part.handle().key() == key)?);
+        self.rest.retain(|part| !part.records.is_empty());
+        self.evidence.tried();
+        trial.is_trial = true;
+        Some(trial)
+    }
+
+    /// Takes the record of a trial back. After a success, the record that failed gets its last attempt at once.
+    fn end_trial(&mut self, mut trial: Batch<T>, has_succeeded: bool) {
+        if let Some((first, (_, pause))) = trial.deliveries.first().zip(self.retry.as_mut()).filter(|_| has_succeeded) {
+            first.handle().report(Notice::SinkWorks);
+            *pause = None;
+        }
+        trial.is_trial = false;
+        self.rest.insert(0, Buffered::new(trial));
+    }
+
+    /// Whether it needs the next batch of its shard, for a trial.
+    pub(super) fn wants_later_records(&self) -> bool {
+        self.evidence.wants_trial() && self.rest.is_empty() && self.retry.is_some()
+    }
+
+    /// Takes the next batch of its shard. Returns it if that is of a later generation, which makes this one void.
+    pub(super) fn append(&mut self, batch: Batch<T>) -> Result<(), Batch<T>> {
+        let failed = self.retry.as_ref().and_then(|(failed, _)| failed.deliveries.first());
+        if !failed
+            .zip(batch.deliveries.first())
+            .is_some_and(|(one, other)| one.handle().shares_generation(other.handle()))
+        {
+            return Err(batch);
+        }
+        self.rest.insert(0, Buffered::new(batch));
+        Ok(())
     }
 
     /// When to check again, if the position of this part would pass records that are held elsewhere.
@@ -176,6 +229,7 @@ impl<T> BatchParts<T> {
             }
         };
         match then {
+            _ if part.is_trial => self.end_trial(part, then.has_succeeded()),
             AfterCall::Settle(ends) => self.settle(part, ends),
             AfterCall::Halve(first, reason) => {
                 if let Some(record) = part.deliveries.first() {
@@ -184,6 +238,7 @@ impl<T> BatchParts<T> {
                 }
                 let second = part.split_off(first);
                 self.is_halved = true;
+                self.evidence.halved();
                 self.rest.extend([second, part].map(Buffered::new));
             }
         }
@@ -208,7 +263,8 @@ impl<T> BatchParts<T> {
         // A record counts for the breaker once it is whole, which takes one of many parts several attempts.
         let is_struggling = self.is_halved || ends.iter().any(|end| *end != RecordEnd::Done);
         let (mut done, mut failed, mut pause) = (Vec::with_capacity(part.len()), Batch::default(), Duration::ZERO);
-        for (delivery, end) in part.into_iter().zip(ends) {
+        let is_poison = self.evidence.called(ends.iter().all(|end| *end == RecordEnd::Done)) && self.sink.is_some();
+        for (mut delivery, end) in part.into_iter().zip(ends) {
             let RecordEnd::Failed(nack, reason) = end else {
                 done.push(delivery);
                 continue;
@@ -218,14 +274,21 @@ impl<T> BatchParts<T> {
                 None if delivery.is_part() => RetryPlace::Holder,
                 None => RetryPlace::Stream,
             };
+            let (attempt, may_be_poison) = (delivery.attempt(), nack == Nack::Retry(None));
+            if is_poison && may_be_poison {
+                delivery.suspect();
+            }
             if let Some((delivery, own)) = delivery.nack_in_place(nack, reason, place) {
+                if may_be_poison && delivery.attempt() < attempt {
+                    self.evidence.spared();
+                }
                 pause = pause.max(own);
                 failed.deliveries.push(delivery);
             }
         }
         // After the failures, so that these do not count towards an outage.
         if let Some(part) = done.iter().find(|done| done.is_part() && (is_struggling || done.is_redelivery())) {
-            part.handle().report(Notice::PartWritten);
+            part.handle().report(Notice::SinkWorks);
         }
         if let Some(last) = failed.deliveries.last().filter(|_| !done.is_empty() && is_for_position(&failed)) {
             last.handle().report(Notice::FailedInSink);
@@ -260,7 +323,7 @@ impl<T> Drop for BatchParts<T> {
         if let Ok(part) = Arc::try_unwrap(mem::take(&mut self.called))
             && !thread::panicking()
         {
-            part.nack();
+            if part.is_trial { drop(Buffered::new(part)) } else { part.nack() }
         }
     }
 }

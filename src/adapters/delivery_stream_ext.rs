@@ -7,8 +7,14 @@ use futures::Stream;
 use super::{
     batch_builder::Grouping,
     batches::Batches,
-    buffer_by::{BufferBy, QueueBy},
+    buffer_by::BufferBy,
+    calls::{Called, InPlace, calls},
+    closable::Closable,
     fold::FoldByShard,
+    handle::Handle,
+    handler_error::FunctionError,
+    keyed_work::QueueBy,
+    map_retrying::MapRetrying,
     measure::Measure,
     resequence::Resequence,
     split::{DecodeEach, FilterAcking, SplitEach},
@@ -21,6 +27,142 @@ use crate::{delivery::Delivery, error::KinesisError};
 /// Every stream of `Result<Delivery<T>, E>` has it: a [`Subscription`](crate::Subscription), a
 /// [`Tolerant`](crate::Tolerant) one, and what `map_ok`, `err_into` and others make of them.
 pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized {
+    /// Calls `f` for up to `n` items at a time, settles each as `f` answers, and closes the subscription at the end. An
+    /// `n` of 0 counts as 1.
+    ///
+    /// ```
+    /// use kinesis_stream::{payload, prelude::*};
+    /// # async fn page(network: Option<&str>, place: &str) -> std::io::Result<()> { Ok(()) }
+    ///
+    /// #[derive(serde::Deserialize)]
+    /// struct Quake {
+    ///     place: String,
+    /// }
+    ///
+    /// async fn notify(quake: &Delivery<Quake>) -> anyhow::Result<()> {
+    ///     Ok(page(quake.partition_key(), &quake.payload().place).await?)
+    /// }
+    ///
+    /// async fn notify_all(quakes: Subscription) -> Result<(), KinesisError> {
+    ///     quakes.decode_each(payload::json).handle(32, notify).await
+    /// }
+    /// ```
+    ///
+    /// | `f` returns | what happens |
+    /// |---|---|
+    /// | `Ok(())` | The item is acknowledged. |
+    /// | `Err(error)` | The record is redelivered after a pause, up to [`max_attempts`](crate::KinesisStream::max_attempts). The reason is the error with all its causes. |
+    /// | [`HandlerError::reject`](crate::HandlerError::reject) | The record is given up at once. |
+    /// | [`HandlerError::unavailable`](crate::HandlerError::unavailable) | Delivery pauses until a probe succeeds, and no attempt is spent. |
+    ///
+    /// The error may be any `std::error::Error`, that of `anyhow`, a `Box<dyn Error>` or a text. A
+    /// [part of a record](Delivery::split) that fails is retried alone, as in [`map_retrying`](Self::map_retrying).
+    ///
+    /// `f` may borrow. A clone of it is called for each item, so let a closure borrow what is large or not `Clone`.
+    /// Calls run in any order unless you add [`in_key_order`](Handle::in_key_order), and for any time unless you add a
+    /// [`timeout`](Handle::timeout).
+    ///
+    /// # The end
+    ///
+    /// When the stream ends or fails, this [closes](crate::Closer::close) the subscriptions that it reads. It returns
+    /// once their dead letters are sent, checkpoints stored and leases released, so `main` may end there. Calls and
+    /// dead letters that outlast the [`drain_timeout`](crate::KinesisStream::drain_timeout) are cancelled, and the next
+    /// start delivers their records. Behind a channel, it knows only the subscriptions of which it has got an item.
+    ///
+    /// # Errors
+    ///
+    /// - The first error of the stream, except for those that [`tolerant`](crate::Subscription::tolerant) hides.
+    ///   Without [dead letters](crate::KinesisStream::dead_letter), a record that is given up is one.
+    /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
+    /// - [`KinesisError::Store`] if the lease store did not accept the last checkpoint or the release.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future gives back the items in its calls, whatever [`on_drop`](crate::KinesisStream::on_drop) says.
+    ///
+    /// # Panics
+    ///
+    /// If `f` or a step before it panics, this gives the unfinished items back, closes as above, and then panics too.
+    fn handle<F, X, Kind>(self, n: usize, f: F) -> Handle<Self, T, F, impl Future<Output = Called<T, ()>>>
+    where
+        F: AsyncFn(&Delivery<T>) -> Result<(), X> + Clone,
+        X: FunctionError<Kind>,
+        E: Into<KinesisError>,
+    {
+        Handle::new(self, calls(n, f, InPlace::Parts))
+    }
+
+    /// Replaces each payload with what `f` returns, for up to `n` items at a time, and retries a call that fails. Items
+    /// are yielded as they succeed, in any order, and errors of the source pass at once. An `n` of 0 counts as 1.
+    ///
+    /// ```
+    /// use kinesis_stream::prelude::*;
+    /// # async fn geocode(quake: &[u8]) -> std::io::Result<String> { Ok(String::new()) }
+    ///
+    /// fn places(quakes: Subscription) -> impl Stream<Item = Result<Delivery<String>, KinesisError>> {
+    ///     quakes.tolerant().map_retrying(64, async |quake| geocode(quake.payload()).await)
+    /// }
+    /// ```
+    ///
+    /// A call fails if `f` returns an error, or exceeds the [`timeout`](MapRetrying::timeout) of 5 s. Only that item is
+    /// retried, so the other [parts](Delivery::split) of its record are not looked up again.
+    ///
+    /// - The first pause is 20 ms. It grows fivefold until it meets that of
+    ///   [`retry_backoff`](crate::KinesisStream::retry_backoff). Other items continue meanwhile, until 10,000 wait.
+    /// - Each item has [`max_attempts`](crate::KinesisStream::max_attempts). After the last one its whole record is
+    ///   given up, with that error as the reason. Once a call succeeds, its failures do not count against later steps.
+    /// - `f` and its errors are those of [`handle`](Self::handle), so it can reject a record or report an outage.
+    /// - A pause of the shard, a close, a hand-over or a lost lease ends the retries, and gives the record back.
+    /// - A bounded read waits for the calls and retries.
+    ///
+    /// # Cancel safety
+    ///
+    /// `next` is cancel safe. Dropping the stream gives back the items that it holds, whatever
+    /// [`on_drop`](crate::KinesisStream::on_drop) says. Calls run only while the stream is polled.
+    ///
+    /// # Panics
+    ///
+    /// If `f` panics, polling panics too, and the item is given back. Do not poll the stream after that.
+    fn map_retrying<U, F, X, Kind>(self, n: usize, f: F) -> MapRetrying<Self, T, F, impl Future<Output = Called<T, U>>>
+    where
+        F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
+        X: FunctionError<Kind>,
+    {
+        MapRetrying::new(self, calls(n, f, InPlace::All))
+    }
+
+    /// [`Subscription::close_on`](crate::Subscription::close_on), behind `decode_each`, `split_each`, `filter_acking`
+    /// or `map_retrying`.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a tokio runtime.
+    #[must_use]
+    fn close_on(self, signal: impl Future<Output = ()> + Send + 'static) -> Self
+    where
+        Self: Closable,
+    {
+        self.subscription().close_at(signal);
+        self
+    }
+
+    /// [`Subscription::close_on_signals`](crate::Subscription::close_on_signals), behind `tolerant`, `decode_each`,
+    /// `split_each`, `filter_acking` or `map_retrying`.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`] if the operating system refuses a signal handler.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a tokio runtime, and in one without its I/O driver.
+    fn close_on_signals(self) -> Result<Self, KinesisError>
+    where
+        Self: Closable,
+    {
+        self.subscription().close_at_signals().map(|()| self)
+    }
+
     /// Runs up to `n` futures at once, at most one for each partition key, and yields their results as they finish.
     ///
     /// It is `try_buffer_unordered` that keeps the order of each key. (AWS Lambda calls this its parallelization

@@ -130,6 +130,7 @@ where
             retries: PartRetries::new(),
             awaiting: Vec::new(),
             sink: None,
+            takes_trials: false,
             last_shard: None,
             recheck_at: None,
             timer: Timer::default(),
@@ -164,7 +165,7 @@ impl<S, T, E, F, Fut> PinnedDrop for Process<S, T, E, F, Fut> {
 struct Calls<T, F, Fut> {
     handler: F,
     n: usize,
-    /// The shards with a batch that is running or resting, by serial number.
+    /// The shards with a batch that is running or resting, by serial number, unless it wants the next one for a trial.
     busy: HashSet<usize>,
     running: FuturesUnordered<HandlerCall<T, Fut>>,
     resting: VecDeque<RestingBatch<T>>,
@@ -176,6 +177,8 @@ struct Calls<T, F, Fut> {
     awaiting: Vec<usize>,
     /// Set with `in_order`.
     sink: Option<SinkId>,
+    /// The handler knows what to do with a batch that [is a trial](Batch::is_trial).
+    takes_trials: bool,
     /// That of the last batch, for the settings of its subscription.
     last_shard: Option<ShardHandle>,
     /// When to check for shards that are leaving.
@@ -213,6 +216,13 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
     pub fn in_order(mut self) -> Self {
         self.calls.sink = Some(SinkId::unique());
         self.batches.feed_sink();
+        self
+    }
+
+    /// Lets the handler get [trials](super::evidence).
+    #[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
+    pub(super) fn with_trials(mut self) -> Self {
+        self.calls.takes_trials = true;
         self
     }
 }
@@ -274,6 +284,10 @@ where
         self.running.len() < self.n
     }
 
+    fn is_idle(&self) -> bool {
+        self.running.is_empty() && self.resting.is_empty()
+    }
+
     /// Starts a batch of a free shard.
     fn start(&mut self, batch: Batch<T>) {
         let Some(first) = batch.deliveries.first() else { return };
@@ -287,7 +301,15 @@ where
         self.last_shard = Some(first.handle().clone());
         self.blocked.remove(&key.shard);
         self.busy.insert(key.shard);
-        self.advance(key.shard, BatchParts::new(batch, self.sink));
+        let resting = self.resting.iter().position(|resting| resting.shard == key.shard);
+        let batch = match resting.and_then(|at| self.resting.remove(at)) {
+            Some(RestingBatch { mut parts, .. }) => match parts.append(batch) {
+                Ok(()) => return self.advance(key.shard, parts),
+                Err(batch) => batch,
+            },
+            None => batch,
+        };
+        self.advance(key.shard, BatchParts::new(batch, self.sink, self.takes_trials));
     }
 
     /// Goes on with a batch: calls the handler with its next part, rests, or leaves the shard to the next batch.
@@ -309,7 +331,12 @@ where
                 let (future, of) = (Some((self.handler)(part)), Some((shard, parts)));
                 self.running.push(HandlerCall { future, of, has_succeeded: false, timer: Timer::default() });
             }
-            NextStep::Pause(pause) => self.resting.push_back(RestingBatch { shard, parts, until: now + pause }),
+            NextStep::Pause(pause) => {
+                if parts.wants_later_records() {
+                    self.busy.remove(&shard);
+                }
+                self.resting.push_back(RestingBatch { shard, parts, until: now + pause });
+            }
             NextStep::Await(until) => {
                 self.resting.push_back(RestingBatch { shard, parts, until });
                 self.awaiting.push(shard);
@@ -326,7 +353,10 @@ where
     fn wake(&mut self, which: impl Fn(&Self, &RestingBatch<T>) -> bool) {
         for _ in 0..self.resting.len() {
             match self.resting.pop_front() {
-                Some(batch) if which(self, &batch) => self.advance(batch.shard, batch.parts),
+                Some(batch) if which(self, &batch) => {
+                    self.busy.insert(batch.shard);
+                    self.advance(batch.shard, batch.parts);
+                }
                 other => self.resting.extend(other),
             }
         }
@@ -399,7 +429,7 @@ where
                         this.batches.as_mut().stop();
                         continue;
                     }
-                    Poll::Ready(None) if calls.busy.is_empty() && this.error.is_none() => return Poll::Ready(Ok(())),
+                    Poll::Ready(None) if calls.is_idle() && this.error.is_none() => return Poll::Ready(Ok(())),
                     Poll::Ready(None) | Poll::Pending => {}
                 }
             }

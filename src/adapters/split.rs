@@ -18,7 +18,7 @@ use crate::delivery::{Delivery, holder::Buffered};
 pub struct SplitEach<S, F, U> {
     parts: Buffered<vec::IntoIter<Delivery<U>>>,
     #[pin]
-    source: S,
+    pub(super) source: S,
     split: F,
 }
 

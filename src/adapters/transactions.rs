@@ -97,6 +97,8 @@ pub(crate) struct BatchWrite<T> {
     pub(crate) to: SinkPosition,
     /// The last position that was committed in this generation.
     pub(crate) committed: Option<SinkPosition>,
+    /// Write the rows and roll them back: the transaction only shows whether the function works (B3).
+    pub(crate) is_trial: bool,
 }
 
 impl<T> BatchWrite<T> {
@@ -133,7 +135,9 @@ impl Writes {
         if let Some(error) = &self.ended_by {
             return Err(BatchFailures::unavailable(error));
         }
-        let to = batch.sink_positions().pop().ok_or_else(|| BatchFailures::unavailable("the batch has no position"))?;
+        let is_trial = batch.is_trial;
+        let to = if is_trial { batch.iter().next().map(Delivery::own_position) } else { batch.sink_positions().pop() };
+        let to = to.ok_or_else(|| BatchFailures::unavailable("the batch has no position"))?;
         let committed = self.of(&shard).cloned().unwrap_or_else(|| {
             let SinkKey { consumer, stream, .. } = shard.sink_key();
             self.reads.entry([consumer, stream]).or_insert_with_key(|key| own.take(key));
@@ -141,7 +145,7 @@ impl Writes {
             self.shards.insert(shard.key().shard, (shard.clone(), None));
             None
         });
-        Ok(BatchWrite { batch, shard, to, committed })
+        Ok(BatchWrite { batch, shard, to, committed, is_trial })
     }
 
     fn of(&mut self, shard: &ShardHandle) -> Option<&mut Option<SinkPosition>> {
@@ -206,6 +210,8 @@ where
             Err(answer) => return std::future::ready(Ok(answer)).left_future(),
         };
         let answer = move |outcome| match outcome {
+            Ok(()) if batch.is_trial => Ok(BatchFailures::none()),
+            Err(Failed { reason, .. }) if batch.is_trial => Err(reason),
             Ok(()) => {
                 lock(writes).succeeded(&shard, to);
                 Ok(BatchFailures::none())
@@ -214,7 +220,7 @@ where
         };
         transaction.map(answer).right_future()
     };
-    let written = items.batches(size)?.of_own_sink().process(n, handler).in_order().await;
+    let written = items.batches(size)?.of_own_sink().process(n, handler).in_order().with_trials().await;
     let Writes { reads, ended_by, .. } = std::mem::take(&mut *lock(writes));
     let completion = own.completion(reads.into_values().flatten().collect());
     ended_by.map_or(written, |error| Err(error.into()))?;

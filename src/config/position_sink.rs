@@ -72,10 +72,7 @@ impl OwnSink {
         let reports: Vec<_> = taken.into_iter().chain(ended).filter_map(|report| report()).collect();
         async move {
             for report in reports {
-                let report = report.await;
-                if !report.reached_stop || !report.unfinished.is_empty() {
-                    return Err(crate::error::KinesisError::Incomplete { report });
-                }
+                crate::error::KinesisError::if_incomplete(report.await)?;
             }
             Ok(())
         }

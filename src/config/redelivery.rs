@@ -29,6 +29,12 @@ pub(crate) const SHORTEST_RUN: u32 = 20;
 /// The longest pause that a user may ask for, also by `retry_backoff`: the shortest time that Kinesis keeps a record.
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_hours(24);
 
+/// The pause of a step that retries in place after this many attempts, unless the usual pause is shorter. It grows
+/// fivefold, so that a shard hardly waits for a single failure, and five attempts still span three seconds.
+pub(crate) fn pause_in_step(attempts: u32) -> Duration {
+    Duration::from_millis(20).saturating_mul(5_u32.saturating_pow(attempts.saturating_sub(1)))
+}
+
 /// How a record is redelivered, and what happens once its attempts are spent.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Retries {
@@ -164,6 +170,13 @@ mod tests {
     fn the_pause_doubles_from_one_second_to_a_minute() {
         let pause = |attempts| Retries::default().backoff(attempts).as_secs();
         assert_eq!([1, 2, 3, 6, 7, 8, 40, u32::MAX].map(pause), [1, 2, 4, 32, 60, 60, 60, 60]);
+    }
+
+    // A14
+    #[test]
+    fn the_pause_in_a_step_grows_fivefold_from_20_ms() {
+        assert_eq!([1, 2, 3, 4].map(|attempts| pause_in_step(attempts).as_millis()), [20, 100, 500, 2_500]);
+        assert!(pause_in_step(u32::MAX) > LONGEST_PAUSE);
     }
 
     // A7

@@ -76,6 +76,11 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// How long `pause_on_outage` lets a record keep its last attempt while nothing shows whether the sink works (B3).
+    pub(crate) fn outage_grace(&self) -> Duration {
+        2 * self.retries.longest_pause
+    }
+
     /// Whether the sink says where a shard begins, unless a seek or a forced start does.
     pub(crate) fn sink_decides(&self) -> bool {
         self.resume_from.is_some()

@@ -107,7 +107,7 @@ impl LeaseRenewer {
     async fn run(mut self, coordinator: JoinHandle<()>) {
         let context = Arc::clone(&self.context);
         let _ends = EndOnDrop { context: Arc::clone(&context), shards: Arc::clone(&self.shards) };
-        let until = select! {
+        let mut until = select! {
             biased;
             until = context.lifecycle.closing() => until,
             () = self.work_until(|_| false) => return,
@@ -119,13 +119,16 @@ impl LeaseRenewer {
             _ = coordinator => {}
             () = self.work_until(|_| false) => return,
         }
-        self.leave(until);
-        let last_try = until.max(Instant::now()) + context.settings.lease_ttl;
         let all_are_released = |shards: &Shards| !shards.all().iter().any(|shard| shard.view().is_held());
-        select! {
-            biased;
-            () = self.work_until(all_are_released) => {}
-            () = sleep_until(last_try) => {}
+        loop {
+            self.leave(until);
+            let last_try = until.max(Instant::now()) + context.settings.lease_ttl;
+            until = select! {
+                biased;
+                () = self.work_until(all_are_released) => break,
+                () = sleep_until(last_try) => break,
+                sooner = context.lifecycle.drains_before(until) => sooner,
+            };
         }
         self.finish();
     }

@@ -103,7 +103,8 @@ impl ShardRange {
         if shard.rewind(last.0.generation(), Some(reason).filter(|_| is_failure)) && is_failure {
             shard.count(|counts| counts.given_back += records as u64);
             let (records, pause) = (records as u64, Duration::ZERO);
-            let attempt = FailedAttempt { records, is_declared: false, is_last: false, pause, stage: Stage::SINK };
+            let attempt =
+                FailedAttempt { records, is_declared: false, is_last: false, pause, stage: Stage::SINK, step: None };
             context.sink.failed(attempt, &mut None, reason);
             let what = "a set of records was given back: its shard is read again from the checkpoint";
             let reason = reason.redacted();

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, thread, time::Duration};
 
 use crate::{
-    config::{redelivery::Reason, settings::OnDrop},
+    config::redelivery::Reason,
     delivery::{
         delivered_record::{DeliveredRecord, RecordHolder, RetryPlace},
         lease_handle::LeaseToken,
@@ -236,7 +236,7 @@ impl Drop for Acker {
         }
         let context = Arc::clone(&self.delivered.handle.state.context);
         let is_panic = thread::panicking();
-        if context.settings.on_drop == OnDrop::Ack && !is_panic && context.lifecycle.can_settle() {
+        if context.acks_on_drop() && !is_panic {
             self.settle(true);
             return;
         }

@@ -3,7 +3,11 @@
 use std::{ops::Deref, sync::Arc, time::Duration};
 
 use crate::{
-    config::{max_age::TooOld, position_sink::PositionSink, redelivery::Reason},
+    config::{
+        max_age::TooOld,
+        position_sink::PositionSink,
+        redelivery::{Reason, pause_in_step},
+    },
     delivery::{
         part_stages::PartRank, part_verdicts::FailedPart, shard_handle::ShardHandle, split_record::SplitRecord,
     },
@@ -13,7 +17,7 @@ use crate::{
         events::Nacked,
         nack::{Disposition, Nack, decide},
         settlement::Settlement,
-        stage::Stage,
+        stage::{Stage, StepId},
         verdicts::OpenVerdict,
         watchdog::failed_records::Setback,
     },
@@ -51,6 +55,8 @@ pub(crate) enum RetryPlace {
     Holder,
     /// With its holder, also if it is left to the next owner: the holder then nacks it with all that is behind it.
     HolderInOrder,
+    /// With this step, if this instance gives it another attempt. The first pauses are short.
+    Step(StepId),
 }
 
 /// Where a delivery finds its record.
@@ -81,13 +87,21 @@ impl DeliveredRecord {
         }
     }
 
+    /// Notes that the record is probably poison, so that its failures spend attempts (B3).
+    pub(super) fn suspect(&mut self) {
+        match &self.record {
+            RecordHolder::Whole(_) => self.first_failure = Some(StreakId::EARLIER),
+            RecordHolder::Part(split, _) => lock(&split.verdicts).first_failure = Some(StreakId::EARLIER),
+        }
+    }
+
     /// Every nack of a delivery. It stays unsettled if the record waits with its holder.
     pub(super) fn nack(&mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Disposition {
         if let Some(blocked) = self.kept(nack, place).filter(|kept| !kept.is_local()) {
             self.tell_watchdog(nack, nack, &reason);
             return blocked;
         }
-        let charged = self.charge(nack, &reason);
+        let charged = self.charge(nack, &reason, place);
         self.tell_watchdog(nack, charged, &reason);
         let kept = self.kept(charged, place);
         let is_retried_alone = kept.is_some() && matches!(self.record, RecordHolder::Part(..));
@@ -109,7 +123,7 @@ impl DeliveredRecord {
     /// Reports a failed attempt. `charged` is the nack with the pause of the breaker.
     fn tell_watchdog(&self, nack: Nack, charged: Nack, reason: &Reason) {
         if let Nack::Retry(_) | Nack::Unavailable | Nack::Dropped | Nack::Reject = nack {
-            let next = decide(charged, self.attempts, Assignment::Active, self.handle.settings());
+            let next = decide(charged, self.attempts, self.handle.settings());
             let pause = if let Disposition::Redeliver(pause) = next { pause } else { Duration::ZERO };
             let setback = Setback { reason, pause, is_deferral: nack.pause().is_some() };
             self.handle.state.attempt_failed(self.handle.ticket, &setback, nack == Nack::Reject);
@@ -120,13 +134,16 @@ impl DeliveredRecord {
     fn kept(&self, nack: Nack, place: RetryPlace) -> Option<Disposition> {
         let Self { handle: ShardHandle { state: shard, ticket, .. }, attempts, .. } = self;
         let disposition = (place != RetryPlace::Stream).then(|| shard.disposition(*ticket, nack, *attempts))?;
+        if let (RetryPlace::Step(_), None, Disposition::Redeliver(usual)) = (place, nack.pause(), disposition) {
+            return Some(Disposition::Redeliver(usual.min(pause_in_step(*attempts))));
+        }
         let is_blocked = place == RetryPlace::HolderInOrder && !disposition.is_local();
         (is_blocked || matches!(disposition, Disposition::Redeliver(_))).then_some(disposition)
     }
 
     /// Tells the breaker of a failure, and takes the attempt back if no handler had it, or if the sink may be to blame
     /// (B2, B3). Returns the nack, with the pause of the breaker.
-    fn charge(&mut self, nack: Nack, reason: &Reason) -> Nack {
+    fn charge(&mut self, nack: Nack, reason: &Reason, place: RetryPlace) -> Nack {
         let Self { handle: ShardHandle { state: shard, ticket, .. }, record, attempts, first_failure, stage, .. } =
             self;
         let (context, settings) = (&shard.context, &shard.context.settings);
@@ -136,20 +153,34 @@ impl DeliveredRecord {
             Nack::Retry(Some(_)) if !settings.pause_on_outage => {}
             _ if shard.assignment(ticket.generation()) == Assignment::Revoked => {}
             Nack::Retry(_) | Nack::Unavailable | Nack::Dropped => {
-                // The parts of a record fail as one.
+                let step = if let RetryPlace::Step(step) = place { Some(step) } else { None };
                 let mut of_parts =
                     if let RecordHolder::Part(split, _) = &*record { Some(lock(&split.verdicts)) } else { None };
-                let first_failure = of_parts.as_mut().map_or(first_failure, |parts| &mut parts.first_failure);
+                // The parts of a record count as one. In a step, a part that failed earlier makes no other one suspect.
+                let (first_failure, is_counted) = match &mut of_parts {
+                    None => (first_failure, false),
+                    Some(parts) if step.is_none() => (&mut parts.first_failure, false),
+                    Some(parts) => {
+                        let streak = context.sink.streak_id();
+                        let is_counted = parts.counted_in == Some(streak);
+                        if !context.sink.suspects(*first_failure) {
+                            parts.counted_in = Some(streak);
+                        }
+                        (first_failure, is_counted)
+                    }
+                };
                 let attempt = FailedAttempt {
-                    records: 1,
+                    records: u64::from(!is_counted),
                     is_declared: nack == Nack::Unavailable,
-                    is_last: !decide(nack, *attempts, Assignment::Active, settings).is_retry(),
+                    is_last: !decide(nack, *attempts, settings).is_retry(),
                     pause: settings.retries.backoff(*attempts),
                     stage: *stage,
+                    step,
                 };
                 let excused = context.sink.failed(attempt, first_failure, reason);
                 context.warn_if_sink_fails();
                 if excused.is_some() {
+                    context.warn_if_spared(&shard.id, &record.sequence_number, reason);
                     *attempts = attempts.saturating_sub(1);
                     return Nack::Retry(nack.pause().or(excused));
                 }

@@ -28,6 +28,8 @@ pub(super) struct PartVerdicts {
     /// None while no part has failed.
     pub(super) worst: Option<FailedPart>,
     pub(super) first_failure: Option<StreakId>,
+    /// The last streak in which the record was counted for a part that a step retries in place.
+    pub(super) counted_in: Option<StreakId>,
     pub(super) settlements: Vec<Settlement>,
     pub(super) stages: PartStages,
     /// A part was nacked with attempts left.

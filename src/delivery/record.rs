@@ -28,7 +28,7 @@ use crate::{
         nack::{Disposition, Nack},
         settlement::{OutcomeWatch, Settlement, TrackedOutcome},
         shard::Shard,
-        stage::Stage,
+        stage::{Stage, StepId},
         traces,
         tracker::Ticket,
     },
@@ -528,6 +528,20 @@ impl<T> Delivery<T> {
     /// Whether the record is probably poison.
     pub(crate) fn is_suspect(&self) -> bool {
         self.handle().state.context.sink.suspects(self.acker.delivered.first_failure)
+    }
+
+    /// Notes that the record is probably poison, so that its failures spend attempts (B3).
+    pub(crate) fn suspect(&mut self) {
+        self.acker.delivered.suspect();
+    }
+
+    /// Notes that its call in this step has succeeded, which ends an outage of that step (B2).
+    #[inline]
+    pub(crate) fn passed(&self, step: StepId) {
+        let context = &self.handle().state.context;
+        if context.sink.is_of_step(step) {
+            context.sink_succeeded();
+        }
     }
 
     pub(crate) fn is_part(&self) -> bool {

@@ -9,6 +9,7 @@ use crate::{
     error::KinesisError,
     state::{
         assignment::Assignment,
+        breaker::Admitted,
         intake::Intake,
         settlement::RecordKey,
         shard::{GenerationOver, Shard},
@@ -34,8 +35,8 @@ pub(crate) enum Notice {
     /// A handler gets a batch that begins with the record.
     BatchStarted,
     BatchHalved,
-    /// A part has reached the sink, which ends an outage although its record is not whole (B2).
-    PartWritten,
+    /// The sink has taken a part or a trial, which ends an outage although no record is acknowledged (B2).
+    SinkWorks,
     /// The sink has answered with success for all up to the record, and settles them later (Z4).
     KeptBySink,
     /// The sink has failed records up to this one, and has written others of their batch (Z4).
@@ -122,6 +123,18 @@ impl ShardHandle {
         self.state.attempt_failed(self.ticket, &Setback { reason, pause: Duration::ZERO, is_deferral: false }, false);
     }
 
+    /// Takes a turn for a retry. During an outage only probes get one, and this returns the time of the next probe
+    /// (B2).
+    pub(crate) fn take_retry_turn(&self, now: Instant) -> Result<(), Instant> {
+        let sink = &self.state.context.sink;
+        match sink.admitted(now) {
+            Admitted { next_probe: Some(at), redeliveries: false, .. } => return Err(at),
+            Admitted { next_probe: Some(_), .. } => sink.probed(),
+            Admitted { next_probe: None, .. } => {}
+        }
+        Ok(())
+    }
+
     /// Changes whenever a part of any record of the shard is nacked.
     pub(crate) fn failed_parts(&self) -> usize {
         self.state.failed_parts()
@@ -144,7 +157,7 @@ impl ShardHandle {
         match notice {
             Notice::BatchStarted => shard.count(|counts| counts.batches += 1),
             Notice::BatchHalved => shard.count(|counts| counts.halvings += 1),
-            Notice::PartWritten => context.sink_succeeded(),
+            Notice::SinkWorks => context.sink_succeeded(),
             Notice::KeptBySink => shard.kept_by_sink(self.ticket),
             Notice::FailedInSink => shard.failed_in_sink(self.ticket),
             Notice::SmallBound(size) => context.warn_of_small_bound(size),

@@ -15,7 +15,6 @@ use crate::{
         part_verdicts::{FailedPart, PartVerdicts},
     },
     state::{
-        assignment::Assignment,
         nack::{Disposition, decide},
         settlement::Settlement,
         stage::Stage,
@@ -65,7 +64,7 @@ impl SplitRecord {
     /// Notes that a part at this stage was nacked. Returns what that means for the record while its shard is active.
     pub(super) fn failed(&self, stage: Stage, part: FailedPart, settlement: Option<Settlement>) -> Disposition {
         let (whole, mut verdicts) = (&*self.whole.delivered, lock(&self.verdicts));
-        let next = decide(part.nack, part.attempts, Assignment::Active, &whole.handle.state.context.settings);
+        let next = decide(part.nack, part.attempts, &whole.handle.state.context.settings);
         verdicts.stages.remove(stage);
         verdicts.add(part, settlement);
         if next.is_retry() {

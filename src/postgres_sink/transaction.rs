@@ -64,14 +64,13 @@ where
     let (transaction, stored) = begun.map_err(Aborted::Unsound)?;
     let rows = write.rows(stored.as_ref()).map_err(Aborted::Unsound)?;
     let finish = async move {
+        let unsound = |error| Aborted::Unsound(own(positions, Failure::Statement(error)));
         if rows.is_empty() {
-            return transaction
-                .rollback()
-                .await
-                .map_err(|error| Aborted::Unsound(own(positions, Failure::Statement(error))));
+            return transaction.rollback().await.map_err(unsound);
         }
         let inserted = insert(&transaction, rows).await.map_err(|error| verdict::of_rows(&*error.into()));
         let advanced = match inserted {
+            Ok(()) if write.is_trial => return transaction.rollback().await.map_err(unsound),
             Ok(()) => advance(positions, &transaction, write).await,
             Err(_) if !write.shard.is_ephemeral() && PositionTable::is_unlocked(&transaction).await => {
                 Err(Fault::Broken.because(ENDED))

@@ -5,6 +5,8 @@
 mod archive;
 mod folds;
 mod guards;
+mod handle;
+mod map_retrying;
 mod rejections;
 mod resequence;
 mod retries;

@@ -5,7 +5,8 @@
 //! of poison records opens the breaker once, and then spends its attempts.
 //!
 //! **A record that gets past the step that failed is a success of that step.** A fold acknowledges once a minute, so
-//! its arrivals have to end the streak of a lookup above it. Only an acknowledgement ends one of the sink itself.
+//! its arrivals have to end the streak of a lookup above it. Only an acknowledgement ends one of the sink itself. A
+//! step that retries in place reports each success, which ends a streak of that step alone.
 //!
 //! **Probes follow the clock, not their verdicts.** A probe may never get one: it can wait behind its key, or in a
 //! chunk that fills by count. So probes grow until a verdict arrives.
@@ -23,7 +24,7 @@ use crate::{
         redelivery::Reason,
         timing::{FAILURE_MEMORY, FIRST_OUTAGE_PAUSE, LARGEST_PROBE, LONGEST_OUTAGE_PAUSE, ONE_CALL},
     },
-    state::stage::Stage,
+    state::stage::{Stage, StepId},
     status::stats::SinkFailure,
 };
 
@@ -34,10 +35,15 @@ const OUTAGE_RECORDS: u64 = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StreakId(NonZeroU64);
 
+impl StreakId {
+    /// Stands for a streak that is over. A record that first failed in it is probably poison.
+    pub(crate) const EARLIER: Self = Self(NonZeroU64::MAX);
+}
+
 /// A failed attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FailedAttempt {
-    /// One, or those of a set.
+    /// One, or those of a set. Zero for a part whose record counts already.
     pub(crate) records: u64,
     /// The handler says that the sink is unavailable.
     pub(crate) is_declared: bool,
@@ -47,6 +53,8 @@ pub(crate) struct FailedAttempt {
     pub(crate) pause: Duration,
     /// How far it had come.
     pub(crate) stage: Stage,
+    /// Set if it failed in a step that retries in place.
+    pub(crate) step: Option<StepId>,
 }
 
 /// Which records the stream may deliver.
@@ -87,6 +95,8 @@ struct Streak {
     is_declared: bool,
     /// How far the records had come at most.
     stage: Stage,
+    /// Set if all failures were in this step.
+    step: Option<StepId>,
     /// A record kept its last attempt, because nothing showed that the sink works.
     has_spared: bool,
     /// Some while the breaker is open.
@@ -118,7 +128,7 @@ impl Breaker {
         reason: &Reason,
         now: Instant,
     ) -> Option<Duration> {
-        let FailedAttempt { records, is_declared, is_last, pause, stage } = attempt;
+        let FailedAttempt { records, is_declared, is_last, pause, stage, step } = attempt;
         first.take_if(|first| self.last_outage == Some((*first, true)));
         if self.suspects(*first) && !is_declared {
             return None;
@@ -131,11 +141,13 @@ impl Breaker {
             reason: Reason::Nacked,
             is_declared,
             stage,
+            step,
             has_spared: false,
             probes: None,
         });
         (streak.failed_at, streak.reason, streak.is_declared) = (now, reason.clone(), is_declared);
         streak.stage = streak.stage.max(stage);
+        streak.step.take_if(|only| Some(*only) != step);
         if first.is_none() {
             (*first, streak.records, streak.grew_at) = (Some(self.id), streak.records + records, now);
         }
@@ -145,12 +157,12 @@ impl Breaker {
         let excused = match &mut streak.probes {
             Some(probes) => {
                 probes.has_failed = true;
-                (is_declared || self.grace.is_some()).then(|| pause.max(probes.next_at - now))
+                (is_declared || self.grace.is_some()).then(|| pause.max(probes.next_at - now).min(LONGEST_OUTAGE_PAUSE))
             }
-            None => self.grace.filter(|grace| is_last && now - streak.grew_at < *grace).map(|_| pause),
+            None => self.grace.filter(|_| is_last).and_then(|grace| spared_pause(pause, now - streak.grew_at, grace)),
         };
         streak.has_spared |= excused.is_some();
-        excused.map(|pause| pause.min(LONGEST_OUTAGE_PAUSE))
+        excused
     }
 
     /// Notes a success. Returns how long the sink failed, if the breaker was open.
@@ -166,6 +178,16 @@ impl Breaker {
     /// Whether a record that reaches this stage has passed every step that failed in the streak.
     pub(super) fn is_ended_by(&self, stage: Stage) -> bool {
         self.streak.as_ref().is_some_and(|streak| streak.stage < stage)
+    }
+
+    /// Whether all failures of the streak were in this step.
+    pub(super) fn is_of_step(&self, step: StepId) -> bool {
+        self.streak.as_ref().is_some_and(|streak| streak.step == Some(step))
+    }
+
+    /// The streak to which the next failure belongs.
+    pub(super) fn streak_id(&self) -> StreakId {
+        self.id
     }
 
     /// Notes the success of a record that first failed in this streak.
@@ -222,6 +244,13 @@ impl Breaker {
     }
 }
 
+/// The pause of a record that keeps its last attempt and has `waited` for a success. None once the grace is over.
+///
+/// The pause doubles up to a quarter of the grace, because an ordered shard stays stopped for as long after an outage.
+fn spared_pause(usual: Duration, waited: Duration, grace: Duration) -> Option<Duration> {
+    (waited < grace).then(|| usual.max(waited.min(grace / 4)).min(grace.saturating_sub(waited)))
+}
+
 impl Probes {
     fn new(seed: u64, now: Instant) -> Self {
         // Jitter adds up to the pause itself.
@@ -252,6 +281,7 @@ mod tests {
         is_last: false,
         pause: Duration::from_secs(1),
         stage: Stage::DELIVERED,
+        step: None,
     };
     const LAST: FailedAttempt = FailedAttempt { is_last: true, ..NACK };
     const DECLARED: FailedAttempt = FailedAttempt { is_declared: true, ..LAST };
@@ -282,6 +312,38 @@ mod tests {
             let now = start + Duration::from_secs(seconds);
             let excused = breaker.failed(attempt, &mut first, &Reason::Nacked, now);
             assert_eq!((excused.is_none(), breaker.admitted(now) != Admitted::ALL), (counts, is_open), "{row:?}");
+        }
+    }
+
+    // B3
+    #[test]
+    fn the_pause_of_a_record_that_keeps_its_last_attempt_doubles_until_the_grace_is_over() {
+        // The usual pause, the wait so far, and the next pause, in seconds.
+        let table = [
+            (1, 0, Some(1)),
+            (1, 8, Some(8)),
+            (16, 15, Some(16)),
+            (1, 64, Some(30)),
+            (60, 100, Some(20)),
+            (1, 120, None),
+        ];
+        for (usual, waited, next) in table {
+            let pause = spared_pause(Duration::from_secs(usual), Duration::from_secs(waited), GRACE);
+            assert_eq!(pause, next.map(Duration::from_secs), "{usual}, {waited}");
+        }
+    }
+
+    // B2
+    #[test]
+    fn a_streak_is_that_of_a_step_only_if_nothing_else_has_failed() {
+        let (own, other) = (StepId::unique(), StepId::unique());
+        let table = [([Some(own); 2], true), ([Some(own), Some(other)], false), ([None, Some(own)], false)];
+        for (steps, is_own) in table {
+            let mut breaker = Breaker::new(None, 1);
+            for step in steps {
+                breaker.failed(FailedAttempt { step, ..NACK }, &mut None, &Reason::Nacked, Instant::now());
+            }
+            assert_eq!(breaker.is_of_step(own), is_own, "{steps:?}");
         }
     }
 

@@ -17,7 +17,13 @@ use tokio::{
 
 use crate::{
     budget::{Budget, ReturnedBytes},
-    config::{max_age::TooOld, position_sink::PositionSink, redelivery::Reason, settings::Settings, timing::ONE_CALL},
+    config::{
+        max_age::TooOld,
+        position_sink::PositionSink,
+        redelivery::Reason,
+        settings::{OnDrop, Settings},
+        timing::ONE_CALL,
+    },
     error::{
         ErrorClass, KinesisError,
         chain::{Chain, root_cause},
@@ -40,7 +46,10 @@ use crate::{
         stats::{ErrorCounts, OngoingFailure},
         warnings::{Cause, Warnings, log_failure},
     },
-    types::{close_report::CloseReport, id::ShardId},
+    types::{
+        close_report::CloseReport,
+        id::{SequenceNumber, ShardId},
+    },
     util::mutex::lock,
 };
 
@@ -94,6 +103,8 @@ pub(crate) struct SubscriptionContext {
     pub(crate) arn: OnceLock<Arc<str>>,
     pub(crate) meter: Meter,
     pub(crate) verdicts: VerdictLog,
+    /// The first error that has ended the subscription.
+    pub(crate) ended_by: OnceLock<KinesisError>,
     given_advice: GivenAdvice,
 }
 
@@ -117,6 +128,10 @@ pub(crate) struct Gauges {
     pub(crate) pending_work: AtomicUsize,
     /// The stream has ended because a bounded read reached its stop.
     pub(crate) reached_stop: AtomicBool,
+    /// The pipeline ends in `handle`.
+    pub(crate) is_handled: AtomicBool,
+    /// `handle` drops the pipeline, so the deliveries that its steps still hold have not been handled.
+    pub(crate) is_abandoned: AtomicBool,
     /// The last record went into a batch, and the stream is polled again at once, without code of the user in between.
     pub(crate) is_filling_batch: AtomicBool,
     /// The last stage of the pipeline that a delivery has reached.
@@ -179,6 +194,7 @@ impl SubscriptionContext {
             warnings: Warnings::default(),
             arn: OnceLock::new(),
             verdicts: VerdictLog::default(),
+            ended_by: OnceLock::new(),
             given_advice: GivenAdvice::default(),
         })
     }
@@ -348,6 +364,32 @@ impl SubscriptionContext {
         log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{what}");
     }
 
+    /// Warns if a record keeps its last attempt although no outage is known (B3).
+    pub(crate) fn warn_if_spared(&self, shard: &ShardId, sequence_number: &SequenceNumber, reason: &Reason) {
+        if self.sink.is_open() || !self.lifecycle.is_running() {
+            return;
+        }
+        let what = "a record keeps its last attempt: under `pause_on_outage`, it is given up only once another record \
+                    has succeeded, or after the grace. Reject a record that no attempt can help";
+        let (error, grace) = (reason.redacted(), self.settings.outage_grace());
+        log_failure!(
+            self.warnings.severity(Cause::of_consumer(what).because(&error)),
+            stream = %self.stream, consumer = %self.consumer, %shard, %sequence_number, ?grace, ?error, "{what}"
+        );
+    }
+
+    /// Whether a close or a hand-over waits for dead letters, as for deliveries in flight (A7).
+    pub(crate) fn awaits_letters(&self) -> bool {
+        self.settings.sink_decides() || self.gauges.is_handled.load(Ordering::Relaxed)
+    }
+
+    /// Whether dropping a delivery acknowledges it now (A2).
+    pub(crate) fn acks_on_drop(&self) -> bool {
+        self.settings.on_drop == OnDrop::Ack
+            && self.lifecycle.can_settle()
+            && !self.gauges.is_abandoned.load(Ordering::Relaxed)
+    }
+
     /// Ends the subscription with this report.
     pub(crate) fn finish(&self, mut report: CloseReport) {
         report.reached_stop = self.gauges.reached_stop.load(Ordering::Acquire);
@@ -408,6 +450,7 @@ impl SubscriptionContext {
             stream = %self.stream, consumer = %self.consumer, error = %Chain(&error), "the subscription ends"
         );
         self.count_error(&error);
+        self.ended_by.get_or_init(|| error.clone());
         self.events.fatal(error);
         self.lifecycle.close(Duration::ZERO);
     }

@@ -63,7 +63,7 @@ impl Lifecycle {
         })
     }
 
-    /// Whether it closes without a drain: it was dropped, or has failed.
+    /// Whether it closes without a drain: it was dropped, it has failed, or its drain was ended.
     pub(crate) fn was_cut_short(&self) -> bool {
         self.stage.read(|stage| matches!(stage, LifecycleStage::Closing { drains: false, .. }))
     }
@@ -73,6 +73,15 @@ impl Lifecycle {
         self.stage.change(|stage| {
             if self.is_running.swap(false, SeqCst) {
                 *stage = LifecycleStage::Closing { until: Instant::now() + drain, drains: !drain.is_zero() };
+            }
+        });
+    }
+
+    /// Ends the drain now, if it is closing.
+    pub(crate) fn end_drain(&self) {
+        self.stage.change(|stage| {
+            if let LifecycleStage::Closing { until, drains } = stage {
+                (*until, *drains) = (Instant::now().min(*until), false);
             }
         });
     }
@@ -97,6 +106,19 @@ impl Lifecycle {
             LifecycleStage::Over(_) => Some(Instant::now()),
         });
         closing.await.unwrap_or_else(Instant::now)
+    }
+
+    /// Waits until the drain ends before this time, and returns when it does.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: it changes nothing.
+    pub(crate) async fn drains_before(&self, time: Instant) -> Instant {
+        let sooner = self.stage.wait_for(|stage| match stage {
+            LifecycleStage::Closing { until, .. } if *until < time => Some(*until),
+            _ => None,
+        });
+        sooner.await.unwrap_or(time)
     }
 
     /// Waits until the subscription is over.

@@ -7,7 +7,7 @@
 //! **A rejected record has one rule with a record whose attempts are spent,** also if its attempts have no limit.
 //!
 //! **With `resume_from`, a dead letter is written even while its shard drains.** The next owner begins behind the
-//! position of the sink, which may have passed the record.
+//! position of the sink, which may have passed the record. So it is under `handle`, which promises its dead letters.
 
 use std::time::Duration;
 
@@ -73,11 +73,11 @@ impl Disposition {
     }
 }
 
-/// What becomes of a record after the attempts that count (A7, A8, B1).
-pub(crate) fn decide(nack: Nack, attempts: u32, shard: Assignment, settings: &Settings) -> Disposition {
+/// What becomes of a record after the attempts that count, while its shard is delivered (A7, A8).
+pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposition {
     let retries = &settings.retries;
     let is_spent = retries.max_attempts.is_some_and(|most| attempts >= most);
-    let local = match nack {
+    match nack {
         Nack::Retry(_) | Nack::Unavailable | Nack::Dropped | Nack::Unseen if !is_spent => Disposition::Redeliver(
             nack.pause().map_or_else(|| retries.backoff(attempts), |pause| pause.min(LONGEST_PAUSE)),
         ),
@@ -85,36 +85,37 @@ pub(crate) fn decide(nack: Nack, attempts: u32, shard: Assignment, settings: &Se
         Nack::LetterRefused => Disposition::Error,
         _ if retries.has_dead_letters() => Disposition::DeadLetter,
         _ => Disposition::Error,
-    };
+    }
+}
+
+/// What becomes of a record under this assignment, if `local` is what [`decide`] says (B1). `awaits_letters`: a drain
+/// waits for dead letters.
+pub(crate) fn under(shard: Assignment, nack: Nack, local: Disposition, awaits_letters: bool) -> Disposition {
     match local {
         _ if shard == Assignment::Revoked => Disposition::Stale,
         _ if shard.redelivers() => local,
         Disposition::Skip => local,
-        Disposition::DeadLetter if settings.sink_decides() && nack != Nack::Dropped => local,
+        Disposition::DeadLetter if awaits_letters && nack != Nack::Dropped => local,
         _ => Disposition::NextOwner { is_given_up: !local.is_retry() },
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{io, sync::Arc};
+    use std::sync::Arc;
 
     use super::{
         Assignment::{Active, Draining, Exhausted, Finishing, Revoked},
         Disposition::{DeadLetter, Error, NextOwner, Redeliver, Skip, Stale},
         *,
     };
-    use crate::{KinesisStream, SinkClaim};
+    use crate::KinesisStream;
 
     const RETRIED: Disposition = NextOwner { is_given_up: false };
     const GIVEN_UP: Disposition = NextOwner { is_given_up: true };
 
-    fn settings(max_attempts: Option<u32>, has_dead_letters: bool, is_resumed: bool) -> Settings {
-        let mut stream = KinesisStream::new("orders");
-        if is_resumed {
-            stream = stream.resume_from(async |_, epoch| Ok::<_, io::Error>(SinkClaim::new(epoch, None)));
-        }
-        let (_, mut settings) = stream.checked().unwrap();
+    fn settings(max_attempts: Option<u32>, has_dead_letters: bool) -> Settings {
+        let (_, mut settings) = KinesisStream::new("orders").checked().unwrap();
         settings.retries.max_attempts = max_attempts;
         settings.retries.dead_letter = has_dead_letters.then(|| Arc::from("dead"));
         settings
@@ -154,9 +155,9 @@ mod tests {
         ];
         for (nack, attempts, has_dead_letters, [here, draining, resumed]) in table {
             for (is_resumed, leaving) in [(false, draining), (true, resumed)] {
-                let settings = settings(Some(3), has_dead_letters, is_resumed);
+                let local = decide(nack, attempts, &settings(Some(3), has_dead_letters));
                 assert_eq!(
-                    [Active, Exhausted, Finishing, Draining, Revoked].map(|of| decide(nack, attempts, of, &settings)),
+                    [Active, Exhausted, Finishing, Draining, Revoked].map(|of| under(of, nack, local, is_resumed)),
                     [here, here, leaving, leaving, Stale],
                     "{nack:?}, attempt {attempts}, dead letters: {has_dead_letters}, resume_from: {is_resumed}"
                 );
@@ -174,9 +175,9 @@ mod tests {
             (Some(u32::MAX), [after(1), after(2), after(4)]),
         ];
         for (most, expected) in table {
-            let (without, with) = (settings(most, false, false), settings(most, true, false));
-            assert_eq!([1, 2, 3].map(|attempts| decide(Nack::Retry(None), attempts, Active, &without)), expected);
-            assert_eq!([without, with].map(|settings| decide(Nack::Reject, 1, Active, &settings)), [Error, DeadLetter]);
+            let (without, with) = (settings(most, false), settings(most, true));
+            assert_eq!([1, 2, 3].map(|attempts| decide(Nack::Retry(None), attempts, &without)), expected);
+            assert_eq!([without, with].map(|settings| decide(Nack::Reject, 1, &settings)), [Error, DeadLetter]);
         }
     }
 
@@ -185,7 +186,7 @@ mod tests {
     fn a_pause_of_the_user_replaces_the_usual_one_up_to_a_day() {
         for (asked, given) in [(0, 0), (90, 90), (86_400, 86_400), (86_401, 86_400), (u64::MAX, 86_400)] {
             let nack = Nack::Retry(Some(Duration::from_secs(asked)));
-            assert_eq!(decide(nack, 7, Active, &settings(None, false, false)), after(given), "{asked} s");
+            assert_eq!(decide(nack, 7, &settings(None, false)), after(given), "{asked} s");
         }
     }
 }

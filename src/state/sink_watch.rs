@@ -15,7 +15,7 @@ use crate::{
     config::{redelivery::Reason, settings::Settings},
     state::{
         breaker::{Admitted, Breaker, FailedAttempt, StreakId},
-        stage::Stage,
+        stage::{Stage, StepId},
     },
     status::stats::SinkFailure,
     util::mutex::lock,
@@ -32,7 +32,7 @@ pub(crate) struct SinkWatch {
 impl SinkWatch {
     /// The names seed the jitter, so that instances probe at different times.
     pub(crate) fn new(settings: &Settings, owner: &str, stream: &str) -> Self {
-        let grace = settings.pause_on_outage.then(|| 2 * settings.retries.longest_pause);
+        let grace = settings.pause_on_outage.then(|| settings.outage_grace());
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one((owner, stream));
         Self { is_failing: AtomicBool::new(false), breaker: Mutex::new(Breaker::new(grace, seed)) }
     }
@@ -63,6 +63,15 @@ impl SinkWatch {
     #[inline]
     pub(crate) fn is_ended_by(&self, stage: Stage) -> bool {
         self.is_failing.load(Relaxed) && lock(&self.breaker).is_ended_by(stage)
+    }
+
+    #[inline]
+    pub(crate) fn is_of_step(&self, step: StepId) -> bool {
+        self.is_failing.load(Relaxed) && lock(&self.breaker).is_of_step(step)
+    }
+
+    pub(crate) fn streak_id(&self) -> StreakId {
+        lock(&self.breaker).streak_id()
     }
 
     pub(crate) fn recovered(&self, first: StreakId) {

@@ -26,6 +26,16 @@ impl Stage {
     }
 }
 
+/// Names a step that retries in place, so that its successes end no outage but its own (B2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StepId(usize);
+
+impl StepId {
+    pub(crate) fn unique() -> Self {
+        Self(SinkId::unique().0)
+    }
+}
+
 /// Names an adapter that stores positions, so that it can tell its own sets from those of others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SinkId(usize);

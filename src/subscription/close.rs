@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use crate::{state::context::SubscriptionContext, types::close_report::CloseReport};
 
 /// Closes a subscription from inside its pipeline or from any other place. Cheap to clone. To close it on a signal, use
-/// [`Subscription::close_on`](crate::Subscription::close_on).
+/// [`Subscription::close_on_signals`](crate::Subscription::close_on_signals).
 ///
 /// ```no_run
 /// # use kinesis_stream::prelude::*;
@@ -34,8 +34,8 @@ impl Closer {
     /// the report.
     ///
     /// The next subscription delivers the records that were read but not handed out, and those that wait for a
-    /// redelivery or for their dead letter. With [`resume_from`](crate::KinesisStream::resume_from), closing waits for
-    /// dead letters as for deliveries in flight.
+    /// redelivery or for their dead letter. With [`resume_from`](crate::KinesisStream::resume_from) or
+    /// [`handle`](crate::DeliveryStreamExt::handle), closing waits for dead letters as for deliveries in flight.
     ///
     /// # Cancel safety
     ///

@@ -300,7 +300,8 @@ impl KinesisStream {
     ///
     /// While fewer than ten records have failed, as on a nearly idle stream, a record keeps its last attempt until
     /// another one succeeds, or until none has begun to fail for twice the longest pause of
-    /// [`retry_backoff`](Self::retry_backoff): 2 minutes by default.
+    /// [`retry_backoff`](Self::retry_backoff): 2 minutes by default. A warning says so, and the record is retried after
+    /// growing pauses meanwhile.
     ///
     /// ```
     /// let quakes = kinesis_stream::KinesisStream::new("quakes");
@@ -423,8 +424,13 @@ impl KinesisStream {
         self
     }
 
-    /// The most times a record is delivered: at least 1. There is no limit by default, because a record that is given
-    /// up is a decision for you to make.
+    /// The most attempts of a record: at least 1. There is no limit by default, because a record that is given up is a
+    /// decision for you to make.
+    ///
+    /// A record can be delivered more often than this, because a failure during an outage spends no attempt: see
+    /// [`unavailable`](crate::Delivery::unavailable). With [`pause_on_outage`](Self::pause_on_outage), the last attempt
+    /// is also repeated until something shows that the sink works, for up to 2 minutes by default.
+    /// [`attempt`](crate::Delivery::attempt) stays the same meanwhile.
     ///
     /// The attempts of a record are spent once it was given back this often, by [`nack`](crate::Delivery::nack) or by a
     /// drop that redelivers. [`reject`](crate::Delivery::reject) spends them at once, also without a limit. It then
@@ -434,7 +440,7 @@ impl KinesisStream {
     ///
     /// [`attempt`](crate::Delivery::attempt) counts the attempts: in this process, under this lease. Attempts start at
     /// 1 again after a restart, after the shard moved to another instance and after a [seek](crate::Seeker), also for a
-    /// record whose attempts were spent but that was not yet written or handed out. Two cases spend no attempt: a
+    /// record whose attempts were spent but that was not yet written or handed out. Two more cases spend no attempt: a
     /// record that waited in [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) or in an unfinished batch and
     /// was dropped there, and a record that is given back after the subscription closes or was dropped. The next start
     /// delivers the latter again, whatever its attempts.

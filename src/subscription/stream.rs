@@ -16,7 +16,7 @@ use futures::{Stream, stream::FusedStream};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
-    delivery::Delivery,
+    delivery::{Delivery, sources::Introduction},
     error::{ErrorClass, KinesisError},
     reading::read_ahead::Pages,
     state::{
@@ -92,6 +92,7 @@ pub struct Subscription {
     last_verdicts: LastVerdicts,
     /// The longest time for which the adapters that poll it have said that they hold a record.
     declared_wait: Duration,
+    introduction: Introduction,
     ended: bool,
 }
 
@@ -119,6 +120,7 @@ impl Subscription {
             delivered_at: None,
             last_verdicts: LastVerdicts::default(),
             declared_wait: Duration::ZERO,
+            introduction: Introduction::default(),
             ended: false,
         }
     }
@@ -148,7 +150,7 @@ impl Subscription {
     }
 
     /// A handle that closes the subscription from inside a pipeline. For Ctrl-C and SIGTERM, see
-    /// [`close_on`](Self::close_on).
+    /// [`close_on_signals`](Self::close_on_signals).
     #[must_use]
     pub fn closer(&self) -> Closer {
         Closer::new(Arc::clone(&self.context))
@@ -179,6 +181,7 @@ impl Subscription {
         cx: &mut Context<'_>,
         mut hides: impl FnMut(&KinesisError) -> bool,
     ) -> Poll<Option<Item>> {
+        self.introduction.answer(&self.context);
         if self.ended {
             return Poll::Ready(None);
         }

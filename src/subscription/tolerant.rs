@@ -9,11 +9,7 @@ use std::{
 use futures::{Stream, stream::FusedStream};
 
 use super::{close::Closer, pause::Pauser, seek::Seeker, stats_handle::StatsHandle, stream::Subscription};
-use crate::{
-    delivery::Delivery,
-    error::{ErrorClass, KinesisError},
-    status::stats::SubscriptionStats,
-};
+use crate::{delivery::Delivery, error::KinesisError, status::stats::SubscriptionStats};
 
 /// A subscription without the errors that the library handles: see [`Subscription::tolerant`].
 ///
@@ -66,11 +62,6 @@ impl<F> Tolerant<F> {
         self.subscription
     }
 
-    /// Changes the subscription inside.
-    pub(super) fn map_subscription(self, change: impl FnOnce(Subscription) -> Subscription) -> Self {
-        Self { subscription: change(self.subscription), hidden: self.hidden }
-    }
-
     /// See [`Subscription::stats`].
     #[must_use]
     pub fn stats(&self) -> SubscriptionStats {
@@ -111,7 +102,7 @@ impl<F: FnMut(&KinesisError)> Stream for Tolerant<F> {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Self { subscription, hidden } = self.get_mut();
         subscription.poll_item(cx, |error| {
-            let hides = matches!(error.class(), ErrorClass::Transient | ErrorClass::Loss);
+            let hides = error.is_handled();
             if hides {
                 hidden(error);
             }

@@ -77,7 +77,11 @@ pub(crate) async fn ended(mut example: Child) -> ExitStatus {
     timeout(PATIENCE, example.wait()).await.expect("the example ends").unwrap()
 }
 
-pub(crate) async fn stop(example: Child, signal: Signal) -> ExitStatus {
+pub(crate) fn send(example: &Child, signal: Signal) {
     kill_process(Pid::from_raw(example.id().unwrap().try_into().unwrap()).unwrap(), signal).unwrap();
+}
+
+pub(crate) async fn stop(example: Child, signal: Signal) -> ExitStatus {
+    send(&example, signal);
     ended(example).await
 }

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 const QUICKSTART: &str = include_str!("../../examples/quickstart.rs");
-const EXAMPLES: [(&str, &str); 5] = [
+const PAGER: &str = include_str!("../../examples/pager.rs");
+const EXAMPLES: [(&str, &str); 6] = [
     ("quickstart", QUICKSTART),
+    ("pager", PAGER),
     ("logs_to_files", include_str!("../../examples/logs_to_files.rs")),
     ("postgres", include_str!("../../examples/postgres.rs")),
     ("http_publisher", include_str!("../../examples/http_publisher.rs")),
@@ -53,6 +55,12 @@ fn the_readme_shows_the_quickstart_and_its_dependencies() {
     let (_head, code) = QUICKSTART.split_once("\n\n").unwrap();
     assert_eq!(block(readme, "rust,no_run"), code.lines().collect::<Vec<_>>());
     assert_eq!(block(readme, "toml"), [vec!["[dependencies]"], block(QUICKSTART, "toml")].concat());
+}
+
+#[test]
+fn the_cookbook_shows_the_pager() {
+    let (_head, code) = PAGER.split_once("\n\n").unwrap();
+    assert_eq!(block(include_str!("../../docs/cookbook.md"), "rust,no_run"), code.lines().collect::<Vec<_>>());
 }
 
 #[test]

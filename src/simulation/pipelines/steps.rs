@@ -154,6 +154,9 @@ impl Transactions {
         let transact = |write: BatchWrite<String>| {
             let rows = write.rows(write.committed.as_ref())?;
             rows.iter().try_for_each(&insert)?;
+            if write.is_trial {
+                return Ok(());
+            }
             let rows = rows.iter().map(|row| (row.sink_position(), row.payload().clone())).collect();
             self.table.write(&write.to, rows).map_err(|refusal| transactions::Fault::Stale.because(refusal))
         };

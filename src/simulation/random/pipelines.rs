@@ -59,7 +59,7 @@ fn failure(seed: u64) -> Option<String> {
     Some(format!("seed {seed}: {violation} | {:?}", Plan::draw(&mut Rng(seed))))
 }
 
-// A5, A7 to A11, B1 to B8, Z1 to Z4
+// A5, A7 to A11, A14, B1 to B9, Z1 to Z4
 #[test]
 fn any_pipeline_keeps_the_guarantees() {
     let failures: Vec<String> = seeds(400).filter_map(failure).collect();

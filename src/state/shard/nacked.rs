@@ -11,7 +11,7 @@ use crate::{
     state::{
         assignment::Assignment,
         events::{Nacked, Redelivery},
-        nack::{Disposition, Nack, decide},
+        nack::{Disposition, Nack, decide, under},
         shard::{
             consumer_side::Permit,
             inner::{Shard, ShardInner},
@@ -29,21 +29,21 @@ pub(crate) enum Recipient {
     User,
     /// The stream gives it up.
     Stream,
-    /// With `resume_from`, it also writes while the shard drains.
+    /// With `resume_from` or `handle`, it also writes while the shard drains.
     DeadLetterWriter,
 }
 
 impl Shard {
     /// Takes an unsettled record back, and queues it for what becomes of it.
     pub(crate) fn nack(&self, record: Nacked, nack: Nack) -> Disposition {
-        let (ticket, is_resumed) = (record.ticket, self.context.settings.sink_decides());
+        let (ticket, awaits_letters) = (record.ticket, self.context.awaits_letters());
         let (disposition, run) = self.write_and_wake(|inner| {
             let disposition = self.decide_with(inner, ticket, nack, record.attempts);
             if disposition.is_retry() {
                 inner.tracker.set_back(ticket, Stage::DELIVERED, false);
             }
             // A held record keeps the lease until the drain time ends, so that its dead letter can be written.
-            if disposition != Disposition::DeadLetter || !is_resumed {
+            if disposition != Disposition::DeadLetter || !awaits_letters {
                 inner.tracker.nack(ticket);
             }
             inner.counts.nacked(nack, disposition);
@@ -70,7 +70,7 @@ impl Shard {
             // A rewound shard keeps its lease for a moment, and its sink may have passed the record.
             assignment => assignment.min(Assignment::Draining),
         };
-        decide(nack, attempts, assignment, &self.context.settings)
+        under(assignment, nack, decide(nack, attempts, &self.context.settings), self.context.awaits_letters())
     }
 
     /// The second step of a nack. It may wake tasks, so it runs outside of the lock.
@@ -93,7 +93,7 @@ impl Shard {
     /// Takes a nacked record out of its queue. The bounds do not hold it back: it counts as an open record already.
     pub(crate) fn dequeue(&self, ticket: Ticket, by: Recipient, now: Instant) -> Permit {
         let is_paused = by == Recipient::User && self.is_paused() && self.context.lifecycle.is_running();
-        let outlasts_delivery = by == Recipient::DeadLetterWriter && self.context.settings.sink_decides();
+        let outlasts_delivery = by == Recipient::DeadLetterWriter && self.context.awaits_letters();
         self.write(|inner| {
             self.notice_suspension(inner, now);
             let may_have_it = outlasts_delivery || inner.assignment(ticket.generation()).redelivers();
@@ -138,14 +138,14 @@ impl Shard {
         self.context.events.due(redelivery, now + Duration::from_secs(1));
     }
 
-    /// Drops the queued records of generations that are over: they will be neither redelivered nor dead letters. If the
-    /// sink decides where the next holder begins, dead letters are written for as long as the lease is held.
+    /// Drops the queued records of generations that are over: they will be neither redelivered nor dead letters. If a
+    /// drain waits for dead letters, they are written for as long as the lease is held.
     pub(super) fn drop_waiting(&self) {
         let (over, over_for_letters, is_over) = self.write(|inner| {
             let generation = inner.tracker.generation();
             let before = generation.saturating_sub(1);
             let over = if inner.assignment(generation).redelivers() { before } else { generation };
-            let keeps_letters = self.context.settings.sink_decides() && inner.term.is_some();
+            let keeps_letters = self.context.awaits_letters() && inner.term.is_some();
             (over, if keeps_letters { before } else { over }, inner.term.is_none())
         });
         let unwritten = self.context.dead_letter_queue.forget(&self.id, over_for_letters);

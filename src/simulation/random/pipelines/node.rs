@@ -15,14 +15,14 @@ use super::{
     obstruction,
     oracle::Place,
     plain_sinks,
-    plan::{Leases, Setting, Sink, Weather},
+    plan::{Leases, Setting, Sink, Step, Weather},
     position_sinks, source,
     starts::{self, SINK_DELAY},
     steps,
     world::World,
 };
 use crate::{
-    Closer, KinesisError, MemoryLeaseStore, Pauser, Seeker, StatsHandle, Subscription,
+    Closer, KinesisError, MemoryLeaseStore, Pauser, Seeker, StatsHandle, Subscription, SubscriptionState,
     archive::Archive,
     config::position_sink::OwnSink,
     error::chain::Chain,
@@ -187,6 +187,7 @@ impl Program {
         let world = &self.world;
         match world.plan.sink {
             Sink::Acks(n) => plain_sinks::acks(world, flow, n).await,
+            Sink::Handle { n, in_key_order } => plain_sinks::handle(world, flow, n, in_key_order).await,
             Sink::Commits(batching) => plain_sinks::commits(world, flow, batching).await,
             Sink::Process { batching, in_order } => plain_sinks::process(world, flow, batching, in_order).await,
             Sink::Sets { by_watermark } => {
@@ -205,7 +206,14 @@ impl Program {
     /// Judges how the sink has ended. The errors of the source were judged there.
     fn judge_end(&self, result: &Result<(), KinesisError>) {
         let plan = &self.world.plan;
-        let is_backfill = plan.has(Setting::Bounded) && matches!(plan.sink, Sink::Archive(_) | Sink::Transactions(_));
+        // Behind a channel, `handle` cannot know of a subscription that has delivered nothing.
+        let is_handled = matches!(plan.sink, Sink::Handle { .. }) && !plan.any(|step| matches!(step, Step::Channel(_)));
+        let is_open = |handles: &Handles| handles.stats.snapshot().state != SubscriptionState::Ended;
+        if is_handled && self.handles().iter().any(is_open) {
+            self.world.oracle().violate(format!("early: `handle` of {} returns before the close", self.owner));
+        }
+        let is_backfill =
+            plan.has(Setting::Bounded) && (is_handled || matches!(plan.sink, Sink::Archive(_) | Sink::Transactions(_)));
         match result {
             Err(error @ KinesisError::Invalid { .. }) if !is_backfill && !plan.explains(error) => {
                 self.world.oracle().violate(format!("error: {}", Chain(error)));

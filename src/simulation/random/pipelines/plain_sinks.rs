@@ -7,18 +7,21 @@ use std::{
 };
 
 use futures::{FutureExt, TryStreamExt};
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
 
 use super::{
     item::{Flow, Item, Payload, items},
     oracle::Place,
     plan::{Batching, Folding, Weather},
     position_sinks::folds,
-    steps::{batches, weight},
+    steps::{batches, take_slot, weight},
     world::{Failure, World},
 };
 use crate::{
-    AckSet, Batch, BatchFailures, Delivery, KinesisError, StatsHandle, commit_all,
+    AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisError, StatsHandle, commit_all,
     simulation::model::{harness::millis, kinesis::EPOCH},
     util::{clock::millis_of, mutex::lock},
 };
@@ -69,6 +72,20 @@ pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(),
         .boxed()
     };
     flow.try_for_each_concurrent(n, write).await
+}
+
+pub(super) async fn handle(world: &Arc<World>, flow: Flow, n: usize, in_key_order: bool) -> Result<(), KinesisError> {
+    let slots = Semaphore::new(n);
+    let write = async |delivery: &Delivery<Payload>| -> anyhow::Result<()> {
+        let _slot = take_slot(world, &slots);
+        match world.insert(Place::Sink, items([delivery])).await {
+            Err(failure) if world.declares(failure) => Err(HandlerError::unavailable(failure).into()),
+            Err(failure) if world.fails(20) => Err(HandlerError::reject(failure).into()),
+            written => Ok(written?),
+        }
+    };
+    let handled = flow.handle(n, write);
+    if in_key_order { handled.in_key_order().await } else { handled.await }
 }
 
 pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) -> Result<(), KinesisError> {

@@ -82,6 +82,12 @@ pub(super) enum Step {
         n: usize,
         fails: bool,
     },
+    /// A lookup under `map_retrying`, which now and then takes `slow`, and fails one call in `odds`.
+    Retrying {
+        n: usize,
+        slow: u64,
+        odds: u64,
+    },
     /// The `chunks` of `futures`, which waits until a chunk is full.
     Chunks(usize),
     ChunksTimeout(usize),
@@ -140,6 +146,11 @@ pub(super) struct Folding {
 pub(super) enum Sink {
     /// Writes and settles each delivery, this many at once.
     Acks(usize),
+    /// Writes each delivery under `handle`.
+    Handle {
+        n: usize,
+        in_key_order: bool,
+    },
     /// Writes each batch, and settles it in any of the ways.
     Commits(Batching),
     Process {
@@ -259,7 +270,8 @@ impl Plan {
             )
             || self.any(|step| match step {
                 Step::Fail(verdict, _) => verdict == Verdict::Drop,
-                _ => !matches!(step, Step::Split(_) | Step::Filter | Step::Decode(_) | Step::Resequence),
+                Step::Split(_) | Step::Filter | Step::Decode(_) | Step::Resequence | Step::Retrying { .. } => false,
+                _ => true,
             });
         // A start that lies after the stop is refused.
         let has_range = !(self.has(Setting::Bounded) && self.starts.initial == Initial::Ago);
@@ -323,6 +335,7 @@ impl Plan {
                 step,
                 Step::Fail(..)
                     | Step::Decode(_)
+                    | Step::Retrying { .. }
                     | Step::Tee(_)
                     | Step::TeeToSet(_)
                     | Step::BufferBy { fails: true, .. }
@@ -384,7 +397,7 @@ impl Step {
 
     fn draw(rng: &mut Rng, max_in_flight: usize) -> Self {
         let (n, slow) = (*rng.pick(&[2, 8, 64]), *rng.pick(&[300, 1_500, 5_000, 40_000]));
-        match rng.below(23) {
+        match rng.below(27) {
             0..5 => Self::Split(*rng.pick(&[2, 3, 9])),
             5 => Self::Filter,
             6..9 => Self::Unordered { n, slow },
@@ -400,7 +413,8 @@ impl Step {
             19 => Self::Tee(slow.min(4_000)),
             20 => Self::TeeToSet(slow.min(4_000)),
             21 => Self::Decode(*rng.pick(&[6, 25])),
-            _ => Self::Channel(n),
+            22 => Self::Channel(n),
+            _ => Self::Retrying { n, slow, odds: *rng.pick(&[4, 25]) },
         }
     }
 }
@@ -420,7 +434,7 @@ impl Sink {
         let batching = Batching::draw(rng, max_in_flight);
         let (items, wait) = (*rng.pick(&[1, 4, 15, 1_000]), *rng.pick(&[300, 2_000, 8_000]));
         let folding = Folding { items, wait, memory: *rng.pick(&[2_060, 4_200, usize::MAX]) };
-        match rng.below(21) {
+        match rng.below(24) {
             0 => Self::Acks(*rng.pick(&[1, 8])),
             1 => Self::Commits(batching),
             2..4 => Self::Process { batching, in_order: rng.one_in(3) },
@@ -430,7 +444,8 @@ impl Sink {
             11..13 => Self::ByShard,
             13..15 => Self::Folds(folding),
             15..18 => Self::Transactions(batching.size),
-            _ => Self::Archive(folding),
+            18..21 => Self::Archive(folding),
+            _ => Self::Handle { n: *rng.pick(&[1, 8]), in_key_order: rng.one_in(2) },
         }
     }
 }

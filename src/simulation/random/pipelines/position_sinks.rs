@@ -5,7 +5,7 @@ use std::{convert::Infallible, sync::Arc};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream::BoxStream};
 
 use super::{
-    item::{Flow, Item, Payload, STREAMS, items},
+    item::{Flow, Item, Payload, STREAMS, items, shards},
     plain_sinks::{answer, check_batch, settle},
     plan::{Batching, Folding, Recipe},
     steps::batches,
@@ -83,6 +83,10 @@ pub(super) async fn transactions(
             let transaction =
                 world.table.begin((stream, write.to.shard().clone()), write.to.epoch()).map_err(failed)?;
             let rows = items(write.rows(transaction.stored.as_ref())?);
+            if write.is_trial {
+                world.oracle().note(&format!("a trial of {rows:?}"));
+                return world.call(shards(&rows), |_| Ok(())).await.map_err(failed);
+            }
             if rows.is_empty() { Ok(()) } else { transaction.commit(world, rows, Some(write.to)).await.map_err(failed) }
         }
         .boxed()

@@ -12,7 +12,10 @@ use futures::{
     future::{BoxFuture, ready},
     stream,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, timeout_at},
+};
 
 use super::{
     item::{Flow, Item, Payload, generation, items},
@@ -21,7 +24,8 @@ use super::{
     world::World,
 };
 use crate::{
-    AckSet, Batches, ChunkStreamExt, Delivery, DeliveryStreamExt, KinesisError, simulation::model::harness::millis,
+    AckSet, Batches, ChunkStreamExt, Delivery, DeliveryStreamExt, HandlerError, KinesisError,
+    simulation::model::harness::millis,
 };
 
 /// Puts the step with this index behind a flow.
@@ -46,6 +50,7 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffered(n).boxed()
         }
         Step::BufferBy { queue, n, fails } => buffer_by(world, flow, (queue, n), fails),
+        Step::Retrying { n, slow, odds } => retrying(world, flow, (n, slow), odds),
         Step::Chunks(n) if world.needs_traffic() => flow.chunks(n).flat_map(stream::iter).boxed(),
         Step::Chunks(n) | Step::ChunksTimeout(n) => flow.chunks_timeout(n, millis(400)).flat_map(stream::iter).boxed(),
         Step::Batches(batching) => {
@@ -133,6 +138,30 @@ fn buffer_by(world: Arc<World>, flow: Flow, (queue, n): (Queue, usize), fails: b
         Queue::Shard => flow.buffer_by_shard(n, look_up),
     };
     results.try_filter_map(|passed| ready(Ok(passed))).boxed()
+}
+
+fn retrying(world: Arc<World>, flow: Flow, (n, slow): (usize, u64), odds: u64) -> Flow {
+    let slots = Arc::new(Semaphore::new(n));
+    let look_up = async move |delivery: &Delivery<Payload>| {
+        let _slot = take_slot(&world, &slots);
+        world.dawdle(slow).await;
+        if !world.fails(odds) {
+            return Ok(delivery.payload().clone());
+        }
+        let error: anyhow::Error = match world.below(12) {
+            0 => HandlerError::reject("malformed").into(),
+            1 => HandlerError::unavailable("the lookup is down").into(),
+            _ => anyhow::anyhow!("the lookup is busy"),
+        };
+        world.oracle().note(&format!("the lookup of {:?} fails: {error}", delivery.payload().item));
+        Err(error)
+    };
+    flow.map_retrying(n, look_up).boxed()
+}
+
+/// Checks that no more calls run at once than there are slots.
+pub(super) fn take_slot<'a>(world: &World, slots: &'a Semaphore) -> Option<SemaphorePermit<'a>> {
+    slots.try_acquire().inspect_err(|_| world.oracle().violate("bound: too many calls run at once".into())).ok()
 }
 
 /// Resequences, and checks that the records of a generation first pass in the order of their shard.

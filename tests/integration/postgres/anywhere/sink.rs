@@ -40,6 +40,30 @@ async fn a_bad_row_is_one_dead_letter_with_the_message_of_the_server() {
     }
 }
 
+// B3, Z6
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_trial_shows_that_the_first_row_is_poison_and_is_rolled_back() {
+    let job = Job::new(1, 0..300).await;
+    let sink = job.sink();
+    // The usual grace of two minutes is longer than the test waits.
+    let records = job
+        .subscribe(
+            &sink,
+            job.stream(STREAM)
+                .pause_on_outage()
+                .retry_backoff(Duration::from_secs(1)..=Duration::from_mins(1))
+                .stop_at_tip(),
+        )
+        .await;
+    let written = sink.write(numbers(records), async |transaction, rows| {
+        anyhow::ensure!(*rows[0].payload() != 0, "a bug");
+        insert(&job.table, transaction, rows).await
+    });
+    tokio::time::timeout(Duration::from_mins(1), written).await.expect("the write ends").unwrap();
+    assert_eq!((job.rows().await, job.letters()), ((1..300).collect(), vec![("0".into(), "a bug".into())]));
+}
+
 // Z6, A9
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]

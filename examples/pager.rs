@@ -1,0 +1,38 @@
+//! Calls a function for each JSON record of `quakes`, 32 at a time, until Ctrl-C or SIGTERM. It needs a DynamoDB table
+//! `leases` with the string key `leaseKey`. Records that are malformed or keep failing go to the stream `quakes-dead`.
+//!
+//! ```toml
+//! anyhow = "1"
+//! kinesis-stream = { path = "../kinesis-stream", features = ["dynamodb", "json"] }
+//! serde = { version = "1", features = ["derive"] }
+//! tokio = { version = "1", features = ["full"] }
+//! tracing-subscriber = "0.3"
+//! ```
+//!
+//! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints, and run
+//! `echo '{"place": "Anchorage"}' | kinesis-stream put`.
+#![expect(clippy::unused_async, reason = "`notify` stands for a call to a service")]
+
+use std::io::Write;
+
+use kinesis_stream::{DynamoDbLeaseStore, payload, prelude::*};
+
+#[derive(serde::Deserialize)]
+struct Quake {
+    place: String,
+}
+
+async fn notify(quake: &Delivery<Quake>) -> anyhow::Result<()> {
+    Ok(writeln!(std::io::stdout(), "a quake near {}", quake.payload().place)?)
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().init();
+    let leases = DynamoDbLeaseStore::new("leases")?;
+    let broker = KinesisBroker::new().consumer("pager").lease_store(leases).connect().await?;
+    let quakes = KinesisStream::new("quakes").max_attempts(5).dead_letter("quakes-dead");
+    let quakes = broker.subscribe(quakes).await?.close_on_signals()?;
+    quakes.decode_each(payload::json).handle(32, notify).await?;
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! Calls a function of the user's for each delivery, and retries the calls that fail (A14). `map_retrying` and `handle`
+//! are both made of this.
+//!
+//! **The function is cloned for each call, and called as `AsyncFnOnce`.** The future of an `AsyncFn` borrows the
+//! function, and the compiler then cannot prove that a pipeline with a borrowing closure is `Send`.
+//!
+//! **A delivery that waits for its retry takes none of the `n` slots,** or `n` poison records would stop all others. It
+//! keeps its key busy.
+
+#![expect(clippy::future_not_send, reason = "the futures are `Send` if those of the user are")]
+
+use std::{
+    pin::{Pin, pin},
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures::{Stream, stream::poll_fn};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    handler_error::{FunctionError, nack_for},
+    keyed_work::{BusyQueue, KeyedWork, QueueBy},
+    retry_queue::{Due, Retry, RetryQueue, is_void},
+};
+use crate::{
+    config::redelivery::Reason,
+    delivery::{
+        Delivery,
+        holder::{BeforeRetries, Buffered, Hold, Nack, RetryPlace, StepId},
+    },
+};
+
+/// A delivery on its way through a call. If the call is cancelled, it is nacked whatever `on_drop` says.
+struct Attempt<T> {
+    held: Buffered<Option<Delivery<T>>>,
+    /// None in the first call.
+    before: Option<BeforeRetries>,
+}
+
+/// The end of one call.
+#[expect(missing_debug_implementations, reason = "no user gets one")]
+pub struct Called<T, U>(Option<(Delivery<T>, Option<BeforeRetries>, Result<U, (Nack, Reason)>)>);
+
+async fn call<T, U, X: FunctionError<Kind>, Kind>(
+    f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
+    mut attempt: Attempt<T>,
+    limit: Option<Duration>,
+) -> Called<T, U> {
+    // The parts of a record may have waited in `split_each` for long.
+    let is_wanted = |delivery: &&Delivery<T>| !delivery.is_part() || !is_void(delivery);
+    let Some(delivery) = attempt.held.records.as_ref().filter(is_wanted) else { return Called(None) };
+    let result = {
+        let future = pin!(f(delivery));
+        let answer = match limit {
+            Some(limit) => timeout(limit, future).await.map_err(|_| limit),
+            None => Ok(future.await),
+        };
+        match answer {
+            Ok(result) => result.map_err(|error| nack_for(&*error.into_error())),
+            Err(limit) => {
+                let late = format_args!("the call took more than {limit:?}: raise timeout(), or make it faster");
+                Err((Nack::Retry(None), Reason::because(late)))
+            }
+        }
+    };
+    Called(attempt.held.take().map(|delivery| (delivery, attempt.before, result)))
+}
+
+/// Which deliveries are retried in place. The others are redelivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InPlace {
+    All,
+    Parts,
+}
+
+/// See the module. Drop it before its source.
+pub(super) struct Calls<T, F, Fut> {
+    pub(super) work: KeyedWork<T, Fut>,
+    retries: RetryQueue<T>,
+    f: F,
+    /// [`call`], whose future has no name.
+    call: fn(F, Attempt<T>, Option<Duration>) -> Fut,
+    pub(super) timeout: Option<Duration>,
+    in_place: InPlace,
+    id: StepId,
+}
+
+pub(super) fn calls<T, U, X, Kind, F>(
+    n: usize,
+    f: F,
+    in_place: InPlace,
+) -> Calls<T, F, impl Future<Output = Called<T, U>>>
+where
+    F: AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
+    X: FunctionError<Kind>,
+{
+    let (work, retries) = (KeyedWork::new(QueueBy::Nothing, n), RetryQueue::new());
+    Calls { work, retries, f, call, timeout: None, in_place, id: StepId::unique() }
+}
+
+impl<T, F, Fut> Calls<T, F, Fut> {
+    /// How many deliveries wait for a retry.
+    pub(super) fn retries(&self) -> usize {
+        self.retries.len()
+    }
+}
+
+impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
+    /// The next delivery whose call has succeeded, or the next error of the source. `finish` gets the delivery and the
+    /// result of its call before its key goes on.
+    #[inline]
+    pub(super) fn poll_next<R, E>(
+        &mut self,
+        mut poll_source: impl FnMut(&mut Context<'_>) -> Poll<Option<Result<Delivery<T>, E>>>,
+        finish: impl FnOnce(Delivery<T>, U) -> R,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<R, E>>> {
+        loop {
+            if !self.retries.is_empty() {
+                self.restart_due();
+            }
+            let is_full = self.retries.is_full();
+            let mut source = poll_fn(|cx| if is_full { Poll::Pending } else { poll_source(cx) });
+            let mut first_call = |delivery| {
+                let attempt = Attempt { held: Buffered::new(Some(delivery)), before: None };
+                (self.call)(self.f.clone(), attempt, self.timeout)
+            };
+            match self.work.poll_finished(Pin::new(&mut source), &mut first_call, cx)? {
+                Poll::Ready(Some((Called(Some((mut delivery, before, Ok(value)))), queue))) => {
+                    delivery.passed(self.id);
+                    self.retries.succeeded();
+                    before.inspect(|before| before.restore(&mut delivery));
+                    let finished = finish(delivery, value);
+                    self.work.release(queue);
+                    return Poll::Ready(Some(Ok(finished)));
+                }
+                Poll::Ready(Some((Called(Some((delivery, before, Err(failure)))), queue))) => {
+                    self.failed(delivery, before, failure, queue);
+                }
+                Poll::Ready(Some((Called(None), queue))) => self.work.release(queue),
+                Poll::Ready(None) if self.retries.is_empty() => return Poll::Ready(None),
+                Poll::Pending if self.retries.is_empty() => return Poll::Pending,
+                ended => {
+                    if ended.is_ready() {
+                        self.retries.source_ended();
+                    }
+                    ready!(self.retries.poll_due(self.work.has_slot(), cx));
+                }
+            }
+        }
+    }
+
+    /// The most items that may still come.
+    pub(super) fn most(&self, source: &impl Stream) -> Option<usize> {
+        self.work.most(source)?.checked_add(self.retries.len())
+    }
+
+    fn failed(
+        &mut self,
+        mut delivery: Delivery<T>,
+        before: Option<BeforeRetries>,
+        (nack, reason): (Nack, Reason),
+        queue: BusyQueue,
+    ) {
+        if self.in_place == InPlace::Parts && !delivery.is_part() {
+            drop(delivery.nack_in_place(nack, reason, RetryPlace::Stream));
+            return self.work.release(queue);
+        }
+        let before = before.unwrap_or_else(|| BeforeRetries::take(&mut delivery));
+        match delivery.nack_in_place(nack, reason, RetryPlace::Step(self.id)) {
+            Some((delivery, pause)) => self.retries.add(Retry::new(delivery, before, queue), pause),
+            None => self.work.release(queue),
+        }
+    }
+
+    fn restart_due(&mut self) {
+        let now = Instant::now();
+        while let Some(due) = self.retries.next(self.work.has_slot(), now) {
+            match due {
+                Due::Again(delivery, before, queue) => {
+                    let work = Hold::of_work(delivery.handle());
+                    let attempt = Attempt { held: Buffered::new(Some(delivery)), before: Some(before) };
+                    self.work.restart((self.call)(self.f.clone(), attempt, self.timeout), queue, work);
+                }
+                Due::GivenBack(queue) => self.work.release(queue),
+            }
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! The streams that still know their subscription, so that `close_on` works behind them.
+
+use super::{
+    map_retrying::MapRetrying,
+    split::{DecodeEach, FilterAcking, SplitEach},
+};
+use crate::subscription::{Subscription, Tolerant};
+
+/// A subscription, or one of the library's steps in front of one.
+#[diagnostic::on_unimplemented(
+    message = "this stream no longer knows its subscription",
+    label = "move this call up, to directly after `subscribe(..).await?`"
+)]
+pub trait Closable {
+    /// The subscription at its head.
+    fn subscription(&self) -> &Subscription;
+}
+
+impl Closable for Subscription {
+    fn subscription(&self) -> &Self {
+        self
+    }
+}
+
+impl<F> Closable for Tolerant<F> {
+    fn subscription(&self) -> &Subscription {
+        self.get_ref()
+    }
+}
+
+impl<S: Closable, F> Closable for DecodeEach<S, F> {
+    fn subscription(&self) -> &Subscription {
+        self.source.subscription()
+    }
+}
+
+impl<S: Closable, F> Closable for FilterAcking<S, F> {
+    fn subscription(&self) -> &Subscription {
+        self.source.subscription()
+    }
+}
+
+impl<S: Closable, F, U> Closable for SplitEach<S, F, U> {
+    fn subscription(&self) -> &Subscription {
+        self.source.subscription()
+    }
+}
+
+impl<S: Closable, T, F, Fut> Closable for MapRetrying<S, T, F, Fut> {
+    fn subscription(&self) -> &Subscription {
+        self.source.subscription()
+    }
+}

@@ -1,0 +1,179 @@
+//! The end of a pipeline that calls a function for each delivery, settles as it answers, and closes in order (B9).
+//!
+//! **An error of the source is a close like any other.** The source then ends by itself, after the steps have passed on
+//! what they hold. The first error is kept for the result.
+
+use std::{
+    any::Any,
+    fmt,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures::Stream;
+use pin_project::pin_project;
+
+use super::calls::{Called, Calls};
+use crate::{
+    delivery::{Delivery, holder::Sources},
+    error::KinesisError,
+};
+
+/// The future of [`handle`](crate::DeliveryStreamExt::handle). It is `Send` if the source, the function and its futures
+/// are.
+#[must_use = "futures do nothing unless polled"]
+#[pin_project]
+pub struct Handle<S, T, F, Fut> {
+    /// None once it only waits for the subscriptions to close.
+    #[pin]
+    pipeline: Option<Pipeline<S, T, F, Fut>>,
+    sources: Sources,
+    /// The first error of the source that the library does not handle.
+    error: Option<KinesisError>,
+    panic: Option<Box<dyn Any + Send>>,
+}
+
+#[pin_project]
+struct Pipeline<S, T, F, Fut> {
+    // The first field, so it is dropped first: what giving a record back means depends on whether its source lives.
+    calls: Calls<T, F, Fut>,
+    #[pin]
+    source: S,
+}
+
+impl<S, T, F, Fut> Handle<S, T, F, Fut> {
+    pub(super) fn new(source: S, calls: Calls<T, F, Fut>) -> Self {
+        Self { pipeline: Some(Pipeline { calls, source }), sources: Sources::new(), error: None, panic: None }
+    }
+
+    /// Calls the function for the items of one partition key one after another, in their order. An item that fails
+    /// holds its key up until it is done or given up, and other keys continue. So set
+    /// [`max_attempts`](crate::KinesisStream::max_attempts). [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key)
+    /// has the details.
+    ///
+    /// ```
+    /// use kinesis_stream::prelude::*;
+    /// # async fn book(booking: &Delivery) -> std::io::Result<()> { Ok(()) }
+    ///
+    /// async fn book_all(bookings: Subscription) -> Result<(), KinesisError> {
+    ///     bookings.handle(32, book).in_key_order().await
+    /// }
+    /// ```
+    pub fn in_key_order(mut self) -> Self {
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.calls.work.queue_by_partition_key();
+        }
+        self
+    }
+
+    /// How long one call may take. There is no limit by default. A call that exceeds it is cancelled, and its attempt
+    /// has failed.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use kinesis_stream::prelude::*;
+    /// # async fn notify(quake: &Delivery) -> std::io::Result<()> { Ok(()) }
+    ///
+    /// async fn notify_all(quakes: Subscription) -> Result<(), KinesisError> {
+    ///     quakes.handle(32, notify).timeout(Duration::from_secs(5)).await
+    /// }
+    /// ```
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.calls.timeout = Some(timeout);
+        }
+        self
+    }
+}
+
+impl<S, T, E, F, Fut> Pipeline<S, T, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    E: Into<KinesisError>,
+    F: Clone,
+    Fut: Future<Output = Called<T, ()>>,
+{
+    /// Runs until the source has ended and all calls are done.
+    fn poll_end(
+        self: Pin<&mut Self>,
+        sources: &mut Sources,
+        first_error: &mut Option<KinesisError>,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        let mut this = self.project();
+        loop {
+            let poll_source = |cx: &mut Context<'_>| {
+                let _asking = sources.ask();
+                let item = this.source.as_mut().poll_next(cx);
+                if let Poll::Ready(Some(Ok(delivery))) = &item {
+                    sources.note(delivery.handle());
+                }
+                item
+            };
+            match ready!(this.calls.poll_next(poll_source, |delivery, ()| delivery.ack(), cx)) {
+                Some(Ok(())) => {}
+                Some(Err(error)) => {
+                    let error = error.into();
+                    if !error.is_handled() {
+                        first_error.get_or_insert(error);
+                        // The source may be another stream, which yields errors without an end.
+                        cx.waker().wake_by_ref();
+                        return Poll::Pending;
+                    }
+                }
+                None => return Poll::Ready(()),
+            }
+        }
+    }
+}
+
+impl<S, T, E, F, Fut> Future for Handle<S, T, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    E: Into<KinesisError>,
+    F: Clone,
+    Fut: Future<Output = Called<T, ()>>,
+{
+    type Output = Result<(), KinesisError>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let mut this = self.project();
+        if let Some(pipeline) = this.pipeline.as_mut().as_pin_mut() {
+            let polled = catch_unwind(AssertUnwindSafe(|| pipeline.poll_end(this.sources, this.error, cx)));
+            this.sources.collect();
+            match polled {
+                Ok(Poll::Ready(())) => {}
+                Ok(Poll::Pending) => {
+                    if this.error.is_some() {
+                        this.sources.close();
+                    }
+                    // Calls that outlast the drain are cancelled. But another bounded read may follow one that is done.
+                    let reports = ready!(this.sources.poll_reports(cx));
+                    if this.error.is_none() && reports.iter().all(|report| report.reached_stop) {
+                        return Poll::Pending;
+                    }
+                }
+                Err(panic) => *this.panic = Some(panic),
+            }
+            this.sources.abandon();
+            this.pipeline.set(None);
+        }
+        let outcome = ready!(this.sources.poll_outcome(cx));
+        if let Some(panic) = this.panic.take() {
+            resume_unwind(panic);
+        }
+        Poll::Ready(this.error.take().map_or(outcome, Err))
+    }
+}
+
+impl<S: fmt::Debug, T, F, Fut> fmt::Debug for Handle<S, T, F, Fut> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Handle")
+            .field("source", &self.pipeline.as_ref().map(|pipeline| &pipeline.source))
+            .field("running", &self.pipeline.as_ref().map_or(0, |pipeline| pipeline.calls.work.running()))
+            .finish_non_exhaustive()
+    }
+}
