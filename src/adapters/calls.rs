@@ -27,44 +27,66 @@ use crate::{
     config::redelivery::Reason,
     delivery::{
         Delivery,
-        holder::{BeforeRetries, Buffered, Hold, Nack, RetryPlace, StepId},
+        holder::{BeforeRetries, Nack, OpenRead, RetryPlace, StepId},
     },
 };
 
-/// A delivery on its way through a call. If the call is cancelled, it is nacked whatever `on_drop` says.
+/// A delivery on its way through a call. Dropping it nacks the delivery, whatever `on_drop` says.
+///
+/// The future of a call is moved several times for each record. So what only a failure needs is boxed.
 struct Attempt<T> {
-    held: Buffered<Option<Delivery<T>>>,
+    delivery: Option<Delivery<T>>,
     /// None in the first call.
-    before: Option<BeforeRetries>,
+    before: Option<Box<BeforeRetries>>,
 }
+
+impl<T> Drop for Attempt<T> {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(delivery) = self.delivery.take() {
+            delivery.nack_unseen();
+        }
+    }
+}
+
+/// The nack that a failed call asks for.
+type Failure = Box<(Nack, Reason)>;
 
 /// The end of one call.
 #[expect(missing_debug_implementations, reason = "no user gets one")]
-pub struct Called<T, U>(Option<(Delivery<T>, Option<BeforeRetries>, Result<U, (Nack, Reason)>)>);
+pub struct Called<T, U> {
+    attempt: Attempt<T>,
+    /// None if the call was left out.
+    result: Option<Result<U, Failure>>,
+}
 
-async fn call<T, U, X: FunctionError<Kind>, Kind>(
+#[expect(clippy::manual_async_fn, reason = "the future of an `async fn` would hold its arguments twice")]
+fn call<T, U, X: FunctionError<Kind>, Kind>(
     f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
-    mut attempt: Attempt<T>,
+    attempt: Attempt<T>,
     limit: Option<Duration>,
-) -> Called<T, U> {
-    // The parts of a record may have waited in `split_each` for long.
-    let is_wanted = |delivery: &&Delivery<T>| !delivery.is_part() || !is_void(delivery);
-    let Some(delivery) = attempt.held.records.as_ref().filter(is_wanted) else { return Called(None) };
-    let result = {
-        let future = pin!(f(delivery));
-        let answer = match limit {
-            Some(limit) => timeout(limit, future).await.map_err(|_| limit),
-            None => Ok(future.await),
+) -> impl Future<Output = Called<T, U>> {
+    async move {
+        // The parts of a record may have waited in `split_each` for long.
+        let is_wanted = |delivery: &&Delivery<T>| !delivery.is_part() || !is_void(delivery);
+        let Some(delivery) = attempt.delivery.as_ref().filter(is_wanted) else {
+            return Called { attempt, result: None };
         };
-        match answer {
-            Ok(result) => result.map_err(|error| nack_for(&*error.into_error())),
-            Err(limit) => {
-                let late = format_args!("the call took more than {limit:?}: raise timeout(), or make it faster");
-                Err((Nack::Retry(None), Reason::because(late)))
-            }
-        }
-    };
-    Called(attempt.held.take().map(|delivery| (delivery, attempt.before, result)))
+        let result = {
+            let future = pin!(f(delivery));
+            let answer = match limit {
+                Some(limit) => Box::pin(timeout(limit, future)).await.map_err(|_| too_slow(limit)),
+                None => Ok(future.await),
+            };
+            answer.and_then(|answer| answer.map_err(|error| Box::new(nack_for(&*error.into_error()))))
+        };
+        Called { attempt, result: Some(result) }
+    }
+}
+
+fn too_slow(limit: Duration) -> Failure {
+    let reason = Reason::because(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
+    Box::new((Nack::Retry(None), reason))
 }
 
 /// Which deliveries are retried in place. The others are redelivered.
@@ -123,22 +145,28 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
             let is_full = self.retries.is_full();
             let mut source = poll_fn(|cx| if is_full { Poll::Pending } else { poll_source(cx) });
             let mut first_call = |delivery| {
-                let attempt = Attempt { held: Buffered::new(Some(delivery)), before: None };
+                let attempt = Attempt { delivery: Some(delivery), before: None };
                 (self.call)(self.f.clone(), attempt, self.timeout)
             };
             match self.work.poll_finished(Pin::new(&mut source), &mut first_call, cx)? {
-                Poll::Ready(Some((Called(Some((mut delivery, before, Ok(value)))), queue))) => {
-                    delivery.passed(self.id);
-                    self.retries.succeeded();
-                    before.inspect(|before| before.restore(&mut delivery));
-                    let finished = finish(delivery, value);
-                    self.work.release(queue);
-                    return Poll::Ready(Some(Ok(finished)));
+                Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
+                    let Some((result, mut delivery)) =
+                        result.and_then(|result| Some((result, attempt.delivery.take()?)))
+                    else {
+                        drop(attempt);
+                        self.work.release(queue);
+                        continue;
+                    };
+                    match result {
+                        Ok(value) => {
+                            self.succeeded(&mut delivery, attempt.before.as_deref());
+                            let finished = finish(delivery, value);
+                            self.work.release(queue);
+                            return Poll::Ready(Some(Ok(finished)));
+                        }
+                        Err(failure) => self.failed(delivery, attempt.before.as_deref().copied(), *failure, queue),
+                    }
                 }
-                Poll::Ready(Some((Called(Some((delivery, before, Err(failure)))), queue))) => {
-                    self.failed(delivery, before, failure, queue);
-                }
-                Poll::Ready(Some((Called(None), queue))) => self.work.release(queue),
                 Poll::Ready(None) if self.retries.is_empty() => return Poll::Ready(None),
                 Poll::Pending if self.retries.is_empty() => return Poll::Pending,
                 ended => {
@@ -154,6 +182,15 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     /// The most items that may still come.
     pub(super) fn most(&self, source: &impl Stream) -> Option<usize> {
         self.work.most(source)?.checked_add(self.retries.len())
+    }
+
+    #[inline]
+    fn succeeded(&mut self, delivery: &mut Delivery<T>, before: Option<&BeforeRetries>) {
+        delivery.passed(self.id);
+        self.retries.succeeded();
+        if let Some(before) = before {
+            before.restore(delivery);
+        }
     }
 
     fn failed(
@@ -179,8 +216,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         while let Some(due) = self.retries.next(self.work.has_slot(), now) {
             match due {
                 Due::Again(delivery, before, queue) => {
-                    let work = Hold::of_work(delivery.handle());
-                    let attempt = Attempt { held: Buffered::new(Some(delivery)), before: Some(before) };
+                    let work = OpenRead::of(delivery.handle());
+                    let attempt = Attempt { delivery: Some(delivery), before: Some(Box::new(before)) };
                     self.work.restart((self.call)(self.f.clone(), attempt, self.timeout), queue, work);
                 }
                 Due::GivenBack(queue) => self.work.release(queue),

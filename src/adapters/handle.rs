@@ -107,18 +107,21 @@ where
         loop {
             let poll_source = |cx: &mut Context<'_>| {
                 let _asking = sources.ask();
-                let item = this.source.as_mut().poll_next(cx);
-                if let Poll::Ready(Some(Ok(delivery))) = &item {
-                    sources.note(delivery.handle());
-                }
-                item
+                Poll::Ready(match ready!(this.source.as_mut().poll_next(cx)) {
+                    Some(Ok(delivery)) => {
+                        sources.note(delivery.handle());
+                        Some(Ok(delivery))
+                    }
+                    // Boxed, because an error is three times the size of a delivery, and each item is moved often.
+                    Some(Err(error)) => Some(Err(Box::new(error.into()))),
+                    None => None,
+                })
             };
             match ready!(this.calls.poll_next(poll_source, |delivery, ()| delivery.ack(), cx)) {
                 Some(Ok(())) => {}
                 Some(Err(error)) => {
-                    let error = error.into();
                     if !error.is_handled() {
-                        first_error.get_or_insert(error);
+                        first_error.get_or_insert(*error);
                         // The source may be another stream, which yields errors without an end.
                         cx.waker().wake_by_ref();
                         return Poll::Pending;

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::delivery::{
     Delivery,
-    holder::{Buffered, Hold, Outcome, OutcomeWatch, TrackedOutcome},
+    holder::{Buffered, OpenRead, Outcome, OutcomeWatch, TrackedOutcome},
 };
 
 /// How many deliveries may wait behind others by default: a page of the default `read_limit`, so that the other keys of
@@ -65,6 +65,7 @@ impl<T> Queued<T> {
 
 /// See the module.
 pub(super) struct KeyedWork<T, Fut> {
+    /// Used with [`QueueBy::Shard`]: only the order of a whole shard lets a sink store positions.
     resequencer: Resequencer<T>,
     ended: bool,
     running: FuturesUnordered<TrackedWork<Fut>>,
@@ -72,6 +73,8 @@ pub(super) struct KeyedWork<T, Fut> {
     frontiers: Frontiers,
     /// Those that found their queue free, until a future can start.
     admitted: VecDeque<(u64, Queued<T>)>,
+    /// One without a key, until a future can start. It came while the parts of a redelivery were being taken.
+    keyless: Buffered<Option<Delivery<T>>>,
     /// What each queue waits for. A settlement of a part lasts only as long as somebody holds it.
     awaited: HashMap<u64, Arc<TrackedOutcome>>,
     /// Some once a part has arrived: whether the last one was redelivered. Its siblings go before waiting records.
@@ -98,7 +101,7 @@ struct TrackedWork<Fut> {
     future: Fut,
     settlement: BusyQueue,
     // The last field: the future may nack the record when it is dropped.
-    _work: Hold,
+    _work: Option<OpenRead>,
 }
 
 impl<Fut: Future> Future for TrackedWork<Fut> {
@@ -113,15 +116,14 @@ impl<Fut: Future> Future for TrackedWork<Fut> {
 
 impl<T, Fut> KeyedWork<T, Fut> {
     pub(super) fn new(queue_by: QueueBy<T>, n: usize) -> Self {
-        // Only the order of a whole shard lets a sink store positions.
-        let scope = if matches!(queue_by, QueueBy::Shard) { Scope::Resumed } else { Scope::Nothing };
         Self {
-            resequencer: Resequencer::new(scope),
+            resequencer: Resequencer::new(Scope::Resumed),
             ended: false,
             running: FuturesUnordered::new(),
             queues: KeyQueues::new(),
             frontiers: Frontiers::default(),
             admitted: VecDeque::new(),
+            keyless: Buffered::default(),
             awaited: HashMap::new(),
             amid_redelivery: None,
             has_new_wait: false,
@@ -141,6 +143,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// Nacks the deliveries whose futures have not started. Call it while the source lives.
     pub(super) fn nack_waiting(&mut self) {
         self.admitted.clear();
+        self.keyless = Buffered::default();
         self.queues.clear().for_each(drop);
         self.resequencer.clear();
     }
@@ -166,13 +169,14 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     /// The most futures that may still finish.
     pub(super) fn most(&self, source: &impl Stream) -> Option<usize> {
-        let here = self.running.len() + self.queues.len() + self.admitted.len() + self.resequencer.len();
-        let (_, most) = if self.resequencer.has_source() { source.size_hint() } else { (0, Some(0)) };
+        let waiting = self.queues.len() + self.admitted.len() + usize::from(self.keyless.records.is_some());
+        let here = self.running.len() + waiting + self.resequencer.len();
+        let (_, most) = if self.resequencer.has_source() && !self.ended { source.size_hint() } else { (0, Some(0)) };
         most?.checked_add(here)
     }
 
     /// Starts another future for a delivery whose queue was not released.
-    pub(super) fn restart(&mut self, future: Fut, queue: BusyQueue, work: Hold) {
+    pub(super) fn restart(&mut self, future: Fut, queue: BusyQueue, work: Option<OpenRead>) {
         self.running.push(TrackedWork { future, settlement: queue, _work: work });
     }
 
@@ -187,14 +191,24 @@ impl<T, Fut> KeyedWork<T, Fut> {
     where
         Fut: Future,
     {
-        self.apply_settlements(cx);
+        let has_queues = !matches!(self.queue_by, QueueBy::Nothing);
+        if has_queues {
+            self.apply_settlements(cx);
+        }
         loop {
-            self.start_ready(f);
+            if has_queues {
+                self.start_ready(f);
+            }
             if !self.has_room() {
                 break;
             }
-            match self.resequencer.poll_delivery(source.as_mut(), cx) {
-                Poll::Ready(Some(Ok(delivery))) => self.accept(delivery, f),
+            let next = match self.queue_by {
+                QueueBy::Shard => self.resequencer.poll_delivery(source.as_mut(), cx),
+                _ => source.as_mut().poll_next(cx),
+            };
+            match next {
+                Poll::Ready(Some(Ok(delivery))) if has_queues => self.accept(delivery, f),
+                Poll::Ready(Some(Ok(delivery))) => self.start(None, delivery, f),
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                 Poll::Ready(None) => {
                     self.ended = true;
@@ -248,6 +262,9 @@ impl<T, Fut> KeyedWork<T, Fut> {
     }
 
     fn start_ready(&mut self, f: &mut impl FnMut(Delivery<T>) -> Fut) {
+        if self.keyless.records.is_some() && self.has_slot() {
+            self.keyless.take().into_iter().for_each(|delivery| self.start(None, delivery, f));
+        }
         while self.has_slot()
             && let Some((queue, queued)) = self.admitted.pop_front().or_else(|| self.queues.next())
         {
@@ -277,9 +294,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
         self.finish(&settlement);
     }
 
+    #[inline]
     fn start(&mut self, queue: Option<u64>, mut delivery: Delivery<T>, f: &mut impl FnMut(Delivery<T>) -> Fut) {
         let settlement = queue.map(|queue| delivery.settlement(&self.watch, queue));
-        let work = Hold::of_work(delivery.handle());
+        let work = OpenRead::of(delivery.handle());
         self.running.push(TrackedWork { future: f(delivery), settlement, _work: work });
     }
 
@@ -299,7 +317,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         };
         let Some(queue) = queue else {
             self.amid_redelivery = self.amid_redelivery.and(Some(false));
-            return self.start(None, delivery, f);
+            return if self.has_slot() { self.start(None, delivery, f) } else { self.keyless.records = Some(delivery) };
         };
         let (record, again) = (delivery.handle().key(), delivery.is_redelivery());
         self.amid_redelivery = if delivery.is_part() { Some(again) } else { self.amid_redelivery.and(Some(false)) };

@@ -28,7 +28,6 @@ use crate::{
 /// Which deliveries it puts in order. The others pass as they come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    Nothing,
     /// Those of a subscription whose positions the user stores.
     Resumed,
     All,
@@ -199,7 +198,6 @@ impl<T> Resequencer<T> {
     #[inline]
     fn arrive(&mut self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
         let is_ordered = match self.scope {
-            Scope::Nothing => false,
             Scope::Resumed => matches!(delivery.handle().settings().position_sink, PositionSink::User),
             Scope::All => true,
         };

@@ -82,10 +82,8 @@ impl Hold {
     /// A bounded read does not end meanwhile, since a record may still be nacked (B6).
     #[inline]
     pub(crate) fn keep_read_open(&mut self, shard: &ShardHandle) {
-        let context = &shard.state.context;
-        if context.settings.stop_at.is_some() {
-            context.gauges.pending_work.fetch_add(1, Ordering::Relaxed);
-            self.read = Some(OpenRead(Arc::clone(context)));
+        if let Some(read) = OpenRead::of(shard) {
+            self.read = Some(read);
         }
     }
 
@@ -136,8 +134,20 @@ impl Drop for AppliedBackpressure {
     }
 }
 
+/// The part of a [`Hold`] that keeps a bounded read open.
 #[derive(Debug)]
-struct OpenRead(Arc<SubscriptionContext>);
+pub(crate) struct OpenRead(Arc<SubscriptionContext>);
+
+impl OpenRead {
+    /// None unless the read is bounded.
+    #[inline]
+    pub(crate) fn of(shard: &ShardHandle) -> Option<Self> {
+        let context = &shard.state.context;
+        context.settings.stop_at.as_ref()?;
+        context.gauges.pending_work.fetch_add(1, Ordering::Relaxed);
+        Some(Self(Arc::clone(context)))
+    }
+}
 
 impl Drop for OpenRead {
     fn drop(&mut self) {

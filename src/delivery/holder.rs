@@ -18,7 +18,7 @@
 pub(crate) use crate::{
     delivery::{
         acker::StageArrival,
-        buffered::{Buffered, Hold},
+        buffered::{Buffered, Hold, OpenRead},
         commit_all::ack_all,
         delivered_record::RetryPlace,
         gap_watch::{GapWatch, next_recheck, wait_at_the_end},

@@ -291,6 +291,14 @@ impl Plan {
         self.any(|step| matches!(step, Step::Chunks(_)))
     }
 
+    /// Whether a step can hold an error for 5 s, although no earlier record is in the steps (Z7).
+    pub(super) fn delays_errors(&self) -> bool {
+        self.has_chunks()
+            || self.any(|step| {
+                matches!(step, Step::Unordered { slow: 5_000.., .. } | Step::Buffered { slow: 5_000.., .. })
+            })
+    }
+
     /// Whether the error is the documented end of a wait for a chunk that cannot fill (A12), or of a run of
     /// rejections (A13), or of a start that cannot tell where to begin (Z1).
     pub(super) fn explains(&self, error: &KinesisError) -> bool {

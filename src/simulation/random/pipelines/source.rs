@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures::{StreamExt, future::ready, stream::poll_fn};
+use tokio::time::Instant;
 
 use super::{
     item::{Flow, Item, Payload, RecordId, STREAMS, generation},
@@ -18,7 +19,7 @@ use super::{
 use crate::{
     DeadLetter, Delivery, ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, Subscription,
     archive::Archive,
-    config::position_sink::OwnSink,
+    config::{position_sink::OwnSink, timing::KEPT_ERROR_WAIT},
     error::chain::Chain,
     simulation::model::{
         harness::{millis, seconds},
@@ -99,9 +100,10 @@ fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream, own: &Own
 /// The items of a subscription, without the errors that a program tolerates.
 pub(super) fn flow(world: &Arc<World>, index: usize, subscription: Subscription) -> Flow {
     let owner = subscription.stats().owner;
-    let mut watch = Watch { world: Arc::clone(world), index, owner, held: BTreeMap::new() };
+    let mut watch = Watch { world: Arc::clone(world), index, owner, held: BTreeMap::new(), carried: Vec::new() };
     let mut results = subscription.tolerant();
     let observe = move |cx: &mut std::task::Context<'_>| {
+        watch.polled();
         results.poll_next_unpin(cx).map(|result| {
             Some(match result? {
                 Ok(delivery) => Some(Ok(watch.delivered(delivery))),
@@ -119,9 +121,19 @@ struct Watch {
     owner: Arc<str>,
     /// The records that the pipeline may still hold, by generation.
     held: BTreeMap<(usize, u64), Vec<Weak<()>>>,
+    /// The records whose errors are on their way to a sink that stores positions, and since when.
+    carried: Vec<(RecordId, Instant)>,
 }
 
 impl Watch {
+    /// The limit of Z7: a step that holds an error back for long looks like a program that keeps it and goes on.
+    fn polled(&self) {
+        let is_late = self.carried.first().is_some_and(|(_, since)| since.elapsed() >= KEPT_ERROR_WAIT);
+        if is_late && self.world.plan.delays_errors() {
+            self.carried.iter().for_each(|(record, _)| self.world.oracle().given_up(*record));
+        }
+    }
+
     /// Names a delivery, and checks that the pipeline holds no more of its shard than a resequencer admits.
     fn delivered(&mut self, delivery: Delivery) -> Delivery<Payload> {
         let record = RecordId::new(self.index, &delivery.extended_sequence_number());
@@ -146,7 +158,7 @@ impl Watch {
     }
 
     /// Whether an error goes on to the sink.
-    fn passes(&self, error: &KinesisError) -> bool {
+    fn passes(&mut self, error: &KinesisError) -> bool {
         if let KinesisError::AttemptsSpent { record, .. } = error {
             let (world, record) = (&self.world, RecordId::new(self.index, &record.extended_sequence_number()));
             // A malformed record ends every start, until the program is given a filter.
@@ -154,6 +166,7 @@ impl Watch {
             let passes = world.plan.source.letters != Letters::FilteredErrors && !is_mended;
             if passes && world.plan.resumes() {
                 world.oracle().note(&format!("{record:?} ends the start of {}", self.owner));
+                self.carried.push((record, Instant::now()));
             } else {
                 world.oracle().given_up(record);
             }
