@@ -11,7 +11,6 @@
 //!
 //! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints, and run
 //! `echo '{"place": "Anchorage"}' | kinesis-stream put`.
-#![expect(clippy::unused_async, reason = "`notify` stands for a call to a service")]
 
 use std::io::Write;
 

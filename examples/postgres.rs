@@ -11,7 +11,6 @@
 //!
 //! Without AWS, use the variables that `kinesis-stream serve orders` prints, and run
 //! `echo '{"id": 1, "customer": 3}' | kinesis-stream put`.
-#![expect(clippy::unused_async, reason = "`look_up` stands for a call to a service")]
 
 use anyhow::Context;
 use kinesis_stream::{PostgresLeaseStore, PostgresSink, payload, prelude::*, tokio_postgres::Transaction};

@@ -7,8 +7,6 @@
 //! **A delivery that waits for its retry takes none of the `n` slots,** or `n` poison records would stop all others. It
 //! keeps its key busy.
 
-#![expect(clippy::future_not_send, reason = "the futures are `Send` if those of the user are")]
-
 use std::{
     pin::{Pin, pin},
     task::{Context, Poll, ready},
@@ -75,7 +73,7 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         let result = {
             let future = pin!(f(delivery));
             let answer = match limit {
-                Some(limit) => Box::pin(timeout(limit, future)).await.map_err(|_| too_slow(limit)),
+                Some(limit) => Box::pin(timeout(limit, future)).await.map_err(|_| Box::new(too_slow(limit))),
                 None => Ok(future.await),
             };
             answer.and_then(|answer| answer.map_err(|error| Box::new(nack_for(&*error.into_error()))))
@@ -84,9 +82,9 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     }
 }
 
-fn too_slow(limit: Duration) -> Failure {
+fn too_slow(limit: Duration) -> (Nack, Reason) {
     let reason = Reason::because(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
-    Box::new((Nack::Retry(None), reason))
+    (Nack::Retry(None), reason)
 }
 
 /// Which deliveries are retried in place. The others are redelivered.

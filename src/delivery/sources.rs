@@ -102,7 +102,9 @@ impl Sources {
     /// Takes the answers that this thread has for it.
     pub(crate) fn collect(&mut self) {
         let own: Vec<_> = ANSWERS.with_borrow_mut(|all| all.extract_if(.., |(asker, _)| *asker == self.id).collect());
-        own.iter().for_each(|(_, context)| self.add(context));
+        for (_, context) in &own {
+            self.add(context);
+        }
     }
 
     /// Notes the subscription of a delivery.

@@ -13,7 +13,7 @@ use tokio::time::{Duration, sleep};
 
 use super::steps::{EACH_ONCE, Item, Items, Transactions, index, items, parts, run_for, split, tally, to_end};
 use crate::{
-    DeadLetter, DeliveryStreamExt, HandlerError, KinesisStream,
+    DeadLetter, Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
     adapters::transactions::Fault,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
@@ -126,7 +126,7 @@ async fn the_last_attempt_of_a_part_gives_its_record_up_with_that_reason() {
         _ => Ok(()),
     };
     let found = split(items(harness.instance("me").subscribe(stream).await), 3).map_retrying(8, look_up);
-    to_end(found.timeout(seconds(1)).try_for_each(async |part| Ok(part.ack()))).await.unwrap();
+    to_end(found.timeout(seconds(1)).map_ok(Delivery::ack).try_collect::<()>()).await.unwrap();
     assert_eq!(reasons(&harness), ["malformed", "the call took more than 1s: raise timeout(), or make it faster"]);
 }
 
@@ -149,7 +149,8 @@ async fn items_that_wait_for_a_retry_do_not_stop_the_others() {
         lookups.of(items(harness.instance("me").subscribe(horizon()).await), |item, _| fails_if(index(item) < 500));
     let count = found.try_for_each(|item| {
         rows += 1;
-        ready(Ok(item.ack()))
+        item.ack();
+        ready(Ok(()))
     });
     run_for(2, count).await;
     assert_eq!(rows, 500);
@@ -183,7 +184,7 @@ async fn with_default_settings_a_long_outage_of_the_lookup_stalls_the_health_and
     harness.kinesis.put("a", 500);
     let subscription = harness.instance("me").subscribe(sink.resumes(horizon().max_in_flight(100))).await;
     let stats = subscription.stats_handle();
-    let rows = lookups.of(items(subscription), |item, now| fails_if(now < 600_000 && index(item) % 2 == 0));
+    let rows = lookups.of(items(subscription), |item, now| fails_if(now < 600_000 && index(item).is_multiple_of(2)));
     let script = async {
         harness.until(30_000).await;
         assert!(stats.snapshot().health().to_string().contains("no such customer"), "{}", stats.snapshot().health());
@@ -200,7 +201,12 @@ async fn lookups_that_succeed_do_not_end_an_outage_of_the_sink_behind_them() {
     let items = items(harness.instance("me").subscribe(example()).await);
     let written = lookups.of(items, move |_, _| fails_if(rng.one_in(20))).try_for_each(|row| {
         let is_down = (10_000..70_000).contains(&harness.millis());
-        ready(Ok(if is_down { row.nack_because("connection refused") } else { row.ack() }))
+        if is_down {
+            row.nack_because("connection refused");
+        } else {
+            row.ack();
+        }
+        ready(Ok(()))
     });
     during(written, join(produce(&harness, "a", 1_800, millis(500)), harness.until(100_000))).await;
     assert_eq!((dead(&harness).len(), harness.checkpoint("a").await.as_str()), (0, "after a1799"));
@@ -289,7 +295,12 @@ async fn a_record_that_keeps_its_last_attempt_backs_off_and_the_log_says_why() {
     harness.kinesis.put("a", 2);
     let handled = items(harness.instance("me").subscribe(example().stop_at_tip()).await).try_for_each(|item| {
         calls.extend((index(&item) == 1).then(|| (harness.millis() / 1_000, item.attempt())));
-        ready(Ok(if index(&item) == 1 { item.nack_because("bad") } else { item.ack() }))
+        if index(&item) == 1 {
+            item.nack_because("bad");
+        } else {
+            item.ack();
+        }
+        ready(Ok(()))
     });
     to_end(handled).await.unwrap();
     assert_eq!(calls, [(0, 1), (1, 2), (3, 3), (7, 4), (15, 5), (31, 5), (61, 5), (91, 5), (120, 5)]);
