@@ -18,7 +18,7 @@ use futures::future::try_join_all;
 use kinesis_stream::{
     PostgresLeaseStore, PostgresSink,
     prelude::*,
-    tokio_postgres::{self, GenericClient, NoTls},
+    tokio_postgres::{self, GenericClient, NoTls, types::Type},
 };
 use kinesis_stream_support::canned::{self, Canned};
 
@@ -64,6 +64,8 @@ fn main() -> Result<()> {
         println!("skipped: this bench needs a server, which examples/exactly_once/with-postgres starts");
         return Ok(());
     };
+    // The bare loop has no TLS.
+    let url = url + "?sslmode=disable";
     let runtime = tokio::runtime::Runtime::new()?;
     for &record_bytes in &options.record_bytes {
         for &shards in &options.shards {
@@ -108,7 +110,8 @@ async fn connect(url: &str) -> Result<tokio_postgres::Client> {
 }
 
 async fn insert(database: &(impl GenericClient + Sync), (keys, data): (Vec<Option<&str>>, Vec<&[u8]>)) -> Result<()> {
-    database.execute("INSERT INTO bench.events SELECT * FROM unnest($1::text[], $2::bytea[])", &[&keys, &data]).await?;
+    let insert = "INSERT INTO bench.events SELECT * FROM unnest($1, $2)";
+    database.execute_typed(insert, &[(&keys, Type::TEXT_ARRAY), (&data, Type::BYTEA_ARRAY)]).await?;
     Ok(())
 }
 

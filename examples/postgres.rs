@@ -1,9 +1,10 @@
 //! Writes orders to PostgreSQL, each exactly once. It needs `DATABASE_URL` and a table `orders (id bigint, name text)`.
-//! Orders that are malformed, break a constraint or keep failing go to the stream `orders-dead`.
+//! Orders that are malformed, break a constraint or keep failing go to the stream `orders-dead`. For Amazon RDS, end
+//! the URL with `?sslmode=verify-full&sslrootcert=global-bundle.pem`.
 //!
 //! ```toml
 //! anyhow = "1"
-//! kinesis-stream = { path = "../kinesis-stream", features = ["json", "postgres"] }
+//! kinesis-stream = { path = "../kinesis-stream", features = ["json", "postgres-tls"] }
 //! serde = { version = "1", features = ["derive"] }
 //! tokio = { version = "1", features = ["full"] }
 //! tracing-subscriber = "0.3"
@@ -13,7 +14,8 @@
 //! `echo '{"id": 1, "customer": 3}' | kinesis-stream put`.
 
 use anyhow::Context;
-use kinesis_stream::{PostgresLeaseStore, PostgresSink, payload, prelude::*, tokio_postgres::Transaction};
+use kinesis_stream::tokio_postgres::{Transaction, types::Type};
+use kinesis_stream::{PostgresLeaseStore, PostgresSink, payload, prelude::*};
 
 #[derive(serde::Deserialize)]
 struct Order {
@@ -28,8 +30,8 @@ async fn look_up(order: &Delivery<Order>) -> anyhow::Result<(i64, String)> {
 
 async fn insert(transaction: &Transaction<'_>, orders: &[Delivery<(i64, String)>]) -> anyhow::Result<()> {
     let (ids, names): (Vec<_>, Vec<_>) = orders.iter().map(|order| order.payload().clone()).unzip();
-    let insert = "INSERT INTO orders (id, name) SELECT * FROM unnest($1::bigint[], $2::text[])";
-    Ok(transaction.execute(insert, &[&ids, &names]).await.map(drop)?)
+    let insert = "INSERT INTO orders (id, name) SELECT * FROM unnest($1, $2)";
+    Ok(transaction.execute_typed(insert, &[(&ids, Type::INT8_ARRAY), (&names, Type::TEXT_ARRAY)]).await.map(drop)?)
 }
 
 #[tokio::main]

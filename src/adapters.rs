@@ -3,7 +3,7 @@
 //!
 //! 1. [`batches`]: many records at a time, over [`batch_builder`] and [`batch`] (what the user gets).
 //! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`evidence`],
-//!    [`halving_pace`] and [`part_retries`].
+//!    [`trials`], [`halving_pace`] and [`part_retries`].
 //! 3. [`buffer_by`]: parallel work in the order of each key, over [`keyed_work`], [`key_queues`] and [`frontiers`].
 //! 4. [`split`]: one delivery into another, many or none. [`fold`]: many into one value, over [`shard_folds`].
 //! 5. [`resequencer`]: whole records in the order of their shard, over [`lane`]. It is part of `batches` and
@@ -12,13 +12,16 @@
 //!    [`handler_error`].
 //! 7. [`delivery_stream_ext`]: these adapters on every stream of deliveries, and `close_on` on a [`closable`] one.
 //! 8. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
-//! 9. `transactions`: `process` for a sink of the library that stores rows and position together.
+//! 9. `transactions`: `process` for a sink of the library that stores rows and position together, over `blame`
+//!    and `throttle`.
 
 pub(crate) mod batch;
 mod batch_builder;
 pub(crate) mod batch_failures;
 mod batch_parts;
 pub(crate) mod batches;
+#[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
+pub(crate) mod blame;
 pub(crate) mod buffer_by;
 mod calls;
 pub(crate) mod chunks;
@@ -43,4 +46,7 @@ mod retry_queue;
 pub(crate) mod shard_folds;
 pub(crate) mod split;
 #[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
+mod throttle;
+#[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
 pub(crate) mod transactions;
+mod trials;

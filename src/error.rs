@@ -311,9 +311,10 @@ pub enum KinesisError {
     /// polls the stream again. If the error ends the program instead, nothing behind the record is written, and the
     /// next start delivers it again.
     #[error(
-        "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {reason}{}",
+        "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}{}",
         record.stream(), record.shard(), record.sequence_number(),
         if *rejected { "rejected in" } else { "given up after" },
+        crate::util::redacted::without_values(reason),
         if source.is_some() { "; it cannot be a dead letter either" } else { "" }
     )]
     #[non_exhaustive]
@@ -327,7 +328,7 @@ pub enum KinesisError {
         rejected: bool,
         /// The reason of the last attempt: the text given to [`nack_because`](crate::Delivery::nack_because) or
         /// [`reject`](crate::Delivery::reject), or `given back`, `dropped`, `dropped by a panic`,
-        /// or `older than ..`.
+        /// or `older than ..`. Unlike the text of the error, it keeps the values that serde and PostgreSQL quote.
         reason: Arc<str>,
         /// Why it could not become a dead letter: the service refused it, or it is too large together with the added
         /// headers. None if no [`dead_letter`](crate::KinesisStream::dead_letter) stream is set.

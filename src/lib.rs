@@ -134,6 +134,7 @@
 //! - `dynamodb`: `DynamoDbLeaseStore`, leases in a DynamoDB table, which all instances of a consumer share and which
 //!   outlives them.
 //! - `postgres`: `PostgresLeaseStore`, the same in a PostgreSQL table, and `PostgresSink`, rows exactly once.
+//!   `postgres-tls` adds TLS, which Amazon RDS demands.
 //! - `json`: `Delivery::json`, `Batch::json`, `Outgoing::json`, and JSON Lines in the module `payload`.
 //! - `gzip`, `zstd`, `cloudwatch-logs`, `dynamodb-changes`: more decoders in the module `payload`. `zstd` compiles C.
 //! - `object-store`: the module `archive`, files in object storage. `object-store-aws` adds the client for Amazon S3,

@@ -1,10 +1,15 @@
 //! What the lease store and the sink on PostgreSQL share.
 //!
 //! Read in this order: [`table`] (a table of the library, and single statements on it), [`pool`], [`connector`] (how a
-//! connection opens), [`failure`] and [`name`].
+//! connection opens) with [`address`], [`ssl_options`] and `tls`, [`session`], [`failure`] and [`name`].
 
+pub(crate) mod address;
 pub(crate) mod connector;
 pub(crate) mod failure;
 pub(crate) mod name;
 pub(crate) mod pool;
+mod session;
+mod ssl_options;
 pub(crate) mod table;
+#[cfg(feature = "postgres-tls")]
+mod tls;

@@ -27,7 +27,7 @@ use crate::{
     },
     delivery::Delivery,
     error::{KinesisError, chain::Chain, service::StoreErrorKind},
-    postgres::failure,
+    postgres::address::Address,
     subscription::descriptor::KinesisStream,
 };
 
@@ -44,11 +44,13 @@ const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
 /// fences earlier owners, reconnects, and isolates rows that the server refuses.
 ///
 /// ```no_run
-/// use kinesis_stream::{PostgresSink, prelude::*, tokio_postgres::Transaction};
+/// use kinesis_stream::{PostgresSink, prelude::*};
+/// use kinesis_stream::tokio_postgres::{Transaction, types::Type};
 ///
 /// async fn insert(transaction: &Transaction<'_>, quakes: &[Delivery]) -> anyhow::Result<()> {
 ///     let data: Vec<&[u8]> = quakes.iter().map(|quake| quake.payload().as_ref()).collect();
-///     transaction.execute("INSERT INTO quakes (data) SELECT unnest($1::bytea[])", &[&data]).await?;
+///     let insert = "INSERT INTO quakes (data) SELECT unnest($1)";
+///     transaction.execute_typed(insert, &[(&data, Type::BYTEA_ARRAY)]).await?;
 ///     Ok(())
 /// }
 ///
@@ -77,8 +79,11 @@ const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
 ///
 /// # Connections
 ///
-/// Clones share one pool, which is apart from that of a [`PostgresLeaseStore`](crate::PostgresLeaseStore). Hosts,
-/// failover and PgBouncer work as described there. Errors and `Debug` show nothing of the connection string.
+/// Clones share one pool, which is apart from that of a [`PostgresLeaseStore`](crate::PostgresLeaseStore). TLS, hosts,
+/// failover and PgBouncer work as described there. Errors and `Debug` show no value of the connection string.
+///
+/// A transaction takes two round trips besides those of your function: `execute_typed` takes one, and `execute` two.
+/// Its commit is durable: the sink raises `synchronous_commit` from `off` to `on` for it.
 #[derive(Clone)]
 #[must_use = "a sink does nothing until it writes"]
 pub struct PostgresSink {
@@ -96,10 +101,10 @@ impl PostgresSink {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the connection string is malformed or names no host, or a part of the table's name is
-    /// not 1 to 63 bytes long.
+    /// [`KinesisError::Invalid`]: the connection string is malformed, names no host or has an option that is not
+    /// supported, or a part of the table's name is not 1 to 63 bytes long.
     pub fn new(connection: &str, positions: &str) -> Result<Self, KinesisError> {
-        Self::from_config(failure::parse(connection)?, positions)
+        Self::at(Address::parse(connection)?, positions)
     }
 
     /// As [`new`](Self::new), with this configuration.
@@ -107,13 +112,16 @@ impl PostgresSink {
     /// # Errors
     ///
     /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
-    #[expect(clippy::needless_pass_by_value, reason = "as in `PostgresLeaseStore`")]
     pub fn from_config(config: Config, positions: &str) -> Result<Self, KinesisError> {
-        let positions = PositionTable::new(&config, positions)?;
+        Self::at(config.into(), positions)
+    }
+
+    fn at(address: Address, positions: &str) -> Result<Self, KinesisError> {
+        let positions = PositionTable::new(address, positions)?;
         Ok(Self { positions, batch_size: BATCH_SIZE, timeout: TIMEOUT, own: OwnSink::default() })
     }
 
-    /// Encrypts connections, as [`PostgresLeaseStore::tls`](crate::PostgresLeaseStore::tls) does.
+    /// Replaces the built-in TLS, as [`PostgresLeaseStore::tls`](crate::PostgresLeaseStore::tls) does.
     pub fn tls<T>(mut self, connector: T) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
@@ -139,6 +147,7 @@ impl PostgresSink {
     }
 
     /// The most connections of this sink and its clones, and so the most shards that are written at once; 8 by default.
+    /// After a conflict between transactions, the sink writes one shard at a time, and widens slowly.
     ///
     /// # Errors
     ///
@@ -183,17 +192,20 @@ impl PostgresSink {
     /// [resequences](crate::DeliveryStreamExt::resequence) them.
     ///
     /// `insert` gets a transaction and items of one shard that are not in the database yet, in their order. A clone of
-    /// it is called for each transaction, and again with the same items if that fails. With
-    /// [`pause_on_outage`](KinesisStream::pause_on_outage), it may also get a later record in a transaction that is
-    /// rolled back, to tell a poison record from an outage. So it should have no effect outside of the transaction. Its
-    /// error may wrap that of the server, as long as that remains a [`source`](Error::source).
+    /// it is called for each transaction, and again with the same items if that fails. It may also get a
+    /// later record in a transaction that is rolled back, to tell a poison record from an outage or a wrong schema. So
+    /// it should have no effect outside of the transaction. Its error may wrap that of the server, as long as that
+    /// remains a [`source`](Error::source).
     ///
     /// | failure | what happens |
     /// |---|---|
     /// | a bad row: a constraint, a value, `RAISE EXCEPTION` | The batch is halved, and the record is [rejected](Delivery::reject) with the server's message. |
-    /// | an error of your own | The same, but the record is retried up to [`max_attempts`](KinesisStream::max_attempts). |
-    /// | an outage, a deadlock, a lock that is held | Delivery pauses and the batch is retried. No attempt is spent. |
-    /// | a wrong schema, statement or permission | The same, until this returns one of the errors below. |
+    /// | an error of your own, a foreign key | The same, but the record is retried up to [`max_attempts`](KinesisStream::max_attempts). |
+    /// | a deadlock, a lock that is held | The batch is retried, and the sink writes less at once. No attempt is spent. |
+    /// | an outage | Delivery pauses and the batch is retried. No attempt is spent. |
+    /// | a wrong schema, statement or permission, a missing partition | The same, until this returns one of the errors below. |
+    ///
+    /// The page `docs/exactly-once.md` of the repository has each SQLSTATE.
     ///
     /// # Errors
     ///
@@ -202,12 +214,13 @@ impl PostgresSink {
     /// - [`KinesisError::Invalid`] if schema, statements or permissions are wrong before any transaction has succeeded,
     ///   if `insert` ends the transaction, or if an item's subscription was not made with [`resume`](Self::resume).
     /// - [`KinesisError::Lasting`] if they become wrong later and stay so for the
-    ///   [`patience`](KinesisStream::patience), or if the login is refused or a single record times out for as long.
+    ///   [`patience`](KinesisStream::patience), or if one of these lasts as long: a refused login, a missing partition,
+    ///   a read-only server, a full disk, or a single record that times out.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future loses and repeats nothing.
+    /// Dropping the future loses and repeats nothing, and spends no attempt.
     pub async fn write<T, E, X>(
         &self,
         items: impl Stream<Item = Result<Delivery<T>, E>> + Send,

@@ -8,7 +8,8 @@
 //! - `flush`: how a stream asks the adapters above it to yield what they hold.
 //! - `linger`: how adapters tell a stream how long they hold its items.
 //! - `mutex`: how this crate locks a mutex.
-//! - `redacted`: what `Debug` shows of payloads and keys.
+//! - `queued`: how a call that is abandoned tells that it waited for a pool.
+//! - `redacted`: what `Debug` shows of payloads and keys, and what errors and logs show of a reason.
 //! - `serialized`: how shared texts are serialized, with the feature `serde`.
 //! - `signals`: Ctrl-C and SIGTERM, and their like on Windows.
 //! - `surrogates`: mends JSON that has half a surrogate pair.
@@ -26,6 +27,7 @@ pub(crate) mod cut;
 pub(crate) mod flush;
 pub(crate) mod linger;
 pub(crate) mod mutex;
+pub(crate) mod queued;
 pub(crate) mod redacted;
 #[cfg(feature = "serde")]
 pub(crate) mod serialized;

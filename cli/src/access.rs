@@ -41,8 +41,8 @@ pub(crate) struct Access {
     #[arg(long, global = true, value_name = "NAME", env = "KINESIS_STREAM_TABLE")]
     pub(crate) table: Option<String>,
     /// The PostgreSQL database that has the table, such as `postgres://user@host/database`. The certificate of the
-    /// server is verified: `SSL_CERT_FILE` names other roots than those of the system, and `?sslmode=disable` turns TLS
-    /// off
+    /// server is verified: `?sslrootcert=FILE` names other roots than those of the system, as Amazon RDS needs, and
+    /// `?sslmode=disable` turns TLS off
     #[arg(long, global = true, value_name = "URL", env = "KINESIS_STREAM_POSTGRES", hide_env_values = true)]
     pub(crate) postgres: Option<Connection>,
     /// The keys of the table are shard ids alone, as the Kinesis Client Library (KCL) writes them

@@ -1,11 +1,9 @@
 //! How to reach a table of leases in PostgreSQL.
 
-use std::{fmt, sync::Arc};
+use std::fmt;
 
 use anyhow::Result;
 use kinesis_stream::PostgresLeaseStore;
-use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
-use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::ending::Ending;
 
@@ -14,15 +12,11 @@ use crate::ending::Ending;
 pub(crate) struct Connection(String);
 
 impl Connection {
-    /// The store of this table. If the server offers TLS, its certificate is verified against the roots of the system,
-    /// or those of `SSL_CERT_FILE`.
+    /// The store of this table. If the server offers TLS, its certificate is verified in every mode, against
+    /// `sslrootcert` or else the roots of the system.
     pub(crate) fn store(&self, table: &str) -> Result<PostgresLeaseStore> {
         let store = PostgresLeaseStore::new(&self.0, table).map_err(|error| Ending::Usage(error.to_string()))?;
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        let tls = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-        let tls = tls.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
-        Ok(store.tls(MakeRustlsConnect::new(tls)))
+        Ok(store.always_verify())
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
+use super::trials::{Trial, TrialEnd};
 use crate::{config::redelivery::Reason, delivery::holder::Nack};
 
 /// The records of a batch that a handler could not process: the answer of the handler of
@@ -33,6 +34,10 @@ pub struct BatchFailures {
     /// What becomes of all records.
     all: Option<RecordEnd>,
     by_index: BTreeMap<usize, RecordEnd>,
+    /// Only from a sink of the library: the same records get another call at once.
+    pub(super) is_again: bool,
+    /// Only from a sink of the library: the trials that precede the retry.
+    pub(super) trial: Option<Trial>,
 }
 
 /// A failure for which the handler gave no reason.
@@ -58,12 +63,23 @@ pub(super) enum AfterCall {
     Settle(Vec<RecordEnd>),
     /// Call the handler with this many records, and then with the rest, because of this error.
     Halve(usize, Reason),
+    /// Call the handler with these records again. The call was no attempt.
+    Again,
 }
 
 impl AfterCall {
     /// Whether a record is done.
     pub(super) fn has_succeeded(&self) -> bool {
         matches!(self, Self::Settle(ends) if ends.contains(&RecordEnd::Done))
+    }
+
+    /// What it says of a trial.
+    pub(super) fn of_trial(&self) -> TrialEnd {
+        match self {
+            _ if self.has_succeeded() => TrialEnd::Succeeded,
+            Self::Settle(ends) if matches!(ends[..], [RecordEnd::Failed(Nack::Unavailable, _), ..]) => TrialEnd::Void,
+            _ => TrialEnd::Refused,
+        }
     }
 
     /// Whether a record is not done.
@@ -81,13 +97,13 @@ impl BatchFailures {
     /// No record is done, and no smaller batch would help. All are given back for this reason and spend an attempt, as
     /// with [`Batch::nack_because`](crate::Batch::nack_because). For an outage, see [`unavailable`](Self::unavailable).
     pub fn all(reason: impl Display) -> Self {
-        Self { all: Some(RecordEnd::because(Nack::Retry(None), reason)), by_index: BTreeMap::new() }
+        Self { all: Some(RecordEnd::because(Nack::Retry(None), reason)), ..Self::none() }
     }
 
     /// No record is done, because the sink is unavailable. All are given back without spending an attempt, and delivery
     /// pauses, as [`Delivery::unavailable`](crate::Delivery::unavailable) says.
     pub fn unavailable(reason: impl Display) -> Self {
-        Self { all: Some(RecordEnd::because(Nack::Unavailable, reason)), by_index: BTreeMap::new() }
+        Self { all: Some(RecordEnd::because(Nack::Unavailable, reason)), ..Self::none() }
     }
 
     /// The record at this index failed and is given back, as [`Delivery::nack_because`](crate::Delivery::nack_because)
@@ -127,6 +143,7 @@ pub(super) fn after_call(
     may_cut: impl Fn(usize) -> bool,
 ) -> AfterCall {
     let error = match answer {
+        Ok(failures) if failures.is_again => return AfterCall::Again,
         Ok(failures) => return AfterCall::Settle(failures.ends(len)),
         Err(error) => error,
     };
@@ -154,7 +171,7 @@ impl FromIterator<usize> for BatchFailures {
     /// The records at these indices are given back without a reason.
     fn from_iter<I: IntoIterator<Item = usize>>(failed: I) -> Self {
         let by_index = failed.into_iter().map(|index| (index, NACKED)).collect();
-        Self { all: None, by_index }
+        Self { by_index, ..Self::none() }
     }
 }
 
@@ -218,7 +235,7 @@ mod tests {
                     left.extend([range.start + first..range.end, range.start..range.start + first]);
                 }
                 AfterCall::Settle(ends) if ends.contains(&RecordEnd::Done) => {}
-                AfterCall::Settle(_) => alone.extend(range),
+                AfterCall::Settle(_) | AfterCall::Again => alone.extend(range),
             }
         }
         (calls, alone)

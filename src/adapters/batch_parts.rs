@@ -6,7 +6,7 @@
 //! **A sink that stores positions gets a part only once all before it is settled** (Z4), and a part has whole records.
 //!
 //! **In order, no later record can succeed while one fails,** so `pause_on_outage` would wait out its grace for each
-//! poison record (B3). [`Evidence`] finds other signs that the sink works.
+//! poison record (B3). [`Evidence`] and [`Trials`] find other signs that the sink works.
 
 use std::{fmt::Display, mem, sync::Arc, thread, time::Duration};
 
@@ -16,6 +16,7 @@ use super::{
     batch::Batch,
     batch_failures::{AfterCall, BatchFailures, RecordEnd, after_call},
     evidence::Evidence,
+    trials::{Trial, TrialEnd, Trials},
 };
 use crate::{
     config::timing::{ASSIGNMENT_RECHECK, CLONE_LIMIT, CLONE_RECHECK, LATE_CLONE_RECHECK},
@@ -27,6 +28,14 @@ use crate::{
         },
     },
 };
+
+/// How much is written at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Limits {
+    pub(super) shards: usize,
+    /// The most items of one call, unless they are the parts of one record.
+    pub(super) items: usize,
+}
 
 /// The parts of a batch that are not settled yet. Dropping it nacks them.
 pub(super) struct BatchParts<T> {
@@ -42,6 +51,8 @@ pub(super) struct BatchParts<T> {
     sink: Option<SinkId>,
     is_halved: bool,
     evidence: Evidence,
+    /// None if the handler is the user's, and cannot undo a call.
+    trials: Option<Trials>,
     /// Since when the next part waits for records that are held elsewhere.
     waits_since: Option<Instant>,
     _work: Option<Hold>,
@@ -72,22 +83,23 @@ impl<T> BatchParts<T> {
             rest: vec![Buffered::new(batch)],
             sink,
             is_halved: false,
-            evidence: Evidence::new(takes_trials),
+            evidence: Evidence::default(),
+            trials: takes_trials.then(Trials::default),
             waits_since: None,
             _work: work,
         }
     }
 
-    /// Call it once [`settle_call`](Self::settle_call) has the last part.
-    pub(super) fn next(&mut self) -> NextStep<T> {
+    /// Call it once [`settle_call`](Self::settle_call) has the last part. The next one has at most `items`.
+    pub(super) fn next(&mut self, items: usize) -> NextStep<T> {
         if self.must_wait() {
             return NextStep::Pause(ASSIGNMENT_RECHECK);
         }
-        if let Some(trial) = self.take_trial() {
+        if let Some(trial) = self.trials.as_mut().and_then(|trials| trials.take(&mut self.rest)) {
             self.called = Arc::new(trial);
             return NextStep::Call(Arc::clone(&self.called));
         }
-        let part = match self.retry.take() {
+        let mut part = match self.retry.take() {
             Some((failed, _)) if failed.assignment() == Assignment::Revoked => failed,
             Some((failed, _)) if !failed.assignment().redelivers() => return self.give_up(failed),
             Some((failed, Some(pause))) => {
@@ -98,7 +110,7 @@ impl<T> BatchParts<T> {
                 let is_whole = is_for_position(&failed);
                 let again = tried_again(failed, is_whole);
                 if again.is_empty() {
-                    return self.next();
+                    return self.next(items);
                 }
                 again
             }
@@ -111,6 +123,9 @@ impl<T> BatchParts<T> {
             self.nack_rest(part);
             return NextStep::Done;
         }
+        if let Some(at) = cut(&part, items) {
+            self.rest.push(Buffered::new(part.split_off(at)));
+        }
         if let Some(until) = self.awaits(&part) {
             self.rest.push(Buffered::new(part));
             return NextStep::Await(until);
@@ -119,34 +134,22 @@ impl<T> BatchParts<T> {
         NextStep::Call(Arc::clone(&self.called))
     }
 
-    /// The last record that waits, if a trial is due. It is the farthest from a run of poison records.
-    fn take_trial(&mut self) -> Option<Batch<T>> {
-        let last = self.rest.first_mut().filter(|_| self.evidence.wants_trial())?;
-        let shard = last.records.deliveries.last()?.handle();
-        if !shard.assignment().redelivers() || shard.is_suspended() {
-            return None;
-        }
-        let (key, deliveries) = (shard.key(), &last.records.deliveries);
-        let mut trial = last.records.split_off(deliveries.iter().position(|part| part.handle().key() == key)?);
-        self.rest.retain(|part| !part.records.is_empty());
-        self.evidence.tried();
-        trial.is_trial = true;
-        Some(trial)
-    }
-
-    /// Takes the record of a trial back. After a success, the record that failed gets its last attempt at once.
-    fn end_trial(&mut self, mut trial: Batch<T>, has_succeeded: bool) {
-        if let Some((first, (_, pause))) = trial.deliveries.first().zip(self.retry.as_mut()).filter(|_| has_succeeded) {
+    /// Takes the record of a trial back. After a success, the record that failed is tried again at once.
+    fn end_trial(&mut self, trial: Batch<T>, end: TrialEnd) {
+        let retry = self.retry.as_mut().filter(|_| end == TrialEnd::Succeeded);
+        if let Some((first, (_, pause))) = trial.deliveries.first().zip(retry) {
             first.handle().report(Notice::SinkWorks);
             *pause = None;
         }
-        trial.is_trial = false;
-        self.rest.insert(0, Buffered::new(trial));
+        if let Some(trials) = &mut self.trials {
+            trials.end(trial, end, &mut self.rest);
+        }
     }
 
-    /// Whether it needs the next batch of its shard, for a trial.
-    pub(super) fn wants_later_records(&self) -> bool {
-        self.evidence.wants_trial() && self.rest.is_empty() && self.retry.is_some()
+    /// Whether it needs the next batch of its shard for its trials, if a call has at most `items`.
+    pub(super) fn wants_later_records(&self, items: usize) -> bool {
+        let waiting = self.rest.iter().map(|part| part.records.len()).sum();
+        self.retry.is_some() && self.trials.as_ref().is_some_and(|trials| trials.wants_records(waiting, items))
     }
 
     /// Takes the next batch of its shard. Returns it if that is of a later generation, which makes this one void.
@@ -203,6 +206,9 @@ impl<T> BatchParts<T> {
     pub(super) fn called(&mut self, answer: Result<BatchFailures, impl Display>) -> bool {
         let (deliveries, is_whole) = (&self.called.deliveries, is_for_position(&self.called));
         let may_cut = |at: usize| !is_whole || deliveries[at - 1].handle().key() != deliveries[at].handle().key();
+        if let Some(trials) = self.trials.as_mut().filter(|_| !self.called.is_trial) {
+            trials.ask(answer.as_ref().ok().and_then(|answer| answer.trial));
+        }
         let then = after_call(deliveries.len(), answer, may_cut);
         self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
     }
@@ -229,7 +235,8 @@ impl<T> BatchParts<T> {
             }
         };
         match then {
-            _ if part.is_trial => self.end_trial(part, then.has_succeeded()),
+            _ if part.is_trial => self.end_trial(part, then.of_trial()),
+            AfterCall::Again => self.rest.push(Buffered::new(part)),
             AfterCall::Settle(ends) => self.settle(part, ends),
             AfterCall::Halve(first, reason) => {
                 if let Some(record) = part.deliveries.first() {
@@ -279,8 +286,9 @@ impl<T> BatchParts<T> {
                 delivery.suspect();
             }
             if let Some((delivery, own)) = delivery.nack_in_place(nack, reason, place) {
-                if may_be_poison && delivery.attempt() < attempt {
-                    self.evidence.spared();
+                // The failure has spent no attempt, because the sink may be down.
+                if let Some(trials) = self.trials.as_mut().filter(|_| may_be_poison && delivery.attempt() < attempt) {
+                    trials.ask(Some(Trial::Last));
                 }
                 pause = pause.max(own);
                 failed.deliveries.push(delivery);
@@ -312,8 +320,8 @@ impl<T> BatchParts<T> {
 }
 
 impl<T> Drop for BatchParts<T> {
-    /// The handler may not have finished with the part that it has. A mere drop would acknowledge it under
-    /// `ack_on_drop`.
+    /// The handler has not answered for the part that it has, so that call is no attempt. A mere drop would also
+    /// acknowledge the part under `ack_on_drop`.
     fn drop(&mut self) {
         self.settle_call();
         if let Some((failed, _)) = self.retry.take() {
@@ -323,9 +331,16 @@ impl<T> Drop for BatchParts<T> {
         if let Ok(part) = Arc::try_unwrap(mem::take(&mut self.called))
             && !thread::panicking()
         {
-            if part.is_trial { drop(Buffered::new(part)) } else { part.nack() }
+            drop(Buffered::new(part));
         }
     }
+}
+
+/// Where to cut a part that has more than this many items: between two records.
+fn cut<T>(part: &Batch<T>, items: usize) -> Option<usize> {
+    let deliveries = Some(&part.deliveries).filter(|deliveries| deliveries.len() > items)?;
+    let begins_record = |at: &usize| deliveries[at - 1].handle().key() != deliveries[*at].handle().key();
+    (1..=items).rfind(begins_record).or_else(|| (items + 1..deliveries.len()).find(begins_record))
 }
 
 /// Whether the sink stores the position of this part.

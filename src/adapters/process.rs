@@ -12,7 +12,7 @@ use std::{
     collections::{HashMap, HashSet, VecDeque},
     fmt::{self, Display},
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, Mutex},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -25,7 +25,7 @@ use super::{
     batch::Batch,
     batch_builder::Grouping,
     batch_failures::BatchFailures,
-    batch_parts::{BatchParts, NextStep},
+    batch_parts::{BatchParts, Limits, NextStep},
     batches::Batches,
     halving_pace::HalvingPace,
     part_retries::PartRetries,
@@ -36,7 +36,7 @@ use crate::{
         Delivery,
         holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId},
     },
-    util::timer::Timer,
+    util::{mutex::lock, timer::Timer},
 };
 
 impl<S, T, E> Batches<S, T, E>
@@ -107,7 +107,7 @@ where
     /// # Cancel safety
     ///
     /// A future that is dropped gives all records back that are not settled, whatever
-    /// [`on_drop`](crate::KinesisStream::on_drop) says. Those that no handler received keep the attempts they had.
+    /// [`on_drop`](crate::KinesisStream::on_drop) says. A call that has not answered is no attempt.
     ///
     /// # Panics
     ///
@@ -130,7 +130,7 @@ where
             retries: PartRetries::new(),
             awaiting: Vec::new(),
             sink: None,
-            takes_trials: false,
+            own_limits: None,
             last_shard: None,
             recheck_at: None,
             timer: Timer::default(),
@@ -165,6 +165,9 @@ impl<S, T, E, F, Fut> PinnedDrop for Process<S, T, E, F, Fut> {
 struct Calls<T, F, Fut> {
     handler: F,
     n: usize,
+    /// Those of a sink of the library, which changes them as it goes. Its handler also knows what to do with a batch
+    /// that [is a trial](Batch::is_trial).
+    own_limits: Option<Arc<Mutex<Limits>>>,
     /// The shards with a batch that is running or resting, by serial number, unless it wants the next one for a trial.
     busy: HashSet<usize>,
     running: FuturesUnordered<HandlerCall<T, Fut>>,
@@ -177,8 +180,6 @@ struct Calls<T, F, Fut> {
     awaiting: Vec<usize>,
     /// Set with `in_order`.
     sink: Option<SinkId>,
-    /// The handler knows what to do with a batch that [is a trial](Batch::is_trial).
-    takes_trials: bool,
     /// That of the last batch, for the settings of its subscription.
     last_shard: Option<ShardHandle>,
     /// When to check for shards that are leaving.
@@ -219,10 +220,10 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
         self
     }
 
-    /// Lets the handler get [trials](super::evidence).
+    /// For a sink of the library: it gets [trials](super::trials), and sets the limits.
     #[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
-    pub(super) fn with_trials(mut self) -> Self {
-        self.calls.takes_trials = true;
+    pub(super) fn of_own_sink(mut self, limits: Arc<Mutex<Limits>>) -> Self {
+        self.calls.own_limits = Some(limits);
         self
     }
 }
@@ -280,8 +281,12 @@ where
     F: FnMut(Arc<Batch<T>>) -> Fut,
     Fut: Future,
 {
+    fn limits(&self) -> Limits {
+        self.own_limits.as_ref().map_or(Limits { shards: self.n, items: usize::MAX }, |limits| *lock(limits))
+    }
+
     fn has_room(&self) -> bool {
-        self.running.len() < self.n
+        self.running.len() < self.limits().shards
     }
 
     fn is_idle(&self) -> bool {
@@ -309,7 +314,7 @@ where
             },
             None => batch,
         };
-        self.advance(key.shard, BatchParts::new(batch, self.sink, self.takes_trials));
+        self.advance(key.shard, BatchParts::new(batch, self.sink, self.own_limits.is_some()));
     }
 
     /// Goes on with a batch: calls the handler with its next part, rests, or leaves the shard to the next batch.
@@ -321,18 +326,22 @@ where
         if let Some((failed, pause)) = parts.take_failed() {
             self.retries.add(failed, pause);
         }
+        if !self.has_room() && !parts.is_leaving() {
+            return self.resting.push_back(RestingBatch { shard, parts, until: now });
+        }
         if parts.is_searching()
             && let Err(until) = self.pace.admit(now)
         {
             return self.resting.push_back(RestingBatch { shard, parts, until });
         }
-        match parts.next() {
+        let items = self.limits().items;
+        match parts.next(items) {
             NextStep::Call(part) => {
                 let (future, of) = (Some((self.handler)(part)), Some((shard, parts)));
                 self.running.push(HandlerCall { future, of, has_succeeded: false, timer: Timer::default() });
             }
             NextStep::Pause(pause) => {
-                if parts.wants_later_records() {
+                if parts.wants_later_records(items) {
                     self.busy.remove(&shard);
                 }
                 self.resting.push_back(RestingBatch { shard, parts, until: now + pause });

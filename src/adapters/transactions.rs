@@ -1,16 +1,23 @@
 //! A sink of the library that writes each batch and its position in one transaction (Z6), without its database.
 //!
-//! It is `in_order` with a handler that knows what each [`Fault`] means for a batch.
+//! It is `in_order` with a handler that carries out what [`remedy`] decides, within the limits of a [`Throttle`].
 
 use std::{
     collections::{BTreeMap, HashMap},
-    fmt::Display,
     sync::{Arc, Mutex},
 };
 
 use futures::{FutureExt, Stream};
+use tokio::time::Instant;
 
-use super::{batch::Batch, batch_failures::BatchFailures, delivery_stream_ext::DeliveryStreamExt};
+use super::{
+    batch::Batch,
+    batch_failures::BatchFailures,
+    batch_parts::Limits,
+    blame::{Failed, Failures, Fault, Remedy, Signs, Try, Witness, remedy},
+    delivery_stream_ext::DeliveryStreamExt,
+    throttle::Throttle,
+};
 use crate::{
     config::{
         position_sink::{FinalReport, OwnSink, PositionSink, ReadKey},
@@ -25,69 +32,6 @@ use crate::{
     types::sink_position::SinkPosition,
     util::mutex::lock,
 };
-
-/// Why a transaction failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
-    /// The database is unavailable. The transaction may have taken effect.
-    Outage,
-    /// The rows took too long. The transaction may have taken effect.
-    Slow,
-    /// The database refuses a row, and would do so again.
-    Row,
-    /// The user's function failed, for a reason that may lie in a row.
-    Unknown,
-    /// The credentials are missing or are not accepted.
-    Denied,
-    /// The schema or a permission does not fit the statements.
-    Setup,
-    /// The transaction was not atomic, so no other may follow.
-    Broken,
-    /// The position or the claim is not as this instance left it.
-    Stale,
-}
-
-/// A fault, and its reason for dead letters and the log.
-#[derive(Clone, Debug)]
-pub(crate) struct Failed {
-    pub(crate) fault: Fault,
-    pub(crate) reason: Reason,
-}
-
-impl Fault {
-    pub(crate) fn because(self, reason: impl Display) -> Failed {
-        Failed { fault: self, reason: Reason::because(reason) }
-    }
-}
-
-/// What becomes of a batch whose transaction failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Remedy {
-    /// Another transaction follows, and no attempt is spent.
-    Wait,
-    /// Another transaction follows, but only an operator can end the failure.
-    Escalate,
-    /// It is halved. A single record spends an attempt.
-    Halve,
-    Reject,
-    /// The shard is claimed and read again.
-    Rewind,
-    End,
-}
-
-/// `is_alone`: the batch is one record. `has_written`: any transaction has succeeded.
-fn remedy(fault: Fault, is_alone: bool, has_written: bool) -> Remedy {
-    match fault {
-        Fault::Outage => Remedy::Wait,
-        Fault::Slow if is_alone => Remedy::Escalate,
-        Fault::Row if is_alone => Remedy::Reject,
-        Fault::Slow | Fault::Row | Fault::Unknown => Remedy::Halve,
-        Fault::Setup if has_written => Remedy::Escalate,
-        Fault::Denied => Remedy::Escalate,
-        Fault::Setup | Fault::Broken => Remedy::End,
-        Fault::Stale => Remedy::Rewind,
-    }
-}
 
 /// The work of one transaction.
 pub(crate) struct BatchWrite<T> {
@@ -112,20 +56,47 @@ impl<T> BatchWrite<T> {
     }
 }
 
-#[derive(Default)]
+/// What the sink knows of one generation of a shard.
+struct ShardWrites {
+    shard: ShardHandle,
+    /// The last position that it has committed.
+    committed: Option<SinkPosition>,
+    failures: Failures,
+}
+
 struct Writes {
-    /// By the serial number of the shard: one generation, and the last position that it has committed.
-    shards: HashMap<usize, (ShardHandle, Option<SinkPosition>)>,
+    /// By the serial number of the shard.
+    shards: HashMap<usize, ShardWrites>,
     /// The subscriptions of the items.
     reads: BTreeMap<ReadKey, Option<FinalReport>>,
-    has_written: bool,
+    /// How many transactions have begun, and the number of the last one of those that have succeeded.
+    begun: u64,
+    last_success: u64,
+    throttle: Throttle,
+    /// Those of the throttle, for `process`.
+    limits: Arc<Mutex<Limits>>,
+    /// The faults whose remedy was logged.
+    advised: Vec<Fault>,
     /// It is returned even if a step of the pipeline drops errors.
     ended_by: Option<KinesisError>,
 }
 
 impl Writes {
+    fn new(limits: Limits) -> Self {
+        Self {
+            shards: HashMap::new(),
+            reads: BTreeMap::new(),
+            begun: 0,
+            last_success: 0,
+            throttle: Throttle::new(limits),
+            limits: Arc::new(Mutex::new(limits)),
+            advised: Vec::new(),
+            ended_by: None,
+        }
+    }
+
     /// The work for a batch, or the answer if it gets no transaction.
-    fn begin<T>(&mut self, batch: Arc<Batch<T>>, own: &OwnSink) -> Result<BatchWrite<T>, BatchFailures> {
+    fn begin<T>(&mut self, batch: Arc<Batch<T>>, own: &OwnSink) -> Result<(BatchWrite<T>, Try), BatchFailures> {
         let shard = batch.iter().next().ok_or_else(BatchFailures::none)?.handle().clone();
         let is_resumed = matches!(&shard.settings().position_sink, PositionSink::Own(sink) if sink == own);
         if !is_resumed && !shard.is_ephemeral() {
@@ -138,50 +109,100 @@ impl Writes {
         let is_trial = batch.is_trial;
         let to = if is_trial { batch.iter().next().map(Delivery::own_position) } else { batch.sink_positions().pop() };
         let to = to.ok_or_else(|| BatchFailures::unavailable("the batch has no position"))?;
-        let committed = self.of(&shard).cloned().unwrap_or_else(|| {
+        let known = self.of(&shard).map(|known| known.committed.clone());
+        let committed = known.unwrap_or_else(|| {
             let SinkKey { consumer, stream, .. } = shard.sink_key();
             self.reads.entry([consumer, stream]).or_insert_with_key(|key| own.take(key));
-            self.shards.retain(|_, (known, _)| known.assignment() != Assignment::Revoked);
-            self.shards.insert(shard.key().shard, (shard.clone(), None));
+            self.shards.retain(|_, known| known.shard.assignment() != Assignment::Revoked);
+            let new = ShardWrites { shard: shard.clone(), committed: None, failures: Failures::default() };
+            self.shards.insert(shard.key().shard, new);
             None
         });
-        Ok(BatchWrite { batch, shard, to, committed, is_trial })
+        self.begun += 1;
+        let (first, last) = (shard.key(), batch.deliveries().last().map_or(&shard, Delivery::handle).key());
+        let this = Try { number: self.begun, first, last, last_success: self.last_success };
+        Ok((BatchWrite { batch, shard, to, committed, is_trial }, this))
     }
 
-    fn of(&mut self, shard: &ShardHandle) -> Option<&mut Option<SinkPosition>> {
-        let (known, committed) = self.shards.get_mut(&shard.key().shard)?;
-        known.shares_generation(shard).then_some(committed)
+    fn of(&mut self, shard: &ShardHandle) -> Option<&mut ShardWrites> {
+        self.shards.get_mut(&shard.key().shard).filter(|known| known.shard.shares_generation(shard))
     }
 
-    fn succeeded(&mut self, shard: &ShardHandle, to: SinkPosition) {
-        self.has_written = true;
-        shard.committed(&to);
-        if let Some(committed) = self.of(shard) {
-            *committed = Some(to);
+    /// Notes a success. A trial has stored no position.
+    fn succeeded(&mut self, shard: &ShardHandle, this: &Try, stored: Option<SinkPosition>) {
+        self.last_success = self.last_success.max(this.number);
+        self.throttle.succeeded(Instant::now());
+        *lock(&self.limits) = self.throttle.limits();
+        stored.iter().for_each(|to| shard.committed(to));
+        match self.of(shard) {
+            Some(known) if stored.is_some() => known.committed = stored,
+            Some(known) => known.failures.trial_succeeded(),
+            None => {}
         }
     }
 
-    /// The answer of the handler.
-    fn failed<T>(&mut self, batch: &Batch<T>, shard: &ShardHandle, failed: Failed) -> Result<BatchFailures, Reason> {
-        let Failed { fault, reason } = failed;
-        let is_alone = batch.iter().all(|part| part.handle().key() == shard.key());
-        match remedy(fault, is_alone, self.has_written) {
+    /// The answer of the handler, for a batch of this many items.
+    fn failed(
+        &mut self,
+        shard: &ShardHandle,
+        this: &Try,
+        items: usize,
+        failed: Failed,
+    ) -> Result<BatchFailures, Reason> {
+        let (Failed { fault, reason }, begun) = (failed, self.begun);
+        if fault == Fault::Conflict {
+            self.throttle.conflicted(this.number, begun, Instant::now());
+            *lock(&self.limits) = self.throttle.limits();
+        }
+        self.advise(shard, fault, &reason);
+        let known = self.of(shard).map(|known| known.failures.failed(this, fault, begun));
+        let (failures, witness) = known.unwrap_or((1, Witness::None));
+        let has_max_attempts = shard.settings().retries.max_attempts.is_some();
+        let (is_alone, has_written) = (this.first == this.last, self.last_success > 0);
+        let mut answer = BatchFailures::unavailable(&reason);
+        match remedy(fault, Signs { is_alone, failures, witness, has_written, has_max_attempts }) {
             Remedy::Halve => return Err(reason),
             Remedy::Reject => {
-                let mut rejected = BatchFailures::none();
-                (0..batch.len()).for_each(|part| rejected.reject(part, &reason));
-                return Ok(rejected);
+                shard.sink_works();
+                answer = BatchFailures::none();
+                (0..items).for_each(|part| answer.reject(part, &reason));
             }
-            Remedy::Wait => {}
-            Remedy::Escalate => shard.sink_denied(&reason),
+            Remedy::Again => {
+                shard.call_failed(&reason);
+                answer.is_again = true;
+            }
+            Remedy::Wait(trial) => answer.trial = trial,
+            Remedy::Escalate(trial) => {
+                shard.sink_denied(&reason);
+                answer.trial = trial;
+            }
             Remedy::Rewind => {
                 tracing::warn!(stream = %shard.stream(), shard = %shard.id(), %reason, "the shard is claimed again");
                 shard.call_failed(&reason);
                 shard.rewind();
             }
-            Remedy::End => self.end(shard, KinesisError::invalid("sink", reason.to_string())),
+            Remedy::End => self.end(shard, KinesisError::invalid("sink", reason.redacted())),
         }
-        Ok(BatchFailures::unavailable(reason))
+        Ok(answer)
+    }
+
+    /// Logs the remedy, once, of a fault that slows the sink down and loses nothing.
+    fn advise(&mut self, shard: &ShardHandle, fault: Fault, reason: &Reason) {
+        let advice = match fault {
+            Fault::Conflict => {
+                "transactions conflict, so the sink writes fewer shards and rows at once: sort the rows of each \
+                 statement by key, or set max_connections(1)"
+            }
+            Fault::KeyTwice => {
+                "a statement meets several rows where it expects one, so the sink halves its batches: give an upsert \
+                 each key once, as with DISTINCT ON"
+            }
+            _ => return,
+        };
+        if !self.advised.contains(&fault) {
+            self.advised.push(fault);
+            tracing::warn!(stream = %shard.stream(), error = %reason.redacted(), "{advice}");
+        }
     }
 
     fn end(&mut self, shard: &ShardHandle, error: KinesisError) {
@@ -202,57 +223,32 @@ where
     E: From<KinesisError> + Send,
     Fut: Future<Output = Result<(), Failed>>,
 {
-    let writes = &Mutex::new(Writes::default());
+    let writes = &Mutex::new(Writes::new(Limits { shards: n, items: size }));
+    let limits = Arc::clone(&lock(writes).limits);
     let handler = move |batch: Arc<Batch<T>>| {
-        let write = lock(writes).begin(Arc::clone(&batch), own);
-        let (shard, to, transaction) = match write {
-            Ok(write) => (write.shard.clone(), write.to.clone(), transact(write)),
+        let (items, is_trial) = (batch.len(), batch.is_trial);
+        let begun = lock(writes).begin(batch, own);
+        let (shard, to, this, transaction) = match begun {
+            Ok((write, this)) => (write.shard.clone(), write.to.clone(), this, transact(write)),
             Err(answer) => return std::future::ready(Ok(answer)).left_future(),
         };
         let answer = move |outcome| match outcome {
-            Ok(()) if batch.is_trial => Ok(BatchFailures::none()),
-            Err(Failed { reason, .. }) if batch.is_trial => Err(reason),
             Ok(()) => {
-                lock(writes).succeeded(&shard, to);
+                lock(writes).succeeded(&shard, &this, (!is_trial).then_some(to));
                 Ok(BatchFailures::none())
             }
-            Err(failed) => lock(writes).failed(&batch, &shard, failed),
+            Err(Failed { fault, reason }) if is_trial && fault.may_be_of_row() => Err(reason),
+            Err(Failed { reason, .. }) if is_trial => Ok(BatchFailures::unavailable(reason)),
+            Err(failed) => lock(writes).failed(&shard, &this, items, failed),
         };
         transaction.map(answer).right_future()
     };
-    let written = items.batches(size)?.of_own_sink().process(n, handler).in_order().with_trials().await;
-    let Writes { reads, ended_by, .. } = std::mem::take(&mut *lock(writes));
+    let written = items.batches(size)?.of_own_sink().process(n, handler).in_order().of_own_sink(limits).await;
+    let (reads, ended_by) = {
+        let mut writes = lock(writes);
+        (std::mem::take(&mut writes.reads), writes.ended_by.take())
+    };
     let completion = own.completion(reads.into_values().flatten().collect());
     ended_by.map_or(written, |error| Err(error.into()))?;
     Ok(completion.await?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    // Z6
-    #[test]
-    fn only_a_fault_of_a_row_costs_a_record_anything() {
-        use Remedy::{End, Escalate, Halve, Reject, Rewind, Wait};
-        // For many records, for one, and for many before the first success.
-        let table = [
-            (Fault::Outage, [Wait, Wait, Wait]),
-            (Fault::Slow, [Halve, Escalate, Halve]),
-            (Fault::Row, [Halve, Reject, Halve]),
-            (Fault::Unknown, [Halve, Halve, Halve]),
-            (Fault::Denied, [Escalate, Escalate, Escalate]),
-            (Fault::Setup, [Escalate, Escalate, End]),
-            (Fault::Broken, [End, End, End]),
-            (Fault::Stale, [Rewind, Rewind, Rewind]),
-        ];
-        for (fault, remedies) in table {
-            let cases = [(false, true), (true, true), (false, false)];
-            assert_eq!(
-                cases.map(|(is_alone, has_written)| remedy(fault, is_alone, has_written)),
-                remedies,
-                "{fault:?}"
-            );
-        }
-    }
 }

@@ -6,22 +6,13 @@ use std::{
     time::Duration,
 };
 
-use crate::{config::dead_letter_function::DeadLetterFunction, util::backoff::doubled};
+use crate::{
+    config::dead_letter_function::DeadLetterFunction,
+    util::{backoff::doubled, redacted::without_values},
+};
 
 /// The most bytes of a reason that are kept: it travels in a header of the dead letter, whose size has a limit.
 const LONGEST_REASON: usize = 1 << 10;
-
-/// What stands before and after a value in the messages of serde and of PostgreSQL, whose class 22 is about data.
-const QUOTED_VALUES: [(&str, &str); 7] = [
-    ("invalid type: ", ", expected "),
-    ("invalid value: ", ", expected "),
-    ("unknown variant ", ", expected "),
-    ("", " (SQLSTATE 22"),
-    ("invalid input ", " (SQLSTATE "),
-    ("out of range: ", " (SQLSTATE "),
-    ("value \"", " is out of range"),
-];
-const QUOTES: [char; 2] = ['"', '`'];
 
 /// How many records are given up before that counts as a run (A13).
 pub(crate) const SHORTEST_RUN: u32 = 20;
@@ -122,18 +113,7 @@ impl Reason {
 
     /// The text for a log or a status page, without the values that serde and PostgreSQL quote from a payload (X3).
     pub(crate) fn redacted(&self) -> String {
-        let mut text = self.to_string();
-        for (before, after) in QUOTED_VALUES {
-            let start = if before.is_empty() { text.contains(after).then_some(0) } else { text.find(before) };
-            let Some(start) = start else { continue };
-            let end = text.rfind(after).filter(|end| start < *end);
-            let quoted = &text[start..end.unwrap_or(text.len())];
-            if let Some((first, last)) = quoted.find(QUOTES).zip(quoted.rfind(QUOTES)) {
-                // A text that was cut may end inside of the value.
-                text.replace_range(start + first..end.map_or(text.len(), |_| start + last + 1), "..");
-            }
-        }
-        text
+        without_values(&self.to_string())
     }
 }
 
@@ -209,6 +189,7 @@ mod tests {
             (r#"value "4111" is out of range for type integer"#, "value .. is out of range for type integer"),
             (r#"malformed array literal: "x" (SQLSTATE 22P02)"#, "malformed array literal: .. (SQLSTATE 22P02)"),
             (r#"null value in column "id" (SQLSTATE 23502)"#, r#"null value in column "id" (SQLSTATE 23502)"#),
+            (r#"no operand in tsquery: "a &" (SQLSTATE 42601)"#, "no operand in tsquery: .. (SQLSTATE 42601)"),
             ("missing field `id`", "missing field `id`"),
         ] {
             assert_eq!(Reason::because(words).redacted(), logged);

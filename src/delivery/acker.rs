@@ -216,7 +216,7 @@ impl Acker {
     }
 
     /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
-    pub(super) fn nack_unseen(mut self) {
+    pub(crate) fn nack_unseen(mut self) {
         self.delivered.nack(Nack::Unseen, Reason::Nacked, RetryPlace::Stream);
     }
 }

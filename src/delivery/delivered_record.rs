@@ -151,7 +151,10 @@ impl DeliveredRecord {
             Nack::Unseen | Nack::TooOld(_) => *attempts = attempts.saturating_sub(1),
             Nack::Reject | Nack::LetterFailed | Nack::LetterRefused => {}
             Nack::Retry(Some(_)) if !settings.pause_on_outage => {}
-            _ if shard.assignment(ticket.generation()) == Assignment::Revoked => {}
+            // The breaker is not told of a shard that has left. But its dead letters may still be written.
+            _ if shard.assignment(ticket.generation()) == Assignment::Revoked => {
+                *attempts = attempts.saturating_sub(u32::from(nack == Nack::Unavailable));
+            }
             Nack::Retry(_) | Nack::Unavailable | Nack::Dropped => {
                 let step = if let RetryPlace::Step(step) = place { Some(step) } else { None };
                 let mut of_parts =

@@ -230,8 +230,13 @@ impl ShardHandle {
 
     /// Notes that the sink has stored this position with its records.
     pub(crate) fn committed(&self, position: &SinkPosition) {
-        self.state.sink_accepted();
+        self.sink_works();
         self.sink_has(position);
+    }
+
+    /// Ends the failure of [`sink_denied`](Self::sink_denied).
+    pub(crate) fn sink_works(&self) {
+        self.state.sink_accepted();
     }
 
     /// Notes a failed write that only a person can end. The health shows it, and the stream once it lasts (X2).

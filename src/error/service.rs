@@ -287,6 +287,7 @@ pub struct StoreError {
     source: Option<Arc<dyn Error + Send + Sync>>,
     says_all: bool,
     ended_start: bool,
+    may_last: bool,
 }
 
 impl StoreError {
@@ -295,7 +296,14 @@ impl StoreError {
     pub fn new(message: impl Into<Arc<str>>) -> Self {
         let message = message.into();
         let message = if message.len() > MESSAGE_LIMIT { cut_at(&message, MESSAGE_LIMIT).into() } else { message };
-        Self { message, kind: StoreErrorKind::default(), source: None, says_all: false, ended_start: false }
+        Self {
+            message,
+            kind: StoreErrorKind::default(),
+            source: None,
+            says_all: false,
+            ended_start: false,
+            may_last: false,
+        }
     }
 
     /// Sets the [`kind`](Self::kind).
@@ -336,6 +344,16 @@ impl StoreError {
     /// Whether the text says what the source says, so that a log need not show both.
     pub(crate) fn says_all(&self) -> bool {
         self.says_all
+    }
+
+    /// Marks a transient failure that an operator has to end if it stays, such as a full disk (X2).
+    #[cfg(feature = "postgres")]
+    pub(crate) fn lasting_if(self, may_last: bool) -> Self {
+        Self { may_last, ..self }
+    }
+
+    pub(super) fn may_last(&self) -> bool {
+        self.may_last
     }
 }
 

@@ -34,8 +34,8 @@ impl KinesisError {
         match self {
             // It holds back one shard, and the others continue.
             Self::Store { source, .. } if source.kind() == StoreErrorKind::UnreadableRow => None,
-            Self::Store { shard: None, source, .. } => Some((Work::ReadLeases, source.kind().recovery())),
-            Self::Store { shard: Some(_), source, .. } => Some((Work::WriteLeases, source.kind().recovery())),
+            Self::Store { shard: None, source, .. } => Some((Work::ReadLeases, source.recovery())),
+            Self::Store { shard: Some(_), source, .. } => Some((Work::WriteLeases, source.recovery())),
             Self::List { source, .. } => Some((Work::ListShards, source.kind().recovery())),
             Self::Read { source, .. } => Some((Work::ReadShards, source.kind().recovery())),
             Self::DeadLetter { source, .. } if source.kind() == FailureKind::NotFound => {
@@ -51,16 +51,15 @@ impl KinesisError {
 impl StoreError {
     /// Whether a person may have to end it.
     pub(crate) fn needs_person(&self) -> bool {
-        self.kind().recovery() != Recovery::Automatic
+        self.recovery() != Recovery::Automatic
     }
-}
 
-impl StoreErrorKind {
-    /// What can end a failure of this kind.
-    pub(crate) fn recovery(self) -> Recovery {
-        match self {
-            Self::Unusable => Recovery::NeedsOperator,
-            Self::Credentials => Recovery::Uncertain,
+    /// What can end it.
+    pub(crate) fn recovery(&self) -> Recovery {
+        match self.kind() {
+            StoreErrorKind::Unusable => Recovery::NeedsOperator,
+            StoreErrorKind::Credentials => Recovery::Uncertain,
+            _ if self.may_last() => Recovery::Uncertain,
             _ => Recovery::Automatic,
         }
     }

@@ -2,12 +2,18 @@
 //!
 //! Read in this order: `table` (the statements) and `row` (the format). Connections are in [`crate::postgres`].
 //!
-//! **Each write is one statement, conditional on epoch and counter.** A holder reads its row first to learn the
-//! counter. An abandoned write that arrives after a later one thus names an old counter, and is refused.
+//! **Each write is one statement, conditional on epoch and counter.** An abandoned write that arrives after a later
+//! one thus names an old counter, and is refused. The store remembers the counter of each lease that it has written, so
+//! a holder reads its row only after a failure, or after another instance has changed the row.
 //!
 //! **No transaction spans two round trips,** so a process that stalls holds no lock.
 
-use std::{error::Error, fmt, sync::Arc};
+use std::{
+    collections::HashMap,
+    error::Error,
+    fmt,
+    sync::{Arc, Mutex},
+};
 
 use tokio_postgres::{
     Config, Socket,
@@ -22,7 +28,8 @@ use crate::{
     error::{KinesisError, service::StoreError},
     lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
-    postgres::failure,
+    postgres::address::Address,
+    util::mutex::lock,
 };
 
 /// How often a holder's write is tried on a row whose counter changes: another instance asks for the shard, or an
@@ -57,28 +64,38 @@ const TRIES: u32 = 5;
 ///
 /// `format` is the version of a row. A row of a later version holds back its own shard, and is never written.
 ///
-/// A write must be durable when it is acknowledged. After a crash with `synchronous_commit = off`, or a failover to an
-/// asynchronous replica, checkpoints may move back and an epoch may be given out twice.
+/// A write must be durable when it is acknowledged, so the store raises `synchronous_commit` from `off` for its own.
+/// After a failover to an asynchronous replica, checkpoints may move back and an epoch may be given out twice.
+///
+/// # TLS
+///
+/// With the cargo feature `postgres-tls`, `sslmode` and `sslrootcert` mean what they mean in libpq. For Amazon RDS, end
+/// the URL with `?sslmode=verify-full&sslrootcert=global-bundle.pem`. The default, `prefer`, verifies nothing and also
+/// accepts a server without TLS. Without the feature and without [`tls`](Self::tls), connections are not encrypted, and
+/// a mode that demands TLS fails.
 ///
 /// # Connections
 ///
 /// Connections open on demand, and again after the server restarted. They hold no state: no prepared statement,
-/// setting, lock or open transaction. So PgBouncer works in transaction mode. Without [`tls`](Self::tls) they are not
-/// encrypted.
+/// setting, lock or open transaction. So PgBouncer works in transaction mode. RDS Proxy pins them, because each write
+/// calls `set_config`.
 ///
 /// If the connection string lists several hosts, the store uses one that accepts writes, and begins with the one that
 /// did so last. `connect_timeout` then limits the whole login on each host.
 ///
-/// A renewal, a checkpoint and a release are two round trips each. Other writes, and a read of all streams of a
-/// consumer, are one. A round trip times out after 10 s, and the wait for a locked row after 2 s. A statement that
-/// times out or is abandoned is cancelled on the server. PgBouncer may drop that cancellation: there, set
-/// `lock_timeout` for the role, or statements pile up while the whole table is locked.
+/// A write, and a read of all streams of a consumer, are one round trip each. A holder needs up to three after a
+/// failure, or after another instance has asked for the shard. A round trip times out after 10 s, and the wait for a
+/// locked row after 2 s. A statement that times out or is abandoned is cancelled on the server. PgBouncer may drop that
+/// cancellation: there, set `lock_timeout` for the role, or statements pile up while the whole table is locked.
 ///
-/// Errors and `Debug` show nothing of the connection string. A message of the server may name the role or the database.
+/// Errors and `Debug` show no value of the connection string. A message of the server may name the role or the
+/// database.
 #[derive(Clone)]
 #[must_use = "a store does nothing until a broker uses it"]
 pub struct PostgresLeaseStore {
     table: SqlTable,
+    /// The owner and the state of each row that a take or a renewal has left behind.
+    written: Arc<Mutex<HashMap<LeaseKey, (Arc<str>, Seen)>>>,
 }
 
 impl PostgresLeaseStore {
@@ -89,10 +106,10 @@ impl PostgresLeaseStore {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`]: the connection string is malformed or names no host, or a part of the table's name is
-    /// not 1 to 63 bytes long.
+    /// [`KinesisError::Invalid`]: the connection string is malformed, names no host or has an option that is not
+    /// supported, or a part of the table's name is not 1 to 63 bytes long.
     pub fn new(connection: &str, table: &str) -> Result<Self, KinesisError> {
-        Self::from_config(failure::parse(connection)?, table)
+        Self::at(Address::parse(connection)?, table)
     }
 
     /// As [`new`](Self::new), with this configuration. If it sets no `connect_timeout`, that is 2 s for each host.
@@ -100,9 +117,12 @@ impl PostgresLeaseStore {
     /// # Errors
     ///
     /// [`KinesisError::Invalid`]: the configuration names no host, or the table's name is wrong as for `new`.
-    #[expect(clippy::needless_pass_by_value, reason = "the signature is released")]
     pub fn from_config(config: Config, table: &str) -> Result<Self, KinesisError> {
-        Ok(Self { table: SqlTable::new(&config, table)? })
+        Self::at(config.into(), table)
+    }
+
+    fn at(address: Address, table: &str) -> Result<Self, KinesisError> {
+        Ok(Self { table: SqlTable::new(address, table)?, written: Arc::default() })
     }
 
     /// Creates the table at the first call if it is missing. Several instances may do so at once. The schema must
@@ -112,8 +132,9 @@ impl PostgresLeaseStore {
         self
     }
 
-    /// Encrypts connections with this connector, such as that of `tokio-postgres-rustls` or `postgres-native-tls`. The
-    /// connector decides which certificates it trusts.
+    /// Replaces the built-in TLS by this connector, such as that of `tokio-postgres-rustls` or `postgres-native-tls`.
+    /// Use it for a client certificate. The connector alone decides which servers it trusts, whatever `sslrootcert`,
+    /// `verify-ca` and `verify-full` say.
     ///
     /// Add `sslmode=require` to the connection string: the default, `prefer`, also accepts a server without TLS.
     pub fn tls<T>(mut self, connector: T) -> Self
@@ -127,14 +148,25 @@ impl PostgresLeaseStore {
         self
     }
 
+    /// Verifies the certificate of the server in every mode, against the roots of the system unless `sslrootcert` names
+    /// others. The command-line tool needs this; a program sets `sslmode=verify-full`.
+    #[cfg(feature = "postgres-tls")]
+    #[doc(hidden)]
+    pub fn always_verify(mut self) -> Self {
+        self.table.0.pool = self.table.0.pool.with_login(crate::postgres::connector::Login::always_verifying);
+        self
+    }
+
     /// Asks this function for the password of each new connection, in place of that in the connection string. Use it
     /// for a password that rotates, or for an IAM token of Amazon RDS, which lasts 15 minutes.
     ///
     /// ```
     /// use kinesis_stream::PostgresLeaseStore;
     ///
-    /// let leases = PostgresLeaseStore::new("postgres://archive@localhost/quakes", "leases")?
-    ///     .password(|| tokio::fs::read_to_string("/run/secrets/postgres"));
+    /// let leases = PostgresLeaseStore::new("postgres://archive@localhost/quakes", "leases")?.password(async || {
+    ///     let file = tokio::fs::read_to_string("/run/secrets/postgres").await?;
+    ///     std::io::Result::Ok(file.trim_end_matches(['\r', '\n']).to_owned())
+    /// });
     /// # Ok::<(), kinesis_stream::KinesisError>(())
     /// ```
     ///
@@ -152,6 +184,7 @@ impl PostgresLeaseStore {
     }
 
     /// The most connections of this store and its clones; 4 by default. Each shard has one write under way at most.
+    /// If a call times out while it waits for a connection, its error names this setting.
     ///
     /// # Errors
     ///
@@ -176,16 +209,29 @@ impl PostgresLeaseStore {
 
     /// A write of the holder.
     async fn write_as(&self, held: &Held, change: RowChange<'_>) -> Result<Write, StoreError> {
-        let mut row = self.table.find(&held.key).await?;
+        let held_in = |row: Option<Lease>| match row {
+            Some(row) if row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch => Ok(row.seen()),
+            other => Err(Box::new(other)),
+        };
+        let written = lock(&self.written).remove(&held.key);
+        let mut known = match written.filter(|(owner, seen)| *owner == held.owner && seen.epoch == held.epoch) {
+            Some((_, seen)) => Ok(seen),
+            None => held_in(self.table.find(&held.key).await?),
+        };
         for _ in 0..TRIES {
-            let seen = match &row {
-                Some(row) if row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch => row.seen(),
-                _ => return Ok(Write::Refused(row)),
+            let seen = match known {
+                Ok(seen) => seen,
+                Err(row) => return Ok(Write::Refused(*row)),
             };
-            match self.table.write(&held.key, seen, change).await? {
-                Write::Applied(()) => return Ok(Write::Applied(())),
-                Write::Refused(now) => row = now,
+            if let Write::Refused(now) = self.table.write(&held.key, seen, change).await? {
+                known = held_in(now);
+                continue;
             }
+            let next = Seen::new(seen.epoch, seen.counter + 1);
+            if matches!(change, RowChange::Renew(_, renewal) if !renewal.ends_shard()) && next.counter < row::MOST {
+                lock(&self.written).insert(held.key.clone(), (Arc::clone(&held.owner), next));
+            }
+            return Ok(Write::Applied(()));
         }
         Err(StoreError::new(format!("{}: it changed {TRIES} times during one write", self.table.0.name.row(&held.key))))
     }
@@ -209,7 +255,13 @@ impl LeaseStore for PostgresLeaseStore {
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
-        Box::pin(self.table.take(take))
+        Box::pin(async move {
+            let taken = self.table.take(take).await?;
+            if let Write::Applied(row) = &taken {
+                lock(&self.written).insert(take.key.clone(), (Arc::clone(&take.owner), row.seen()));
+            }
+            Ok(taken)
+        })
     }
 
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
@@ -217,7 +269,7 @@ impl LeaseStore for PostgresLeaseStore {
     }
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as(held, RowChange::Renew(renewal)))
+        Box::pin(self.write_as(held, RowChange::Renew(&held.owner, renewal)))
     }
 
     fn keeps_weights(&self) -> bool {
@@ -229,7 +281,7 @@ impl LeaseStore for PostgresLeaseStore {
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as(held, RowChange::Release))
+        Box::pin(self.write_as(held, RowChange::Release(&held.owner)))
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {

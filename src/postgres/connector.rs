@@ -20,14 +20,22 @@ use deadpool::managed::{Manager, Metrics, RecycleError, RecycleResult};
 use futures::{FutureExt, future::BoxFuture};
 use tokio::time::timeout;
 use tokio_postgres::{
-    CancelToken, Client, Config, Error, NoTls, Socket,
-    config::{Host, LoadBalanceHosts, TargetSessionAttrs},
+    CancelToken, Config, Error, NoTls, Socket,
+    config::{Host, LoadBalanceHosts, SslMode, TargetSessionAttrs},
     tls::{MakeTlsConnect, TlsConnect},
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::failure::{self, Failure};
-use crate::{error::KinesisError, util::mutex::lock};
+use super::{
+    address::{self, Address},
+    failure::{self, Failure},
+    session::Session,
+    ssl_options::{self, SslOptions},
+};
+use crate::{
+    error::KinesisError,
+    util::{mutex::lock, queued::within},
+};
 
 /// Less than the default renewal interval, so that one call on a lease store gets past a host that is gone.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,8 +47,17 @@ const DEFAULT_PORT: u16 = 5432;
 
 /// A client, and the task that drives its socket.
 pub(crate) struct OpenClient {
-    pub(super) client: Client,
+    pub(super) session: Session,
+    token: CancelToken,
+    transport: Arc<dyn Transport>,
     _task: AbortOnDropHandle<Result<(), Error>>,
+}
+
+impl OpenClient {
+    /// Asks the server to cancel the statement that runs.
+    pub(super) fn cancel(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.transport.cancel(self.token.clone())
+    }
 }
 
 /// A TLS connector without its type.
@@ -59,8 +76,9 @@ where
     fn connect(&self, config: Config) -> BoxFuture<'static, Result<OpenClient, Error>> {
         let tls = self.clone();
         Box::pin(async move {
-            let (client, socket) = config.connect(tls).await?;
-            Ok(OpenClient { client, _task: AbortOnDropHandle::new(tokio::spawn(socket)) })
+            let (client, socket) = config.connect(tls.clone()).await?;
+            let (token, task) = (client.cancel_token(), AbortOnDropHandle::new(tokio::spawn(socket)));
+            Ok(OpenClient { session: Session::new(client), token, transport: Arc::new(tls), _task: task })
         })
     }
 
@@ -79,18 +97,26 @@ pub(crate) struct Login {
     hosts: Arc<[Config]>,
     /// The host that accepted the last connection.
     preferred: Arc<AtomicUsize>,
-    pub(super) transport: Arc<dyn Transport>,
+    ssl: SslOptions,
+    /// The connector of the user, which replaces the built-in one.
+    transport: Option<Arc<dyn Transport>>,
     password: Option<Arc<Password>>,
 }
 
 impl Login {
-    pub(crate) fn new(config: &Config) -> Result<Self, KinesisError> {
-        let hosts = by_host(config).map_err(|problem| KinesisError::invalid("PostgreSQL connection", problem))?;
-        Ok(Self { hosts: hosts.into(), preferred: Arc::default(), transport: Arc::new(NoTls), password: None })
+    pub(crate) fn new(Address { config, ports, ssl }: Address) -> Result<Self, KinesisError> {
+        let hosts = by_host(&config, ports.as_deref().unwrap_or(config.get_ports())).map_err(address::invalid)?;
+        Ok(Self { hosts: hosts.into(), preferred: Arc::default(), ssl, transport: None, password: None })
     }
 
     pub(crate) fn with_tls(self, connector: impl Transport + 'static) -> Self {
-        Self { transport: Arc::new(connector), ..self }
+        Self { transport: Some(Arc::new(connector)), ..self }
+    }
+
+    #[cfg(feature = "postgres-tls")]
+    pub(crate) fn always_verifying(mut self) -> Self {
+        self.ssl.always_verifies = true;
+        self
     }
 
     pub(crate) fn with_password<Fut, P, E>(self, password: impl Fn() -> Fut + Send + Sync + 'static) -> Self
@@ -104,14 +130,14 @@ impl Login {
     }
 
     async fn connect(self) -> Result<OpenClient, Failure> {
-        let password = self.password().await?;
+        let (password, transport) = (self.password().await?, self.transport().await?);
         let first = match self.hosts[0].get_load_balance_hosts() {
             LoadBalanceHosts::Random => usize::from(RandomState::new().hash_one(()).to_ne_bytes()[0]),
             _ => self.preferred.load(Ordering::Relaxed),
         };
         let mut failures = Vec::new();
         for index in (first..first + self.hosts.len()).map(|index| index % self.hosts.len()) {
-            match self.connect_to(self.hosts[index].clone(), password.as_deref()).await {
+            match self.connect_to(self.hosts[index].clone(), password.as_deref(), &*transport).await {
                 Ok(connection) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return Ok(connection);
@@ -128,20 +154,54 @@ impl Login {
         timeout(LOGIN_TIMEOUT, password()).await.unwrap_or_else(late).map(Some).map_err(Failure::Password)
     }
 
-    async fn connect_to(&self, mut host: Config, password: Option<&[u8]>) -> Result<OpenClient, Failure> {
+    async fn transport(&self) -> Result<Arc<dyn Transport>, Failure> {
+        match &self.transport {
+            Some(own) => Ok(Arc::clone(own)),
+            None if self.ssl.mode == ssl_options::SslMode::Disable => Ok(Arc::new(NoTls)),
+            None => built_in(self.ssl.clone()).await,
+        }
+    }
+
+    async fn connect_to(
+        &self,
+        mut host: Config,
+        password: Option<&[u8]>,
+        transport: &dyn Transport,
+    ) -> Result<OpenClient, Failure> {
         if let Some(password) = password {
             host.password(password);
         }
         let limit = host.get_connect_timeout().copied().unwrap_or_default();
         let limit = if self.hosts.len() == 1 { limit.max(LOGIN_TIMEOUT) } else { limit };
-        let connected = timeout(limit, self.transport.connect(host)).await.map_err(|_| Failure::Timeout(limit))?;
-        connected.map_err(Failure::Connect)
+        let (first, second) = self.ssl.tries(cfg!(feature = "postgres-tls") && self.transport.is_none());
+        let connect = |mode: SslMode| transport.connect(host.clone().ssl_mode(mode).to_owned());
+        let both = async {
+            match (connect(first).await, second) {
+                (Err(refusal), Some(second)) if failure::is_of_encryption(&refusal) => {
+                    let is_new = |error: &Error| first == SslMode::Disable || !failure::is_of_encryption(error);
+                    connect(second).await.map_err(|error| if is_new(&error) { error } else { refusal })
+                }
+                (connected, _) => connected,
+            }
+        };
+        within(limit, both).await.map_err(Failure::Timeout)?.map_err(Failure::Connect)
     }
 }
 
+#[cfg(feature = "postgres-tls")]
+async fn built_in(options: SslOptions) -> Result<Arc<dyn Transport>, Failure> {
+    let connector = tokio::task::spawn_blocking(move || super::tls::connector(&options)).await;
+    Ok(Arc::new(connector.map_err(|ended| Failure::Pool(ended.into()))?.map_err(Failure::Roots)?))
+}
+
+#[cfg(not(feature = "postgres-tls"))]
+fn built_in(_: SslOptions) -> std::future::Ready<Result<Arc<dyn Transport>, Failure>> {
+    std::future::ready(Ok(Arc::new(NoTls)))
+}
+
 /// A configuration for each host. Of several, only one that accepts writes is of use.
-fn by_host(all: &Config) -> Result<Vec<Config>, &'static str> {
-    let (hosts, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
+fn by_host(all: &Config, ports: &[u16]) -> Result<Vec<Config>, &'static str> {
+    let (hosts, addresses) = (all.get_hosts(), all.get_hostaddrs());
     let count = hosts.len().max(addresses.len());
     if count == 0 {
         return Err("it names no host");
@@ -158,7 +218,8 @@ fn by_host(all: &Config) -> Result<Vec<Config>, &'static str> {
             Some(Host::Tcp(name)) => _ = one.host(name),
             #[cfg(unix)]
             Some(Host::Unix(path)) => _ = one.host_path(path),
-            None => {}
+            // A handshake of TLS needs a name.
+            None => _ = addresses.get(index).map(|address| one.host(address.to_string())),
         }
         addresses.get(index).map(|address| one.hostaddr(*address));
         if count > 1 && all.get_target_session_attrs() == TargetSessionAttrs::Any {
@@ -182,7 +243,6 @@ fn without_hosts(all: &Config) -> Config {
     all.get_keepalives_interval().map(|interval| copy.keepalives_interval(interval));
     all.get_keepalives_retries().map(|retries| copy.keepalives_retries(retries));
     copy.connect_timeout(all.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT))
-        .ssl_mode(all.get_ssl_mode())
         .ssl_negotiation(all.get_ssl_negotiation())
         .channel_binding(all.get_channel_binding())
         .keepalives(all.get_keepalives())
@@ -232,7 +292,8 @@ impl Manager for Connector {
     }
 
     async fn recycle(&self, connection: &mut OpenClient, _: &Metrics) -> RecycleResult<Failure> {
-        if connection.client.is_closed() { Err(RecycleError::message("closed")) } else { Ok(()) }
+        let is_open = connection.session.client().is_some_and(|client| !client.is_closed());
+        if is_open { Ok(()) } else { Err(RecycleError::message("closed")) }
     }
 }
 
@@ -241,12 +302,13 @@ mod tests {
     use super::*;
 
     fn hosts(connection: &str) -> Result<Vec<Config>, &'static str> {
-        by_host(&connection.parse().unwrap())
+        let Address { config, ports, .. } = Address::parse(connection).unwrap();
+        by_host(&config, ports.as_deref().unwrap_or(config.get_ports()))
     }
 
     #[test]
     fn each_host_has_its_port_and_all_other_settings() {
-        let settings = "user=u password=p dbname=d options=-cx=1 application_name=a sslmode=require \
+        let settings = "user=u password=p dbname=d options=-cx=1 application_name=a \
                         sslnegotiation=direct channel_binding=require connect_timeout=7 tcp_user_timeout=8 \
                         keepalives=0 keepalives_idle=9 keepalives_interval=3 keepalives_retries=4 \
                         load_balance_hosts=random";
@@ -261,7 +323,7 @@ mod tests {
                     &format!("host=b hostaddr=127.0.0.2 port=2 {writable}"),
                 ],
             ),
-            ("hostaddr=127.0.0.1 port=1", &["hostaddr=127.0.0.1 port=1"]),
+            ("hostaddr=127.0.0.1 port=1", &["host=127.0.0.1 hostaddr=127.0.0.1 port=1"]),
         ];
         for (all, each) in table {
             let each: Vec<Config> = each.iter().map(|one| format!("{one} {settings}").parse().unwrap()).collect();
@@ -272,11 +334,26 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_port_in_the_query_replaces_those_of_the_hosts() {
+        let table: [(&str, &[u16]); 5] = [
+            ("postgres://a/db?port=6432", &[6432]),
+            ("postgres://a:1,b:2/db?port=6432", &[6432, 6432]),
+            ("postgres://a,b/db?port=1,2", &[1, 2]),
+            ("postgres:///db?host=a&port=6432", &[6432]),
+            ("postgres://a:1/db?host=b&port=2", &[1, 2]),
+        ];
+        for (url, ports) in table {
+            let found: Vec<_> = hosts(url).unwrap().iter().flat_map(|host| host.get_ports().to_vec()).collect();
+            assert_eq!(found, ports, "{url}");
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn an_abandoned_attempt_is_continued() {
         let calls = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&calls);
-        let login = Login::new(&"host=127.0.0.1".parse().unwrap()).unwrap().with_password(move || {
+        let login = Login::new(Address::parse("host=127.0.0.1").unwrap()).unwrap().with_password(move || {
             counted.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_secs(5)).map(|()| Err::<&str, _>("no token"))
         });

@@ -1,22 +1,24 @@
 //! Why a connection or a statement of the library failed, and what to do. No text here holds a part of the connection
 //! string: in a malformed one, any part may be the password.
 
-use std::{error::Error as StdError, io, time::Duration};
+use std::{error::Error as StdError, io};
 
-use tokio_postgres::{Config, Error, error::SqlState};
+use tokio_postgres::{Error, error::SqlState};
 
 use super::name::TableName;
 use crate::error::{
-    KinesisError,
     chain::Chain,
     service::{
         StoreError,
         StoreErrorKind::{self, Credentials, Temporary, Unusable},
     },
 };
+use crate::util::queued::Late;
 
 const NO_DATABASE: &str = "there is no such database: create it, or correct the connection string";
 const READ_ONLY: &str = "the server is read-only: connect to the primary, or list all hosts in the connection string";
+const NO_PRIMARY: &str = "no host accepts writes: some are read-only, and the others cannot be reached";
+const DISK_FULL: &str = "the disk of the server is full: free some space, or add more";
 const TOO_MANY: &str = "the server has too many connections: lower max_connections(), or use PgBouncer";
 
 /// What a table is for, and the remedies that depend on that.
@@ -38,17 +40,21 @@ type Diagnosis = (StoreErrorKind, &'static str);
 #[derive(Debug)]
 pub(crate) enum Failure {
     Password(Box<dyn StdError + Send + Sync>),
+    /// The roots of TLS cannot be read, for this reason.
+    #[cfg(feature = "postgres-tls")]
+    Roots(String),
     Connect(Error),
+    NoPrimary,
     Pool(Box<dyn StdError + Send + Sync>),
     Statement(Error),
-    Timeout(Duration),
+    Timeout(Late),
     /// A column of the library is null, or has another type.
     Column(Error),
 }
 
 impl Failure {
     /// Whether the server refused the statement with one of these codes.
-    pub(super) fn is(&self, codes: &[SqlState]) -> bool {
+    pub(crate) fn is(&self, codes: &[SqlState]) -> bool {
         matches!(self, Self::Statement(error) if error.code().is_some_and(|code| codes.contains(code)))
     }
 
@@ -59,7 +65,10 @@ impl Failure {
 
     /// The error of a call on this table.
     pub(super) fn on(self, name: &TableName, table: &TableKind) -> StoreError {
-        let said = |(kind, what)| StoreError::new(format!("PostgreSQL table {name}: {what}")).with_kind(kind);
+        let said = |(kind, what): (_, &str)| {
+            let error = StoreError::new(format!("PostgreSQL table {name}: {what}")).with_kind(kind);
+            error.lasting_if([READ_ONLY, DISK_FULL].contains(&what))
+        };
         let unreachable = "cannot connect: check that the server runs, the connection string, and the settings of TLS";
         match (self.of_login(), self) {
             (found, Self::Connect(error)) => said(found.unwrap_or((Temporary, unreachable))).caused_by(error),
@@ -73,10 +82,14 @@ impl Failure {
             (_, Self::Pool(error)) => {
                 said((Temporary, "no connection is available")).caused_by(io::Error::other(error))
             }
-            (_, Self::Timeout(limit)) => said((
-                Temporary,
-                &format!("no response in {limit:?}: check the network, the load, and locks on the table"),
-            )),
+            #[cfg(feature = "postgres-tls")]
+            (_, Self::Roots(problem)) => said((Unusable, &problem)),
+            (_, Self::NoPrimary) => said((Temporary, NO_PRIMARY)),
+            (_, Self::Timeout(late)) => {
+                let advice = Some(late.advice()).filter(|advice| !advice.is_empty());
+                let advice = advice.unwrap_or(": check the network, the load, and locks on the table");
+                said((Temporary, &format!("no response in {:?}{advice}", late.limit)))
+            }
             (_, Self::Column(error)) => said((Unusable, table.if_different)).caused_by(error),
         }
     }
@@ -85,14 +98,25 @@ impl Failure {
 /// Of the failures of all hosts, one that a person has to end, or else one that names its cause.
 pub(super) fn most_telling(failures: Vec<Failure>) -> Failure {
     let rank = |failure: &Failure| failure.of_login().map(|(kind, _)| kind != Temporary);
-    failures.into_iter().max_by_key(rank).unwrap_or_else(|| Failure::Pool("there is no host".into()))
+    let is_read_only = |failure: &Failure| failure.of_login() == Some((Temporary, READ_ONLY));
+    let are_all_read_only = failures.iter().all(is_read_only);
+    // A standby beside a primary that is down is an outage, which needs no person.
+    let telling = failures.into_iter().max_by_key(rank);
+    telling.filter(|failure| are_all_read_only || !is_read_only(failure)).unwrap_or(Failure::NoPrimary)
+}
+
+/// Whether a login may succeed with TLS if it had none, or the other way round.
+pub(super) fn is_of_encryption(error: &Error) -> bool {
+    let text = Chain(error).to_string();
+    error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+        || ["TLS handshake", "SSL required"].iter().any(|phrase| text.contains(phrase))
 }
 
 /// What a refused login means. PgBouncer has one code for all refusals and the client has none, so the text counts too.
 fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
     let says = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
-    let needs_tls = "the server refuses a connection without TLS: pass a connector to tls(), and set sslmode=require. \
-                     If it is not meant to demand TLS, add this host to pg_hba.conf";
+    let needs_tls = "the server refuses a connection without TLS: set sslmode=require, and enable the cargo feature \
+                     postgres-tls. If it is not meant to demand TLS, add this host to pg_hba.conf";
     let wrong_password = "the server refuses the login: check user, password and the password function, if any";
     Some(match code {
         "28000" if says(&["no encryption", "SSL off", "insecure"]) => (Unusable, needs_tls),
@@ -111,10 +135,12 @@ fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
         "" if says(&["password missing"]) => {
             (Credentials, "the server demands a password: put it into the connection string, or call password()")
         }
-        "" if says(&["no TLS implementation"]) => (Unusable, "sslmode=require needs a connector: pass one to tls()"),
+        "" if says(&["no TLS implementation"]) => {
+            (Unusable, "TLS needs the cargo feature postgres-tls, or a connector in tls()")
+        }
         "" if says(&["does not support TLS"]) => (Unusable, "the server offers no TLS: enable it, or change sslmode"),
         "" if says(&["certificate"]) => {
-            (Unusable, "a certificate is not accepted: check the host name, and the roots of the connector of tls()")
+            (Unusable, "a certificate is not accepted: check the host name, and set sslrootcert or the roots of tls()")
         }
         "" if says(&["does not allow writes"]) => (Temporary, READ_ONLY),
         _ => return None,
@@ -129,27 +155,11 @@ fn diagnose_statement(code: &str, table: &TableKind) -> Option<Diagnosis> {
         "42501" => (Unusable, table.if_denied),
         "22021" | "22P05" => (Unusable, "the name of a consumer, stream or owner has a character that it cannot store"),
         "25006" => (Temporary, READ_ONLY),
+        "53100" => (Temporary, DISK_FULL),
         "55P03" => (Temporary, "a row is locked: end the open transaction that has changed it"),
         code if code.starts_with("42") || code.starts_with("23") => (Unusable, table.if_different),
         // PgBouncer logs in to the server only when a statement needs it.
         code => return diagnose_login(code, ""),
-    })
-}
-
-/// Reads a connection string.
-pub(crate) fn parse(connection: &str) -> Result<Config, KinesisError> {
-    connection.parse().map_err(|error: Error| {
-        // This cause names a known option. The others quote the string.
-        let cause =
-            error.source().map(ToString::to_string).filter(|cause| cause.starts_with("invalid value for option"));
-        let cause = cause.unwrap_or_else(|| "malformed, or with an unknown option".to_owned());
-        KinesisError::invalid(
-            "PostgreSQL connection",
-            format!(
-                "{cause}; expected postgres://user:password@host:port/database, percent-encoded, or key=value pairs; \
-                 sslmode is disable, prefer or require"
-            ),
-        )
     })
 }
 
@@ -162,13 +172,13 @@ mod tests {
     fn a_refused_login_names_its_cause_and_the_setting() {
         let entry = r#"no pg_hba.conf entry for host "127.0.0.1", user "u", database "d""#;
         let table = [
-            ("28000", &*format!("{entry}, no encryption"), Some((Unusable, "tls()"))),
+            ("28000", &*format!("{entry}, no encryption"), Some((Unusable, "postgres-tls"))),
             ("28000", &format!("{entry}, SSL off"), Some((Unusable, "sslmode=require"))),
             ("28000", &format!("{entry}, SSL encryption"), Some((Credentials, "pg_hba.conf"))),
             ("28P01", "password authentication failed", Some((Credentials, "password"))),
             ("08P01", "SASL authentication failed", Some((Credentials, "password"))),
             ("08P01", "password authentication failed", Some((Credentials, "password"))),
-            ("08P01", "SSL required", Some((Unusable, "tls()"))),
+            ("08P01", "SSL required", Some((Unusable, "postgres-tls"))),
             ("08P01", "no such database: d", Some((Unusable, "no such database"))),
             ("08P01", "no more connections allowed (max_client_conn)", Some((Temporary, "max_client_conn"))),
             ("08P01", "pgbouncer cannot connect to server", None),

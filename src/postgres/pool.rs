@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use deadpool::managed::{self, Object, PoolError};
 use tokio::{runtime::Handle, time::timeout};
-use tokio_postgres::Client;
+use tokio_postgres::{Client, Error, Transaction};
 
 use super::{
     connector::{Connector, Login},
     failure::Failure,
+    session::Session,
 };
-use crate::error::KinesisError;
+use crate::{error::KinesisError, util::queued::in_queue};
 
 const LARGEST_SIZE: usize = 1_000;
 
@@ -48,7 +49,10 @@ impl Pool {
 
     /// Waits for a connection, without a limit.
     pub(crate) async fn acquire(&self) -> Result<Busy<'_>, Failure> {
-        match self.0.get().await {
+        let status = self.0.status();
+        // A caller whose connection is still being opened counts as waiting, and has a place.
+        let is_full = status.size - status.available + status.waiting >= status.max_size;
+        match if is_full { in_queue(self.0.get()).await } else { self.0.get().await } {
             Ok(connection) => Ok(Busy { pool: self, connection: Some(connection) }),
             Err(PoolError::Backend(failure)) => Err(failure),
             Err(_) => Err(Failure::Pool("the pool is closed".into())),
@@ -70,8 +74,18 @@ pub(crate) struct Busy<'a> {
 }
 
 impl Busy<'_> {
-    pub(crate) fn client(&mut self) -> &mut Client {
-        &mut self.connection.as_mut().expect("only `end` and the drop take the connection").client
+    fn session(&mut self) -> &mut Session {
+        &mut self.connection.as_mut().expect("only `end` and the drop take the connection").session
+    }
+
+    pub(super) fn client(&mut self) -> &Client {
+        self.session().client().expect("the pool gives out no connection that is lost")
+    }
+
+    /// The `Transaction` of the connection, and whether one has begun on the server. If not, send `BEGIN`.
+    pub(crate) async fn transaction(&mut self) -> Result<(&Transaction<'_>, bool), Error> {
+        let has_begun = self.session().make_transactional().await?;
+        Ok((self.session().transaction().expect("the session was just made transactional"), has_begun))
     }
 
     /// The work has ended. Only a connection that is known to be sound goes back into the pool.
@@ -89,7 +103,7 @@ impl Drop for Busy<'_> {
     fn drop(&mut self) {
         let Some(connection) = self.connection.take() else { return };
         self.pool.close_idle();
-        let cancel = self.pool.0.manager().login.transport.cancel(connection.client.cancel_token());
+        let cancel = connection.cancel();
         let connection = Doomed(Some(connection));
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(timeout(CANCEL_TIMEOUT, async move {
@@ -106,7 +120,7 @@ struct Doomed(Option<Object<Connector>>);
 
 impl Doomed {
     fn client(&self) -> Option<&Client> {
-        self.0.as_ref().map(|connection| &connection.client)
+        self.0.as_ref()?.session.client()
     }
 }
 

@@ -8,20 +8,23 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::timeout;
 use tokio_postgres::{
-    Config, Row,
+    Row,
     error::SqlState,
     types::{ToSql, Type},
 };
 
 use super::{
+    address::Address,
     connector::Login,
     failure::{Failure, TableKind},
     name::TableName,
     pool::Pool,
 };
-use crate::error::{KinesisError, service::StoreError};
+use crate::{
+    error::{KinesisError, service::StoreError},
+    util::queued::within,
+};
 
 /// The limit of a statement, with the wait for its connection.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,10 +33,20 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// `READ COMMITTED`.
 const TRIES: u32 = 10;
 
-/// A condition that always holds, and limits the wait for a locked row in this transaction alone. The limit is below
-/// the default renewal interval, so an error names the cause. It also works through PgBouncer, which may drop a
-/// cancellation.
-pub(crate) const LIMIT_WAIT: &str = "set_config('lock_timeout', '2s', true) IS NOT NULL";
+/// An expression that makes the commit of this transaction durable. Every other value of the setting is durable
+/// already, and `remote_apply` is stricter than `on`.
+macro_rules! be_durable {
+    () => {
+        "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
+    };
+}
+pub(crate) const BE_DURABLE: &str = be_durable!();
+
+/// The condition of each write, which always holds. It makes the write durable, and limits the wait for a locked row in
+/// this transaction alone. The limit is below the default renewal interval, so an error names the cause. It also works
+/// through PgBouncer, which may drop a cancellation.
+pub(crate) const AS_WRITE: &str =
+    concat!("concat(set_config('lock_timeout', '2s', true), ", be_durable!(), ") IS NOT NULL");
 
 /// A value and its type. With types, a statement needs no preparation.
 pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
@@ -50,8 +63,8 @@ pub(crate) struct PooledTable {
 }
 
 impl PooledTable {
-    pub(crate) fn new(kind: &'static TableKind, config: &Config, name: &str) -> Result<Self, KinesisError> {
-        let (name, login) = (TableName::parse(kind.what, name)?, Login::new(config)?);
+    pub(crate) fn new(kind: &'static TableKind, address: Address, name: &str) -> Result<Self, KinesisError> {
+        let (name, login) = (TableName::parse(kind.what, name)?, Login::new(address)?);
         Ok(Self {
             kind,
             name,
@@ -103,6 +116,6 @@ impl PooledTable {
             connection.end(rows.is_ok());
             rows.map_err(Failure::Statement)
         };
-        timeout(STATEMENT_TIMEOUT, run).await.unwrap_or(Err(Failure::Timeout(STATEMENT_TIMEOUT)))
+        within(STATEMENT_TIMEOUT, run).await.map_err(Failure::Timeout)?
     }
 }

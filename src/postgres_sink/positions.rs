@@ -8,7 +8,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio_postgres::{Config, Row, Transaction, types::Type};
+use tokio_postgres::{Row, Transaction, types::Type};
 use uuid::Uuid;
 
 use crate::{
@@ -21,8 +21,9 @@ use crate::{
         sink::progress::{Note, Progress},
     },
     postgres::{
+        address::Address,
         failure::{Failure, TableKind},
-        table::{LIMIT_WAIT, Parameter, PooledTable},
+        table::{AS_WRITE, BE_DURABLE, Parameter, PooledTable},
     },
     types::sink_position::SinkPosition,
     util::cut::cut,
@@ -56,8 +57,8 @@ pub(super) struct PositionTable {
 }
 
 impl PositionTable {
-    pub(super) fn new(config: &Config, name: &str) -> Result<Self, KinesisError> {
-        let mut table = PooledTable::new(&KIND, config, name)?;
+    pub(super) fn new(address: Address, name: &str) -> Result<Self, KinesisError> {
+        let mut table = PooledTable::new(&KIND, address, name)?;
         table.create_if_missing = true;
         Ok(Self { table, writer: Uuid::new_v4().simple().to_string().into() })
     }
@@ -92,7 +93,7 @@ impl PositionTable {
         let read = format!("SELECT epoch, position, writer FROM {name} WHERE {IS_CLAIMED} AND format = {FORMAT}");
         let write = format!(
             "UPDATE {name} SET position = $6, writer = $7 WHERE {IS_CLAIMED} AND position IS NOT DISTINCT FROM $8 \
-             AND {LIMIT_WAIT} RETURNING epoch"
+             AND {AS_WRITE} RETURNING epoch"
         );
         loop {
             let Some(row) = self.table.query(&read, &claimed.parameters()).await?.pop() else { return Ok(None) };
@@ -109,7 +110,7 @@ impl PositionTable {
     async fn claim_as(&self, verb: &str, key: &SinkKey, epoch: u64) -> Result<Vec<Row>, StoreError> {
         let claim = format!(
             "{verb} INSERT INTO {} AS held (consumer, stream, shard, format, epoch, writer, arn) \
-             SELECT $1, $2, $3, {FORMAT}, $4, $5, $6 WHERE {LIMIT_WAIT} \
+             SELECT $1, $2, $3, {FORMAT}, $4, $5, $6 WHERE {AS_WRITE} \
              ON CONFLICT (consumer, stream, shard) DO UPDATE SET arn = $6, \
              epoch = greatest(held.epoch, $4), writer = CASE WHEN held.epoch > $4 THEN held.writer \
              ELSE concat($5, substring(held.writer FROM ';.*')) END \
@@ -129,32 +130,36 @@ impl PositionTable {
         transaction: &Transaction<'_>,
         (key, epoch): (&SinkKey, u64),
         timeout: Duration,
-    ) -> Result<Option<Row>, StoreError> {
+    ) -> Result<Option<Row>, tokio_postgres::Error> {
         let millis = timeout.as_millis();
         let lock = format!(
             "SELECT position FROM {} WHERE {IS_CLAIMED} AND format = {FORMAT} AND concat(\
              set_config('statement_timeout', '{millis}', true), set_config('lock_timeout', '{}', true), \
              set_config('idle_in_transaction_session_timeout', '{millis}', true), \
-             set_config('{IS_LOCKED}', 'on', true)) IS NOT NULL FOR UPDATE",
+             set_config('{IS_LOCKED}', 'on', true), {BE_DURABLE}) IS NOT NULL FOR UPDATE",
             self.table.name,
             millis / 3,
         );
-        let row = transaction.query_typed_opt(&lock, &self.claimed(key, epoch).parameters()).await;
-        row.map_err(|error| self.table.error(Failure::Statement(error)))
+        transaction.query_typed_opt(&lock, &self.claimed(key, epoch).parameters()).await
     }
 
-    /// Stores the position. False if this is no longer the transaction that has locked the row.
+    /// Stores the position. If this is no longer the transaction that has locked the row, the statement fails with a
+    /// division by zero. So the `COMMIT` that is sent with it commits nothing.
     pub(super) async fn advance(
         &self,
         transaction: &Transaction<'_>,
         key: &SinkKey,
         to: &SinkPosition,
-    ) -> Result<bool, tokio_postgres::Error> {
+    ) -> Result<(), tokio_postgres::Error> {
         let is_locked = format!("current_setting('{IS_LOCKED}', true) = 'on'");
-        let advance = format!("UPDATE {} SET position = $6 WHERE {IS_CLAIMED} AND {is_locked}", self.table.name);
+        let advance = format!(
+            "WITH moved AS (UPDATE {} SET position = $6 WHERE {IS_CLAIMED} AND {is_locked} RETURNING 1) \
+             SELECT 1 / count(*) FROM moved",
+            self.table.name
+        );
         let (claimed, text) = (self.claimed(key, to.epoch()), to.to_string());
         let parameters = [&claimed.parameters()[..], &[(&text, Type::TEXT)]].concat();
-        Ok(transaction.execute_typed(&advance, &parameters).await? == 1)
+        transaction.execute_typed(&advance, &parameters).await.map(drop)
     }
 
     /// Whether the transaction that has locked the row has ended. One that has failed has not.

@@ -2,19 +2,27 @@
 //!
 //! **The position is advanced last.** `COMMIT` succeeds without effect after an error that the user's function has
 //! ignored, while this statement fails.
+//!
+//! **`BEGIN` is sent together with the lock, and `COMMIT` with the position.** So the sink adds two round trips to
+//! those of the function.
 
 use std::{error::Error, time::Duration};
 
+use futures::future::join;
 use tokio::time::timeout;
-use tokio_postgres::Transaction;
+use tokio_postgres::{Transaction, error::SqlState};
 
 use super::{positions::PositionTable, verdict};
 use crate::{
-    adapters::transactions::{BatchWrite, Failed, Fault},
+    adapters::{
+        blame::{Failed, Fault},
+        transactions::BatchWrite,
+    },
     delivery::Delivery,
     error::chain::Chain,
     postgres::{failure::Failure, pool::Busy},
     types::sink_position::SinkPosition,
+    util::queued::within,
 };
 
 const ENDED: &str = "its function has ended the transaction, so rows may be stored without their position; remove \
@@ -35,9 +43,11 @@ pub(super) async fn run<T, X>(
     insert: impl AsyncFnOnce(&Transaction<'_>, &[Delivery<T>]) -> Result<(), X>,
 ) -> Result<(), Failed>
 where
+    T: Send + Sync,
     X: Into<Box<dyn Error + Send + Sync>>,
 {
-    let acquired = timeout(limit, positions.table.pool.acquire()).await.unwrap_or(Err(Failure::Timeout(limit)));
+    let acquired =
+        within(limit, positions.table.pool.acquire()).await.unwrap_or_else(|late| Err(Failure::Timeout(late)));
     let mut connection = acquired.map_err(|failure| own(positions, failure))?;
     let outcome = transact(positions, limit, &mut connection, &write, insert).await;
     match outcome {
@@ -56,97 +66,100 @@ async fn transact<T, X>(
     insert: impl AsyncFnOnce(&Transaction<'_>, &[Delivery<T>]) -> Result<(), X>,
 ) -> Result<(), Aborted>
 where
+    T: Send + Sync,
     X: Into<Box<dyn Error + Send + Sync>>,
 {
     // A shorter limit, because a host that has stalled mostly shows here.
-    let begun = timeout(limit / 2, begin(positions, limit, connection, write)).await;
-    let begun = begun.map_err(|_| Aborted::Abandoned(own(positions, Failure::Timeout(limit / 2))))?;
+    let begun = within(limit / 2, begin(positions, limit, connection, write)).await;
+    let begun = begun.map_err(|late| Aborted::Abandoned(own(positions, Failure::Timeout(late))))?;
     let (transaction, stored) = begun.map_err(Aborted::Unsound)?;
     let rows = write.rows(stored.as_ref()).map_err(Aborted::Unsound)?;
     let finish = async move {
-        let unsound = |error| Aborted::Unsound(own(positions, Failure::Statement(error)));
-        if rows.is_empty() {
-            return transaction.rollback().await.map_err(unsound);
-        }
-        let inserted = insert(&transaction, rows).await.map_err(|error| verdict::of_rows(&*error.into()));
-        let advanced = match inserted {
-            Ok(()) if write.is_trial => return transaction.rollback().await.map_err(unsound),
-            Ok(()) => advance(positions, &transaction, write).await,
-            Err(_) if !write.shard.is_ephemeral() && PositionTable::is_unlocked(&transaction).await => {
-                Err(Fault::Broken.because(ENDED))
+        let judge = |error: X| verdict::of_rows(&*error.into());
+        let inserted = if rows.is_empty() { Ok(()) } else { insert(transaction, rows).await.map_err(judge) };
+        match inserted {
+            Ok(()) if rows.is_empty() || write.is_trial => {
+                let rolled_back = transaction.batch_execute("ROLLBACK").await;
+                rolled_back.map_err(|error| Aborted::Unsound(own(positions, Failure::Statement(error))))
             }
-            failed => failed,
-        };
-        match advanced {
-            Ok(()) => transaction.commit().await.map_err(|error| judged(verdict::of_commit(&error))),
-            Err(failed) => Err(roll_back(transaction, failed).await),
+            Ok(()) => commit(positions, transaction, write).await,
+            Err(_) if !write.shard.is_ephemeral() && PositionTable::is_unlocked(transaction).await => {
+                Err(Aborted::Unsound(Fault::Broken.because(ENDED)))
+            }
+            Err(failed) => Err(ended(failed, transaction.batch_execute("ROLLBACK").await.is_ok())),
         }
     };
     let late = format!("the transaction took more than {limit:?}: raise timeout(), or make it faster");
-    timeout(limit, finish).await.unwrap_or_else(|_| Err(Aborted::Abandoned(Fault::Slow.because(late))))
+    timeout(limit, finish).await.unwrap_or_else(|_| Err(Aborted::Abandoned(Fault::TooLarge.because(late))))
 }
 
 /// Returns the stored position. The records of a test subscription have none: they are new each time.
-async fn begin<'a, T>(
+async fn begin<'a, T: Send + Sync>(
     positions: &PositionTable,
     limit: Duration,
     connection: &'a mut Busy<'_>,
     write: &BatchWrite<T>,
-) -> Result<(Transaction<'a>, Option<SinkPosition>), Failed> {
-    let transaction = connection.client().transaction().await;
-    let transaction = transaction.map_err(|error| own(positions, Failure::Statement(error)))?;
+) -> Result<(&'a Transaction<'a>, Option<SinkPosition>), Failed> {
+    let failed = |error| own(positions, Failure::Statement(error));
+    let (transaction, has_begun) = connection.transaction().await.map_err(failed)?;
+    let begin = async { if has_begun { Ok(()) } else { transaction.batch_execute("BEGIN").await } };
     if write.shard.is_ephemeral() {
-        return Ok((transaction, write.committed.clone()));
+        return begin.await.map(|()| (transaction, write.committed.clone())).map_err(failed);
     }
     let key = write.shard.sink_key();
-    let row = positions.lock(&transaction, (&key, write.to.epoch()), limit).await;
-    let row = row.map_err(|error| verdict::of_positions(&error))?;
+    let (begun, row) = join(begin, positions.lock(transaction, (&key, write.to.epoch()), limit)).await;
+    let row = begun.and(row).map_err(failed)?;
     let row = row.ok_or_else(|| Fault::Stale.because("the sink no longer holds the claim of this instance"))?;
     Ok((transaction, positions.position(&key, &row).map_err(|error| verdict::of_positions(&error))?))
 }
 
-async fn advance<T>(
+/// Advances the position and commits. If the former fails, the `COMMIT` rolls back.
+async fn commit<T>(
     positions: &PositionTable,
     transaction: &Transaction<'_>,
     write: &BatchWrite<T>,
-) -> Result<(), Failed> {
-    let advanced = if write.shard.is_ephemeral() {
-        transaction.batch_execute("SELECT").await.map(|()| true)
-    } else {
-        positions.advance(transaction, &write.shard.sink_key(), &write.to).await
-    };
-    match advanced {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(Fault::Broken.because(ENDED)),
-        Err(error) => Err(match verdict::of_rows(&error).fault {
-            Fault::Unknown => Fault::Unknown
-                .because("the function of the sink has ignored an error of the server, or has not finished a COPY"),
-            Fault::Setup => Fault::Setup.because(format_args!(
-                "the position cannot be stored, as if its function had changed the role or search_path; restore \
-                 them, or name the schema of the table of positions: {}",
-                Chain(&error)
-            )),
-            _ => own(positions, Failure::Statement(error)),
-        }),
-    }
-}
-
-/// Any error is an outage if the connection is gone: the function may have kept only its text.
-async fn roll_back(transaction: Transaction<'_>, failed: Failed) -> Aborted {
-    match transaction.rollback().await {
-        Ok(()) => judged(failed),
-        Err(_) if matches!(failed.fault, Fault::Unknown | Fault::Setup) => {
-            Aborted::Unsound(Failed { fault: Fault::Outage, ..failed })
+) -> Result<(), Aborted> {
+    let advance = async {
+        if write.shard.is_ephemeral() {
+            transaction.batch_execute("SELECT").await
+        } else {
+            positions.advance(transaction, &write.shard.sink_key(), &write.to).await
         }
-        Err(_) => Aborted::Unsound(failed),
+    };
+    match join(advance, transaction.batch_execute("COMMIT")).await {
+        (Ok(()), committed) => committed.map_err(|error| ended(verdict::of_commit(&error), true)),
+        (Err(error), rolled_back) => Err(ended(not_advanced(positions, error), rolled_back.is_ok())),
     }
 }
 
-/// The search for a bad row keeps its connection.
-fn judged(failed: Failed) -> Aborted {
-    if matches!(failed.fault, Fault::Row | Fault::Unknown) { Aborted::Sound(failed) } else { Aborted::Unsound(failed) }
+fn not_advanced(positions: &PositionTable, error: tokio_postgres::Error) -> Failed {
+    match verdict::of_rows(&error).fault {
+        _ if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => Fault::Broken.because(ENDED),
+        Fault::Unknown => Fault::Unknown
+            .because("the function of the sink has ignored an error of the server, or has not finished a COPY"),
+        Fault::Setup | Fault::RowOrSetup => Fault::Setup.because(format_args!(
+            "the position cannot be stored, as if its function had changed the role or search_path; restore them, or \
+             name the schema of the table of positions: {}",
+            Chain(&error)
+        )),
+        _ => own(positions, Failure::Statement(error)),
+    }
 }
 
+/// A failure after which the transaction was ended. The search for a bad row keeps its connection. Any error is an
+/// outage if the connection is gone: the function may have kept only its text.
+fn ended(failed: Failed, has_responded: bool) -> Aborted {
+    match failed.fault {
+        fault if has_responded && (fault.may_be_of_row() || fault == Fault::Conflict) => Aborted::Sound(failed),
+        Fault::Unknown | Fault::Setup if !has_responded => Aborted::Unsound(Failed { fault: Fault::Outage, ..failed }),
+        _ => Aborted::Unsound(failed),
+    }
+}
+
+/// Judges a failure of the connection, or of a statement of the sink.
 fn own(positions: &PositionTable, failure: Failure) -> Failed {
-    verdict::of_positions(&positions.table.error(failure))
+    // A position that is locked is that of a paused instance, which a narrower sink would not get past.
+    let is_conflict = failure.is(&[SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED]);
+    let failed = verdict::of_positions(&positions.table.error(failure));
+    if is_conflict { Failed { fault: Fault::Conflict, ..failed } } else { failed }
 }

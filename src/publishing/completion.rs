@@ -34,7 +34,7 @@ impl Completion {
     /// The sink cannot accept any record; the caller learns that from the error.
     pub(super) fn give_back(self) {
         if let Self::Acker(acker) = self {
-            acker.nack();
+            acker.nack_unseen();
         }
     }
 

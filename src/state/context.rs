@@ -10,10 +10,7 @@ use std::{
 };
 
 use futures::FutureExt;
-use tokio::{
-    sync::OnceCell,
-    time::{Instant, timeout, timeout_at},
-};
+use tokio::{sync::OnceCell, time::Instant};
 
 use crate::{
     budget::{Budget, ReturnedBytes},
@@ -51,6 +48,7 @@ use crate::{
         id::{SequenceNumber, ShardId},
     },
     util::mutex::lock,
+    util::queued::{Late, within},
 };
 
 mod advice;
@@ -207,8 +205,8 @@ impl SubscriptionContext {
     /// has failed. The meter knows the call by this name.
     pub(crate) async fn answer<T>(&self, name: &'static str, call: StoreFuture<'_, T>) -> Result<T, StoreError> {
         let (sent_at, limit) = (Instant::now(), self.settings.renew_interval);
-        let late = |_| Err(StoreError::new(format!("no answer within {limit:?}")));
-        let answer = timeout_at(sent_at + limit, call).await.unwrap_or_else(late);
+        let late = |late: Late| Err(StoreError::new(format!("no answer within {limit:?}{}", late.advice())));
+        let answer = within(limit, call).await.unwrap_or_else(late);
         self.meter.store_call(name, sent_at.elapsed(), answer.is_ok());
         answer
     }
@@ -240,17 +238,16 @@ impl SubscriptionContext {
         read: impl Future<Output = Result<Leases, StoreError>> + Send,
     ) -> Result<Leases, StoreError> {
         let (begun, limit) = (Instant::now(), self.lease_read_limit.current());
-        let answer = timeout(limit, read).await;
+        let answer = within(limit, read).await;
         self.meter.store_call("read_leases", begun.elapsed(), matches!(answer, Ok(Ok(_))));
-        if let Ok(answer) = answer {
-            if answer.is_ok() {
-                self.lease_read_limit.answered(begun.elapsed());
-            }
-            return answer;
-        }
+        let advice = match answer {
+            Ok(answer) => return answer.inspect(|_| self.lease_read_limit.answered(begun.elapsed())),
+            Err(late) => late.advice(),
+        };
         let next = self.lease_read_limit.abandoned(limit);
         Err(StoreError::new(format!(
-            "the rows were not read within {limit:?}: the table is slow, large or throttled; the next read may take {next:?}"
+            "the rows were not read within {limit:?}: the table is slow, large or throttled{advice}; the next read may \
+             take {next:?}"
         )))
     }
 

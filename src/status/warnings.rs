@@ -55,7 +55,7 @@ impl<'a> Cause<'a> {
 
     /// A failed call on the lease store. `what` and `action` are the log line.
     pub(crate) fn of_store(what: &'static str, action: &'static str, error: &StoreError) -> Self {
-        Self { line: Line { action, ..Self::of_consumer(what).line }, recovery: error.kind().recovery(), reason: None }
+        Self { line: Line { action, ..Self::of_consumer(what).line }, recovery: error.recovery(), reason: None }
     }
 
     /// A failed call on Kinesis of this kind.

@@ -174,10 +174,11 @@ async fn leases_of(context: &SubscriptionContext, stream: &str) -> Result<Leases
         };
         let is_slow = asked_at.elapsed() >= context.settings.renew_interval;
         let limit = if is_slow { SLOW_TABLE_LIMIT } else { START_LIMIT };
-        if source.kind().recovery() == Recovery::NeedsOperator || begun.elapsed() >= limit {
+        if source.recovery() == Recovery::NeedsOperator || begun.elapsed() >= limit {
             let (stream, source) = (Arc::clone(&context.stream), source.ending_start());
             return Err(KinesisError::Store { stream, shard: None, action: "reading the leases", source });
         }
+        tracing::warn!(stream, error = %Chain(&source), "the leases cannot be read, and the start waits");
         sleep(pauses.next().unwrap_or(LONGEST_PAUSE)).await;
     }
 }

@@ -46,6 +46,36 @@ impl Write for FirstCharacters<'_, '_> {
     }
 }
 
+/// What stands before and after a value in the messages of serde and of PostgreSQL, whose class 22 is about data.
+const QUOTED_VALUES: [(&str, &str); 9] = [
+    ("invalid type: ", ", expected "),
+    ("invalid value: ", ", expected "),
+    ("unknown variant ", ", expected "),
+    ("", " (SQLSTATE 22"),
+    ("invalid input ", " (SQLSTATE "),
+    ("out of range: ", " (SQLSTATE "),
+    ("tsquery: ", " (SQLSTATE "),
+    ("tsvector: ", " (SQLSTATE "),
+    ("value \"", " is out of range"),
+];
+const QUOTES: [char; 2] = ['"', '`'];
+
+/// A reason without the values that serde and PostgreSQL quote from a payload (X3).
+pub(crate) fn without_values(reason: &str) -> String {
+    let mut text = reason.to_owned();
+    for (before, after) in QUOTED_VALUES {
+        let start = if before.is_empty() { text.contains(after).then_some(0) } else { text.find(before) };
+        let Some(start) = start else { continue };
+        let end = text.rfind(after).filter(|end| start < *end);
+        let quoted = &text[start..end.unwrap_or(text.len())];
+        if let Some((first, last)) = quoted.find(QUOTES).zip(quoted.rfind(QUOTES)) {
+            // A text that was cut may end inside of the value.
+            text.replace_range(start + first..end.map_or(text.len(), |_| start + last + 1), "..");
+        }
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,11 +11,15 @@ use tokio::time::{Duration, sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
 mod anywhere;
+mod conflicts;
 mod format;
 mod job;
+mod log;
 mod logins;
+mod round_trips;
 mod servers;
 mod settings;
+mod tls;
 mod wire;
 
 /// The limit of every wait.
@@ -94,7 +98,14 @@ fn a_malformed_connection_string_is_refused_and_not_shown() {
         ("host=localhost password=my secret=word", "malformed, or with an unknown option"),
         ("host=localhost password='secret", "malformed"),
         ("postgres://user:my@secret@localhost/db", "write that as `%40`"),
-        ("postgres://user:secret@localhost/db?sslmode=verify-full", "invalid value for option `sslmode`"),
+        ("postgres://user:secret@localhost/db?sslmode=verify_full", "invalid value for option `sslmode`"),
+        ("postgres://user:secret@localhost/db?sslmode=require&sslrootcert=system", "needs sslmode=verify-full"),
+        ("postgres://user:secret@localhost/db?sslcert=secret.pem", "the option `sslcert` is not supported"),
+        ("postgres://user:secret@localhost/db?sslmod=require", "the option `sslmod` is not supported"),
+        ("host=localhost password=secret gssencmode=disable", "the option `gssencmode` is not supported"),
+        ("postgres://localhost/db?password=my&secret=word", "an unknown option"),
+        ("postgres://user:m@y?secret=word@localhost/db", "an unknown option"),
+        ("postgres://user:secret@localhost/db?port=secret", "invalid value for option `port`"),
         ("postgres://user:secret@/db", "it names no host"),
         ("mysql://user:secret@localhost/db", "expected postgres://"),
         ("", "it names no host"),

@@ -66,17 +66,23 @@ async fn tls_needs_a_certificate_that_is_trusted() {
     let site = site(1, "").await;
     site.put(&["a"]).await;
     super::settle(&site, 1).await;
-    let leases = async |roots: Option<String>| {
+    let leases = async |options: &str, roots: Option<&str>| {
         let mut command = tool();
         command.args(["leases", "--watch", "0s", "--json", "--stream", "orders", "--consumer", "billing"]);
         command.args(["--endpoint", &site.kinesis.endpoint(), "--table", &site.postgres.as_ref().unwrap().1]);
-        command.env("KINESIS_STREAM_POSTGRES", url() + "?sslmode=require");
+        command.env("KINESIS_STREAM_POSTGRES", url() + options);
         finish(command.envs(roots.map(|file| ("SSL_CERT_FILE", file))), b"").await
     };
-    let refused = leases(None).await.failed(1);
-    assert!(refused.contains("invalid peer certificate"), "{refused}");
-    let trusted = leases(Some(env::var("EXACTLY_ONCE_POSTGRES_CERT").unwrap())).await.json();
-    assert_eq!(super::fields(&trusted, "state"), ["free"]);
+    for options in ["", "?sslmode=require", "?sslmode=verify-ca", "?sslmode=verify-full"] {
+        let refused = leases(options, None).await.failed(1);
+        assert!(refused.contains("invalid peer certificate") && refused.contains("add sslrootcert=FILE"), "{refused}");
+    }
+    let file = env::var("EXACTLY_ONCE_POSTGRES_CERT").unwrap();
+    for (options, roots) in
+        [("?sslmode=require", Some(&*file)), (&format!("?sslmode=verify-full&sslrootcert={file}"), None)]
+    {
+        assert_eq!(super::fields(&leases(options, roots).await.json(), "state"), ["free"]);
+    }
 }
 
 // X3

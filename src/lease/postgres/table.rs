@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tokio_postgres::{Config, Row, types::Type};
+use tokio_postgres::{Row, types::Type};
 
 use super::row::{self, COLUMNS, FORMAT, MOST, bigint, checkpoint_text};
 use crate::{
@@ -10,8 +10,9 @@ use crate::{
     lease::{Lease, LeaseKey, Leases, QuietMark, Renewal, Seen, Take, Write, next_count::next_count},
     position::Checkpoint,
     postgres::{
+        address::Address,
         failure::{Failure, TableKind},
-        table::{LIMIT_WAIT, Parameter, PooledTable},
+        table::{AS_WRITE, Parameter, PooledTable},
     },
     types::id::ShardId,
 };
@@ -31,11 +32,11 @@ const KIND: TableKind = TableKind {
 /// The row of a key. [`SqlTable::on_row`] binds these parameters.
 const IS_ROW: &str = "consumer = $1 AND stream = $2 AND shard = $3";
 
-/// A write other than a take.
+/// A write other than a take. Those of a holder name it.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RowChange<'a> {
-    Renew(&'a Renewal),
-    Release,
+    Renew(&'a str, &'a Renewal),
+    Release(&'a str),
     WantedBy(Option<&'a str>),
     Delete,
 }
@@ -44,8 +45,8 @@ pub(super) enum RowChange<'a> {
 pub(super) struct SqlTable(pub(super) PooledTable);
 
 impl SqlTable {
-    pub(super) fn new(config: &Config, name: &str) -> Result<Self, KinesisError> {
-        PooledTable::new(&KIND, config, name).map(Self)
+    pub(super) fn new(address: Address, name: &str) -> Result<Self, KinesisError> {
+        PooledTable::new(&KIND, address, name).map(Self)
     }
 
     /// The rows of each of these streams, in their order.
@@ -82,13 +83,14 @@ impl SqlTable {
             format!(
                 "INSERT INTO {table} (consumer, stream, shard, format, counter, owner, epoch, checkpoint, parents, \
                  stream_created, ttl_millis, weight) SELECT $1, $2, $3, {FORMAT}, 1, $6, $7, $8, $9, $10, $11, $12 \
-                 WHERE {LIMIT_WAIT} ON CONFLICT (consumer, stream, shard) DO NOTHING RETURNING {COLUMNS}"
+                 WHERE {AS_WRITE} ON CONFLICT (consumer, stream, shard) DO NOTHING RETURNING {COLUMNS}"
             )
         } else {
             self.update(
                 "owner = $6, epoch = $7, checkpoint = CASE WHEN $13 THEN $8 ELSE coalesce(checkpoint, $8) END, \
                  parents = $9, stream_created = $10, ttl_millis = $11, weight = $12, wanted_by = NULL, \
                  quiet = CASE WHEN $13 THEN NULL ELSE quiet END",
+                "true",
             )
         };
         let since = take.since.map(|since| checkpoint_text(&Checkpoint::Since(since))).transpose()?;
@@ -112,24 +114,30 @@ impl SqlTable {
     /// Changes a row if it is as seen.
     pub(super) async fn write(&self, key: &LeaseKey, seen: Seen, change: RowChange<'_>) -> Result<Write, StoreError> {
         let written = match change {
-            RowChange::Renew(renewal) => {
+            RowChange::Renew(owner, renewal) => {
                 let statement = self.update(
                     "checkpoint = coalesce($6, checkpoint), quiet = coalesce($7, quiet), \
                      weight = coalesce($8, weight), wanted_by = CASE WHEN $9 THEN NULL ELSE wanted_by END",
+                    "owner = $10",
                 );
-                let values: [Parameter<'_>; 4] = [
+                let values: [Parameter<'_>; 5] = [
                     (&renewal.checkpoint.as_ref().map(checkpoint_text).transpose()?, Type::TEXT),
                     (&renewal.quiet.as_ref().map(QuietMark::as_str), Type::TEXT),
                     (&renewal.weight.map(bigint), Type::INT8),
                     (&renewal.ends_shard(), Type::BOOL),
+                    (&owner, Type::TEXT),
                 ];
                 self.if_seen(&statement, key, seen, &values).await
             }
-            RowChange::Release => self.if_seen(&self.update("owner = NULL"), key, seen, &[]).await,
-            RowChange::WantedBy(by) => {
-                self.if_seen(&self.update("wanted_by = $6"), key, seen, &[(&by, Type::TEXT)]).await
+            RowChange::Release(owner) => {
+                self.if_seen(&self.update("owner = NULL", "owner = $6"), key, seen, &[(&owner, Type::TEXT)]).await
             }
-            RowChange::Delete => self.if_seen(&as_seen(&format!("DELETE FROM {}", self.0.name)), key, seen, &[]).await,
+            RowChange::WantedBy(by) => {
+                self.if_seen(&self.update("wanted_by = $6", "true"), key, seen, &[(&by, Type::TEXT)]).await
+            }
+            RowChange::Delete => {
+                self.if_seen(&as_seen(&format!("DELETE FROM {}", self.0.name), "true"), key, seen, &[]).await
+            }
         };
         Ok(match written? {
             Write::Applied(_) => Write::Applied(()),
@@ -137,9 +145,10 @@ impl SqlTable {
         })
     }
 
-    /// The statement that makes these assignments in a row that is as seen, and increases its counter.
-    fn update(&self, assignments: &str) -> String {
-        as_seen(&format!("UPDATE {} SET counter = counter + 1, {assignments}", self.0.name))
+    /// The statement that makes these assignments in a row that is as seen and meets the condition, and increases its
+    /// counter.
+    fn update(&self, assignments: &str, condition: &str) -> String {
+        as_seen(&format!("UPDATE {} SET counter = counter + 1, {assignments}", self.0.name), condition)
     }
 
     /// Runs a write that returns its row if it was applied. `$4` and `$5` are epoch and counter, and the values follow.
@@ -172,7 +181,7 @@ impl SqlTable {
 }
 
 /// Makes a write conditional on the row being as seen, and of this format.
-fn as_seen(write: &str) -> String {
-    let is_as_seen = format!("epoch = $4 AND counter = $5 AND format = {FORMAT}");
-    format!("{write} WHERE {IS_ROW} AND {is_as_seen} AND {LIMIT_WAIT} RETURNING {COLUMNS}")
+fn as_seen(write: &str, condition: &str) -> String {
+    let is_as_seen = format!("epoch = $4 AND counter = $5 AND format = {FORMAT} AND {condition}");
+    format!("{write} WHERE {IS_ROW} AND {is_as_seen} AND {AS_WRITE} RETURNING {COLUMNS}")
 }

@@ -14,7 +14,7 @@ use tokio::time::{Duration, sleep};
 use super::steps::{EACH_ONCE, Item, Items, Transactions, index, items, parts, run_for, split, tally, to_end};
 use crate::{
     DeadLetter, Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
-    adapters::transactions::Fault,
+    adapters::blame::Fault,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
         sinks::database::{dead, during, produce},

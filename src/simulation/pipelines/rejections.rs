@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::steps::{Bucket, Item, Transactions, index, into_table, items, take_out, to_end, write};
 use crate::{
     Batch, Delivery, DeliveryStreamExt, KinesisError, KinesisStream,
-    adapters::transactions::Fault,
+    adapters::blame::Fault,
     archive::{EncodeError, Encoder, Files},
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, seconds},

@@ -12,7 +12,7 @@ use super::steps::{
 };
 use crate::{
     BatchFailures, DeliveryStreamExt, FailureKind, KinesisError, KinesisStream, StatsHandle, TryChunkStreamExt,
-    adapters::transactions::Fault,
+    adapters::blame::Fault,
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, next, range, seconds},

@@ -13,7 +13,10 @@ use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisStream, Subscription,
-    adapters::transactions::{self, BatchWrite, Failed, write_all},
+    adapters::{
+        blame::{self, Failed},
+        transactions::{BatchWrite, write_all},
+    },
     archive::{Archive, Files, JsonLines},
     config::position_sink::OwnSink,
     simulation::{
@@ -158,7 +161,7 @@ impl Transactions {
                 return Ok(());
             }
             let rows = rows.iter().map(|row| (row.sink_position(), row.payload().clone())).collect();
-            self.table.write(&write.to, rows).map_err(|refusal| transactions::Fault::Stale.because(refusal))
+            self.table.write(&write.to, rows).map_err(|refusal| blame::Fault::Stale.because(refusal))
         };
         write_all(items, &self.own, (1_000, 8), |write| ready(transact(write))).await
     }

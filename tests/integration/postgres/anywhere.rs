@@ -12,6 +12,7 @@ use tokio::{process::Command, select, time::timeout};
 
 use super::{PATIENCE, Site, key, store, taken};
 
+mod blame;
 mod sink;
 mod starts;
 

@@ -12,15 +12,19 @@ use kinesis_stream::{
 };
 use kinesis_stream_support::chain;
 use rustix::process::Signal;
-use tokio::time::{Duration, Instant};
+use tokio::{
+    select,
+    time::{Duration, Instant},
+};
 
 use super::{
     connect_to,
     job::{Job, Running, STREAM},
+    log::Log,
     servers::{Bouncer, Server},
     shown,
 };
-use crate::wire::{eventually, reading};
+use crate::wire::{eventually, instance, reading};
 
 /// Runs with leases in PostgreSQL, and their default intervals.
 async fn start(job: &Job, leases: PostgresLeaseStore, sink: PostgresSink) -> Running {
@@ -104,8 +108,8 @@ async fn a_refused_login_is_a_denial_that_names_the_setting() {
         ("guarded:secret", scram.port, "postgres", Credentials, "check user, password"),
         ("nobody:secret", scram.port, "postgres", Credentials, "check user, password"),
         ("guarded:right", scram.port, "nowhere", Unusable, "no such database"),
-        ("guarded:right", tls.port, "postgres", Unusable, "pass a connector to tls(), and set sslmode=require"),
-        ("encrypted", server.port, "postgres", Unusable, "pass a connector to tls(), and set sslmode=require"),
+        ("guarded:right", tls.port, "postgres?sslmode=disable", Unusable, "set sslmode=require"),
+        ("encrypted", server.port, "postgres", Unusable, "set sslmode=require"),
         ("guarded", server.port, "postgres", Credentials, "the server demands a password"),
     ];
     for (login, port, database, kind, remedy) in table {
@@ -118,6 +122,76 @@ async fn a_refused_login_is_a_denial_that_names_the_setting() {
         assert!(ended.class() == class && chain(&ended).contains(remedy), "{url}: {ended:?}");
         assert!(!shown(&error).contains("secret") && !shown(&ended).contains("secret"), "{ended:?}");
     }
+}
+
+// L4
+#[tokio::test]
+#[ignore = "needs PostgreSQL's programs"]
+async fn the_log_tells_of_a_wrong_password_while_subscribe_waits() {
+    let server = Server::primary();
+    let job = Job::at(server.url(), 1, 0..1).await;
+    job.sql("CREATE ROLE guarded LOGIN PASSWORD 'right'").await;
+    let leases = PostgresLeaseStore::new(&server.url().replace("postgres@", "guarded:secret@"), "leases").unwrap();
+    let described = job.kinesis.client().describe_stream_summary().stream_name(STREAM).send().await.unwrap();
+    for name in [STREAM, &described.stream_description_summary.unwrap().stream_arn] {
+        let (broker, log) = (instance(&job.kinesis, &leases).await, Log::capture());
+        select! {
+            ended = broker.subscribe(name) => panic!("{name}: the log is silent until {:?}", ended.err()),
+            () = eventually("the log says it", async || !log.with(&["check user, password"]).is_empty()) => {}
+        }
+    }
+}
+
+// X2
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL's programs"]
+async fn the_only_host_that_stays_read_only_is_a_lasting_failure() {
+    for has_leases in [false, true] {
+        let server = Server::primary();
+        let job = Job::at(server.url(), 1, 0..10).await;
+        let leases = PostgresLeaseStore::new(&server.url(), "leases").unwrap().create_if_missing();
+        let start = async || {
+            let sink = job.sink();
+            let stream = sink.resume(job.stream(STREAM).patience(Duration::from_secs(1)));
+            let records = if has_leases {
+                reading(&job.kinesis, &leases, stream).await
+            } else {
+                reading(&job.kinesis, &job.leases, stream).await
+            };
+            job.spawn(sink, records)
+        };
+        let running = start().await;
+        job.reaches(0..10).await;
+        server.demote();
+        job.publish(STREAM, 10..20).await;
+        for error in [running.ended().await.unwrap_err(), start().await.ended().await.unwrap_err()] {
+            assert!(error.class() == ErrorClass::Lasting && chain(&error).contains("read-only"), "{error:?}");
+        }
+        assert_eq!(job.letters(), []);
+    }
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL's programs"]
+async fn rows_survive_a_crash_although_commits_are_asynchronous_by_default() {
+    let server = Server::primary();
+    let job = Job::at(server.url(), 1, 0..100).await;
+    job.sql("ALTER SYSTEM SET wal_writer_delay = '10s'").await;
+    job.sql("ALTER ROLE postgres SET synchronous_commit = off").await;
+    server.control("restart");
+    job.start(job.sink(), job.stream(STREAM).stop_at_tip()).await.ended().await.unwrap();
+    server.control("restart --mode=immediate");
+    assert_eq!(job.rows().await.len(), 100);
+
+    job.sql("ALTER ROLE postgres SET synchronous_commit = remote_apply").await;
+    job.publish(STREAM, 100..101).await;
+    let stays_stricter = job.backfill(job.sink(), async |transaction, _| {
+        let setting: String = transaction.query_one("SHOW synchronous_commit", &[]).await?.get(0);
+        assert_eq!(setting, "remote_apply");
+        Ok(())
+    });
+    stays_stricter.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

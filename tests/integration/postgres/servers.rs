@@ -67,6 +67,38 @@ impl Server {
         Self::start(home)
     }
 
+    /// A server that admits only TLS, as Amazon RDS does. These commands of `openssl` make `server.crt` and
+    /// `server.key`.
+    pub(super) fn with_only_tls(commands: &[&str]) -> Self {
+        let server = Self::primary();
+        commands.iter().for_each(|command| server.openssl(command));
+        let folder = server.home.0.display();
+        let tls = format!("ssl = on\nssl_cert_file = '{folder}/server.crt'\nssl_key_file = '{folder}/server.key'\n");
+        fs::write(server.file("data/postgresql.auto.conf"), tls).unwrap();
+        server.admit("hostssl");
+        server
+    }
+
+    pub(super) fn openssl(&self, arguments: &str) {
+        let output = self.home.command("openssl").args(arguments.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    /// Restarts it with one rule in `pg_hba.conf`, of this type.
+    pub(super) fn admit(&self, rule: &str) {
+        fs::write(self.file("data/pg_hba.conf"), format!("{rule} all all 127.0.0.1/32 trust\n")).unwrap();
+        self.control("restart");
+    }
+
+    /// Creates the superuser `admin`.
+    pub(super) fn create_admin(&self) {
+        self.home.run("createuser", &format!("--host=127.0.0.1 --port={} --username=postgres -s admin", self.port));
+    }
+
+    pub(super) fn file(&self, name: &str) -> String {
+        self.home.0.join(name).display().to_string()
+    }
+
     pub(super) fn standby(&self) -> Self {
         let (home, source) = (Home::new(), format!("--host=127.0.0.1 --port={} --username=postgres", self.port));
         home.run("pg_basebackup", &format!("--pgdata=data {source} --write-recovery-conf --checkpoint=fast --no-sync"));

@@ -53,7 +53,7 @@ async fn errors_say_what_to_do() {
     check(&failure(store(&site.name)).await, Unusable, "call create_if_missing()");
     check(&failure(store("nowhere.leases").create_if_missing()).await, Unusable, "no such schema");
     check(&failure(with("_missing")).await, Unusable, "no such database");
-    check(&failure(with("?sslmode=require")).await, Unusable, "pass one to tls()");
+    check(&failure(with("?sslmode=require").tls(tokio_postgres::NoTls)).await, Unusable, "feature postgres-tls");
     check(&failure(with("?options=-cdefault_transaction_read_only%3Don")).await, Temporary, "connect to the primary");
     check(&site.store.take(&Take::new(key("a"), "o\0")).await.unwrap_err(), Unusable, "a character");
     site.run("ALTER TABLE {table} DROP CONSTRAINT {table}_pkey").await;

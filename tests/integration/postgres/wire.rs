@@ -22,6 +22,7 @@ use super::{
     PATIENCE,
     job::{Job, STREAM},
     servers::Server,
+    tls::OWN_AUTHORITY,
 };
 use crate::wire::eventually;
 
@@ -68,9 +69,14 @@ async fn a_commit_without_a_response_is_not_repeated() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL's programs, and `cargo build --workspace --example postgres`"]
-async fn the_example_writes_each_order_once_and_ends_at_ctrl_c() {
-    let server = Server::primary();
-    let mut job = Job::at(server.url(), 1, 0..0).await;
+async fn the_example_writes_each_order_once_over_tls_and_ends_at_ctrl_c() {
+    let server = Server::with_only_tls(&OWN_AUTHORITY);
+    let url = format!("{}?sslmode=verify-full&sslrootcert={}", server.url(), server.file("root.crt"));
+    let url = url.replace("127.0.0.1", "localhost");
+    // The test itself connects without TLS, to a role of its own.
+    server.admit("host all admin 127.0.0.1/32 trust\nhostssl");
+    server.create_admin();
+    let mut job = Job::at(server.url().replace("postgres@", "admin@"), 1, 0..0).await;
     job.sql(
         "CREATE TABLE orders (id bigint CHECK (id <> 7), name text); CREATE VIEW ids AS SELECT id AS n FROM orders",
     )
@@ -83,7 +89,7 @@ async fn the_example_writes_each_order_once_and_ends_at_ctrl_c() {
         let orders = ids.clone().map(|id| (id.to_string(), format!(r#"{{"id":{id},"customer":3}}"#)));
         job.kinesis.put_all("orders", orders).await;
         let mut example = Command::new(&program);
-        example.env_clear().envs([("DATABASE_URL", server.url()), ("AWS_ENDPOINT_URL", job.kinesis.endpoint())]);
+        example.env_clear().envs([("DATABASE_URL", url.clone()), ("AWS_ENDPOINT_URL", job.kinesis.endpoint())]);
         example.envs([("AWS_REGION", "us-east-1"), ("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")]);
         let mut example = example.stdout(Stdio::null()).kill_on_drop(true).spawn().unwrap();
         job.reaches((0..ids.end).filter(|id| *id != 7)).await;

@@ -69,11 +69,12 @@ impl Content {
         format!("shards {parents:?} of stream {} become {children:?}", self.stream)
     }
 
-    /// The records of the dead letters that were written since the last call.
-    pub(super) fn collect_letters(&mut self) -> Vec<RecordId> {
+    /// The records of the dead letters that were written since the last call, and their reasons.
+    pub(super) fn collect_letters(&mut self) -> Vec<(RecordId, String)> {
         let written = self.kinesis.written().split_off(self.collected);
         self.collected += written.len();
         let letters = written.into_iter().map(|written| DeadLetter::parse(&written.key, written.data).unwrap());
-        letters.map(|letter| RecordId::new(self.stream, &letter.record().extended_sequence_number())).collect()
+        let record = |letter: &DeadLetter| RecordId::new(self.stream, &letter.record().extended_sequence_number());
+        letters.map(|letter| (record(&letter), letter.reason().to_owned())).collect()
     }
 }

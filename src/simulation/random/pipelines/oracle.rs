@@ -32,6 +32,8 @@ pub(super) struct Oracle {
     /// What the sink has got, in order, each with that time if it was owed.
     arrived: Vec<(Item, Option<u64>)>,
     given_up: BTreeSet<RecordId>,
+    /// The records that a function of the program has failed.
+    blamed: BTreeSet<RecordId>,
     /// What was put before the first start of a consumer that does not read history.
     history: BTreeSet<Item>,
     rows: BTreeSet<Item>,
@@ -46,8 +48,21 @@ pub(super) struct Oracle {
 impl Oracle {
     pub(super) fn new(plan: Plan, clock: Clock) -> Self {
         let (owed, rows, last, sought) = Default::default();
-        let (arrived, given_up, history) = Default::default();
-        Self { plan, clock, owed, arrived, given_up, history, rows, last, sought, violation: None, log: Vec::new() }
+        let (arrived, given_up, blamed, history) = Default::default();
+        Self {
+            plan,
+            clock,
+            owed,
+            arrived,
+            given_up,
+            blamed,
+            history,
+            rows,
+            last,
+            sought,
+            violation: None,
+            log: Vec::new(),
+        }
     }
 
     /// Notes a record, and what the steps will make of it.
@@ -85,6 +100,22 @@ impl Oracle {
             if let Some(last) = last.filter(|last| last > item && self.plan.is_ordered()) {
                 self.violate(format!("disorder: {item:?} is written after {last:?}"));
             }
+        }
+    }
+
+    /// Notes that a function of the program has failed these items.
+    pub(super) fn blame(&mut self, items: &[Item]) {
+        self.blamed.extend(items.iter().map(|item| item.record));
+    }
+
+    /// Checks that a record has deserved its dead letter or its error. A batch that the library takes back has not.
+    pub(super) fn check_blame(&mut self, record: RecordId, reason: &str) {
+        let is_by_time = reason.starts_with("older than") || reason.starts_with("the call took more");
+        let is_by_program = reason == "dropped" && self.plan.may_drop_deliveries();
+        if !self.blamed.contains(&record) && !is_by_time && !is_by_program {
+            self.violate(format!(
+                "blameless: {record:?} is given up as {reason:?}, although no function has failed it"
+            ));
         }
     }
 

@@ -44,15 +44,13 @@ pub(super) fn check_batch(world: &World, batch: &Batch<Payload>, limits: Batchin
 }
 
 /// One of the ways in which a handler can say that its whole batch has failed.
-pub(super) fn answer(world: &World, failure: Failure) -> Result<BatchFailures, Failure> {
+pub(super) fn answer(world: &World, batch: &Batch<Payload>, failure: Failure) -> Result<BatchFailures, Failure> {
     world.oracle().note(&format!("a batch fails: {failure}"));
     if world.declares(failure) {
-        Ok(BatchFailures::unavailable(failure))
-    } else if world.below(2) == 0 {
-        Ok(BatchFailures::all(failure))
-    } else {
-        Err(failure)
+        return Ok(BatchFailures::unavailable(failure));
     }
+    world.oracle().blame(&items(batch));
+    if world.below(2) == 0 { Ok(BatchFailures::all(failure)) } else { Err(failure) }
 }
 
 pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(), KinesisError> {
@@ -94,6 +92,7 @@ pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) 
         check_batch(world, &batch, batching);
         // The sink may take only the first rows.
         let taken = if world.fails(6) { batch.len() / 2 } else { batch.len() };
+        world.oracle().blame(&items(batch.iter().skip(taken)));
         match (world.insert(Place::Sink, items(batch.iter().take(taken))).await, world.below(6)) {
             (Ok(()), 0) => drop(batch.commit_first(taken).await),
             (Ok(()), 1) => drop(batch.commit_rejecting(|at, _| (at >= taken).then_some("refused")).await),
@@ -140,10 +139,12 @@ async fn write_some(
             failures.retry(at, Failure::Refused);
         } else {
             taken.push((delivery.epoch(), delivery.payload().item));
+            continue;
         }
+        world.oracle().blame(&items([delivery]));
     }
     if let Err(failure) = world.insert(Place::Sink, taken.iter().map(|(_, item)| *item).collect()).await {
-        return answer(&world, failure);
+        return answer(&world, &batch, failure);
     }
     for (epoch, item) in taken {
         if !lock(&done).insert((epoch, item)) && world.plan.only_the_sink_fails() && !world.has_had_an_outage() {

@@ -291,6 +291,16 @@ impl Plan {
         self.any(|step| matches!(step, Step::Chunks(_)))
     }
 
+    /// Whether the program's own code holds deliveries, which it drops when it ends.
+    pub(super) fn may_drop_deliveries(&self) -> bool {
+        let is_of_library = |step| {
+            use Step::{Decode, Fail, Filter, Resequence, Retrying, Split};
+            matches!(step, Split(_) | Filter | Decode(_) | Retrying { .. } | Resequence | Fail(..))
+        };
+        let is_own = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::ByShard);
+        is_own || self.any(|step| !is_of_library(step)) || matches!(self.obstruction, Some(Obstruction::Holds { .. }))
+    }
+
     /// Whether a step can hold an error for 5 s, although no earlier record is in the steps (Z7).
     pub(super) fn delays_errors(&self) -> bool {
         self.has_chunks()

@@ -14,7 +14,10 @@ use super::{
 };
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError,
-    adapters::transactions::{BatchWrite, Fault, write_all},
+    adapters::{
+        blame::Fault,
+        transactions::{BatchWrite, write_all},
+    },
     config::position_sink::OwnSink,
     simulation::model::harness::millis,
 };
@@ -33,7 +36,7 @@ pub(super) async fn in_order(
             check_batch(world, &batch, batching);
             match write_batch(world, &batch, recipe).await {
                 Ok(()) => Ok(BatchFailures::none()),
-                Err(failure) => answer(world, failure),
+                Err(failure) => answer(world, &batch, failure),
             }
         }
         .boxed()
@@ -65,29 +68,43 @@ pub(super) async fn transactions(
     own: &OwnSink,
     size: usize,
 ) -> Result<(), KinesisError> {
-    let failed = |failure| {
+    let failed = |failure, rows: &[Item]| {
         let faults: &[Fault] = match failure {
-            Failure::Down => &[Fault::Outage, Fault::Denied],
-            Failure::NoResponse => &[Fault::Outage, Fault::Slow],
-            Failure::Refused => &[Fault::Row, Fault::Unknown],
+            Failure::Down => &[Fault::Outage, Fault::Denied, Fault::Conflict],
+            Failure::NoResponse => &[Fault::Outage, Fault::TooLarge],
+            Failure::Refused => &[
+                Fault::Row,
+                Fault::Unknown,
+                Fault::Conflict,
+                Fault::KeyTaken,
+                Fault::Dangling,
+                Fault::Unplaced,
+                Fault::RowOrSetup,
+            ],
             Failure::Bug => &[Fault::Unknown],
             Failure::Overtaken => &[Fault::Stale],
         };
-        let fault = faults[usize::try_from(world.below(2)).unwrap() % faults.len()];
+        let fault = faults[usize::try_from(world.below(faults.len() as u64)).unwrap()];
+        if fault.may_be_of_row() {
+            world.oracle().blame(rows);
+        }
         world.oracle().note(&format!("a transaction fails: {fault:?}"));
         fault.because(failure)
     };
     let transact = |write: BatchWrite<Payload>| {
         async move {
             let stream = STREAMS.iter().position(|name| **name == **write.shard.stream()).unwrap();
-            let transaction =
-                world.table.begin((stream, write.to.shard().clone()), write.to.epoch()).map_err(failed)?;
+            let transaction = world.table.begin((stream, write.to.shard().clone()), write.to.epoch());
+            let transaction = transaction.map_err(|failure| failed(failure, &[]))?;
             let rows = items(write.rows(transaction.stored.as_ref())?);
             if write.is_trial {
                 world.oracle().note(&format!("a trial of {rows:?}"));
-                return world.call(shards(&rows), |_| Ok(())).await.map_err(failed);
+                return world.call(shards(&rows), |_| Ok(())).await.map_err(|failure| failed(failure, &[]));
             }
-            if rows.is_empty() { Ok(()) } else { transaction.commit(world, rows, Some(write.to)).await.map_err(failed) }
+            if rows.is_empty() {
+                return Ok(());
+            }
+            transaction.commit(world, rows.clone(), Some(write.to)).await.map_err(|failure| failed(failure, &rows))
         }
         .boxed()
     };
@@ -101,7 +118,10 @@ pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), Kines
             match write_upto(world, item.record.stream, vec![item], delivery.sink_position()).await {
                 Ok(()) => delivery.ack(),
                 Err(failure) if world.declares(failure) => delivery.unavailable(failure),
-                Err(failure) => delivery.nack_because(failure),
+                Err(failure) => {
+                    world.oracle().blame(&[item]);
+                    delivery.nack_because(failure);
+                }
             }
             Ok(())
         }

@@ -74,6 +74,7 @@ pub(super) fn settings(world: &Arc<World>, index: usize, archive: Option<&Archiv
 fn with_dead_letters(world: Arc<World>, index: usize, stream: KinesisStream) -> KinesisStream {
     stream.dead_letter_with(move |letter: DeadLetter| {
         let (world, record) = (Arc::clone(&world), RecordId::new(index, &letter.record().extended_sequence_number()));
+        world.oracle().check_blame(record, letter.reason());
         let write = move |world: &World| {
             world.oracle().given_up(record);
             Ok(())
@@ -159,8 +160,9 @@ impl Watch {
 
     /// Whether an error goes on to the sink.
     fn passes(&mut self, error: &KinesisError) -> bool {
-        if let KinesisError::AttemptsSpent { record, .. } = error {
+        if let KinesisError::AttemptsSpent { record, reason, .. } = error {
             let (world, record) = (&self.world, RecordId::new(self.index, &record.extended_sequence_number()));
+            world.oracle().check_blame(record, reason);
             // A malformed record ends every start, until the program is given a filter.
             let is_mended = world.plan.resumes() && world.faults_are_over.load(Ordering::Relaxed);
             let passes = world.plan.source.letters != Letters::FilteredErrors && !is_mended;

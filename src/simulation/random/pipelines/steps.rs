@@ -40,9 +40,16 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             flow.split_each(split).boxed()
         }
         Step::Filter => flow.filter_acking(move |delivery| delivery.payload().item.is_kept(at)).boxed(),
-        Step::Decode(odds) => flow
-            .decode_each(move |payload| if world.fails(odds) { Err("malformed") } else { Ok(payload.clone()) })
-            .boxed(),
+        Step::Decode(odds) => {
+            let decode = move |payload: &Payload| {
+                if !world.fails(odds) {
+                    return Ok(payload.clone());
+                }
+                world.oracle().blame(&[payload.item]);
+                Err("malformed")
+            };
+            flow.decode_each(decode).boxed()
+        }
         Step::Unordered { n, slow } => {
             flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffer_unordered(n).boxed()
         }
@@ -114,6 +121,9 @@ fn fail(world: &World, delivery: Delivery<Payload>, verdict: Verdict, odds: u64)
 
 pub(super) fn give_back(world: &World, delivery: Delivery<Payload>, verdict: Verdict) {
     world.oracle().note(&format!("a step settles {:?}: {verdict:?}", delivery.payload().item));
+    if verdict != Verdict::Unavailable {
+        world.oracle().blame(&items([&delivery]));
+    }
     match verdict {
         Verdict::Nack => delivery.nack(),
         Verdict::NackAfter => delivery.nack_after(millis(world.below(5_000))),
@@ -148,6 +158,7 @@ fn retrying(world: Arc<World>, flow: Flow, (n, slow): (usize, u64), odds: u64) -
         if !world.fails(odds) {
             return Ok(delivery.payload().clone());
         }
+        world.oracle().blame(&items([delivery]));
         let error: anyhow::Error = match world.below(12) {
             0 => HandlerError::reject("malformed").into(),
             1 => HandlerError::unavailable("the lookup is down").into(),
@@ -206,6 +217,7 @@ async fn write_sets(world: Arc<World>, at: usize, period: u64, mut parts: mpsc::
         }
         if world.fails(5) {
             world.oracle().note(&format!("the second sink gives the set {rows:?} back"));
+            world.oracle().blame(&rows);
             acks.nack();
         } else {
             world.oracle().written(Place::Tee(at), &rows);

@@ -113,7 +113,8 @@ impl World {
     pub(super) fn missing(&self, before: u64) -> Vec<(Item, Place)> {
         for stream in &self.streams {
             let letters = lock(stream).collect_letters();
-            for record in letters {
+            for (record, reason) in letters {
+                self.oracle().check_blame(record, &reason);
                 self.oracle().given_up(record);
             }
         }
@@ -161,12 +162,12 @@ impl World {
 
     /// Writes to a sink that tolerates repeats.
     pub(super) async fn insert(self: &Arc<Self>, place: Place, items: Vec<Item>) -> Result<(), Failure> {
-        let shards = shards(&items);
+        let (shards, tried) = (shards(&items), items.clone());
         let insert = move |world: &Self| {
             world.oracle().written(place, &items);
             Ok(())
         };
-        self.call(shards, insert).await
+        self.call(shards, insert).await.inspect_err(|_| self.oracle().blame(&tried))
     }
 
     /// Whether a pipeline may answer a failure with `unavailable`.

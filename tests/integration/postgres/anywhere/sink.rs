@@ -29,7 +29,7 @@ async fn a_bad_row_is_one_dead_letter_with_the_message_of_the_server() {
         let job = Job::new(1, 0..500).await;
         job.kinesis.put(STREAM, "key", "no number").await;
         job.sql(constraint).await;
-        let stream = job.stream(STREAM).max_attempts(u32::MAX).stop_at_tip();
+        let stream = job.stream(STREAM).max_attempts(if code == "23503" { 2 } else { u32::MAX }).stop_at_tip();
         job.start(job.sink(), stream).await.ended().await.unwrap();
         job.reaches((0..500).filter(|n| *n != 7)).await;
         let mut letters = job.letters();
@@ -288,6 +288,7 @@ async fn transactions_that_the_database_has_lost_are_written_again() {
     job.publish(STREAM, 20..30).await;
     job.reaches(0..30).await;
     running.close().await;
+    assert_eq!(job.letters(), []);
 }
 
 // Z1

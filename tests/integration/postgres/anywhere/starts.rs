@@ -1,19 +1,16 @@
 //! Where `PostgresSink` begins and resumes. `simulation::pipelines::starts` has more cases, on a model of the table.
 
-use std::{
-    ops::Range,
-    sync::{Arc, Mutex},
-};
+use std::ops::Range;
 
 use anyhow::ensure;
 use kinesis_stream::{MemoryLeaseStore, prelude::*};
 use tokio::time::{Duration, sleep, timeout};
-use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::{
     postgres::{
         PATIENCE,
         job::{Job, STREAM, insert, numbers},
+        log::Log,
     },
     wire::{eventually, quick, reading},
 };
@@ -163,33 +160,17 @@ async fn the_sink_adopts_the_checkpoints_of_a_consumer_without_one() {
     assert_eq!(job.rows().await, [1_000]);
 }
 
-/// The lines of a log.
-#[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
-
-impl std::io::Write for Log {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
 // Z1
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn a_warning_names_the_consumer_that_a_migration_has_put_into_the_table() {
-    let (job, log) = (Job::new(1, 0..10).await, Log::default());
+    let job = Job::new(1, 0..10).await;
     let sink = job.sink();
     job.spawn(sink.clone(), job.subscribe(&sink, job.stream(STREAM).stop_at_tip()).await).ended().await.unwrap();
     job.sql("UPDATE {table}_positions SET consumer = 'order-table', writer = NULL").await;
-    let writer = log.clone();
-    let _logging = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish().set_default();
+    let log = Log::capture();
     let records = reading(&job.kinesis, &MemoryLeaseStore::new(), sink.resume(job.stream(STREAM))).await;
     records.close().await;
-    let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-    let warning = log.lines().find(|line| line.contains("WARN") && line.contains("order-table"));
-    assert!(warning.is_some_and(|line| line.contains("default")), "{log}");
+    let warnings = log.with(&["WARN", "order-table"]);
+    assert!(warnings.first().is_some_and(|line| line.contains("default")), "{warnings:?}");
 }

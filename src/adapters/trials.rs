@@ -1,0 +1,92 @@
+//! The trials of a sink of the library (B3, Z6): it writes a later record and rolls it back. A success shows that the
+//! sink works, while order forbids it to store anything behind the record that fails.
+
+use super::batch::Batch;
+use crate::delivery::holder::{Buffered, RecordKey};
+
+/// Which of the waiting records get a trial.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "only a sink of the library asks for some"))]
+pub(super) enum Trial {
+    /// The last one, which is the farthest from a run of poison records.
+    Last,
+    /// As `Last`, and meanwhile more records are collected.
+    Newest,
+    /// Each one that has not failed a trial yet, until one succeeds. Meanwhile more records are collected.
+    Each,
+}
+
+/// How a trial has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TrialEnd {
+    Succeeded,
+    Refused,
+    /// The sink was unavailable, which says nothing of the record.
+    Void,
+}
+
+/// The parts of a batch that wait. The next one is the last.
+type Rest<T> = [Buffered<Batch<T>>];
+
+/// See the module. It belongs to one batch.
+#[derive(Debug, Default)]
+pub(super) struct Trials {
+    /// What the last failure has asked for.
+    asked: Option<Trial>,
+    is_due: bool,
+    /// With [`Trial::Each`]: the records up to this one have failed their trials.
+    refused_upto: Option<RecordKey>,
+    /// Where the record of the running trial belongs: the part, counted from the next one, and the index in it.
+    place: (usize, usize),
+}
+
+impl Trials {
+    /// Notes what a call has asked for.
+    pub(super) fn ask(&mut self, trial: Option<Trial>) {
+        (self.asked, self.is_due) = (trial, trial.is_some());
+    }
+
+    /// Whether more records should join this many that wait, if a batch holds `most`.
+    pub(super) fn wants_records(&self, waiting: usize, most: usize) -> bool {
+        match self.asked {
+            None => false,
+            Some(Trial::Last) => self.is_due && waiting == 0,
+            Some(Trial::Newest | Trial::Each) => waiting < most,
+        }
+    }
+
+    /// Takes the record for the next trial out, if one is due.
+    pub(super) fn take<T>(&mut self, rest: &mut Rest<T>) -> Option<Batch<T>> {
+        let asked = self.asked.filter(|_| self.is_due)?;
+        let parts = rest.iter().rev().enumerate();
+        let mut records =
+            parts.flat_map(|(depth, part)| part.records.iter().map(move |record| (depth, record.handle())));
+        let (depth, shard) = match asked {
+            Trial::Last | Trial::Newest => records.last()?,
+            Trial::Each => {
+                records.find(|(_, shard)| self.refused_upto.is_none_or(|last| last.precedes(&shard.key())))?
+            }
+        };
+        if !shard.assignment().redelivers() || shard.is_suspended() {
+            return None;
+        }
+        let key = shard.key();
+        let part = &mut rest[rest.len() - 1 - depth].records.deliveries;
+        let from = part.iter().position(|record| record.handle().key() == key)?;
+        let len = part[from..].iter().take_while(|record| record.handle().key() == key).count();
+        self.place = (depth, from);
+        let mut trial = Batch::of(part.drain(from..from + len).collect());
+        trial.is_trial = true;
+        Some(trial)
+    }
+
+    /// Puts the record of a trial back.
+    pub(super) fn end<T>(&mut self, trial: Batch<T>, end: TrialEnd, rest: &mut Rest<T>) {
+        self.is_due = self.asked == Some(Trial::Each) && end == TrialEnd::Refused;
+        if self.is_due {
+            self.refused_upto = trial.deliveries.first().map(|record| record.handle().key());
+        }
+        let (depth, at) = self.place;
+        rest[rest.len() - 1 - depth].records.deliveries.splice(at..at, trial);
+    }
+}

@@ -1,0 +1,82 @@
+//! What `sslmode` and `sslrootcert` mean, as in libpq: pure.
+
+use std::path::PathBuf;
+
+use tokio_postgres::config::SslMode as Wire;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SslMode {
+    Disable,
+    Allow,
+    Prefer,
+    Require,
+    VerifyCa,
+    VerifyFull,
+}
+
+/// The value of `sslrootcert`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Roots {
+    /// The file `root.crt` in the user's folder for PostgreSQL, if it exists.
+    Default,
+    System,
+    File(PathBuf),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct SslOptions {
+    pub(super) mode: SslMode,
+    #[cfg_attr(not(any(test, feature = "postgres-tls")), expect(dead_code, reason = "only rustls reads it"))]
+    pub(super) roots: Roots,
+    /// The certificate is verified in every mode, as the command-line tool does.
+    pub(super) always_verifies: bool,
+}
+
+impl SslOptions {
+    pub(super) fn of(mode: Wire) -> Self {
+        let mode = match mode {
+            Wire::Disable => SslMode::Disable,
+            Wire::Prefer => SslMode::Prefer,
+            _ => SslMode::Require,
+        };
+        Self { mode, roots: Roots::Default, always_verifies: false }
+    }
+
+    /// How to connect first, and how after the server has refused that or the handshake has failed. Only the built-in
+    /// connector retreats to plain text: one of the user's may have refused the certificate on purpose.
+    pub(super) fn tries(&self, is_built_in: bool) -> (Wire, Option<Wire>) {
+        match self.mode {
+            SslMode::Disable => (Wire::Disable, None),
+            SslMode::Allow => (Wire::Disable, Some(Wire::Require)),
+            SslMode::Prefer => (Wire::Prefer, (is_built_in && !self.always_verifies).then_some(Wire::Disable)),
+            SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => (Wire::Require, None),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_allow_and_prefer_try_a_second_way() {
+        // The mode, whether it always verifies, whether the connector is built in, and the tries.
+        let table = [
+            (SslMode::Disable, true, true, (Wire::Disable, None)),
+            (SslMode::Allow, false, true, (Wire::Disable, Some(Wire::Require))),
+            (SslMode::Prefer, false, true, (Wire::Prefer, Some(Wire::Disable))),
+            (SslMode::Prefer, true, true, (Wire::Prefer, None)),
+            (SslMode::Prefer, false, false, (Wire::Prefer, None)),
+            (SslMode::Require, false, true, (Wire::Require, None)),
+            (SslMode::VerifyCa, false, true, (Wire::Require, None)),
+            (SslMode::VerifyFull, false, false, (Wire::Require, None)),
+        ];
+        for row @ (mode, always_verifies, is_built_in, tries) in table {
+            assert_eq!(
+                SslOptions { mode, roots: Roots::Default, always_verifies }.tries(is_built_in),
+                tries,
+                "{row:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! The built-in TLS connector, on rustls.
+//!
+//! **The roots are read for each new connection,** so a bundle can be replaced while the program runs.
+//!
+//! **Three kinds of certificate that rustls refuses are accepted, as libpq does.** The manual of PostgreSQL makes them:
+//! one that is its own root, one that has its host name only as the common name, and, where nothing is verified, one of
+//! X.509 version 1.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+    },
+    crypto::{WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature, verify_tls13_signature_with_raw_key},
+    pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
+    server::ParsedCertificate,
+};
+use tokio_postgres_rustls::MakeRustlsConnect;
+use x509_cert::{
+    Certificate, TbsCertificate,
+    der::{
+        Decode, Encode,
+        oid::db::{rfc4519::COMMON_NAME, rfc5280::ID_CE_SUBJECT_ALT_NAME},
+    },
+};
+
+use super::ssl_options::{Roots, SslMode, SslOptions};
+
+/// How much of a certificate is verified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Check {
+    Nothing,
+    Authority,
+    AuthorityAndName,
+}
+
+/// None if the mode needs roots, and there are none.
+fn check(options: &SslOptions, has_roots: bool) -> Option<Check> {
+    match options.mode {
+        SslMode::VerifyCa if !options.always_verifies || matches!(options.roots, Roots::File(_)) => {
+            has_roots.then_some(Check::Authority)
+        }
+        _ if options.always_verifies => Some(Check::AuthorityAndName),
+        SslMode::VerifyFull => has_roots.then_some(Check::AuthorityAndName),
+        _ => Some(if has_roots { Check::Authority } else { Check::Nothing }),
+    }
+}
+
+/// The connector for these options. This blocks while it reads files. The error names cause and remedy.
+pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, String> {
+    let certificates = read_roots(options)?;
+    let check = check(options, !certificates.is_empty()).ok_or(
+        "there are no roots to verify the certificate of the server: set sslrootcert to a file of them, or to `system`",
+    )?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(certificates.iter().cloned());
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let verifier = Verifier { check, roots, certificates, algorithms: provider.signature_verification_algorithms };
+    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let config = config.map_err(|error| error.to_string())?.dangerous();
+    let mut config = config.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
+    // A server demands it with `sslnegotiation=direct`.
+    config.alpn_protocols = vec![b"postgresql".to_vec()];
+    Ok(MakeRustlsConnect::new(config))
+}
+
+fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, String> {
+    let of_system = || rustls_native_certs::load_native_certs().certs;
+    match &options.roots {
+        Roots::System => Ok(of_system()),
+        Roots::File(file) => read_file(file, "the file of sslrootcert"),
+        Roots::Default => {
+            let file = default_file().filter(|file| file.exists());
+            let mut roots = file.map_or(Ok(Vec::new()), |file| read_file(&file, &file.display().to_string()))?;
+            roots.extend(options.always_verifies.then(of_system).into_iter().flatten());
+            Ok(roots)
+        }
+    }
+}
+
+fn default_file() -> Option<PathBuf> {
+    let folder = if cfg!(windows) {
+        PathBuf::from(env::var_os("APPDATA")?).join("postgresql")
+    } else {
+        env::home_dir()?.join(".postgresql")
+    };
+    Some(folder.join("root.crt"))
+}
+
+fn read_file(file: &Path, name: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    let text = fs::read(file).map_err(|error| {
+        format!("{name} cannot be read: {error}. Correct the path; a relative one begins at the working directory")
+    })?;
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+    let roots = CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>().ok();
+    roots.filter(|roots| !roots.is_empty()).ok_or_else(|| {
+        format!("{name} is malformed: it must hold certificates in PEM format, each from -----BEGIN CERTIFICATE-----")
+    })
+}
+
+#[derive(Debug)]
+struct Verifier {
+    check: Check,
+    roots: RootCertStore,
+    /// The certificates of the roots.
+    certificates: Vec<CertificateDer<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if self.check == Check::Nothing {
+            return Ok(ServerCertVerified::assertion());
+        }
+        let parsed = ParsedCertificate::try_from(own)?;
+        if !(self.certificates.contains(own) && is_valid_at(&fields(own)?, now)) {
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
+        }
+        if self.check == Check::AuthorityAndName && !fields(own).is_ok_and(|own| has_only_common_name(&own, host)) {
+            verify_server_name(&parsed, host)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, own, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let key = match ParsedCertificate::try_from(own) {
+            Ok(parsed) => parsed.subject_public_key_info(),
+            Err(error) => fields(own)?.subject_public_key_info.to_der().map_err(|_| error)?.into(),
+        };
+        verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+fn fields(certificate: &CertificateDer<'_>) -> Result<TbsCertificate, Error> {
+    Ok(Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.tbs_certificate)
+}
+
+fn is_valid_at(certificate: &TbsCertificate, now: UnixTime) -> bool {
+    let validity = certificate.validity;
+    let [from, until] = [validity.not_before, validity.not_after].map(|time| time.to_unix_duration().as_secs());
+    (from..=until).contains(&now.as_secs())
+}
+
+/// Whether a certificate has no alternative names, and its common name is that of the host.
+fn has_only_common_name(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
+    let has_others = certificate.extensions.iter().flatten().any(|field| field.extn_id == ID_CE_SUBJECT_ALT_NAME);
+    let name = certificate.subject.0.iter().flat_map(|part| part.0.iter()).find(|field| field.oid == COMMON_NAME);
+    !has_others && name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.to_str().as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_mode_verifies_what_it_does_in_libpq() {
+        let (nothing, authority, all) = (Some(Check::Nothing), Some(Check::Authority), Some(Check::AuthorityAndName));
+        // Without roots; with a file; and both if it always verifies.
+        let table = [
+            (SslMode::Allow, [nothing, authority, all, all]),
+            (SslMode::Prefer, [nothing, authority, all, all]),
+            (SslMode::Require, [nothing, authority, all, all]),
+            (SslMode::VerifyCa, [None, authority, all, authority]),
+            (SslMode::VerifyFull, [None, all, all, all]),
+        ];
+        for (mode, checks) in table {
+            let found = [(false, false), (true, false), (false, true), (true, true)].map(|(has_file, always)| {
+                let roots = if has_file { Roots::File("roots.pem".into()) } else { Roots::Default };
+                check(&SslOptions { mode, roots, always_verifies: always }, has_file)
+            });
+            assert_eq!(found, checks, "{mode:?}");
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Lets a call say that it waits for a connection, so that a caller who abandons it can name the cause. The public
+//! trait of a lease store stands between the two, and has no place for this.
+
+use std::cell::Cell;
+
+use tokio::time::{Duration, Instant, timeout};
+
+tokio::task_local! {
+    static WAIT: Cell<Wait>;
+}
+
+/// The time that a call has waited in the queue of a pool.
+#[derive(Clone, Copy, Debug, Default)]
+struct Wait {
+    total: Duration,
+    since: Option<Instant>,
+}
+
+/// A call took too long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Late {
+    pub(crate) limit: Duration,
+    /// A third of the time or more went into waiting for a pool.
+    was_queued: bool,
+}
+
+impl Late {
+    /// What to add to the text of an error.
+    pub(crate) fn advice(self) -> &'static str {
+        if self.was_queued { ", while the call waited for a free connection: raise max_connections()" } else { "" }
+    }
+}
+
+/// Abandons a call after this time.
+pub(crate) async fn within<T>(limit: Duration, call: impl Future<Output = T> + Send) -> Result<T, Late> {
+    let judge = async {
+        timeout(limit, call).await.map_err(|_| {
+            let Wait { total, since } = WAIT.with(Cell::get);
+            Late { limit, was_queued: total + since.map_or(Duration::ZERO, |since| since.elapsed()) >= limit / 3 }
+        })
+    };
+    WAIT.scope(Cell::default(), judge).await
+}
+
+/// Counts the time of this future as a wait for a pool.
+#[cfg(any(test, feature = "postgres"))]
+pub(crate) async fn in_queue<T>(wait: impl Future<Output = T> + Send) -> T {
+    let since = Instant::now();
+    _ = WAIT.try_with(|wait| wait.set(Wait { since: Some(since), ..wait.get() }));
+    let turn = wait.await;
+    _ = WAIT.try_with(|wait| wait.set(Wait { total: wait.get().total + since.elapsed(), since: None }));
+    turn
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_call_blames_the_pool_if_it_waited_for_a_third_of_its_time() {
+        for (queued, was_queued) in [(0, false), (900, false), (1_000, true), (9_000, true)] {
+            let call = async {
+                in_queue(sleep(Duration::from_millis(queued))).await;
+                sleep(Duration::from_secs(9)).await;
+            };
+            assert_eq!(within(Duration::from_secs(3), call).await.unwrap_err().was_queued, was_queued, "{queued}");
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The log of the current thread.
+
+use std::{
+    io,
+    sync::{Arc, Mutex},
+};
+
+use tracing::subscriber::DefaultGuard;
+use tracing_subscriber::util::SubscriberInitExt;
+
+#[derive(Clone, Default)]
+struct Text(Arc<Mutex<Vec<u8>>>);
+
+impl io::Write for Text {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().unwrap().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Collects lines until it is dropped.
+pub(super) struct Log {
+    text: Text,
+    _guard: DefaultGuard,
+}
+
+impl Log {
+    pub(super) fn capture() -> Self {
+        let text = Text::default();
+        let writer = text.clone();
+        Self { text, _guard: tracing_subscriber::fmt().with_writer(move || writer.clone()).finish().set_default() }
+    }
+
+    /// The lines that have all of these words.
+    pub(super) fn with(&self, words: &[&str]) -> Vec<String> {
+        let text = String::from_utf8(self.text.0.lock().unwrap().clone()).unwrap();
+        text.lines().filter(|line| words.iter().all(|word| line.contains(word))).map(String::from).collect()
+    }
+}

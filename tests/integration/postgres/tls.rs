@@ -1,0 +1,96 @@
+//! `sslmode` and `sslrootcert`, against servers that admit only TLS. `psql` says what libpq does in each case.
+
+use std::{fs, process::Command};
+
+use kinesis_stream::{LeaseStore, PostgresLeaseStore, StoreErrorKind};
+use kinesis_stream_support::chain;
+
+use super::servers::Server;
+
+/// The authority `root.crt`, and a certificate for `localhost` from it.
+pub(super) const OWN_AUTHORITY: [&str; 2] = [
+    "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=authority -keyout root.key -out root.crt",
+    "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=server -keyout server.key -out server.crt -CA root.crt \
+     -CAkey root.key -addext subjectAltName=DNS:localhost -addext basicConstraints=critical,CA:FALSE",
+];
+
+const SELF_SIGNED: &str =
+    "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=localhost -keyout server.key -out server.crt";
+
+/// Connects to a host with these options, in which `{home}` is the folder of the server. Without `refusal` that must
+/// work. Returns whether libpq connects.
+async fn check(server: &Server, host: &str, options: &str, refusal: Option<&str>) -> bool {
+    let options = options.replace("{home}/", &server.file(""));
+    let url = format!("postgres://postgres@{host}/postgres?port={}&{options}", server.port);
+    let url = url.trim_end_matches('&');
+    let store = PostgresLeaseStore::new(url, "leases").unwrap().create_if_missing();
+    match (store.leases("default", "stream").await, refusal) {
+        (Ok(_), None) => {}
+        (Err(error), Some(cause)) if error.kind() == StoreErrorKind::Unusable && chain(&error).contains(cause) => {}
+        (found, _) => panic!("{url}: expected {refusal:?}, found {found:?}"),
+    }
+    Command::new("psql").args([url, "--no-psqlrc", "--command=SELECT"]).output().unwrap().status.success()
+}
+
+async fn check_as_libpq(server: &Server, table: &[(&str, &str, Option<&str>)]) {
+    for (host, options, refusal) in table {
+        assert_eq!(check(server, host, options, *refusal).await, refusal.is_none(), "libpq: {host}, {options}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL's programs"]
+async fn each_mode_means_what_it_means_in_libpq() {
+    let server = Server::with_only_tls(&OWN_AUTHORITY);
+    server.openssl("req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=other -keyout other.key -out other.crt");
+    let [other, root] = ["other.crt", "root.crt"].map(|name| fs::read_to_string(server.file(name)).unwrap());
+    fs::write(server.file("bundle.pem"), format!("{other}# Another region\n{root}")).unwrap();
+    let table = [
+        ("localhost", "sslmode=verify-full&sslrootcert={home}/bundle.pem", None),
+        ("127.0.0.1", "sslmode=verify-full&sslrootcert={home}/root.crt", Some("not valid for name")),
+        ("localhost", "sslmode=verify-full&sslrootcert={home}/other.crt", Some("UnknownIssuer")),
+        ("localhost", "sslmode=verify-full", Some("set sslrootcert")),
+        ("localhost", "sslmode=verify-full&sslrootcert={home}/missing.crt", Some("cannot be read")),
+        ("localhost", "sslmode=verify-full&sslrootcert={home}/root.key", Some("PEM format")),
+        ("127.0.0.1", "sslmode=verify-ca&sslrootcert={home}/root.crt", None),
+        ("127.0.0.1", "sslmode=verify-ca&sslrootcert={home}/other.crt", Some("UnknownIssuer")),
+        ("127.0.0.1", "sslmode=require", None),
+        ("127.0.0.1", "sslmode=require&sslrootcert={home}/root.crt", None),
+        ("127.0.0.1", "sslmode=require&sslrootcert={home}/other.crt", Some("UnknownIssuer")),
+        ("127.0.0.1", "sslrootcert={home}/other.crt", Some("UnknownIssuer")),
+        ("127.0.0.1", "", None),
+        ("", "hostaddr=127.0.0.1", None),
+        ("127.0.0.1", "sslmode=allow", None),
+        ("127.0.0.1", "sslmode=disable", Some("set sslmode=require")),
+    ];
+    check_as_libpq(&server, &table).await;
+    check(&server, "localhost", "sslrootcert=system", Some("UnknownIssuer")).await;
+    fs::write(server.file("windows.pem"), format!("\u{feff}{}", root.replace('\n', "\r\n"))).unwrap();
+    check(&server, "localhost", "sslmode=verify-full&sslrootcert={home}/windows.pem", None).await;
+
+    server.admit("hostnossl");
+    check_as_libpq(&server, &[("localhost", "", None), ("localhost", "sslrootcert={home}/other.crt", None)]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL's programs"]
+async fn no_mode_that_demands_tls_falls_back_to_plain_text() {
+    let (server, with_roots) = (Server::primary(), Server::with_only_tls(&OWN_AUTHORITY));
+    for mode in ["require", "verify-ca", "verify-full"] {
+        let options = format!("sslmode={mode}&sslrootcert={}", with_roots.file("root.crt"));
+        check_as_libpq(&server, &[("localhost", &options, Some("offers no TLS"))]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL's programs"]
+async fn the_certificates_of_the_manual_of_postgresql_are_accepted() {
+    let own_root = "sslmode=verify-full&sslrootcert={home}/server.crt";
+    let table = [("localhost", own_root, None), ("127.0.0.1", own_root, Some("not valid for name"))];
+    check_as_libpq(&Server::with_only_tls(&[SELF_SIGNED]), &table).await;
+    let version_1 = [
+        "req -new -newkey rsa:2048 -nodes -subj /CN=localhost -keyout server.key -out server.csr",
+        "x509 -req -in server.csr -days 2 -signkey server.key -out server.crt",
+    ];
+    check_as_libpq(&Server::with_only_tls(&version_1), &[("localhost", "sslmode=require", None)]).await;
+}
