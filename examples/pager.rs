@@ -9,8 +9,8 @@
 //! tracing-subscriber = "0.3"
 //! ```
 //!
-//! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints, and run
-//! `echo '{"place": "Anchorage"}' | kinesis-stream put`.
+//! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints. Start it,
+//! and then run `echo '{"place": "Anchorage"}' | kinesis-stream put`: a new consumer skips older records.
 
 use std::io::Write;
 
@@ -27,7 +27,7 @@ async fn notify(quake: &Delivery<Quake>) -> anyhow::Result<()> {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt().init();
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("pager").lease_store(leases).connect().await?;
     let quakes = KinesisStream::new("quakes").max_attempts(5).dead_letter("quakes-dead");

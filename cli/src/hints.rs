@@ -1,7 +1,7 @@
 //! The library advises its settings. The user of this program has options instead. Pure.
 
 /// What the library says, and what this program says in its place.
-const HINTS: [(&str, &str); 19] = [
+const HINTS: [(&str, &str); 20] = [
     (
         "set `PublishTo::aggregate()` (feature `kpl`) or `PublishTo::order(PublishOrder::Relaxed)`",
         "add --aggregate or --unordered",

@@ -133,7 +133,9 @@ impl Writes {
         self.last_success = self.last_success.max(this.number);
         self.throttle.succeeded(Instant::now());
         *lock(&self.limits) = self.throttle.limits();
-        stored.iter().for_each(|to| shard.committed(to));
+        if let Some(to) = &stored {
+            shard.committed(to);
+        }
         match self.of(shard) {
             Some(known) if stored.is_some() => known.committed = stored,
             Some(known) => known.failures.trial_succeeded(),

@@ -140,8 +140,15 @@ impl DeadLetterWriter {
 
     /// The service will never accept this record, so the subscription's stream yields it as an error.
     fn refused(shard: &Shard, spent: Nacked, failure: ServiceFailure) {
-        if shard.nack(Nacked { refusal: Some(Box::new(failure)), ..spent }, Nack::LetterRefused) == Disposition::Stale {
-            shard.log_lost(1);
+        let (sequence_number, error) = (spent.record.extended_sequence_number(), failure.to_string());
+        match shard.nack(Nacked { refusal: Some(Box::new(failure)), ..spent }, Nack::LetterRefused) {
+            Disposition::Stale => shard.log_lost(1),
+            // Under a sink that stores positions, the record stays unsettled (Z7).
+            Disposition::Error if !shard.context.settings.sink_decides() => tracing::error!(
+                shard = %shard.id, %sequence_number, %error,
+                "a record cannot become a dead letter and is skipped: only the error of the stream carries it"
+            ),
+            _ => {}
         }
     }
 

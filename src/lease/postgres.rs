@@ -94,9 +94,11 @@ const TRIES: u32 = 5;
 #[must_use = "a store does nothing until a broker uses it"]
 pub struct PostgresLeaseStore {
     table: SqlTable,
-    /// The owner and the state of each row that a take or a renewal has left behind.
-    written: Arc<Mutex<HashMap<LeaseKey, (Arc<str>, Seen)>>>,
+    written: Arc<Mutex<WrittenRows>>,
 }
+
+/// The owner and the state of each row that a take or a renewal has left behind.
+type WrittenRows = HashMap<LeaseKey, (Arc<str>, Seen)>;
 
 impl PostgresLeaseStore {
     /// Leases in this table of this database. This does no I/O.

@@ -107,8 +107,8 @@ async fn begin<'a, T: Send + Sync>(
         return begin.await.map(|()| (transaction, write.committed.clone())).map_err(failed);
     }
     let key = write.shard.sink_key();
-    let (begun, row) = join(begin, positions.lock(transaction, (&key, write.to.epoch()), limit)).await;
-    let row = begun.and(row).map_err(failed)?;
+    let (opened, row) = join(begin, positions.lock(transaction, (&key, write.to.epoch()), limit)).await;
+    let row = opened.and(row).map_err(failed)?;
     let row = row.ok_or_else(|| Fault::Stale.because("the sink no longer holds the claim of this instance"))?;
     Ok((transaction, positions.position(&key, &row).map_err(|error| verdict::of_positions(&error))?))
 }

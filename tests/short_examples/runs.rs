@@ -97,7 +97,8 @@ struct Pager {
 }
 
 impl Pager {
-    const LOG: &str = "pager.out";
+    const PAGES: &str = "pager.out";
+    const LOG: &str = "pager.err";
 
     async fn new() -> Self {
         let (kinesis, leases) = (kinesis_with("quakes").await, DynamoDb::start());
@@ -117,7 +118,7 @@ impl Pager {
     /// The places that the last run has printed.
     fn places(&self) -> Vec<i64> {
         self.folder
-            .lines(Self::LOG)
+            .lines(Self::PAGES)
             .iter()
             .filter_map(|line| line.strip_prefix("a quake near ")?.parse().ok())
             .collect()
@@ -156,7 +157,7 @@ async fn a_second_signal_ends_the_drain_of_the_pager_and_loses_nothing() {
     let example = pager.start().await;
     let hang = pager.kinesis.faults().on(Op::PutRecord).hang();
     pager.kinesis.put_all("quakes", [("stuck", "no JSON"), ("good", r#"{"place": "1"}"#)]).await;
-    pager.folder.line(Pager::LOG, "a quake near 1").await;
+    pager.folder.line(Pager::PAGES, "a quake near 1").await;
     send(&example, Signal::TERM);
     pager.folder.line(Pager::LOG, "closing at a signal").await;
     assert!(stop(example, Signal::INT).await.success());

@@ -155,7 +155,7 @@ async fn a_shard_has_one_batch_at_a_time_and_several_shards_run_at_once() {
 
 // A8, A2
 #[tokio::test(start_paused = true)]
-async fn a_dropped_future_gives_all_records_back_even_with_ack_on_drop_and_only_the_call_counts_as_an_attempt() {
+async fn a_dropped_future_gives_all_records_back_even_with_ack_on_drop_and_spends_no_attempt() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 8);
     let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
@@ -171,7 +171,7 @@ async fn a_dropped_future_gives_all_records_back_even_with_ack_on_drop_and_only_
     again.sort_by_key(|delivery| name(delivery).to_owned());
     assert_eq!(names(&again), range("a", 0..8));
     let attempts: Vec<u32> = again.iter().map(crate::Delivery::attempt).collect();
-    assert_eq!(attempts, [2, 2, 1, 1, 1, 1, 1, 1]);
+    assert_eq!(attempts, [1; 8]);
 }
 
 // A8, A6
