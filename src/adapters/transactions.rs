@@ -190,7 +190,7 @@ impl Writes {
 
     /// Logs the remedy, once, of a fault that slows the sink down and loses nothing.
     fn advise(&mut self, shard: &ShardHandle, fault: Fault, reason: &Reason) {
-        let advice = match fault {
+        let what = match fault {
             Fault::Conflict => {
                 "transactions conflict, so the sink writes fewer shards and rows at once: sort the rows of each \
                  statement by key, or set max_connections(1)"
@@ -203,7 +203,7 @@ impl Writes {
         };
         if !self.advised.contains(&fault) {
             self.advised.push(fault);
-            tracing::warn!(stream = %shard.stream(), error = %reason.redacted(), "{advice}");
+            tracing::warn!(stream = %shard.stream(), error = %reason.redacted(), "{what}");
         }
     }
 

@@ -32,14 +32,19 @@ impl Late {
 }
 
 /// Abandons a call after this time.
-pub(crate) async fn within<T>(limit: Duration, call: impl Future<Output = T> + Send) -> Result<T, Late> {
-    let judge = async {
+pub(crate) fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = T> + Send,
+) -> impl Future<Output = Result<T, Late>> + Send {
+    // Each future around it would hold a copy.
+    let call = Box::pin(call);
+    let judge = async move {
         timeout(limit, call).await.map_err(|_| {
             let Wait { total, since } = WAIT.with(Cell::get);
             Late { limit, was_queued: total + since.map_or(Duration::ZERO, |since| since.elapsed()) >= limit / 3 }
         })
     };
-    WAIT.scope(Cell::default(), judge).await
+    WAIT.scope(Cell::default(), judge)
 }
 
 /// Counts the time of this future as a wait for a pool.

@@ -90,6 +90,6 @@ async fn a_key_twice_gets_one_warning_and_the_upsert_of_the_manual_none() {
         written.await.unwrap();
         assert_eq!((log.with(&["WARN", "each key once"]).len(), log.with(&["conflict, so"]).len()), (warnings, 0));
         job.sql("INSERT INTO {table} SELECT name::bigint FROM {table}_customers").await;
-        assert!(shards > 1 || job.rows().await == Vec::from_iter(1_900..2_000));
+        assert!(shards > 1 || job.rows().await == (1_900..2_000).collect::<Vec<_>>());
     }
 }

@@ -71,7 +71,9 @@ impl Server {
     /// `server.key`.
     pub(super) fn with_only_tls(commands: &[&str]) -> Self {
         let server = Self::primary();
-        commands.iter().for_each(|command| server.openssl(command));
+        for command in commands {
+            server.openssl(command);
+        }
         let folder = server.home.0.display();
         let tls = format!("ssl = on\nssl_cert_file = '{folder}/server.crt'\nssl_key_file = '{folder}/server.key'\n");
         fs::write(server.file("data/postgresql.auto.conf"), tls).unwrap();

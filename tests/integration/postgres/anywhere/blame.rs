@@ -117,7 +117,7 @@ const PARTITIONED: &str = "DROP TABLE {table}; CREATE TABLE {table} (n bigint) P
 #[ignore = "needs PostgreSQL"]
 async fn records_wait_for_a_missing_partition() {
     // The first has a late record for the old partition among those for the new one.
-    for records in [Vec::from_iter((1..110).chain([0]).chain(110..300)), Vec::from_iter(100..300)] {
+    for records in [(1..110).chain([0]).chain(110..300).collect::<Vec<_>>(), (100..300).collect()] {
         let job = Job::new(1, 0..0).await;
         job.kinesis.put_all(STREAM, records.iter().map(|n| ("key".to_owned(), n.to_string()))).await;
         job.sql(PARTITIONED).await;
@@ -162,7 +162,7 @@ async fn a_merge_that_loses_the_race_for_a_key_is_tried_again() {
         transaction.batch_execute(&merge).await?;
         insert(&job.table, transaction, rows).await
     });
-    future::join(written, win).await.0.unwrap();
+    Box::pin(future::join(written, win)).await.0.unwrap();
     assert_eq!((job.rows().await, job.letters()), (vec![0], vec![]));
 }
 
