@@ -10,7 +10,9 @@
 
 use crate::types::sink_position::{Order, SinkPosition};
 
+#[cfg(any(test, feature = "object-store", feature = "postgres"))]
 const BEGAN: &str = "began/1";
+#[cfg(any(test, feature = "object-store", feature = "postgres"))]
 const END: &str = "end/1";
 
 /// See the module.
