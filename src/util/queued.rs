@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 
+use futures::future::Either;
 use tokio::time::{Duration, Instant, timeout};
 
 tokio::task_local! {
@@ -40,11 +41,12 @@ pub(crate) fn within<T>(
     let call = Box::pin(call);
     let judge = async move {
         timeout(limit, call).await.map_err(|_| {
-            let Wait { total, since } = WAIT.with(Cell::get);
+            let Wait { total, since } = WAIT.try_with(Cell::get).unwrap_or_default();
             Late { limit, was_queued: total + since.map_or(Duration::ZERO, |since| since.elapsed()) >= limit / 3 }
         })
     };
-    WAIT.scope(Cell::default(), judge)
+    // The store has a limit of its own inside that of its caller, and both need to know of the wait.
+    if WAIT.try_with(|_| ()).is_ok() { Either::Left(judge) } else { Either::Right(WAIT.scope(Cell::default(), judge)) }
 }
 
 /// Counts the time of this future as a wait for a pool.
