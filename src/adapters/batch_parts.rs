@@ -31,7 +31,7 @@ use crate::{
 
 /// How much is written at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Limits {
+pub(super) struct WriteLimits {
     pub(super) shards: usize,
     /// The most items of one call, unless they are the parts of one record.
     pub(super) items: usize,

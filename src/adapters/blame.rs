@@ -140,7 +140,7 @@ pub(super) struct Try {
 
 /// The failures of one generation of a shard.
 #[derive(Debug, Default)]
-pub(super) struct Failures {
+pub(super) struct ShardFailures {
     /// The last one, and how often it came in a row.
     last: Option<((RecordKey, RecordKey, Fault), u32)>,
     /// The last record of the batch that is being halved, its fault, and how many transactions had begun at its
@@ -149,7 +149,7 @@ pub(super) struct Failures {
     has_later_witness: bool,
 }
 
-impl Failures {
+impl ShardFailures {
     /// Notes a failure at a time when this many transactions have begun. Returns how often it came in a row.
     pub(super) fn failed(&mut self, failed: &Try, fault: Fault, begun: u64) -> (u32, Witness) {
         // After a conflict, the batch is cut.
@@ -224,7 +224,7 @@ mod tests {
             (9, 9, 6, 12, (1, Witness::Other)),
             (10, 10, 12, 13, (1, Witness::None)),
         ];
-        let mut failures = Failures::default();
+        let mut failures = ShardFailures::default();
         for row @ (first, last, last_success, begun, expected) in table {
             let failed = Try { number: begun, first: record(first), last: record(last), last_success };
             assert_eq!(failures.failed(&failed, Fault::RowOrSetup, begun), expected, "{row:?}");

@@ -25,7 +25,7 @@ use super::{
     batch::Batch,
     batch_builder::Grouping,
     batch_failures::BatchFailures,
-    batch_parts::{BatchParts, Limits, NextStep},
+    batch_parts::{BatchParts, NextStep, WriteLimits},
     batches::Batches,
     halving_pace::HalvingPace,
     part_retries::PartRetries,
@@ -165,9 +165,9 @@ impl<S, T, E, F, Fut> PinnedDrop for Process<S, T, E, F, Fut> {
 struct Calls<T, F, Fut> {
     handler: F,
     n: usize,
-    /// Those of a sink of the library, which changes them as it goes. Its handler also knows what to do with a batch
-    /// that [is a trial](Batch::is_trial).
-    own_limits: Option<Arc<Mutex<Limits>>>,
+    /// The limits of a sink of the library, which changes them after a conflict. Such a sink also accepts a batch that
+    /// [is a trial](Batch::is_trial).
+    own_limits: Option<Arc<Mutex<WriteLimits>>>,
     /// The shards with a batch that is running or resting, by serial number, unless it wants the next one for a trial.
     busy: HashSet<usize>,
     running: FuturesUnordered<HandlerCall<T, Fut>>,
@@ -222,7 +222,7 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
 
     /// For a sink of the library: it gets [trials](super::trials), and sets the limits.
     #[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
-    pub(super) fn of_own_sink(mut self, limits: Arc<Mutex<Limits>>) -> Self {
+    pub(super) fn of_own_sink(mut self, limits: Arc<Mutex<WriteLimits>>) -> Self {
         self.calls.own_limits = Some(limits);
         self
     }
@@ -281,8 +281,8 @@ where
     F: FnMut(Arc<Batch<T>>) -> Fut,
     Fut: Future,
 {
-    fn limits(&self) -> Limits {
-        self.own_limits.as_ref().map_or(Limits { shards: self.n, items: usize::MAX }, |limits| *lock(limits))
+    fn limits(&self) -> WriteLimits {
+        self.own_limits.as_ref().map_or(WriteLimits { shards: self.n, items: usize::MAX }, |limits| *lock(limits))
     }
 
     fn has_room(&self) -> bool {

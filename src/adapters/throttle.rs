@@ -7,7 +7,7 @@
 
 use tokio::time::{Duration, Instant};
 
-use super::batch_parts::Limits;
+use super::batch_parts::WriteLimits;
 
 /// The time between two doublings of a limit, and before the first.
 const STEP: Duration = Duration::from_secs(5);
@@ -24,8 +24,8 @@ const FEWEST_ITEMS: usize = 16;
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Throttle {
-    most: Limits,
-    limits: Limits,
+    most: WriteLimits,
+    limits: WriteLimits,
     /// When the last time with one shard ends, and its length.
     calm: Option<(Instant, Duration)>,
     /// When the limits double next.
@@ -35,11 +35,11 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    pub(super) fn new(most: Limits) -> Self {
+    pub(super) fn new(most: WriteLimits) -> Self {
         Self { most, limits: most, calm: None, widens_at: None, begun_before: 0 }
     }
 
-    pub(super) fn limits(&self) -> Limits {
+    pub(super) fn limits(&self) -> WriteLimits {
         self.limits
     }
 
@@ -53,7 +53,7 @@ impl Throttle {
             let calm = last.map_or(STEP, |(_, calm)| (calm * 4).min(LONGEST_CALM));
             self.calm = Some((now + calm, calm));
         }
-        self.limits = Limits { shards: 1, items: (self.limits.items / 4).max(FEWEST_ITEMS).min(self.most.items) };
+        self.limits = WriteLimits { shards: 1, items: (self.limits.items / 4).max(FEWEST_ITEMS).min(self.most.items) };
         (self.widens_at, self.begun_before) = (Some(now + STEP), begun);
     }
 
@@ -98,14 +98,14 @@ mod tests {
             (99, Some(99), 1, 250),
             (104, None, 2, 500),
         ];
-        let (mut throttle, start) = (Throttle::new(Limits { shards: 8, items: 1_000 }), Instant::now());
+        let (mut throttle, start) = (Throttle::new(WriteLimits { shards: 8, items: 1_000 }), Instant::now());
         for (second, conflict, shards, items) in table {
             let now = start + Duration::from_secs(second);
             match conflict {
                 Some(number) => throttle.conflicted(number, second, now),
                 None => throttle.succeeded(now),
             }
-            assert_eq!(throttle.limits(), Limits { shards, items }, "{second}");
+            assert_eq!(throttle.limits(), WriteLimits { shards, items }, "{second}");
         }
     }
 }

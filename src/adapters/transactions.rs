@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use super::{
     batch::Batch,
     batch_failures::BatchFailures,
-    batch_parts::Limits,
-    blame::{Failed, Failures, Fault, Remedy, Signs, Try, Witness, remedy},
+    batch_parts::WriteLimits,
+    blame::{Failed, Fault, Remedy, ShardFailures, Signs, Try, Witness, remedy},
     delivery_stream_ext::DeliveryStreamExt,
     throttle::Throttle,
 };
@@ -61,7 +61,7 @@ struct ShardWrites {
     shard: ShardHandle,
     /// The last position that it has committed.
     committed: Option<SinkPosition>,
-    failures: Failures,
+    failures: ShardFailures,
 }
 
 struct Writes {
@@ -73,8 +73,8 @@ struct Writes {
     begun: u64,
     last_success: u64,
     throttle: Throttle,
-    /// Those of the throttle, for `process`.
-    limits: Arc<Mutex<Limits>>,
+    /// A copy of the limits of the throttle, which `process` reads.
+    limits: Arc<Mutex<WriteLimits>>,
     /// The faults whose remedy was logged.
     advised: Vec<Fault>,
     /// It is returned even if a step of the pipeline drops errors.
@@ -82,7 +82,7 @@ struct Writes {
 }
 
 impl Writes {
-    fn new(limits: Limits) -> Self {
+    fn new(limits: WriteLimits) -> Self {
         Self {
             shards: HashMap::new(),
             reads: BTreeMap::new(),
@@ -114,7 +114,7 @@ impl Writes {
             let SinkKey { consumer, stream, .. } = shard.sink_key();
             self.reads.entry([consumer, stream]).or_insert_with_key(|key| own.take(key));
             self.shards.retain(|_, known| known.shard.assignment() != Assignment::Revoked);
-            let new = ShardWrites { shard: shard.clone(), committed: None, failures: Failures::default() };
+            let new = ShardWrites { shard: shard.clone(), committed: None, failures: ShardFailures::default() };
             self.shards.insert(shard.key().shard, new);
             None
         });
@@ -225,7 +225,7 @@ where
     E: From<KinesisError> + Send,
     Fut: Future<Output = Result<(), Failed>>,
 {
-    let writes = &Mutex::new(Writes::new(Limits { shards: n, items: size }));
+    let writes = &Mutex::new(Writes::new(WriteLimits { shards: n, items: size }));
     let limits = Arc::clone(&lock(writes).limits);
     let handler = move |batch: Arc<Batch<T>>| {
         let (items, is_trial) = (batch.len(), batch.is_trial);

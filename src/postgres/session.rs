@@ -11,7 +11,7 @@ use self_cell::{MutBorrow, self_cell};
 use tokio_postgres::{Client, Error, Transaction};
 
 self_cell!(
-    struct Kept {
+    struct ClientWithTransaction {
         owner: MutBorrow<Client>,
         #[covariant, async_builder]
         dependent: Transaction,
@@ -20,7 +20,7 @@ self_cell!(
 
 enum State {
     Plain(Client),
-    Transactional(Kept),
+    Transactional(ClientWithTransaction),
     /// Its first `BEGIN` has failed or was abandoned.
     Lost,
 }
@@ -51,7 +51,9 @@ impl Session {
         Box::pin(async {
             match mem::replace(&mut self.0, State::Lost) {
                 State::Plain(client) => {
-                    let kept = Kept::try_new(MutBorrow::new(client), async |own| own.borrow_mut().transaction().await);
+                    let kept = ClientWithTransaction::try_new(MutBorrow::new(client), async |own| {
+                        own.borrow_mut().transaction().await
+                    });
                     self.0 = State::Transactional(kept.await?);
                     Ok(true)
                 }

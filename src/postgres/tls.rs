@@ -66,7 +66,7 @@ pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, Strin
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| error.to_string())?.dangerous();
     let mut config = config.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
-    // A server demands it with `sslnegotiation=direct`.
+    // A server demands ALPN with `sslnegotiation=direct`.
     config.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(MakeRustlsConnect::new(config))
 }

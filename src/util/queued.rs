@@ -37,7 +37,7 @@ pub(crate) fn within<T>(
     limit: Duration,
     call: impl Future<Output = T> + Send,
 ) -> impl Future<Output = Result<T, Late>> + Send {
-    // Each future around it would hold a copy.
+    // Without the box, each future around the call would reserve room for it.
     let call = Box::pin(call);
     let judge = async move {
         timeout(limit, call).await.map_err(|_| {
