@@ -60,9 +60,9 @@ impl Watched {
         Self { table, address, _proxy: proxy }
     }
 
-    /// The connection string for this process.
+    /// The connection string for this process. The proxy reads the messages, so it has no TLS.
     pub(crate) fn url(&self, writer: &str) -> String {
-        format!("postgres://postgres@{}/postgres?application_name={writer}", self.address)
+        format!("postgres://postgres@{}/postgres?sslmode=disable&application_name={writer}", self.address)
     }
 }
 
