@@ -12,15 +12,13 @@
 //!    [`handler_error`].
 //! 7. [`delivery_stream_ext`]: these adapters on every stream of deliveries, and `close_on` on a [`closable`] one.
 //! 8. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
-//! 9. `transactions`: `process` for a sink of the library that stores rows and position together, over `blame`
-//!    and `throttle`.
+//! 9. [`transactions`]: `process` for a sink that stores rows and position together, over [`blame`] and [`throttle`].
 
 pub(crate) mod batch;
 mod batch_builder;
 pub(crate) mod batch_failures;
 mod batch_parts;
 pub(crate) mod batches;
-#[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
 pub(crate) mod blame;
 pub(crate) mod buffer_by;
 mod calls;
@@ -45,8 +43,6 @@ mod resequencer;
 mod retry_queue;
 pub(crate) mod shard_folds;
 pub(crate) mod split;
-#[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
 mod throttle;
-#[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
 pub(crate) mod transactions;
 mod trials;

@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 use crate::{error::service::StoreError, position::Checkpoint, types::id::ShardId};
 
 #[cfg(any(test, feature = "contract"))]
-pub mod contract;
+pub(crate) mod contract;
 #[cfg(feature = "dynamodb")]
 mod dynamodb;
 #[cfg(feature = "embedded")]

@@ -110,7 +110,8 @@
 //! | [`KinesisStream::max_age`], [`TooOld`] | records that are too old |
 //! | [`KinesisStream::stop_at`] | bounded replays and backfills |
 //! | [`Subscription::close_on_signals`], [`Closer`], [`CloseReport`] | graceful shutdown |
-//! | `PostgresSink`, [`KinesisStream::resume_from`], [`SinkPosition`], [`SinkClaim`] | exactly once, where the sink stores the position |
+//! | [`DatabaseSink`], [`SinkDatabase`], `PostgresSink` | exactly once into a database with transactions |
+//! | [`KinesisStream::resume_from`], [`SinkPosition`], [`SinkClaim`] | exactly once by hand, into any other store |
 //! | [`Delivery::unavailable`], [`KinesisStream::pause_on_outage`], [`Pauser`] | outages of your sink, and pauses |
 //! | [`Seeker`] | moving a running subscription to another position |
 //! | [`StatsHandle`], [`SubscriptionStats`] | the state of every shard |
@@ -144,7 +145,7 @@
 //! - `kpl`: `PublishTo::aggregate`, which packs many small records of a key into one, in the format of the Kinesis
 //!   Producer Library.
 //! - `testing`: the module `testing`, to test your handlers and pipelines without a network. For dev-dependencies.
-//! - `contract`: `contract::run`, the promises of a [`LeaseStore`] as a test suite, for your store.
+//! - `contract`: the module `contract`, test suites for your own [`LeaseStore`] or [`SinkDatabase`].
 //!
 //! # Types of other crates
 //!
@@ -172,7 +173,10 @@ mod broker;
 mod budget;
 mod config;
 mod connection;
+#[cfg(any(test, feature = "contract"))]
+pub mod contract;
 mod coordination;
+mod database;
 mod dead_letters;
 mod delivery;
 mod error;
@@ -215,8 +219,6 @@ pub use tokio_postgres::{self, Config as PostgresConfig};
 pub use crate::lease::DynamoDbLeaseStore;
 #[cfg(feature = "embedded")]
 pub use crate::lease::EmbeddedLeaseStore;
-#[cfg(any(test, feature = "contract"))]
-pub use crate::lease::contract;
 pub use crate::{
     adapters::{
         batch::Batch,
@@ -238,6 +240,7 @@ pub use crate::{
     config::{
         fan_out::FanOut, max_age::TooOld, redelivery::DeadLetterFormat, settings::OnDrop, wire_format::WireFormat,
     },
+    database::{SinkDatabase, fault::DatabaseFault, sink::DatabaseSink},
     dead_letters::dead_letter::DeadLetter,
     delivery::{AckSet, Acker, Delivery, TryMapError, commit_all, lease_handle::LeaseToken},
     error::{
@@ -248,7 +251,11 @@ pub use crate::{
         Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, QuietMark, Renewal, Seen, StoreFuture, Take,
         UnreadableLease, Write,
     },
-    position::{Checkpoint, KinesisPosition, resume::SinkClaim, stream_shard::StreamShard},
+    position::{
+        Checkpoint, KinesisPosition,
+        resume::{SinkClaim, SinkKey},
+        stream_shard::StreamShard,
+    },
     publishing::{
         error::PublishError,
         options::PublishTo,

@@ -1,14 +1,11 @@
 //! Rows in PostgreSQL, each exactly once (Z6).
 //!
-//! Read in this order: `positions` (the table), `transaction` (one batch), and `verdict` (what an error means). What
-//! then becomes of the batch is decided in [`transactions`](crate::adapters::transactions).
+//! The sink is a [`DatabaseSink`]. Read in this order: `positions` (its database), `transaction` (the connection of one
+//! transaction), and `verdict` (what an error means).
 
-#![expect(clippy::future_not_send, reason = "the futures are `Send` if those of the user are")]
-
-use std::{error::Error, fmt, future::pending, time::Duration};
+use std::{error::Error, fmt, time::Duration};
 
 use futures::Stream;
-use tokio::select;
 use tokio_postgres::{
     Config, Socket, Transaction,
     tls::{MakeTlsConnect, TlsConnect},
@@ -18,30 +15,20 @@ mod positions;
 mod transaction;
 mod verdict;
 
-use self::positions::PositionTable;
+use self::{positions::PositionTable, transaction::OpenTransaction};
 use crate::{
-    adapters::transactions::write_all,
-    config::{
-        limits::{RECORDS_OF_A_READ, within},
-        position_sink::OwnSink,
-    },
+    database::sink::DatabaseSink,
     delivery::Delivery,
-    error::{KinesisError, chain::Chain, service::StoreErrorKind},
-    postgres::address::Address,
+    error::KinesisError,
+    postgres::{address::Address, connector::Login},
     subscription::descriptor::KinesisStream,
 };
-
-const BATCH_SIZE: usize = 1_000;
-
-/// As long as a lease lives by default, so a paused process has lost its locks when another one takes over.
-const TIMEOUT: Duration = Duration::from_secs(10);
-const SHORTEST_TIMEOUT: Duration = Duration::from_millis(100);
-const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Writes a stream to PostgreSQL, each item exactly once. Behind the cargo feature `postgres`, off by default.
 ///
 /// You write the rows, in a transaction of the sink. The sink stores the position of the shard in the same transaction,
-/// fences earlier owners, reconnects, and isolates rows that the server refuses.
+/// fences earlier owners, reconnects, and isolates rows that the server refuses. For another driver or database, use
+/// [`DatabaseSink`].
 ///
 /// ```no_run
 /// use kinesis_stream::{PostgresSink, prelude::*};
@@ -86,12 +73,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
 /// Its commit is durable: the sink raises `synchronous_commit` from `off` to `on` for it.
 #[derive(Clone)]
 #[must_use = "a sink does nothing until it writes"]
-pub struct PostgresSink {
-    positions: PositionTable,
-    batch_size: usize,
-    timeout: Duration,
-    own: OwnSink,
-}
+pub struct PostgresSink(DatabaseSink<PositionTable>);
 
 impl PostgresSink {
     /// A sink in this database, which keeps its positions in this table. This does no I/O.
@@ -117,33 +99,36 @@ impl PostgresSink {
     }
 
     fn at(address: Address, positions: &str) -> Result<Self, KinesisError> {
-        let positions = PositionTable::new(address, positions)?;
-        Ok(Self { positions, batch_size: BATCH_SIZE, timeout: TIMEOUT, own: OwnSink::default() })
+        Ok(Self(DatabaseSink::new(PositionTable::new(address, positions)?).with_survey(PositionTable::survey)))
+    }
+
+    fn with_login(mut self, change: impl FnOnce(Login) -> Login) -> Self {
+        let table = &mut self.0.database_mut().table;
+        table.pool = table.pool.with_login(change);
+        self
     }
 
     /// Replaces the built-in TLS, as [`PostgresLeaseStore::tls`](crate::PostgresLeaseStore::tls) does.
-    pub fn tls<T>(mut self, connector: T) -> Self
+    pub fn tls<T>(self, connector: T) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
         T::Stream: Send + Sync,
         T::TlsConnect: Send + Sync,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
-        self.positions.table.pool = self.positions.table.pool.with_login(|login| login.with_tls(connector));
-        self
+        self.with_login(|login| login.with_tls(connector))
     }
 
     /// Asks this function for the password of each new connection, as
     /// [`PostgresLeaseStore::password`](crate::PostgresLeaseStore::password) does.
-    pub fn password<F, Fut, P, E>(mut self, password: F) -> Self
+    pub fn password<F, Fut, P, E>(self, password: F) -> Self
     where
         F: Fn() -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<P, E>> + Send + 'static,
         P: AsRef<[u8]>,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
-        self.positions.table.pool = self.positions.table.pool.with_login(|login| login.with_password(password));
-        self
+        self.with_login(|login| login.with_password(password))
     }
 
     /// The most connections of this sink and its clones, and so the most shards that are written at once; 8 by default.
@@ -153,8 +138,9 @@ impl PostgresSink {
     ///
     /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
     pub fn max_connections(mut self, most: usize) -> Result<Self, KinesisError> {
-        self.positions.table.pool = self.positions.table.pool.with_size(most)?;
-        Ok(self)
+        let table = &mut self.0.database_mut().table;
+        table.pool = table.pool.with_size(most)?;
+        self.0.max_connections(most).map(Self)
     }
 
     /// The most items of one transaction; 1,000 by default. A record with more [parts](Delivery::split) goes alone.
@@ -163,8 +149,7 @@ impl PostgresSink {
     ///
     /// [`KinesisError::Invalid`]: the number is not 1 to 10,000.
     pub fn batch_size(self, most: usize) -> Result<Self, KinesisError> {
-        within("batch_size", most, 1, RECORDS_OF_A_READ as usize)?;
-        Ok(Self { batch_size: most, ..self })
+        self.0.batch_size(most).map(Self)
     }
 
     /// How long your function and the commit may take; 10 s by default. A batch that exceeds it is halved. The wait
@@ -175,8 +160,7 @@ impl PostgresSink {
     ///
     /// [`KinesisError::Invalid`]: the time is not 100 ms to an hour.
     pub fn timeout(self, timeout: Duration) -> Result<Self, KinesisError> {
-        within("timeout", timeout, SHORTEST_TIMEOUT, LONGEST_TIMEOUT)?;
-        Ok(Self { timeout, ..self })
+        self.0.timeout(timeout).map(Self)
     }
 
     /// Sets [`resume_from`](KinesisStream::resume_from), so that each shard resumes after its last transaction and its
@@ -185,7 +169,7 @@ impl PostgresSink {
     /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only a person can end the
     /// failure, it becomes [`Lasting`](KinesisError::Lasting) after the [`patience`](KinesisStream::patience).
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {
-        stream.into().resume_own(self.positions.clone(), self.own.clone())
+        self.0.resume(stream)
     }
 
     /// Writes and settles the items until their stream ends. Any steps may stand before it: it
@@ -231,28 +215,14 @@ impl PostgresSink {
         E: From<KinesisError> + Send,
         X: Into<Box<dyn Error + Send + Sync>>,
     {
-        let transact = move |write| transaction::run(&self.positions, self.timeout, write, insert.clone());
-        let limits = (self.batch_size, self.positions.table.pool.max_size());
-        select! {
-            unusable = self.unusable() => Err(unusable.into()),
-            written = write_all(items, &self.own, limits, transact) => written,
-        }
-    }
-
-    /// Completes if the table cannot work as it is set up. No item would come then, because every claim fails.
-    async fn unusable(&self) -> KinesisError {
-        match self.positions.check().await {
-            Err(error) if error.kind() == StoreErrorKind::Unusable => {
-                KinesisError::invalid("sink", Chain(&error).to_string())
-            }
-            _ => pending().await,
-        }
+        let insert = async move |open: &mut OpenTransaction, rows: &[Delivery<T>]| open.insert(rows, insert).await;
+        self.0.write_checked(items, insert, self.0.database().check()).await
     }
 }
 
 impl fmt::Debug for PostgresSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let positions = format_args!("{}", self.positions.table.name);
+        let positions = format_args!("{}", self.0.database().table.name);
         f.debug_struct("PostgresSink").field("positions", &positions).finish_non_exhaustive()
     }
 }

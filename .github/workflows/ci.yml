@@ -43,6 +43,7 @@ jobs:
           - { steps: moto, cache: tests }
           - { steps: postgres, cache: tests }
           - { steps: mixed, cache: tests }
+          - { steps: copied, cache: tests }
           - { steps: seaweedfs, cache: tests }
           - { steps: kcl, cache: tests }
           - { steps: ops outage, cache: tests }

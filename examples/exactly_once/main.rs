@@ -14,14 +14,7 @@
 //! in the database once. The table has no unique key that would hide a repeat. In front of the sink, a lookup reorders
 //! the events and fails for some. The server of `with-postgres` also gets a new password, and crashes.
 //!
-//! Three parts make this work. `PostgresSink` has them built in, `sqlite.rs` writes them out, and `tests.rs` shows what
-//! happens without each of them:
-//!
-//! 1. **The claim.** A worker that opens a shard stores the epoch of its lease in the database, and learns the position
-//!    of the last event that took effect (`resume_from` in `worker.rs`).
-//! 2. **The epoch check.** A transaction takes effect only if the database still holds the epoch of its events. So a
-//!    worker that was paused and overtaken writes nothing.
-//! 3. **The transaction.** Events and position are written together, or not at all.
+//! The sink is `PostgresSink`, or a `DatabaseSink` on the database of `examples/sqlite.rs`.
 
 use std::{
     env,
@@ -36,10 +29,10 @@ use kinesis_stream_support::{
 
 use crate::worker::Work;
 
+#[expect(dead_code, reason = "this needs only the database of that program")]
+#[path = "../sqlite.rs"]
 mod sqlite;
 mod storm;
-#[cfg(test)]
-mod tests;
 mod worker;
 
 /// Copy a stream to a database with three workers that are killed and paused, each event exactly once.

@@ -21,7 +21,9 @@ pub(crate) async fn play(tables: &Tables, mut rng: Rng, actions: u32) -> Result<
     let _file = if tables.is_postgres() {
         tables.create_schema().await.map(|()| None)?
     } else {
-        Some(Sqlite::open(&tables.database)?)
+        let file = Sqlite::open(&tables.database)?;
+        rusqlite::Connection::open(&tables.database)?.execute_batch("CREATE TABLE events (shard TEXT, event TEXT)")?;
+        Some(file)
     };
     let (endpoint, dynamodb_url) = (kinesis.endpoint(), dynamodb.as_ref().map(DynamoDb::endpoint));
     let worker = ["worker", "--kinesis", &endpoint, "--database", &tables.database, "--schema", &tables.schema];

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, PostgresSink, prelude::*};
+use kinesis_stream::{DatabaseSink, DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, PostgresSink, prelude::*};
 use kinesis_stream_support::programs::{Failure, Tables, samples::looked_up, short_times, stop_signal};
 
 use crate::sqlite::Sqlite;
@@ -48,15 +48,13 @@ pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
         });
         writing.await
     } else {
-        let sink = Arc::new(Sqlite::open(&tables.database)?);
-        let claims = Arc::clone(&sink);
-        let events =
-            subscribe(events.resume_from(move |shard, epoch| future::ready(claims.claim(&shard, epoch)))).await?;
-        // No event can be wrong for this table, so every failure is an outage.
-        let write = async |batch: Arc<Batch>| {
-            Ok::<_, Failure>(sink.write(&batch).map_or_else(BatchFailures::unavailable, BatchFailures::from))
-        };
-        events.batches(50)?.process(4, write).in_order().await
+        let sink = DatabaseSink::new(Sqlite::open(&tables.database)?).batch_size(50)?.max_connections(1)?;
+        let events = subscribe(sink.resume(events)).await?;
+        let writing = sink.write(events, async |transaction, events| {
+            let mut insert = transaction.0.prepare("INSERT INTO events VALUES (?1, CAST(?2 AS TEXT))")?;
+            events.iter().try_for_each(|event| insert.execute((event.shard().as_str(), &event.payload()[..])).map(drop))
+        });
+        writing.await
     };
     broker.shutdown().await;
     Ok(written?)

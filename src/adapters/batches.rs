@@ -234,7 +234,6 @@ impl<S, T, E> Batches<S, T, E> {
     }
 
     /// For a sink of the library, which needs the order whoever stores the positions.
-    #[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
     pub(super) fn of_own_sink(mut self) -> Self {
         self.filling.resequencer = Resequencer::new(Scope::All);
         self

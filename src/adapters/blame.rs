@@ -3,10 +3,10 @@
 //! The code of an error often leaves open whether a record, the schema or the moment is at fault. So a [`Fault`] says
 //! only what the code shows, and [`remedy`] also weighs what halving, retries and trials have shown.
 
-use std::fmt::Display;
+use std::{error::Error, fmt::Display, iter};
 
 use super::trials::Trial;
-use crate::{config::redelivery::Reason, delivery::holder::RecordKey};
+use crate::{config::redelivery::Reason, delivery::holder::RecordKey, position::resume::SinkError};
 
 /// How often a failure that may be a race is tried at once, and how often a doubtful one before it is judged.
 const TRIES: u32 = 3;
@@ -47,16 +47,32 @@ pub(crate) enum Fault {
     Stale,
 }
 
-/// A fault, and its reason for dead letters and the log.
-#[derive(Clone, Debug)]
+/// A fault, and the error that shows it.
+#[derive(Debug)]
 pub(crate) struct Failed {
     pub(crate) fault: Fault,
-    pub(crate) reason: Reason,
+    pub(crate) error: SinkError,
+}
+
+impl Failed {
+    /// For dead letters and the log. Some drivers repeat the text of a cause in the error around it.
+    pub(crate) fn reason(&self) -> Reason {
+        let chain = iter::successors(Some(&*self.error as &dyn Error), |error| (*error).source());
+        let mut texts: Vec<_> = chain.map(ToString::to_string).collect();
+        texts.dedup_by(|cause, outer| outer.ends_with(cause.as_str()));
+        Reason::because(texts.join(": "))
+    }
+}
+
+impl From<Failed> for SinkError {
+    fn from(failed: Failed) -> Self {
+        failed.error
+    }
 }
 
 impl Fault {
     pub(crate) fn because(self, reason: impl Display) -> Failed {
-        Failed { fault: self, reason: Reason::because(reason) }
+        Failed { fault: self, error: reason.to_string().into() }
     }
 
     /// Whether a record may have caused it.

@@ -31,7 +31,10 @@ use super::{
     part_retries::PartRetries,
 };
 use crate::{
-    config::timing::{ASSIGNMENT_RECHECK, CLONE_RECHECK},
+    config::{
+        position_sink::PositionSink,
+        timing::{ASSIGNMENT_RECHECK, CLONE_RECHECK},
+    },
     delivery::{
         Delivery,
         holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId},
@@ -221,7 +224,6 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
     }
 
     /// For a sink of the library: it gets [trials](super::trials), and sets the limits.
-    #[cfg(any(feature = "postgres", all(test, feature = "object-store")))]
     pub(super) fn of_own_sink(mut self, limits: Arc<Mutex<WriteLimits>>) -> Self {
         self.calls.own_limits = Some(limits);
         self
@@ -303,7 +305,16 @@ where
             return drop(Buffered::new(batch));
         }
         first.handle().report(Notice::BatchStarted);
-        self.last_shard = Some(first.handle().clone());
+        if self.last_shard.replace(first.handle().clone()).is_none()
+            && self.sink.is_none()
+            && first.handle().settings().position_sink == PositionSink::User
+        {
+            tracing::warn!(
+                stream = %first.handle().stream(),
+                "`process` without `in_order` stands behind `resume_from`, so each failure stalls its shard and a \
+                 restart can repeat rows: use `DatabaseSink`, or add `in_order()`"
+            );
+        }
         self.blocked.remove(&key.shard);
         self.busy.insert(key.shard);
         let resting = self.resting.iter().position(|resting| resting.shard == key.shard);

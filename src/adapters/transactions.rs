@@ -1,4 +1,5 @@
-//! A sink of the library that writes each batch and its position in one transaction (Z6), without its database.
+//! The loop of a [`DatabaseSink`](crate::DatabaseSink), without its database: each batch and its position are written
+//! in one transaction (Z6).
 //!
 //! It is `in_order` with a handler that carries out what [`remedy`] decides, within the limits of a [`Throttle`].
 
@@ -149,9 +150,9 @@ impl Writes {
         shard: &ShardHandle,
         this: &Try,
         items: usize,
-        failed: Failed,
+        failed: &Failed,
     ) -> Result<BatchFailures, Reason> {
-        let (Failed { fault, reason }, begun) = (failed, self.begun);
+        let (fault, reason, begun) = (failed.fault, failed.reason(), self.begun);
         if fault == Fault::Conflict {
             self.throttle.conflicted(this.number, begun, Instant::now());
             *lock(&self.limits) = self.throttle.limits();
@@ -234,14 +235,14 @@ where
             Ok((write, this)) => (write.shard.clone(), write.to.clone(), this, transact(write)),
             Err(answer) => return std::future::ready(Ok(answer)).left_future(),
         };
-        let answer = move |outcome| match outcome {
+        let answer = move |outcome: Result<(), Failed>| match outcome {
             Ok(()) => {
                 lock(writes).succeeded(&shard, &this, (!is_trial).then_some(to));
                 Ok(BatchFailures::none())
             }
-            Err(Failed { fault, reason }) if is_trial && fault.may_be_of_row() => Err(reason),
-            Err(Failed { reason, .. }) if is_trial => Ok(BatchFailures::unavailable(reason)),
-            Err(failed) => lock(writes).failed(&shard, &this, items, failed),
+            Err(failed) if !is_trial => lock(writes).failed(&shard, &this, items, &failed),
+            Err(failed) if failed.fault.may_be_of_row() => Err(failed.reason()),
+            Err(failed) => Ok(BatchFailures::unavailable(failed.reason())),
         };
         transaction.map(answer).right_future()
     };

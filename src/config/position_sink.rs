@@ -19,10 +19,6 @@ pub(crate) enum PositionSink {
     /// One of the user's, behind any adapter that offers positions.
     User,
     /// One of the library's. Other sinks of the pipeline need no positions.
-    #[cfg_attr(
-        not(any(feature = "object-store", feature = "postgres")),
-        expect(dead_code, reason = "these are the sinks")
-    )]
     Own(OwnSink),
 }
 
@@ -62,7 +58,6 @@ impl OwnSink {
     }
 
     /// Fails if a bounded read has ended with work left: one that was `taken`, or one of which no item has come.
-    #[cfg(any(feature = "object-store", feature = "postgres"))]
     pub(crate) fn completion(
         &self,
         taken: Vec<FinalReport>,

@@ -211,14 +211,12 @@ impl ShardHandle {
     }
 
     /// Whether the records exist only for this subscription, so that a sink has nothing to resume.
-    #[cfg(any(feature = "object-store", feature = "postgres"))]
     pub(crate) fn is_ephemeral(&self) -> bool {
         self.state.context.service.is_ephemeral()
     }
 }
 
 /// For the sinks of the library.
-#[cfg(any(feature = "object-store", feature = "postgres"))]
 impl ShardHandle {
     pub(crate) fn stream(&self) -> &Arc<str> {
         &self.state.context.stream

@@ -38,7 +38,6 @@ pub(crate) struct PutEntry {
 /// call. A stream is given by its name or by its ARN.
 pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
     /// Whether its records exist only for one subscription, so that no later one can resume behind them.
-    #[cfg(any(feature = "object-store", feature = "postgres"))]
     fn is_ephemeral(&self) -> bool {
         false
     }

@@ -1,18 +1,4 @@
 //! The promises of a [`LeaseStore`], as a suite of tests that any store can run.
-//!
-//! It is for authors of a store, behind the cargo feature `contract`: enable the feature in your dev-dependencies and
-//! call [`run`] from a test. The suite grows with what the library relies on, so a new minor version may fail a store
-//! that passed with an older one.
-//!
-//! ```
-//! use std::sync::Arc;
-//!
-//! use kinesis_stream::{MemoryLeaseStore, contract};
-//!
-//! # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(
-//! contract::run(Arc::new(MemoryLeaseStore::new()))
-//! # );
-//! ```
 
 use std::sync::Arc;
 

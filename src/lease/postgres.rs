@@ -135,8 +135,8 @@ impl PostgresLeaseStore {
     }
 
     /// Replaces the built-in TLS by this connector, such as that of `tokio-postgres-rustls` or `postgres-native-tls`.
-    /// Use it for a client certificate. The connector alone decides which servers it trusts, whatever `sslrootcert`,
-    /// `verify-ca` and `verify-full` say.
+    /// Use it for a client certificate. The connector alone decides which servers it trusts, so each call fails if the
+    /// connection string has `sslrootcert`, `verify-ca` or `verify-full`.
     ///
     /// Add `sslmode=require` to the connection string: the default, `prefer`, also accepts a server without TLS.
     pub fn tls<T>(mut self, connector: T) -> Self

@@ -59,15 +59,35 @@ impl From<SinkPosition> for SinkClaim {
     }
 }
 
-/// Whose position is asked for.
+/// The key of a row in a [`SinkDatabase`](crate::SinkDatabase). All three parts belong into the key of the table, and
+/// their case matters: every stream has the same shard ids, and every consumer its own position.
 #[derive(Clone, Debug)]
-#[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only that sink serves several consumers"))]
-pub(crate) struct SinkKey {
+pub struct SinkKey {
     pub(crate) consumer: Arc<str>,
     pub(crate) stream: Arc<str>,
     /// It tells streams of one name in different regions or accounts apart.
     pub(crate) arn: Option<Arc<str>>,
     pub(crate) shard: ShardId,
+}
+
+impl SinkKey {
+    /// The [name of the consumer](crate::KinesisBroker::consumer).
+    #[must_use]
+    pub fn consumer(&self) -> &str {
+        &self.consumer
+    }
+
+    /// The name or the ARN of the stream, as the subscription gives it.
+    #[must_use]
+    pub fn stream(&self) -> &str {
+        &self.stream
+    }
+
+    /// The id of the shard, or `*` for a row that concerns the whole stream.
+    #[must_use]
+    pub fn shard(&self) -> &str {
+        self.shard.as_str()
+    }
 }
 
 /// The error of a sink.

@@ -156,6 +156,11 @@ impl Login {
 
     async fn transport(&self) -> Result<Arc<dyn Transport>, Failure> {
         match &self.transport {
+            Some(_) if self.ssl.verifies() => Err(Failure::Roots(
+                "a connector in tls() decides alone which servers it trusts, so it would ignore sslrootcert, verify-ca \
+                 and verify-full: remove tls(), or give the roots to the connector and set sslmode=require"
+                    .into(),
+            )),
             Some(own) => Ok(Arc::clone(own)),
             None if self.ssl.mode == ssl_options::SslMode::Disable => Ok(Arc::new(NoTls)),
             None => built_in(self.ssl.clone()).await,

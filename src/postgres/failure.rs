@@ -40,8 +40,7 @@ type Diagnosis = (StoreErrorKind, &'static str);
 #[derive(Debug)]
 pub(crate) enum Failure {
     Password(Box<dyn StdError + Send + Sync>),
-    /// The roots of TLS cannot be read, for this reason.
-    #[cfg(feature = "postgres-tls")]
+    /// The roots of TLS cannot be used, for this reason.
     Roots(String),
     Connect(Error),
     NoPrimary,
@@ -82,7 +81,6 @@ impl Failure {
             (_, Self::Pool(error)) => {
                 said((Temporary, "no connection is available")).caused_by(io::Error::other(error))
             }
-            #[cfg(feature = "postgres-tls")]
             (_, Self::Roots(problem)) => said((Unusable, &problem)),
             (_, Self::NoPrimary) => said((Temporary, NO_PRIMARY)),
             (_, Self::Timeout(late)) => {

@@ -48,12 +48,12 @@ impl Pool {
     }
 
     /// Waits for a connection, without a limit.
-    pub(crate) async fn acquire(&self) -> Result<Busy<'_>, Failure> {
+    pub(crate) async fn acquire(&self) -> Result<Busy, Failure> {
         let status = self.0.status();
         // A caller whose connection is still being opened counts as waiting, and has a place.
         let is_full = status.size - status.available + status.waiting >= status.max_size;
         match if is_full { in_queue(self.0.get()).await } else { self.0.get().await } {
-            Ok(connection) => Ok(Busy { pool: self, connection: Some(connection) }),
+            Ok(connection) => Ok(Busy { pool: self.clone(), connection: Some(connection) }),
             Err(PoolError::Backend(failure)) => Err(failure),
             Err(_) => Err(Failure::Pool("the pool is closed".into())),
         }
@@ -67,13 +67,13 @@ impl Pool {
 }
 
 /// A connection with work under way. Dropping it abandons that work.
-pub(crate) struct Busy<'a> {
-    pool: &'a Pool,
+pub(crate) struct Busy {
+    pool: Pool,
     /// None once the work has ended.
     connection: Option<Object<Connector>>,
 }
 
-impl Busy<'_> {
+impl Busy {
     fn session(&mut self) -> &mut Session {
         &mut self.connection.as_mut().expect("only `end` and the drop take the connection").session
     }
@@ -99,7 +99,7 @@ impl Busy<'_> {
 
 /// A server that waits for a lock does not notice a closed connection, so without a cancellation each retry would leave
 /// one more of its processes waiting.
-impl Drop for Busy<'_> {
+impl Drop for Busy {
     fn drop(&mut self) {
         let Some(connection) = self.connection.take() else { return };
         self.pool.close_idle();

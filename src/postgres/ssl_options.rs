@@ -26,7 +26,6 @@ pub(super) enum Roots {
 #[derive(Clone, Debug)]
 pub(super) struct SslOptions {
     pub(super) mode: SslMode,
-    #[cfg_attr(not(any(test, feature = "postgres-tls")), expect(dead_code, reason = "only rustls reads it"))]
     pub(super) roots: Roots,
     /// The certificate is verified in every mode, as the command-line tool does.
     pub(super) always_verifies: bool,
@@ -40,6 +39,12 @@ impl SslOptions {
             _ => SslMode::Require,
         };
         Self { mode, roots: Roots::Default, always_verifies: false }
+    }
+
+    /// Whether the options ask for a verification, which only the built-in connector can promise.
+    pub(super) fn verifies(&self) -> bool {
+        matches!(self.mode, SslMode::VerifyCa | SslMode::VerifyFull)
+            || self.roots != Roots::Default && self.mode != SslMode::Disable
     }
 
     /// How to connect first, and how after the server has refused that or the handshake has failed. Only the built-in

@@ -1,24 +1,31 @@
-//! The table of positions, and the statements on it.
+//! The table of positions as a [`SinkDatabase`], and the statements on it.
 //!
-//! **A claim stores the epoch and a random name of the sink.** The name fences a second process with the same epoch,
-//! which a lease store gives out if it loses a write.
+//! **The state of a row is spread over its columns,** which 0.1.3 reads and writes too.
 //!
-//! **The [marks](crate::position::sink::progress) follow that name in its column,** after a `;`. So the table needs no
-//! other column, and 0.1.3 still reads the row. Its claim drops them.
+//! **The [marks](crate::position::sink::progress) follow the name of the writer in its column,** after a `;`. So the
+//! table needs no other column. A claim of 0.1.3 drops them.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use tokio_postgres::{Row, Transaction, types::Type};
-use uuid::Uuid;
+use futures::future::join;
+use tokio_postgres::{Row, Transaction, error::SqlState, types::Type};
 
+use super::{
+    transaction::{ENDED, IS_LOCKED, OpenTransaction, Stage, keeps_connection},
+    verdict,
+};
 use crate::{
-    error::{
-        KinesisError,
-        service::{StoreError, StoreErrorKind},
+    adapters::blame::{Failed, Fault},
+    database::{
+        SinkDatabase,
+        fault::{DatabaseFault, without_connection},
+        rows::unreadable,
+        state::RowState,
     },
+    error::{KinesisError, chain::Chain, service::StoreError},
     position::{
-        resume::{Elsewhere, ProgressStore, SinkClaim, SinkFuture, SinkKey},
-        sink::progress::{Note, Progress},
+        resume::{Elsewhere, SinkFuture, SinkKey},
+        sink::progress::Progress,
     },
     postgres::{
         address::Address,
@@ -43,175 +50,34 @@ const KIND: TableKind = TableKind {
                 its schema",
 };
 
-/// The row of a shard, if this sink has claimed it under this epoch. [`PositionTable::claimed`] binds the parameters.
-const IS_CLAIMED: &str =
-    "consumer = $1 AND stream = $2 AND shard = $3 AND epoch = $4 AND split_part(writer, ';', 1) = $5";
-
-/// A setting that lasts as long as the transaction that has locked the row.
-const IS_LOCKED: &str = "kinesis_stream.locked";
+/// The row of a key. [`KeyValues`] binds the parameters.
+const HAS_KEY: &str = "consumer = $1 AND stream = $2 AND shard = $3";
 
 #[derive(Clone)]
 pub(super) struct PositionTable {
     pub(super) table: PooledTable,
-    writer: Arc<str>,
 }
 
 impl PositionTable {
     pub(super) fn new(address: Address, name: &str) -> Result<Self, KinesisError> {
         let mut table = PooledTable::new(&KIND, address, name)?;
         table.create_if_missing = true;
-        Ok(Self { table, writer: Uuid::new_v4().simple().to_string().into() })
+        Ok(Self { table })
     }
 
-    /// Creates the table if it is missing, and has the server check a claim without making it.
-    pub(super) async fn check(&self) -> Result<(), StoreError> {
-        let key = SinkKey { consumer: "".into(), stream: "".into(), arn: None, shard: "".into() };
-        self.claim_as("EXPLAIN", &key, 0).await.map(drop)
-    }
-
-    /// What a row holds. There is none if it is of another stream or format.
-    fn held(&self, key: &SinkKey, row: Option<&Row>) -> Result<SinkClaim, StoreError> {
-        let Some(row) = row else {
-            let problem = format!(
-                "its `arn` is of a stream in another region or account, or its format is not {FORMAT}. Give that \
-                 stream its own table, or use the version of kinesis-stream that wrote the row"
-            );
-            return Err(self.unreadable(key, &problem));
-        };
-        let held: i64 = row.try_get("epoch").map_err(|error| self.table.error(Failure::Column(error)))?;
-        let progress = Progress::parse(self.position(key, row)?, self.text(row, "writer")?.unwrap_or_default());
-        Ok(SinkClaim { epoch: Some(held.try_into().unwrap_or_default()), progress })
-    }
-
-    fn text<'a>(&self, row: &'a Row, column: &str) -> Result<Option<&'a str>, StoreError> {
-        row.try_get(column).map_err(|error| self.table.error(Failure::Column(error)))
-    }
-
-    /// Stores a note, if the position is still as it was read. A transaction of this instance may come between.
-    async fn store(&self, key: &SinkKey, note: &Note) -> Result<Option<Progress>, StoreError> {
-        let (name, claimed) = (&self.table.name, self.claimed(key, note.epoch));
-        let read = format!("SELECT epoch, position, writer FROM {name} WHERE {IS_CLAIMED} AND format = {FORMAT}");
-        let write = format!(
-            "UPDATE {name} SET position = $6, writer = $7 WHERE {IS_CLAIMED} AND position IS NOT DISTINCT FROM $8 \
-             AND {AS_WRITE} RETURNING epoch"
-        );
-        loop {
-            let Some(row) = self.table.query(&read, &claimed.parameters()).await?.pop() else { return Ok(None) };
-            let Some(noted) = note.apply(&self.held(key, Some(&row))?.progress) else { return Ok(None) };
-            let (position, before) = (noted.position.as_ref().map(ToString::to_string), self.text(&row, "position")?);
-            let writer = format!("{}; {}", self.writer, noted.marks());
-            let new: [Parameter<'_>; 3] = [(&position, Type::TEXT), (&writer, Type::TEXT), (&before, Type::TEXT)];
-            if !self.table.query(&write, &[&claimed.parameters()[..], &new].concat()).await?.is_empty() {
-                return Ok(Some(noted));
-            }
-        }
-    }
-
-    async fn claim_as(&self, verb: &str, key: &SinkKey, epoch: u64) -> Result<Vec<Row>, StoreError> {
-        let claim = format!(
-            "{verb} INSERT INTO {} AS held (consumer, stream, shard, format, epoch, writer, arn) \
-             SELECT $1, $2, $3, {FORMAT}, $4, $5, $6 WHERE {AS_WRITE} \
-             ON CONFLICT (consumer, stream, shard) DO UPDATE SET arn = $6, \
-             epoch = greatest(held.epoch, $4), writer = CASE WHEN held.epoch > $4 THEN held.writer \
-             ELSE concat($5, substring(held.writer FROM ';.*')) END \
-             WHERE held.format = {FORMAT} AND (held.arn IS NULL OR held.arn = $6) RETURNING epoch, position, writer",
+    /// Creates the table if it is missing, and has the server check its columns, its key and the role's permissions.
+    pub(super) async fn check(&self) -> Result<(), Failed> {
+        let check = format!(
+            "EXPLAIN INSERT INTO {} AS held (consumer, stream, shard, format, epoch) VALUES ('', '', '', {FORMAT}, 0) \
+             ON CONFLICT (consumer, stream, shard) DO UPDATE \
+             SET epoch = held.epoch, writer = held.writer, arn = held.arn, position = held.position",
             self.table.name
         );
-        let (claimed, arn) = (self.claimed(key, epoch), key.arn.as_deref());
-        self.table.query(&claim, &[&claimed.parameters()[..], &[(&arn, Type::TEXT)]].concat()).await
+        self.table.query(&check, &[]).await.map(drop).map_err(verdict::of_positions)
     }
 
-    /// Limits the transaction on the server, and locks the row. None unless the claim still holds.
-    ///
-    /// The limits are local, so that they work through PgBouncer. That for an idle transaction frees the row if this
-    /// process is paused.
-    pub(super) async fn lock(
-        &self,
-        transaction: &Transaction<'_>,
-        (key, epoch): (&SinkKey, u64),
-        timeout: Duration,
-    ) -> Result<Option<Row>, tokio_postgres::Error> {
-        let millis = timeout.as_millis();
-        let lock = format!(
-            "SELECT position FROM {} WHERE {IS_CLAIMED} AND format = {FORMAT} AND concat(\
-             set_config('statement_timeout', '{millis}', true), set_config('lock_timeout', '{}', true), \
-             set_config('idle_in_transaction_session_timeout', '{millis}', true), \
-             set_config('{IS_LOCKED}', 'on', true), {BE_DURABLE}) IS NOT NULL FOR UPDATE",
-            self.table.name,
-            millis / 3,
-        );
-        transaction.query_typed_opt(&lock, &self.claimed(key, epoch).parameters()).await
-    }
-
-    /// Stores the position. If this is no longer the transaction that has locked the row, the statement fails with a
-    /// division by zero. So the `COMMIT` that is sent with it commits nothing.
-    pub(super) async fn advance(
-        &self,
-        transaction: &Transaction<'_>,
-        key: &SinkKey,
-        to: &SinkPosition,
-    ) -> Result<(), tokio_postgres::Error> {
-        let is_locked = format!("current_setting('{IS_LOCKED}', true) = 'on'");
-        let advance = format!(
-            "WITH moved AS (UPDATE {} SET position = $6 WHERE {IS_CLAIMED} AND {is_locked} RETURNING 1) \
-             SELECT 1 / count(*) FROM moved",
-            self.table.name
-        );
-        let (claimed, text) = (self.claimed(key, to.epoch()), to.to_string());
-        let parameters = [&claimed.parameters()[..], &[(&text, Type::TEXT)]].concat();
-        transaction.execute_typed(&advance, &parameters).await.map(drop)
-    }
-
-    /// Whether the transaction that has locked the row has ended. One that has failed has not.
-    pub(super) async fn is_unlocked(transaction: &Transaction<'_>) -> bool {
-        let is_open = format!("SELECT WHERE current_setting('{IS_LOCKED}', true) = 'on'");
-        transaction.query_typed(&is_open, &[]).await.is_ok_and(|rows| rows.is_empty())
-    }
-
-    /// The position in a row.
-    pub(super) fn position(&self, key: &SinkKey, row: &Row) -> Result<Option<SinkPosition>, StoreError> {
-        match self.text(row, "position")?.map(str::parse::<SinkPosition>).transpose() {
-            Ok(Some(other)) if *other.shard() != key.shard => {
-                Err(self.unreadable(key, "its position is of another shard"))
-            }
-            position => position.map_err(|malformed| self.unreadable(key, &malformed.to_string())),
-        }
-    }
-
-    fn unreadable(&self, SinkKey { consumer, stream, shard, .. }: &SinkKey, problem: &str) -> StoreError {
-        let row = self.table.name.row(format!("{consumer}/{stream}/{shard}"));
-        StoreError::new(format!("{row} cannot be read: {problem}")).with_kind(StoreErrorKind::Unusable)
-    }
-
-    fn claimed<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> Claimed<'a> {
-        Claimed([&key.consumer, &key.stream, key.shard.as_str(), &self.writer], epoch.try_into().unwrap_or(i64::MAX))
-    }
-}
-
-impl ProgressStore for PositionTable {
-    fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
-        Box::pin(async move { Ok(self.held(key, self.claim_as("", key, epoch).await?.first())?) })
-    }
-
-    fn look<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
-        Box::pin(async move {
-            let look = format!(
-                "SELECT epoch, position, writer, format = {FORMAT} AND (arn IS NULL OR arn = $4) AS fits FROM {} \
-                 WHERE consumer = $1 AND stream = $2 AND shard = $3",
-                self.table.name
-            );
-            let (claimed, arn) = (self.claimed(key, 0), key.arn.as_deref());
-            let rows = self.table.query(&look, &[&claimed.parameters()[..3], &[(&arn, Type::TEXT)]].concat()).await?;
-            let Some(row) = rows.first() else { return Ok(SinkClaim::new(0, None)) };
-            Ok(self.held(key, Some(row).filter(|row| matches!(row.try_get("fits"), Ok(true))))?)
-        })
-    }
-
-    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
-        Box::pin(async move { Ok(self.store(key, note).await?) })
-    }
-
-    fn elsewhere<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
+    /// What the table holds besides the row of this key.
+    pub(super) fn survey<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
         Box::pin(async move {
             let others = format!(
                 "(SELECT writer, NULL AS holder FROM {0} WHERE consumer = $1 AND stream = $2 AND shard <> $3 \
@@ -221,7 +87,7 @@ impl ProgressStore for PositionTable {
                 self.table.name
             );
             let mut elsewhere = Elsewhere::default();
-            for row in self.table.query(&others, &self.claimed(key, 0).parameters()[..3]).await? {
+            for row in self.table.query(&others, &KeyValues::of(key).parameters()).await? {
                 let writer = self.text(&row, "writer")?;
                 match self.text(&row, "holder")? {
                     None => elsewhere.began = Progress::parse(None, writer.unwrap_or_default()).began,
@@ -234,14 +100,169 @@ impl ProgressStore for PositionTable {
             Ok(elsewhere)
         })
     }
+
+    fn text<'a>(&self, row: &'a Row, column: &str) -> Result<Option<&'a str>, StoreError> {
+        row.try_get(column).map_err(|error| self.table.error(Failure::Column(error)))
+    }
+
+    fn state(&self, key: &SinkKey, row: &Row) -> Result<RowState, Failed> {
+        let (column, text) = (|error| self.own(Failure::Column(error)), |name| self.text(row, name));
+        if row.try_get::<_, i32>("format").map_err(column)? != FORMAT {
+            let problem = format!("its format is not {FORMAT}: use the version of kinesis-stream that wrote the row");
+            return Err(unreadable(key, &problem));
+        }
+        let [writer, arn, position] =
+            ["writer", "arn", "position"].map(|name| text(name).map_err(verdict::of_positions));
+        let (writer, position) = (writer?, position?.map(str::parse::<SinkPosition>).transpose());
+        let position = position.map_err(|malformed| unreadable(key, &malformed.to_string()))?;
+        Ok(RowState {
+            epoch: row.try_get::<_, i64>("epoch").map_err(column)?.try_into().unwrap_or_default(),
+            writer: writer.and_then(|writer| writer.split(';').next()).map(Into::into),
+            arn: arn?.map(Into::into),
+            progress: Progress::parse(position, writer.unwrap_or_default()),
+        })
+    }
+
+    /// Stores the state. If this is no longer the transaction that has locked the row, the statement fails with a
+    /// division by zero. So the `COMMIT` that is sent with it commits nothing.
+    async fn advance(&self, transaction: &Transaction<'_>, stage: &Stage) -> Result<(), tokio_postgres::Error> {
+        let Stage::Stored(key, stored) = stage else {
+            // This still fails after an error that the user's function has ignored.
+            return transaction.batch_execute("SELECT").await;
+        };
+        let RowState { epoch, writer, arn, progress } = &**stored;
+        let advance = format!(
+            "WITH moved AS (UPDATE {} SET epoch = $4, writer = $5, arn = $6, position = $7 WHERE {HAS_KEY} \
+             AND current_setting('{IS_LOCKED}', true) = 'on' RETURNING 1) SELECT 1 / count(*) FROM moved",
+            self.table.name
+        );
+        let (epoch, marks) = (i64::try_from(*epoch).unwrap_or(i64::MAX), progress.marks());
+        let writer = if marks.is_empty() {
+            writer.clone()
+        } else {
+            Some(format!("{}; {marks}", writer.as_deref().unwrap_or("")))
+        };
+        let (key, position) = (KeyValues::of(key), progress.position.as_ref().map(ToString::to_string));
+        let columns: [Parameter<'_>; 4] =
+            [(&epoch, Type::INT8), (&writer, Type::TEXT), (arn, Type::TEXT), (&position, Type::TEXT)];
+        transaction.execute_typed(&advance, &[&key.parameters()[..], &columns].concat()).await.map(drop)
+    }
+
+    fn not_advanced(&self, error: tokio_postgres::Error) -> Failed {
+        match verdict::of_rows(&error).fault {
+            _ if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => Fault::Broken.because(ENDED),
+            Fault::Unknown => Fault::Unknown
+                .because("the function of the sink has ignored an error of the server, or has not finished a COPY"),
+            Fault::Setup | Fault::RowOrSetup => Fault::Setup.because(format_args!(
+                "the position cannot be stored, as if its function had changed the role or search_path; restore them, \
+                 or name the schema of the table of positions: {}",
+                Chain(&error)
+            )),
+            _ => self.own(Failure::Statement(error)),
+        }
+    }
+
+    /// Judges a failure of the connection, or of a statement of the sink.
+    fn own(&self, failure: Failure) -> Failed {
+        // A position that is locked is that of a paused instance, which a narrower sink would not get past.
+        let is_conflict = failure.is(&[SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED]);
+        let failed = verdict::of_positions(self.table.error(failure));
+        if is_conflict { Failed { fault: Fault::Conflict, ..failed } } else { failed }
+    }
 }
 
-/// The values of [`IS_CLAIMED`].
-struct Claimed<'a>([&'a str; 4], i64);
+impl SinkDatabase for PositionTable {
+    type Transaction = OpenTransaction;
+    type Error = Failed;
 
-impl Claimed<'_> {
-    fn parameters(&self) -> [Parameter<'_>; 5] {
-        let Self([consumer, stream, shard, writer], epoch) = self;
-        [(consumer, Type::TEXT), (stream, Type::TEXT), (shard, Type::TEXT), (epoch, Type::INT8), (writer, Type::TEXT)]
+    async fn create(&self, key: &SinkKey) -> Result<(), Failed> {
+        let create = format!(
+            "INSERT INTO {} (consumer, stream, shard, format, epoch) SELECT $1, $2, $3, {FORMAT}, 0 WHERE {AS_WRITE} \
+             ON CONFLICT (consumer, stream, shard) DO NOTHING",
+            self.table.name
+        );
+        self.table.query(&create, &KeyValues::of(key).parameters()).await.map(drop).map_err(verdict::of_positions)
+    }
+
+    async fn begin(&self, timeout: Duration) -> Result<OpenTransaction, Failed> {
+        let connection = self.table.pool.acquire().await.map_err(|failure| self.own(failure))?;
+        Ok(OpenTransaction { connection, timeout, stage: Stage::New, is_sound: true })
+    }
+
+    /// Also limits the transaction on the server. The limits are local, so that they work through PgBouncer. That for
+    /// an idle transaction frees the row if this process is paused.
+    async fn lock(&self, open: &mut OpenTransaction, key: &SinkKey) -> Result<Option<String>, Failed> {
+        let (millis, failed) = (open.timeout.as_millis(), |error| self.own(Failure::Statement(error)));
+        let lock = format!(
+            "SELECT format, epoch, writer, arn, position FROM {} WHERE {HAS_KEY} AND concat(\
+             set_config('statement_timeout', '{millis}', true), set_config('lock_timeout', '{}', true), \
+             set_config('idle_in_transaction_session_timeout', '{millis}', true), \
+             set_config('{IS_LOCKED}', 'on', true), {BE_DURABLE}) IS NOT NULL FOR UPDATE",
+            self.table.name,
+            millis / 3,
+        );
+        let ((transaction, begin), values) = (open.begun().await.map_err(failed)?, KeyValues::of(key));
+        let (opened, row) = join(begin, transaction.query_typed_opt(&lock, &values.parameters())).await;
+        let row = opened.and(row).map_err(failed)?;
+        open.stage = Stage::Locked;
+        row.map(|row| Ok(self.state(key, &row)?.text())).transpose()
+    }
+
+    async fn store(&self, open: &mut OpenTransaction, key: &SinkKey, state: &str) -> Result<(), Failed> {
+        let state = RowState::parse(state, key).map_err(|problem| unreadable(key, &problem))?;
+        open.stage = Stage::Stored(key.clone(), Box::new(state));
+        Ok(())
+    }
+
+    /// Advances the position and commits. If the former fails, the `COMMIT` rolls back.
+    async fn commit(&self, open: OpenTransaction) -> Result<(), Failed> {
+        let OpenTransaction { mut connection, stage, .. } = open;
+        let (transaction, _) = connection.transaction().await.map_err(|error| self.own(Failure::Statement(error)))?;
+        let committed = match join(self.advance(transaction, &stage), transaction.batch_execute("COMMIT")).await {
+            (Ok(()), committed) => committed.map_err(|error| verdict::of_commit(&error)),
+            (Err(error), Ok(())) => Err(self.not_advanced(error)),
+            (Err(error), Err(_)) => {
+                let Failed { fault, error } = self.not_advanced(error);
+                Err(Failed { fault: without_connection(fault), error })
+            }
+        };
+        connection.end(committed.as_ref().err().is_none_or(|failed| keeps_connection(failed.fault)));
+        committed
+    }
+
+    async fn rollback(&self, open: OpenTransaction) -> Result<(), Failed> {
+        open.roll_back().await.map_err(|error| self.own(Failure::Statement(error)))
+    }
+
+    fn fault(&self, error: &Failed) -> DatabaseFault {
+        DatabaseFault(error.fault)
+    }
+}
+
+/// The values of [`HAS_KEY`].
+struct KeyValues<'a>([&'a str; 3]);
+
+impl<'a> KeyValues<'a> {
+    fn of(key: &'a SinkKey) -> Self {
+        Self([key.consumer(), key.stream(), key.shard()])
+    }
+
+    fn parameters(&self) -> [Parameter<'_>; 3] {
+        self.0.each_ref().map(|value| (value as _, Type::TEXT))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Z6
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs PostgreSQL"]
+    async fn the_table_keeps_the_contract() {
+        let url = std::env::var("EXACTLY_ONCE_POSTGRES").expect("examples/exactly_once/with-postgres starts a server");
+        let table = || PositionTable::new(Address::parse(&url).unwrap(), "contract_positions").unwrap();
+        table().check().await.unwrap();
+        crate::contract::run_database(table(), table()).await;
     }
 }

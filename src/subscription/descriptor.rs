@@ -226,7 +226,6 @@ impl KinesisStream {
     }
 
     /// `resume_from` for a sink of the library.
-    #[cfg(any(feature = "object-store", feature = "postgres"))]
     pub(crate) fn resume_own(
         mut self,
         store: impl crate::position::resume::ProgressStore + 'static,

@@ -223,7 +223,6 @@ impl FanOutService for ScriptedKinesis {
 }
 
 impl Service for ScriptedKinesis {
-    #[cfg(any(feature = "object-store", feature = "postgres"))]
     fn is_ephemeral(&self) -> bool {
         true
     }

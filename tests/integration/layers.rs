@@ -32,7 +32,9 @@ const ORDER: &[&str] = &[
     "subscription",
     "adapters",
     "archive",
+    "database",
     "postgres_sink",
+    "contract",
     "broker",
     "testing",
     "prelude",
@@ -100,7 +102,7 @@ fn holders_of_records_know_nothing_of_the_engine() {
     assert_eq!(engine_paths("// state::Shard\nlet state = source.context();"), ["context()"]);
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("src");
     let mut holders = sources(&src);
-    holders.retain(|file| ["adapters", "archive", "postgres_sink"].contains(&module(file, &src).as_str()));
+    holders.retain(|file| ["adapters", "archive", "database", "postgres_sink"].contains(&module(file, &src).as_str()));
     assert!(holders.len() > 20, "{holders:?}");
     for file in holders {
         assert_eq!(engine_paths(&fs::read_to_string(&file).unwrap()), [""; 0], "{}", file.display());

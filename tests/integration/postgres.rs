@@ -119,6 +119,18 @@ fn a_malformed_connection_string_is_refused_and_not_shown() {
     assert!(!shown(&swapped).contains("secret"), "{swapped:?}");
 }
 
+// X3
+#[tokio::test(start_paused = true)]
+async fn a_verification_that_a_connector_of_the_user_would_ignore_is_refused() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    for options in ["sslmode=verify-full", "sslmode=verify-ca", "sslmode=require&sslrootcert=roots.pem"] {
+        let connection = format!("postgres://user@{}/db?{options}", silent.local_addr().unwrap());
+        let store = PostgresLeaseStore::new(&connection, "leases").unwrap().tls(NoTls);
+        let error = store.leases("default", "stream").await.unwrap_err();
+        assert!(error.kind() == StoreErrorKind::Unusable && error.to_string().contains("remove tls()"), "{error}");
+    }
+}
+
 #[test]
 fn a_pool_has_1_to_1000_connections() {
     let store = PostgresLeaseStore::new("host=localhost", "leases").unwrap();

@@ -6,4 +6,5 @@
 mod mixed;
 mod process;
 mod runs;
+mod storms;
 mod text;

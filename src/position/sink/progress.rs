@@ -10,9 +10,7 @@
 
 use crate::types::sink_position::{Order, SinkPosition};
 
-#[cfg(any(test, feature = "object-store", feature = "postgres"))]
 const BEGAN: &str = "began/1";
-#[cfg(any(test, feature = "object-store", feature = "postgres"))]
 const END: &str = "end/1";
 
 /// See the module.
@@ -35,7 +33,6 @@ pub(crate) struct End {
 
 impl Progress {
     /// A position, and the text of the marks.
-    #[cfg(any(test, feature = "object-store", feature = "postgres"))]
     pub(crate) fn parse(position: Option<SinkPosition>, marks: &str) -> Self {
         let mut progress = Self { position, ..Self::default() };
         for mark in marks.split(';') {
@@ -51,7 +48,6 @@ impl Progress {
     }
 
     /// The text of the marks. It is empty if there are none.
-    #[cfg(any(test, feature = "object-store", feature = "postgres"))]
     pub(crate) fn marks(&self) -> String {
         let end = |End { stamp, created }| match created {
             Some(created) => format!("{END} {stamp} {created}"),
@@ -98,7 +94,6 @@ impl Note {
     }
 
     /// What a sink holds after the note. None if the note [is ahead of it](Self::is_ahead_of).
-    #[cfg(any(test, feature = "object-store", feature = "postgres"))]
     pub(crate) fn apply(&self, stored: &Progress) -> Option<Progress> {
         let front = self.front.clone().filter(|front| stored.position.is_none() || stored.order() < front.order());
         let position = front.or_else(|| stored.position.clone());

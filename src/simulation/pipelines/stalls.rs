@@ -214,6 +214,26 @@ async fn an_exactly_once_handler_or_upload_that_hangs_is_a_stall() {
     }
 }
 
+// L10
+#[tokio::test(start_paused = true)]
+async fn neither_fold_nor_sink_is_blamed_for_a_record_in_a_step() {
+    for is_resequenced in [false, true] {
+        let (harness, logs, sink) = (Harness::new(&["a"]), CapturedLogs::new(), Sink::default());
+        let (items, stats) = subscribe(&harness, &["a"], 1, sink.resumes(horizon())).await;
+        // Either no record reaches the fold, or the fold begins before the one that hangs.
+        let items = if is_resequenced { items.resequence().boxed() } else { items };
+        let hangs = move |item: &Item| seconds(if is_resequenced || index(item) == 1 { 100 } else { 0 });
+        let written = folds(look_up(items, 8, hangs), seconds(5)).try_for_each(async |_| Ok(()));
+        let script = async {
+            sleep(seconds(2)).await;
+            harness.kinesis.put("a", 2);
+            health_for(60, &stats).await
+        };
+        assert!(during(written, script).await[59].starts_with("stalled"));
+        assert_one_line(&logs, "the shard is stalled", &["a step"]);
+    }
+}
+
 // L10, B1
 #[tokio::test(start_paused = true)]
 async fn shards_that_queue_for_a_slow_exactly_once_sink_raise_no_alarm() {

@@ -12,13 +12,9 @@ use object_store::{ObjectStore, ObjectStoreExt, memory::InMemory};
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
-    Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisStream, Subscription,
-    adapters::{
-        blame::{self, Failed},
-        transactions::{BatchWrite, write_all},
-    },
+    Batch, BatchFailures, DatabaseSink, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisStream, Subscription,
+    adapters::blame::Failed,
     archive::{Archive, Files, JsonLines},
-    config::position_sink::OwnSink,
     simulation::{
         model::{
             harness::{Instance, name, range, seconds},
@@ -132,20 +128,25 @@ pub(super) async fn into_table(items: Items, size: usize, sink: &Sink) -> Result
     items.batches(size)?.process(8, |batch| write(sink, &batch)).in_order().await
 }
 
-/// What `PostgresSink` does, on the model of a table.
-#[derive(Default)]
+/// A `DatabaseSink` on the model of a table.
 pub(super) struct Transactions {
-    table: Sink,
-    own: OwnSink,
+    pub(super) table: Sink,
+    pub(super) sink: DatabaseSink<Sink>,
+}
+
+impl Default for Transactions {
+    fn default() -> Self {
+        Self::on(&Sink::default())
+    }
 }
 
 impl Transactions {
     pub(super) fn on(table: &Sink) -> Self {
-        Self { table: table.clone(), own: OwnSink::default() }
+        Self { table: table.clone(), sink: DatabaseSink::new(table.clone()) }
     }
 
     pub(super) fn resumes(&self, stream: KinesisStream) -> KinesisStream {
-        stream.resume_own(self.table.clone(), self.own.clone())
+        self.sink.resume(stream)
     }
 
     /// Writes the items. A transaction fails if `insert` does for one of its rows.
@@ -154,16 +155,12 @@ impl Transactions {
         items: Items,
         insert: impl Fn(&Item) -> Result<(), Failed> + Sync,
     ) -> Result<(), KinesisError> {
-        let transact = |write: BatchWrite<String>| {
-            let rows = write.rows(write.committed.as_ref())?;
-            rows.iter().try_for_each(&insert)?;
-            if write.is_trial {
-                return Ok(());
-            }
-            let rows = rows.iter().map(|row| (row.sink_position(), row.payload().clone())).collect();
-            self.table.write(&write.to, rows).map_err(|refusal| blame::Fault::Stale.because(refusal))
-        };
-        write_all(items, &self.own, (1_000, 8), |write| ready(transact(write))).await
+        let insert = &insert;
+        let written = self.sink.write(items, async move |pending, rows| {
+            pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
+            rows.iter().try_for_each(insert)
+        });
+        written.await
     }
 
     pub(super) fn rows(&self) -> Vec<String> {

@@ -22,6 +22,7 @@ use self::{fleet::Fleet, plan::Plan};
 
 mod archive;
 mod content;
+mod database;
 mod endings;
 mod fleet;
 mod item;

@@ -202,7 +202,6 @@ impl Shard {
     }
 
     /// Notes that a write has succeeded.
-    #[cfg(any(feature = "object-store", feature = "postgres"))]
     pub(crate) fn sink_accepted(&self) {
         self.write(|inner| inner.set_retries.denial = None);
     }

@@ -8,7 +8,10 @@ use super::{
     waits::{Advanced, AwaitedRecord, FirstRecord, Waiter},
 };
 use crate::{
-    config::{redelivery::Reason, timing::RECOVERY_AFTER},
+    config::{
+        redelivery::Reason,
+        timing::{RECOVERY_AFTER, STALL_LIMIT},
+    },
     state::{
         stage::{SinkId, Stage},
         tracker::{Obstacle, Ticket, Tracker},
@@ -119,7 +122,8 @@ impl ShardWatch {
                 None if record.sink.is_some_and(|sink| sink != SinkId::default()) => HeldBy::Fold,
                 None => HeldBy::Set,
                 Some(stage) if stage < last_stage => HeldBy::Step,
-                Some(_) if around.is_exactly_once => HeldBy::Sink,
+                // Behind a mere resequencer there may be more steps, of which no record has told yet.
+                Some(Stage::SINK) if around.is_exactly_once => HeldBy::Sink,
                 Some(_) => HeldBy::Program,
             };
             Some(WatchedRecord {
@@ -131,6 +135,9 @@ impl ShardWatch {
                 failure: self.failed.of(ticket, now).filter(|_| record.stage.is_some()),
             })
         };
+        // A fold that has long waited for a record in a step is not to blame, although its own records are older.
+        let is_in_step = |record: WatchedRecord| record.holder == HeldBy::Step && record.idle >= STALL_LIMIT / 2;
+        let is_fold_held_up = awaited.and_then(|awaited| watched(awaited.ticket)).is_some_and(is_in_step);
         let tickets = [
             awaited.map(|awaited| awaited.ticket),
             self.failed.first_repeated(tracker),
@@ -138,6 +145,7 @@ impl ShardWatch {
             self.first_in_set.ticket(),
         ];
         let records = self.failed.carried(now).into_iter().chain(tickets.into_iter().flatten().filter_map(watched));
+        let records = records.filter(|record| !(is_fold_held_up && record.holder == HeldBy::Fold));
         records.map(|record| judge(record, around)).max_by_key(Judgement::gravity)
     }
 

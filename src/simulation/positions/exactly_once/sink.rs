@@ -3,16 +3,12 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
-use futures::future::ok;
-
 use crate::{
-    SinkClaim,
-    position::{
-        resume::{Elsewhere, ProgressStore, SinkFuture, SinkKey},
-        sink::progress::{Note, Progress},
-    },
+    DatabaseFault, SinkClaim, SinkDatabase, SinkKey,
+    adapters::blame::Failed,
     subscription::descriptor::KinesisStream,
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,
@@ -32,8 +28,8 @@ pub(super) enum LeftOut {
 #[derive(Clone, Debug, Default)]
 struct Tables {
     shards: BTreeMap<ShardId, (u64, Option<SinkPosition>)>,
-    /// What only a sink of the library stores.
-    marks: BTreeMap<ShardId, String>,
+    /// What a `DatabaseSink` stores instead.
+    states: BTreeMap<ShardId, String>,
     rows: Vec<String>,
     claims: Vec<String>,
     /// Claims, transactions and notes.
@@ -66,6 +62,11 @@ impl Sink {
     /// A copy of all that it holds.
     pub(crate) fn backup(&self) -> Self {
         Self { tables: Arc::new(Mutex::new(lock(&self.tables).clone())), flaw: self.flaw }
+    }
+
+    /// Loses all that was written since a backup, as in a failover.
+    pub(crate) fn restore(&self, backup: &Self) {
+        *lock(&self.tables) = lock(&backup.tables).clone();
     }
 
     pub(crate) fn writes(&self) -> usize {
@@ -138,42 +139,46 @@ impl Sink {
     }
 }
 
-impl Tables {
-    fn held(&self, shard: &ShardId) -> SinkClaim {
-        let (epoch, position) = self.shards.get(shard).cloned().unwrap_or_default();
-        SinkClaim {
-            epoch: Some(epoch),
-            progress: Progress::parse(position, self.marks.get(shard).map_or("", |marks| marks)),
-        }
-    }
+/// What a transaction of a `DatabaseSink` will commit. Nothing comes between its calls, so it needs no lock.
+#[derive(Default)]
+pub(crate) struct Pending {
+    pub(crate) rows: Vec<String>,
+    state: Option<(ShardId, String)>,
+    /// The commit takes effect, and returns this error.
+    pub(crate) lost_response: Option<Failed>,
 }
 
-/// As the table of a `PostgresSink`.
-impl ProgressStore for Sink {
-    fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
-        drop(Self::claim(self, &key.shard, epoch));
-        self.look(key, epoch)
+impl SinkDatabase for Sink {
+    type Transaction = Pending;
+    type Error = Failed;
+
+    async fn create(&self, key: &SinkKey) -> Result<(), Failed> {
+        lock(&self.tables).states.entry(key.shard.clone()).or_default();
+        Ok(())
     }
 
-    fn look<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
-        Box::pin(ok(lock(&self.tables).held(&key.shard)))
+    async fn begin(&self, _: Duration) -> Result<Pending, Failed> {
+        Ok(Pending::default())
     }
 
-    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
+    async fn lock(&self, _: &mut Pending, key: &SinkKey) -> Result<Option<String>, Failed> {
+        Ok(lock(&self.tables).states.get(&key.shard).cloned())
+    }
+
+    async fn store(&self, pending: &mut Pending, key: &SinkKey, state: &str) -> Result<(), Failed> {
+        pending.state = Some((key.shard.clone(), state.into()));
+        Ok(())
+    }
+
+    async fn commit(&self, pending: Pending) -> Result<(), Failed> {
         let mut tables = lock(&self.tables);
-        let held = tables.held(&key.shard);
-        let noted = note.apply(&held.progress).filter(|_| held.epoch == Some(note.epoch));
-        if let Some(noted) = &noted {
-            tables.writes += 1;
-            tables.marks.insert(key.shard.clone(), noted.marks());
-            tables.shards.insert(key.shard.clone(), (note.epoch, noted.position.clone()));
-        }
-        Box::pin(ok(noted))
+        tables.writes += 1;
+        tables.rows.extend(pending.rows);
+        tables.states.extend(pending.state);
+        pending.lost_response.map_or(Ok(()), Err)
     }
 
-    fn elsewhere<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
-        let tables = lock(&self.tables);
-        let began = tables.marks.keys().filter_map(|shard| tables.held(shard).progress.began).find(|began| *began > 0);
-        Box::pin(ok(Elsewhere { began, ..Elsewhere::default() }))
+    fn fault(&self, error: &Failed) -> DatabaseFault {
+        DatabaseFault(error.fault)
     }
 }

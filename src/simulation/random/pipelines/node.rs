@@ -11,6 +11,7 @@ use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
 
 use super::{
     archive,
+    database::{self, DrawnDatabase},
     item::{Flow, STREAMS},
     obstruction,
     oracle::Place,
@@ -24,7 +25,7 @@ use super::{
 use crate::{
     Closer, KinesisError, MemoryLeaseStore, Pauser, Seeker, StatsHandle, Subscription, SubscriptionState,
     archive::Archive,
-    config::position_sink::OwnSink,
+    database::sink::DatabaseSink,
     error::chain::Chain,
     kinesis::Service,
     lease::LeaseStore,
@@ -130,9 +131,14 @@ impl Program {
         }
     }
 
-    async fn subscribe(&self, index: usize, archive: Option<&Archive>, own: &OwnSink) -> Subscription {
+    async fn subscribe(
+        &self,
+        index: usize,
+        archive: Option<&Archive>,
+        sink: &DatabaseSink<DrawnDatabase>,
+    ) -> Subscription {
         loop {
-            let (_, settings) = source::settings(&self.world, index, archive, own).checked().unwrap();
+            let (_, settings) = source::settings(&self.world, index, archive, sink).checked().unwrap();
             let identity =
                 Identity { consumer: "test".into(), stream: STREAMS[index].into(), owner: self.owner.as_str().into() };
             let Link { service, table } = &self.links[index];
@@ -149,10 +155,10 @@ impl Program {
     async fn run(&self) {
         let world = &self.world;
         let archive = matches!(world.plan.sink, Sink::Archive(_)).then(|| archive::open(world));
-        let own = OwnSink::default();
+        let database = DatabaseSink::new(DrawnDatabase(Arc::clone(world)));
         let (mut flows, mut handles) = (Vec::new(), Vec::new());
         for index in 0..self.links.len() {
-            let subscription = self.subscribe(index, archive.as_ref(), &own).await;
+            let subscription = self.subscribe(index, archive.as_ref(), &database).await;
             handles.push(Handles {
                 closer: subscription.closer(),
                 stats: subscription.stats_handle(),
@@ -169,7 +175,7 @@ impl Program {
             let source = if flows.len() == 1 { flows.remove(0) } else { select_all(flows).boxed() };
             let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
             let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
-            let result = self.sink(flow, archive.as_ref(), &own).await;
+            let result = self.sink(flow, archive.as_ref(), &database).await;
             self.judge_end(&result);
         }
         let closes: Vec<_> = handles.iter().map(|handles| handles.closer.close()).collect();
@@ -183,7 +189,12 @@ impl Program {
         lock(&self.handles).clear();
     }
 
-    async fn sink(&self, flow: Flow, archive: Option<&Archive>, own: &OwnSink) -> Result<(), KinesisError> {
+    async fn sink(
+        &self,
+        flow: Flow,
+        archive: Option<&Archive>,
+        sink: &DatabaseSink<DrawnDatabase>,
+    ) -> Result<(), KinesisError> {
         let world = &self.world;
         match world.plan.sink {
             Sink::Acks(n) => plain_sinks::acks(world, flow, n).await,
@@ -198,7 +209,7 @@ impl Program {
             Sink::InOrder(recipe, batching) => position_sinks::in_order(world, flow, recipe, batching).await,
             Sink::ByShard => position_sinks::by_shard(world, flow).await,
             Sink::Folds(folding) => position_sinks::write_folds(world, flow, folding).await,
-            Sink::Transactions(size) => position_sinks::transactions(world, flow, own, size).await,
+            Sink::Transactions(size) => database::write(world, flow, sink, size).await,
             Sink::Archive(folding) => archive::write(archive.unwrap(), flow, folding).await,
         }
     }

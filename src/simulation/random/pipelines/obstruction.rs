@@ -192,7 +192,11 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     }
     let waited = (now - hits[0]) / 1_000;
     assert!(!fleet.is_healthy(), "health: ok, although shard {shard} has waited for {waited} s");
-    let names = |line: &String| line.contains(&format!("shard={shard}-")) && line.contains(reason);
+    // Until a record has reached the sink, the library cannot know that a step follows a resequencer.
+    let may_be_unsure = is_held && plan.any(|step| step == Step::Resequence);
+    let explains =
+        |line: &String| line.contains(reason) || may_be_unsure && line.contains("or a step holds the record");
+    let names = |line: &String| line.contains(&format!("shard={shard}-")) && explains(line);
     let lines = fleet.logs.with(STALLED).split_off(earlier_lines);
     assert!(lines.iter().any(names), "log: no line names shard {shard} and {reason} after {waited} s: {lines:?}");
 }

@@ -5,7 +5,7 @@ use std::{convert::Infallible, sync::Arc};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream::BoxStream};
 
 use super::{
-    item::{Flow, Item, Payload, STREAMS, items, shards},
+    item::{Flow, Item, Payload, items},
     plain_sinks::{answer, check_batch, settle},
     plan::{Batching, Folding, Recipe},
     steps::batches,
@@ -13,13 +13,7 @@ use super::{
     world::{Failure, World},
 };
 use crate::{
-    Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError,
-    adapters::{
-        blame::Fault,
-        transactions::{BatchWrite, write_all},
-    },
-    config::position_sink::OwnSink,
-    simulation::model::harness::millis,
+    Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError, simulation::model::harness::millis,
 };
 
 /// The stream of a fold, and its items.
@@ -60,55 +54,6 @@ async fn write_batch(world: &Arc<World>, batch: &Batch<Payload>, recipe: Recipe)
         return Ok(());
     }
     transaction.commit(world, rows, to).await
-}
-
-pub(super) async fn transactions(
-    world: &Arc<World>,
-    flow: Flow,
-    own: &OwnSink,
-    size: usize,
-) -> Result<(), KinesisError> {
-    let failed = |failure, rows: &[Item]| {
-        let faults: &[Fault] = match failure {
-            Failure::Down => &[Fault::Outage, Fault::Denied, Fault::Conflict],
-            Failure::NoResponse => &[Fault::Outage, Fault::TooLarge],
-            Failure::Refused => &[
-                Fault::Row,
-                Fault::Unknown,
-                Fault::Conflict,
-                Fault::KeyTaken,
-                Fault::Dangling,
-                Fault::Unplaced,
-                Fault::RowOrSetup,
-            ],
-            Failure::Bug => &[Fault::Unknown],
-            Failure::Overtaken => &[Fault::Stale],
-        };
-        let fault = faults[usize::try_from(world.below(faults.len() as u64)).unwrap()];
-        if fault.may_be_of_row() {
-            world.oracle().blame(rows);
-        }
-        world.oracle().note(&format!("a transaction fails: {fault:?}"));
-        fault.because(failure)
-    };
-    let transact = |write: BatchWrite<Payload>| {
-        async move {
-            let stream = STREAMS.iter().position(|name| **name == **write.shard.stream()).unwrap();
-            let transaction = world.table.begin((stream, write.to.shard().clone()), write.to.epoch());
-            let transaction = transaction.map_err(|failure| failed(failure, &[]))?;
-            let rows = items(write.rows(transaction.stored.as_ref())?);
-            if write.is_trial {
-                world.oracle().note(&format!("a trial of {rows:?}"));
-                return world.call(shards(&rows), |_| Ok(())).await.map_err(|failure| failed(failure, &[]));
-            }
-            if rows.is_empty() {
-                return Ok(());
-            }
-            transaction.commit(world, rows.clone(), Some(write.to)).await.map_err(|failure| failed(failure, &rows))
-        }
-        .boxed()
-    };
-    write_all(flow, own, (size, 3), transact).await
 }
 
 pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), KinesisError> {

@@ -9,17 +9,18 @@ use futures::{StreamExt, future::ready, stream::poll_fn};
 use tokio::time::Instant;
 
 use super::{
+    database::DrawnDatabase,
     item::{Flow, Item, Payload, RecordId, STREAMS, generation},
     oracle::MAX_AGE,
     plan::{Initial, Letters, Setting, Sink},
     starts::AGO,
-    table::TableOf,
     world::{Failure, STOP, World},
 };
 use crate::{
     DeadLetter, Delivery, ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, Subscription,
     archive::Archive,
-    config::{position_sink::OwnSink, timing::KEPT_ERROR_WAIT},
+    config::timing::KEPT_ERROR_WAIT,
+    database::sink::DatabaseSink,
     error::chain::Chain,
     simulation::model::{
         harness::{millis, seconds},
@@ -29,7 +30,12 @@ use crate::{
 };
 
 /// The settings of a subscription to one of the streams. Those that the plan leaves open differ from one to the next.
-pub(super) fn settings(world: &Arc<World>, index: usize, archive: Option<&Archive>, own: &OwnSink) -> KinesisStream {
+pub(super) fn settings(
+    world: &Arc<World>,
+    index: usize,
+    archive: Option<&Archive>,
+    database: &DatabaseSink<DrawnDatabase>,
+) -> KinesisStream {
     let source = &world.plan.source;
     let initial = match world.plan.starts.initial {
         Initial::Latest if !world.reads_history.load(Ordering::Relaxed) => KinesisPosition::latest(),
@@ -66,7 +72,8 @@ pub(super) fn settings(world: &Arc<World>, index: usize, archive: Option<&Archiv
     };
     match archive {
         Some(archive) => archive.resume(stream),
-        None if world.plan.resumes() => with_claims(Arc::clone(world), index, stream, own),
+        None if matches!(world.plan.sink, Sink::Transactions(_)) => database.resume(stream),
+        None if world.plan.resumes() => with_claims(Arc::clone(world), index, stream),
         None => stream,
     }
 }
@@ -88,10 +95,7 @@ fn with_dead_letters(world: Arc<World>, index: usize, stream: KinesisStream) -> 
     })
 }
 
-fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream, own: &OwnSink) -> KinesisStream {
-    if matches!(world.plan.sink, Sink::Transactions(_)) {
-        return stream.resume_own(TableOf(world, index), own.clone());
-    }
+fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream) -> KinesisStream {
     stream.resume_from(move |shard, epoch| {
         let world = Arc::clone(&world);
         async move { world.call(Vec::new(), move |world| Ok(world.table.claim((index, shard), epoch))).await }

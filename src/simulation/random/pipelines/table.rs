@@ -12,10 +12,6 @@ use super::{
 };
 use crate::{
     SinkClaim,
-    position::{
-        resume::{Elsewhere, ProgressStore, SinkFuture, SinkKey},
-        sink::progress::{Note, Progress},
-    },
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,
 };
@@ -23,11 +19,16 @@ use crate::{
 /// A stream and one of its shards.
 type Key = (usize, ShardId);
 
-/// The epoch and the progress of each shard.
-pub(super) type Rows = BTreeMap<Key, (u64, Progress)>;
+#[derive(Clone, Default)]
+pub(super) struct Rows {
+    /// The epoch and the position of each shard, for the sinks by hand.
+    shards: BTreeMap<Key, (u64, Option<SinkPosition>)>,
+    /// The state of each stream and shard, for a `DatabaseSink`.
+    pub(super) states: BTreeMap<[String; 2], String>,
+}
 
 #[derive(Default)]
-pub(super) struct Table(Mutex<Rows>);
+pub(super) struct Table(pub(super) Mutex<Rows>);
 
 impl Table {
     pub(super) fn rows(&self) -> Rows {
@@ -40,61 +41,17 @@ impl Table {
 
     /// Stores the epoch, unless the row holds a higher one. Returns what the row then holds.
     pub(super) fn claim(&self, key: Key, epoch: u64) -> SinkClaim {
-        let mut shards = lock(&self.0);
-        let (held, progress) = shards.entry(key).or_default();
+        let mut rows = lock(&self.0);
+        let (held, position) = rows.shards.entry(key).or_default();
         *held = epoch.max(*held);
-        SinkClaim { epoch: Some(*held), progress: progress.clone() }
+        SinkClaim::new(*held, position.clone())
     }
 
     /// Reads the row of a shard, which has to hold this epoch.
     pub(super) fn begin(&self, key: Key, epoch: u64) -> Result<Transaction, Failure> {
-        let (_, stored) = lock(&self.0).get(&key).filter(|row| row.0 == epoch).ok_or(Failure::Overtaken)?.clone();
-        Ok(Transaction { key, epoch, stored: stored.position })
-    }
-}
-
-/// The rows of one stream, as `PostgresSink` reaches them.
-pub(super) struct TableOf(pub(super) Arc<World>, pub(super) usize);
-
-impl TableOf {
-    fn call<T: Send + 'static>(
-        &self,
-        key: &SinkKey,
-        act: impl FnOnce(&World, Key) -> T + Send + 'static,
-    ) -> SinkFuture<'_, T> {
-        let key = (self.1, key.shard.clone());
-        Box::pin(async { Ok(self.0.call(Vec::new(), move |world| Ok(act(world, key))).await?) })
-    }
-}
-
-impl ProgressStore for TableOf {
-    fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
-        self.call(key, move |world, key| world.table.claim(key, epoch))
-    }
-
-    fn look<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
-        self.claim(key, 0)
-    }
-
-    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
-        let note = note.clone();
-        self.call(key, move |world, key| {
-            let mut shards = lock(&world.table.0);
-            let (_, stored) = shards.get_mut(&key).filter(|row| row.0 == note.epoch)?;
-            *stored = note.apply(stored)?;
-            world.oracle().note(&format!("shard {} has {stored:?}", key.1));
-            Some(stored.clone())
-        })
-    }
-
-    fn elsewhere<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
-        self.call(key, |world, (stream, _)| {
-            let of_stream = world.table.rows().into_iter().filter(|(key, _)| key.0 == stream);
-            Elsewhere {
-                began: of_stream.filter_map(|(_, row)| row.1.began).find(|began| *began > 0),
-                ..Elsewhere::default()
-            }
-        })
+        let (_, stored) =
+            lock(&self.0).shards.get(&key).filter(|row| row.0 == epoch).ok_or(Failure::Overtaken)?.clone();
+        Ok(Transaction { key, epoch, stored })
     }
 }
 
@@ -116,15 +73,13 @@ impl Transaction {
         let Self { key, epoch, stored } = self;
         let shards = shards(&rows);
         let commit = move |world: &World| {
-            let mut shards = lock(&world.table.0);
-            let row = shards
-                .get_mut(&key)
-                .filter(|row| row.0 == epoch && row.1.position == stored)
-                .ok_or(Failure::Overtaken)?;
+            let mut table = lock(&world.table.0);
+            let row =
+                table.shards.get_mut(&key).filter(|row| row.0 == epoch && row.1 == stored).ok_or(Failure::Overtaken)?;
             world.oracle().written(Place::Sink, &rows);
             if let Some(to) = to {
                 world.oracle().note(&format!("the position is {to}"));
-                row.1.position = Some(to);
+                row.1 = Some(to);
             }
             Ok(())
         };

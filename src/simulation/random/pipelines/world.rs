@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Fails if the sink is down, and now and then by chance.
-    fn admit(&self, shards: &[u64]) -> Result<(), Failure> {
+    pub(super) fn admit(&self, shards: &[u64]) -> Result<(), Failure> {
         lock(&self.obstructed).admit(shards, self.clock.millis())?;
         if self.clock.millis() < self.down_until.load(Ordering::Relaxed) {
             return Err(Failure::Down);

@@ -113,8 +113,11 @@ impl Tables {
         self.texts("SELECT event FROM events").await
     }
 
-    /// The rows of `positions`, for people.
-    pub async fn positions(&self) -> Result<Vec<String>, Failure> {
+    /// The rows that the sink keeps for itself, for people.
+    async fn positions(&self) -> Result<Vec<String>, Failure> {
+        if !self.is_postgres() {
+            return self.texts("SELECT shard || ' ' || state FROM sink_states").await;
+        }
         self.texts("SELECT shard || ' epoch ' || epoch || ' position ' || coalesce(position, 'none') FROM positions")
             .await
     }

@@ -1,0 +1,20 @@
+//! Test suites for implementations of [`LeaseStore`](crate::LeaseStore) and [`SinkDatabase`](crate::SinkDatabase).
+//!
+//! Enable the cargo feature `contract` in your dev-dependencies, and call [`run`] or [`run_database`] from a test. The
+//! suites grow with what the library relies on, so a new minor version may fail an implementation that passed with an
+//! older one.
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use kinesis_stream::{MemoryLeaseStore, contract};
+//!
+//! # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(
+//! contract::run(Arc::new(MemoryLeaseStore::new()))
+//! # );
+//! ```
+
+pub use crate::{
+    database::contract::run_database,
+    lease::contract::{LostAnswer, run},
+};

@@ -1,0 +1,88 @@
+//! Rows in any database with transactions, each exactly once (Z6).
+//!
+//! **An implementation only stores a text under a key.** Epochs, fencing and positions are all in that text, so the
+//! library alone decides what a transaction may write.
+//!
+//! Read in this order: [`SinkDatabase`] (what the user writes), [`state`] (the text), [`rows`] (claims and notes),
+//! [`transaction`] (one batch) and [`sink`]. What becomes of a batch that fails is decided in
+//! [`transactions`](crate::adapters::transactions).
+
+use std::{error::Error, time::Duration};
+
+#[cfg(any(test, feature = "contract"))]
+pub(crate) mod contract;
+pub(crate) mod fault;
+pub(crate) mod rows;
+pub(crate) mod sink;
+pub(crate) mod state;
+mod transaction;
+
+use self::fault::DatabaseFault;
+use crate::position::resume::SinkKey;
+
+/// A database with transactions, to which a [`DatabaseSink`](crate::DatabaseSink) writes each item exactly once.
+///
+/// The database has a table with one row for each [`SinkKey`]. The row holds a text of up to 4,000 bytes, its *state*,
+/// which only the library reads and writes. Keep the table beside your rows, and back both up together.
+///
+/// ```sql
+/// CREATE TABLE sink_states (consumer text, stream text, shard text, state text NOT NULL,
+///                           PRIMARY KEY (consumer, stream, shard))
+/// ```
+///
+/// For a batch, the library calls [`begin`](Self::begin), [`lock`](Self::lock), your function that writes the rows,
+/// [`store`](Self::store) and [`commit`](Self::commit). To claim a shard, it calls [`create`](Self::create), and then
+/// makes such a transaction without rows. The library retries what fails, and limits each call in time.
+///
+/// `examples/sqlx.rs` and `examples/sqlite.rs` in the repository are implementations to copy. Test yours with
+/// `contract::run_database`, behind the cargo feature `contract`.
+///
+/// # Cancel safety
+///
+/// The library may drop any of the futures. A dropped commit may take effect or not.
+pub trait SinkDatabase: Send + Sync + 'static {
+    /// An open transaction, which your function gets to write the rows. **Dropping it must roll it back.**
+    type Transaction: Send;
+
+    /// The error of these methods, and of your function.
+    type Error: Into<Box<dyn Error + Send + Sync>> + Send;
+
+    /// Inserts the row of this key with an empty state, unless it exists. Another process may do so at the same time.
+    fn create(&self, key: &SinkKey) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// Begins a transaction whose commit is durable.
+    ///
+    /// If the server can, have it end the transaction after `timeout` without a statement. Otherwise a process that is
+    /// paused keeps its row locked, and stalls the next owner of the shard.
+    fn begin(&self, timeout: Duration) -> impl Future<Output = Result<Self::Transaction, Self::Error>> + Send;
+
+    /// Returns the state of this key, or `None` if it has no row. No other transaction may change the row until this
+    /// one ends, as with `SELECT .. FOR UPDATE`. A database without locks may instead fail this transaction if the row
+    /// has changed.
+    fn lock(
+        &self,
+        transaction: &mut Self::Transaction,
+        key: &SinkKey,
+    ) -> impl Future<Output = Result<Option<String>, Self::Error>> + Send;
+
+    /// Replaces the state of the locked row, in this transaction.
+    fn store(
+        &self,
+        transaction: &mut Self::Transaction,
+        key: &SinkKey,
+        state: &str,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// Commits the transaction. After an error, the library reads the state to learn whether it has taken effect.
+    fn commit(&self, transaction: Self::Transaction) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// Rolls the transaction back; by default, it is dropped. An error shows that the connection is gone, so that an
+    /// [unknown](DatabaseFault::UNKNOWN) error of your function counts as an outage.
+    fn rollback(&self, transaction: Self::Transaction) -> impl Future<Output = Result<(), Self::Error>> + Send {
+        drop(transaction);
+        async { Ok(()) }
+    }
+
+    /// What an error means. Only an error of your function or of the commit is ever blamed on a record.
+    fn fault(&self, error: &Self::Error) -> DatabaseFault;
+}

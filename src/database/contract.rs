@@ -1,0 +1,291 @@
+//! The promises of a [`SinkDatabase`], as a suite of tests that any implementation can run.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::time::timeout;
+
+use super::{
+    SinkDatabase,
+    rows::{Rows, STATE_TIMEOUT},
+    state::RowState,
+};
+use crate::{
+    adapters::blame::{Failed, Fault},
+    position::{resume::SinkKey, sink::progress::Note},
+    types::sink_position::SinkPosition,
+};
+
+/// How long a claim gets to overtake a transaction that should hold its row.
+const OVERTAKING: Duration = Duration::from_millis(500);
+
+/// Checks each promise of a database: several consumers and streams in one table, a stale epoch, two claims at once, a
+/// rollback, and a commit whose response is lost. The suite cannot check [`fault`](SinkDatabase::fault) or durability.
+///
+/// `first` and `second` lead to the same table, as in two processes: they should share no connection and no lock. The
+/// suite leaves rows of consumers whose names begin with `contract`, and can run again on the same table. Call it on a
+/// tokio runtime with several threads.
+///
+/// ```
+/// # use kinesis_stream::SinkDatabase;
+/// async fn keeps_the_contract<D: SinkDatabase>(connect: impl AsyncFn() -> D) {
+///     kinesis_stream::contract::run_database(connect().await, connect().await).await;
+/// }
+/// ```
+///
+/// # Panics
+///
+/// Panics at the first broken promise, with its remedy, and if the database returns an unexpected error.
+pub async fn run_database<D: SinkDatabase>(first: D, second: D) {
+    let suite = Suite { first: Rows::new(first), second: Rows::new(second) };
+    suite.each_consumer_stream_and_shard_has_its_own_row().await;
+    suite.a_stale_epoch_writes_nothing().await;
+    suite.a_rollback_undoes_the_store().await;
+    suite.a_locked_row_loses_no_claim().await;
+    suite.of_two_claims_at_once_the_higher_one_holds().await;
+    suite.a_commit_without_a_response_leaves_a_whole_state().await;
+}
+
+struct Suite<D> {
+    first: Rows<D>,
+    second: Rows<D>,
+}
+
+impl<D: SinkDatabase> Suite<D> {
+    /// A key that no other check or run uses.
+    fn key(&self, stream: &str) -> SinkKey {
+        let consumer = format!("contract-{}", self.first.writer).into();
+        SinkKey { consumer, stream: stream.into(), arn: None, shard: "shardId-000000000000".into() }
+    }
+
+    /// The epoch in a row, as the second process sees it.
+    async fn epoch(&self, key: &SinkKey) -> Option<u64> {
+        works("reading a row", self.second.read(key).await).map(|state| state.epoch)
+    }
+
+    /// A transaction of the first process that has stored this epoch, and has not ended.
+    async fn stored(&self, key: &SinkKey, epoch: u64) -> D::Transaction {
+        let (mut transaction, _) = works("locking a row", self.first.open(key, STATE_TIMEOUT).await);
+        let state = RowState { epoch, ..RowState::default() }.text();
+        works(
+            "`store`",
+            self.first.call(STATE_TIMEOUT, self.first.database.store(&mut transaction, key, &state)).await,
+        );
+        transaction
+    }
+
+    async fn each_consumer_stream_and_shard_has_its_own_row(&self) {
+        let key = self.key("orders");
+        let keys = [
+            SinkKey { consumer: format!("{}'s", key.consumer).into(), ..key.clone() },
+            SinkKey { stream: "Orders".into(), ..key.clone() },
+            self.key(&format!("arn:aws:kinesis:us-east-1:000000000000:stream/{}", "o".repeat(128))),
+            SinkKey { shard: "shardId-000000000001".into(), ..key.clone() },
+            SinkKey { shard: "*".into(), ..key.clone() },
+            key,
+        ];
+        let whole_key = "each statement must use consumer, stream and shard as the key, and their case matters";
+        for (epoch, key) in (1..).zip(&keys) {
+            assert_eq!(self.epoch(key).await, None, "`lock` finds a row that was never created: {whole_key}");
+            works("a claim", self.first.claim_row(key, epoch).await);
+        }
+        for (epoch, key) in (1..).zip(&keys) {
+            assert_eq!(self.epoch(key).await, Some(epoch), "a row does not keep its state: {whole_key}");
+        }
+    }
+
+    async fn a_stale_epoch_writes_nothing(&self) {
+        // This makes the state about as long as it can be.
+        let key = &SinkKey { arn: Some("a".repeat(3_500).into()), ..self.key("stale") };
+        let note = |delivery| {
+            let record = crate::ExtendedSequenceNumber::new("9".repeat(129), 0);
+            let front = Some(SinkPosition::of_delivery(key.shard.clone(), 2, delivery, record));
+            Note { epoch: 2, front, began: Some(0), is_end: true, ..Note::default() }
+        };
+        works("a claim", self.first.claim_row(key, 2).await);
+        let held = works("a claim", self.second.claim_row(key, 1).await);
+        assert_eq!(held.epoch, 2, "a lower epoch has replaced a higher one: `create` must leave a row that exists");
+        let stored = works("storing a position", self.first.note_row(key, &note(1)).await);
+        let held = works("a claim", self.second.claim_row(key, 3).await);
+        assert_eq!(Some(held.progress), stored, "the next owner does not get the state that was committed");
+        let stale = works("storing a position", self.first.note_row(key, &note(2)).await);
+        assert_eq!(stale, None, "an owner that was overtaken still writes: `lock` must read the latest state");
+    }
+
+    async fn a_rollback_undoes_the_store(&self) {
+        let key = &self.key("rollback");
+        works("a claim", self.first.claim_row(key, 1).await);
+        works("`rollback`", self.first.roll_back(self.stored(key, 2).await).await);
+        assert_eq!(self.epoch(key).await, Some(1), "a state outlasts its rollback: `store` must use the transaction");
+        drop(self.stored(key, 3).await);
+        let held = works("locking a row after a transaction was dropped", self.second.read(key).await);
+        let rolls_back = "a state outlasts its dropped transaction, which must roll back";
+        assert_eq!(held.map(|state| state.epoch), Some(1), "{rolls_back}");
+        assert_eq!(works("a claim", self.first.claim_row(key, 1).await).epoch, 1, "{rolls_back}");
+    }
+
+    async fn a_locked_row_loses_no_claim(&self) {
+        let key = self.key("lock");
+        works("a claim", self.first.claim_row(&key, 1).await);
+        let (transaction, _) = works("locking a row", self.first.open(&key, STATE_TIMEOUT).await);
+        let mut rival = claim_in_task(&self.second, &key, 3);
+        let early = timeout(OVERTAKING, &mut rival).await;
+        let written = self.first.replace(transaction, &key, &RowState { epoch: 2, ..RowState::default() }).await;
+        // A database without locks refuses the write instead.
+        if early.is_err() {
+            works("a commit while a claim waits", written);
+            rival.await;
+        }
+        let lost = "a transaction has overwritten a later claim: `lock` must lock the row until the transaction ends";
+        assert_eq!(self.epoch(&key).await, Some(3), "{lost}");
+    }
+
+    async fn of_two_claims_at_once_the_higher_one_holds(&self) {
+        for round in 0..20 {
+            let key = self.key(&format!("race-{round}"));
+            let epochs = if round % 2 == 0 { [1, 2] } else { [2, 1] };
+            let claims = [claim_in_task(&self.first, &key, epochs[0]), claim_in_task(&self.second, &key, epochs[1])];
+            futures::future::join_all(claims).await;
+            assert_eq!(self.epoch(&key).await, Some(2), "of two claims at once the lower one holds: check `lock`");
+        }
+    }
+
+    async fn a_commit_without_a_response_leaves_a_whole_state(&self) {
+        let key = &self.key("commit");
+        works("a claim", self.first.claim_row(key, 1).await);
+        drop(self.first.database.commit(self.stored(key, 2).await).now_or_never());
+        let held = works("locking a row after a commit was dropped", self.second.claim_row(key, 3).await);
+        assert_eq!(held.epoch, 3, "a claim after a dropped commit does not hold");
+        let late = "a dropped commit takes effect after a later claim: the row must stay locked until it has ended";
+        assert_eq!(works("a claim", self.first.claim_row(key, 1).await).epoch, 3, "{late}");
+    }
+}
+
+/// Claims in a task of its own, since a call may block its thread. A claim that meets a conflict is repeated.
+fn claim_in_task<D: SinkDatabase>(rows: &Rows<D>, key: &SinkKey, epoch: u64) -> impl Future<Output = ()> + use<D> {
+    let (rows, key) = (rows.clone(), key.clone());
+    let claim = tokio::spawn(async move {
+        match rows.claim_row(&key, epoch).await {
+            Err(Failed { fault: Fault::Conflict | Fault::Outage, .. }) => rows.claim_row(&key, epoch).await,
+            claimed => claimed,
+        }
+    });
+    claim.map(|ended| {
+        let claimed = ended.unwrap_or_else(|panic| Err(Fault::Broken.because(panic)));
+        works("a claim beside another transaction", claimed);
+    })
+}
+
+#[track_caller]
+fn works<T>(what: &str, outcome: Result<T, Failed>) -> T {
+    outcome.unwrap_or_else(|failed| panic!("{what} has failed: {}", failed.reason()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        collections::BTreeMap,
+        convert::Infallible,
+        sync::{Arc, Mutex},
+    };
+
+    use tokio::sync::OwnedMutexGuard;
+
+    use super::*;
+    use crate::{DatabaseFault, util::mutex::lock};
+
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    enum Flaw {
+        NoLock,
+        StoreOutside,
+        ShardAsKey,
+        KeyIgnoresCase,
+        CreateResets,
+        ShortColumn,
+    }
+
+    #[derive(Clone, Default)]
+    struct Memory {
+        states: Arc<Mutex<BTreeMap<String, String>>>,
+        table_lock: Arc<tokio::sync::Mutex<()>>,
+        flaw: Option<Flaw>,
+    }
+
+    impl Memory {
+        fn name(&self, key: &SinkKey) -> String {
+            let whole = format!("{}/{}/{}", key.consumer(), key.stream(), key.shard());
+            match self.flaw {
+                Some(Flaw::ShardAsKey) => key.shard().into(),
+                Some(Flaw::KeyIgnoresCase) => whole.to_lowercase(),
+                _ => whole,
+            }
+        }
+    }
+
+    impl SinkDatabase for Memory {
+        type Transaction = (Option<OwnedMutexGuard<()>>, Option<(String, String)>);
+        type Error = Infallible;
+
+        async fn create(&self, key: &SinkKey) -> Result<(), Infallible> {
+            let mut states = lock(&self.states);
+            let state = states.entry(self.name(key)).or_default();
+            if self.flaw == Some(Flaw::CreateResets) {
+                state.clear();
+            }
+            Ok(())
+        }
+
+        async fn begin(&self, _: Duration) -> Result<Self::Transaction, Infallible> {
+            Ok((None, None))
+        }
+
+        async fn lock(&self, open: &mut Self::Transaction, key: &SinkKey) -> Result<Option<String>, Infallible> {
+            if self.flaw != Some(Flaw::NoLock) {
+                open.0 = Some(Arc::clone(&self.table_lock).lock_owned().await);
+            }
+            Ok(lock(&self.states).get(&self.name(key)).cloned())
+        }
+
+        async fn store(&self, open: &mut Self::Transaction, key: &SinkKey, state: &str) -> Result<(), Infallible> {
+            let width = if self.flaw == Some(Flaw::ShortColumn) { 255 } else { 4_000 };
+            open.1 = Some((self.name(key), state.chars().take(width).collect()));
+            lock(&self.states).extend(open.1.take_if(|_| self.flaw == Some(Flaw::StoreOutside)));
+            Ok(())
+        }
+
+        async fn commit(&self, (_lock, stored): Self::Transaction) -> Result<(), Infallible> {
+            lock(&self.states).extend(stored);
+            Ok(())
+        }
+
+        fn fault(&self, error: &Infallible) -> DatabaseFault {
+            match *error {}
+        }
+    }
+
+    // Z6
+    #[tokio::test(start_paused = true)]
+    async fn a_right_implementation_passes_also_twice() {
+        let database = Memory::default();
+        run_database(database.clone(), database.clone()).await;
+        run_database(database.clone(), database).await;
+    }
+
+    // Z6
+    #[tokio::test(start_paused = true)]
+    async fn each_wrong_implementation_fails_with_its_remedy() {
+        let table = [
+            (Flaw::NoLock, "`lock` must lock the row"),
+            (Flaw::StoreOutside, "`store` must use the transaction"),
+            (Flaw::ShardAsKey, "must use consumer, stream and shard"),
+            (Flaw::KeyIgnoresCase, "their case matters"),
+            (Flaw::CreateResets, "`create` must leave a row"),
+            (Flaw::ShortColumn, "4,000 bytes"),
+        ];
+        for (flaw, remedy) in table {
+            let database = Memory { flaw: Some(flaw), ..Memory::default() };
+            let panic = tokio::spawn(run_database(database.clone(), database)).await.unwrap_err().into_panic();
+            assert!(panic.downcast_ref::<String>().is_some_and(|text| text.contains(remedy)), "{flaw:?}");
+        }
+    }
+}

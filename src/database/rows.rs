@@ -1,0 +1,204 @@
+//! The rows of states in a database: the calls on it with their time limits, and the claims and notes of a sink.
+//!
+//! **The row `*` of a stream keeps when its consumer first began.** A start that has ended before it came to a shard
+//! has left nothing in the row of that shard, and the trait has no way to list the others.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::{FutureExt, TryFutureExt};
+use uuid::Uuid;
+
+use super::{SinkDatabase, fault::without_rows, state::RowState};
+use crate::{
+    adapters::blame::{Failed, Fault},
+    error::service::{StoreError, StoreErrorKind},
+    position::{
+        resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
+        sink::progress::{Note, Progress},
+    },
+    util::queued::within,
+};
+
+/// The timeout of a transaction without rows of the user's.
+pub(super) const STATE_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How often such a transaction is tried that conflicts with another one.
+const TRIES: u32 = 10;
+
+/// A query over all rows of a table, which makes the row `*` needless.
+pub(crate) type Survey<D> = for<'a> fn(&'a D, &'a SinkKey) -> SinkFuture<'a, Elsewhere>;
+
+/// A database, as one sink and its clones use it.
+pub(super) struct Rows<D> {
+    pub(super) database: Arc<D>,
+    /// The random name of the sink.
+    pub(super) writer: Arc<str>,
+    pub(super) survey: Option<Survey<D>>,
+}
+
+impl<D> Clone for Rows<D> {
+    fn clone(&self) -> Self {
+        Self { database: Arc::clone(&self.database), writer: Arc::clone(&self.writer), survey: self.survey }
+    }
+}
+
+impl<D: SinkDatabase> Rows<D> {
+    pub(super) fn new(database: D) -> Self {
+        Self { database: Arc::new(database), writer: Uuid::new_v4().simple().to_string().into(), survey: None }
+    }
+
+    pub(super) fn judge(&self, error: D::Error) -> Failed {
+        Failed { fault: self.database.fault(&error).0, error: error.into() }
+    }
+
+    /// Judges the error of a call that writes no rows of the user's.
+    pub(super) fn judge_own(&self, error: D::Error) -> Failed {
+        let Failed { fault, error } = self.judge(error);
+        Failed { fault: without_rows(fault), error }
+    }
+
+    /// Makes a call that writes no rows of the user's.
+    pub(super) async fn call<T>(
+        &self,
+        limit: Duration,
+        call: impl Future<Output = Result<T, D::Error>> + Send,
+    ) -> Result<T, Failed> {
+        let answer = within(limit, call).await.map_err(|late| {
+            let advice = Some(late.advice()).filter(|advice| !advice.is_empty());
+            let advice = advice.unwrap_or(": check the network, the load, and locks on the table");
+            Fault::Outage.because(format_args!("the database gave no response in {limit:?}{advice}"))
+        })?;
+        answer.map_err(|error| self.judge_own(error))
+    }
+
+    /// Begins a transaction, and locks the row. The state is none if there is no row.
+    pub(super) async fn open(
+        &self,
+        key: &SinkKey,
+        limit: Duration,
+    ) -> Result<(D::Transaction, Option<RowState>), Failed> {
+        let mut transaction = self.call(limit, self.database.begin(limit)).await?;
+        // A shorter limit, because a host that has stalled mostly shows here.
+        let text = self.call(limit / 2, self.database.lock(&mut transaction, key)).await?;
+        let state = text.map(|text| RowState::parse(&text, key)).transpose();
+        Ok((transaction, state.map_err(|problem| unreadable(key, &problem))?))
+    }
+
+    pub(super) async fn roll_back(&self, transaction: D::Transaction) -> Result<(), Failed> {
+        self.call(STATE_TIMEOUT, self.database.rollback(transaction)).await
+    }
+
+    /// Stores a state in the locked row, and commits.
+    pub(super) async fn replace(
+        &self,
+        mut transaction: D::Transaction,
+        key: &SinkKey,
+        state: &RowState,
+    ) -> Result<(), Failed> {
+        self.call(STATE_TIMEOUT, self.database.store(&mut transaction, key, &state.text())).await?;
+        self.call(STATE_TIMEOUT, self.database.commit(transaction)).await
+    }
+
+    /// Stores what `change` makes of the state, if anything. Returns the state afterwards, and whether it is that.
+    async fn update(
+        &self,
+        key: &SinkKey,
+        change: impl Fn(&RowState) -> Option<RowState> + Send + Sync,
+    ) -> Result<(Option<RowState>, bool), Failed> {
+        let mut tries = 1;
+        loop {
+            let once = async {
+                let (transaction, before) = self.open(key, STATE_TIMEOUT).await?;
+                match before.as_ref().and_then(&change) {
+                    Some(after) if before.as_ref() != Some(&after) => {
+                        self.replace(transaction, key, &after).await.map(|()| (Some(after), true))
+                    }
+                    after => self.roll_back(transaction).await.map(|()| (before, after.is_some())),
+                }
+            };
+            match once.await {
+                Err(Failed { fault: Fault::Conflict, .. }) if tries < TRIES => tries += 1,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// As [`update`](Self::update), in a row that is created if it is missing.
+    async fn upsert(
+        &self,
+        key: &SinkKey,
+        change: impl Fn(&RowState) -> Option<RowState> + Send + Sync,
+    ) -> Result<RowState, Failed> {
+        self.call(2 * STATE_TIMEOUT, self.database.create(key)).await?;
+        let (state, _) = self.update(key, change).await?;
+        let missing = "`lock` does not find it after `create`: both must use the same table and key";
+        state.ok_or_else(|| unreadable(key, missing))
+    }
+
+    /// None if there is no row.
+    pub(super) async fn read(&self, key: &SinkKey) -> Result<Option<RowState>, Failed> {
+        Ok(self.update(key, |_| None).await?.0)
+    }
+
+    /// Stores the epoch, unless the row holds a higher one. Returns what the row then holds.
+    pub(super) async fn claim_row(&self, key: &SinkKey, epoch: u64) -> Result<RowState, Failed> {
+        self.upsert(key, |state| state.claimed(key, epoch, &self.writer)).await
+    }
+
+    /// Returns what the row then holds, or none if it is not as this sink left it.
+    pub(super) async fn note_row(&self, key: &SinkKey, note: &Note) -> Result<Option<Progress>, Failed> {
+        if let Some(began) = note.began.filter(|began| *began > 0 && self.survey.is_none()) {
+            let first = Progress { began: Some(began), ..Progress::default() };
+            let begin = |state: &RowState| {
+                state.progress.began.is_none().then(|| RowState { progress: first.clone(), ..state.clone() })
+            };
+            self.upsert(&of_stream(key), begin).await?;
+        }
+        let (state, is_noted) = self.update(key, |state| state.noted(note, &self.writer)).await?;
+        Ok(state.filter(|_| is_noted).map(|state| state.progress))
+    }
+}
+
+impl<D: SinkDatabase> ProgressStore for Rows<D> {
+    fn claim<'a>(&'a self, key: &'a SinkKey, epoch: u64) -> SinkFuture<'a, SinkClaim> {
+        self.claim_row(key, epoch).map_ok(Into::into).map_err(for_resume).boxed()
+    }
+
+    fn look<'a>(&'a self, key: &'a SinkKey, _: u64) -> SinkFuture<'a, SinkClaim> {
+        self.read(key).map_ok(|state| state.unwrap_or_default().into()).map_err(for_resume).boxed()
+    }
+
+    fn note<'a>(&'a self, key: &'a SinkKey, note: &'a Note) -> SinkFuture<'a, Option<Progress>> {
+        self.note_row(key, note).map_err(for_resume).boxed()
+    }
+
+    fn elsewhere<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
+        if let Some(survey) = self.survey {
+            return survey(&self.database, key);
+        }
+        Box::pin(async {
+            let state = self.read(&of_stream(key)).await.map_err(for_resume)?;
+            Ok(Elsewhere { began: state.and_then(|state| state.progress.began), ..Elsewhere::default() })
+        })
+    }
+}
+
+/// The key of the row that concerns the whole stream.
+pub(super) fn of_stream(key: &SinkKey) -> SinkKey {
+    SinkKey { shard: "*".into(), ..key.clone() }
+}
+
+pub(crate) fn unreadable(SinkKey { consumer, stream, shard, .. }: &SinkKey, problem: &str) -> Failed {
+    Fault::Setup.because(format_args!("the sink's row {consumer}/{stream}/{shard} cannot be read: {problem}"))
+}
+
+/// The error of a claim or a note. Its kind says whether only an operator can end the failure.
+fn for_resume(failed: Failed) -> SinkError {
+    let kind = match failed.fault {
+        _ if failed.error.is::<StoreError>() => return failed.error,
+        Fault::Setup | Fault::Broken => StoreErrorKind::Unusable,
+        Fault::Denied => StoreErrorKind::Credentials,
+        _ => StoreErrorKind::Temporary,
+    };
+    StoreError::new(failed.reason().to_string()).with_kind(kind).into()
+}

@@ -1,0 +1,204 @@
+//! The sink that users hold, and its settings.
+
+use std::{fmt, future::pending, time::Duration};
+
+use futures::{Stream, TryFutureExt};
+use tokio::select;
+
+use super::{
+    SinkDatabase,
+    rows::{Rows, of_stream},
+    transaction,
+};
+use crate::{
+    adapters::{
+        blame::{Failed, Fault},
+        transactions::write_all,
+    },
+    config::{
+        limits::{RECORDS_OF_A_READ, within},
+        position_sink::OwnSink,
+    },
+    delivery::Delivery,
+    error::KinesisError,
+    position::resume::SinkKey,
+    subscription::descriptor::KinesisStream,
+};
+
+const BATCH_SIZE: usize = 1_000;
+const CONNECTIONS: usize = 8;
+const MOST_CONNECTIONS: usize = 1_000;
+
+/// As long as a lease lives by default, so a paused process has lost its locks when another one takes over.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const SHORTEST_TIMEOUT: Duration = Duration::from_millis(100);
+const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
+
+/// Writes a stream to any [`SinkDatabase`], each item exactly once.
+///
+/// You write the rows, in a transaction that the sink has begun. The sink stores the position of the shard in the same
+/// transaction, fences earlier owners, retries, and isolates rows that the database refuses.
+///
+/// ```
+/// use kinesis_stream::{DatabaseSink, SinkDatabase, prelude::*};
+/// # async fn insert<D: SinkDatabase>(_: &mut D::Transaction, _: &[Delivery]) -> Result<(), D::Error> { Ok(()) }
+///
+/// async fn run<D: SinkDatabase>(broker: &ConnectedKinesisBroker, database: D) -> Result<(), KinesisError> {
+///     let sink = DatabaseSink::new(database);
+///     let quakes = broker.subscribe(sink.resume("quakes")).await?;
+///     sink.write(quakes.tolerant(), async |transaction, quakes| insert::<D>(transaction, quakes).await).await
+/// }
+/// ```
+///
+/// The database holds the whole progress, so a single instance needs no lease store. Each program that writes the same
+/// stream to the same database needs its own [consumer name](crate::KinesisBroker::consumer). Clones share the database.
+#[must_use = "a sink does nothing until it writes"]
+pub struct DatabaseSink<D> {
+    rows: Rows<D>,
+    batch_size: usize,
+    connections: usize,
+    timeout: Duration,
+    own: OwnSink,
+}
+
+impl<D: SinkDatabase> DatabaseSink<D> {
+    /// A sink in this database. This does no I/O.
+    pub fn new(database: D) -> Self {
+        let (rows, own) = (Rows::new(database), OwnSink::default());
+        Self { rows, batch_size: BATCH_SIZE, connections: CONNECTIONS, timeout: TIMEOUT, own }
+    }
+
+    /// The most batches that are written at once, each of another shard; 8 by default. Keep it below the size of your
+    /// pool, from which claims take connections too. After a conflict between transactions, the sink writes one shard at
+    /// a time, and widens slowly.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the number is not 1 to 1,000.
+    pub fn max_connections(self, most: usize) -> Result<Self, KinesisError> {
+        within("max_connections", most, 1, MOST_CONNECTIONS)?;
+        Ok(Self { connections: most, ..self })
+    }
+
+    /// The most items of one transaction; 1,000 by default. A record with more [parts](Delivery::split) goes alone.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the number is not 1 to 10,000.
+    pub fn batch_size(self, most: usize) -> Result<Self, KinesisError> {
+        within("batch_size", most, 1, RECORDS_OF_A_READ as usize)?;
+        Ok(Self { batch_size: most, ..self })
+    }
+
+    /// How long your function and the commit may take; 10 s by default. A batch that exceeds it is halved.
+    /// [`begin`](SinkDatabase::begin) may take as long, and [`lock`](SinkDatabase::lock) half as long.
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`]: the time is not 100 ms to an hour.
+    pub fn timeout(self, timeout: Duration) -> Result<Self, KinesisError> {
+        within("timeout", timeout, SHORTEST_TIMEOUT, LONGEST_TIMEOUT)?;
+        Ok(Self { timeout, ..self })
+    }
+
+    /// Sets [`resume_from`](KinesisStream::resume_from), so that each shard resumes after its last transaction and its
+    /// previous owner is fenced. Subscribe to the result. One sink may resume several streams.
+    ///
+    /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only an operator can end
+    /// the failure, it becomes [`Lasting`](KinesisError::Lasting) after the [`patience`](KinesisStream::patience).
+    pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {
+        stream.into().resume_own(self.rows.clone(), self.own.clone())
+    }
+
+    /// Writes and settles the items until their stream ends. Any steps may stand before it: it
+    /// [resequences](crate::DeliveryStreamExt::resequence) them.
+    ///
+    /// `insert` gets a transaction and items of one shard that are not in the database yet, in their order. A clone of
+    /// it is called for each transaction, and again with the same items if that fails. It may also get a later record in
+    /// a transaction that is rolled back, to tell a poison record from an outage. So it should have no effect outside of
+    /// the transaction, and must not commit it. [`DatabaseFault`](crate::DatabaseFault) says what follows an error.
+    ///
+    /// # Errors
+    ///
+    /// - The first error of `items`, after running transactions have ended. Without
+    ///   [dead letters](KinesisStream::dead_letter), a bad row is one.
+    /// - [`KinesisError::Invalid`] if the setup is wrong before any transaction has succeeded, or if an item's
+    ///   subscription was not made with [`resume`](Self::resume).
+    /// - [`KinesisError::Lasting`] if the setup becomes wrong later, or a single record times out, and that lasts for the
+    ///   [`patience`](KinesisStream::patience).
+    /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future loses and repeats nothing, and spends no attempt.
+    pub async fn write<T, E>(
+        &self,
+        items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
+        insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error> + Clone + Send,
+    ) -> Result<(), E>
+    where
+        T: Send + Sync,
+        E: From<KinesisError> + Send,
+    {
+        let nobody = of_stream(&SinkKey { consumer: "-".into(), stream: "-".into(), arn: None, shard: "".into() });
+        self.write_checked(items, insert, self.rows.read(&nobody).map_ok(drop)).await
+    }
+
+    /// Writes, and ends at once if `check` finds a wrong setup. No item would come then, because every claim fails.
+    pub(crate) async fn write_checked<T, E>(
+        &self,
+        items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
+        insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error> + Clone + Send,
+        check: impl Future<Output = Result<(), Failed>> + Send,
+    ) -> Result<(), E>
+    where
+        T: Send + Sync,
+        E: From<KinesisError> + Send,
+    {
+        let unusable = async {
+            match check.await {
+                Err(failed) if failed.fault == Fault::Setup => failed.reason(),
+                _ => pending().await,
+            }
+        };
+        let transact = move |write| transaction::run(&self.rows, self.timeout, write, insert.clone());
+        select! {
+            biased;
+            reason = unusable => Err(KinesisError::invalid("sink", reason.to_string()).into()),
+            written = write_all(items, &self.own, (self.batch_size, self.connections), transact) => written,
+        }
+    }
+}
+
+#[cfg(feature = "postgres")]
+impl<D: Clone> DatabaseSink<D> {
+    pub(crate) fn with_survey(mut self, survey: super::rows::Survey<D>) -> Self {
+        self.rows.survey = Some(survey);
+        self
+    }
+
+    pub(crate) fn database(&self) -> &D {
+        &self.rows.database
+    }
+
+    /// Clones of the sink keep the database as it was.
+    pub(crate) fn database_mut(&mut self) -> &mut D {
+        std::sync::Arc::make_mut(&mut self.rows.database)
+    }
+}
+
+impl<D> Clone for DatabaseSink<D> {
+    fn clone(&self) -> Self {
+        Self { rows: self.rows.clone(), own: self.own.clone(), ..*self }
+    }
+}
+
+impl<D> fmt::Debug for DatabaseSink<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DatabaseSink")
+            .field("batch_size", &self.batch_size)
+            .field("max_connections", &self.connections)
+            .field("timeout", &self.timeout)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,147 @@
+//! The state of a row, and its text: pure.
+//!
+//! **A claim stores the epoch and a random name of the sink.** The name fences a second process with the same epoch,
+//! which a lease store gives out if it loses a write.
+//!
+//! **The text is JSON,** so that a state which a column has cut off is refused, and not read as an earlier position.
+
+use serde_json::{Value, json};
+
+use crate::{
+    position::{
+        resume::{SinkClaim, SinkKey},
+        sink::progress::{Note, Progress},
+    },
+    types::sink_position::SinkPosition,
+};
+
+const FORMAT: &str = "kinesis-sink-state/1";
+
+/// What a database holds for a key. The default is the state of a new row.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RowState {
+    pub(crate) epoch: u64,
+    /// The sink that has claimed the row.
+    pub(crate) writer: Option<String>,
+    pub(crate) arn: Option<String>,
+    pub(crate) progress: Progress,
+}
+
+impl RowState {
+    /// Reads the text of the row of this key. The error names cause and remedy.
+    pub(crate) fn parse(text: &str, key: &SinkKey) -> Result<Self, String> {
+        if text.is_empty() {
+            return Ok(Self::default());
+        }
+        let malformed = "its state is malformed: the column must keep a text of 4,000 bytes unchanged";
+        let fields: Value = serde_json::from_str(text).map_err(|_| malformed)?;
+        if fields["format"] != FORMAT {
+            return Err(format!("its format is not {FORMAT}: use the version of kinesis-stream that wrote the row"));
+        }
+        let field = |name| match fields.get(name) {
+            Some(Value::Null) => Ok(None),
+            Some(Value::String(text)) => Ok(Some(text.as_str())),
+            _ => Err(malformed),
+        };
+        let position = field("position")?.map(str::parse::<SinkPosition>).transpose();
+        let position = position.map_err(|malformed| malformed.to_string())?;
+        if position.as_ref().is_some_and(|position| *position.shard() != key.shard) {
+            return Err("its position is of another shard: the key of the table needs the shard".into());
+        }
+        let arn = field("arn")?;
+        if arn.is_some() && arn != key.arn.as_deref() {
+            return Err("its `arn` is of a stream in another region or account: give that stream its own table".into());
+        }
+        Ok(Self {
+            epoch: fields["epoch"].as_u64().ok_or(malformed)?,
+            writer: field("writer")?.map(Into::into),
+            arn: arn.map(Into::into),
+            progress: Progress::parse(position, field("marks")?.unwrap_or_default()),
+        })
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let Self { epoch, writer, arn, progress } = self;
+        let (position, marks) = (progress.position.as_ref().map(ToString::to_string), progress.marks());
+        json!({"format": FORMAT, "epoch": epoch, "writer": writer, "arn": arn, "position": position, "marks": marks})
+            .to_string()
+    }
+
+    /// The state after a claim. None if the row holds a higher epoch.
+    pub(super) fn claimed(&self, key: &SinkKey, epoch: u64, writer: &str) -> Option<Self> {
+        let (writer, arn) = (Some(writer.into()), key.arn.as_deref().map(Into::into));
+        (self.epoch <= epoch).then(|| Self { epoch, writer, arn, progress: self.progress.clone() })
+    }
+
+    pub(super) fn is_claimed(&self, epoch: u64, writer: &str) -> bool {
+        self.epoch == epoch && self.writer.as_deref() == Some(writer)
+    }
+
+    /// The state after a note. None if the row is not as this sink left it.
+    pub(super) fn noted(&self, note: &Note, writer: &str) -> Option<Self> {
+        let progress = note.apply(&self.progress).filter(|_| self.is_claimed(note.epoch, writer))?;
+        Some(Self { progress, ..self.clone() })
+    }
+}
+
+impl From<RowState> for SinkClaim {
+    fn from(state: RowState) -> Self {
+        Self { epoch: Some(state.epoch), progress: state.progress }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Databases hold this text: a change means that version 1 is no longer read.
+    const VERSION_1: &str = r#"{"arn":"arn:s","epoch":3,"format":"kinesis-sink-state/1","marks":"began/1 5; end/1 3.40 7","position":"a.3.40.9.0","writer":"me"}"#;
+
+    fn key() -> SinkKey {
+        SinkKey { consumer: "c".into(), stream: "s".into(), arn: Some("arn:s".into()), shard: "a".into() }
+    }
+
+    // Z6
+    #[test]
+    fn version_1_is_read_whole_and_written_unchanged() {
+        let state = RowState::parse(VERSION_1, &key()).unwrap();
+        assert!(state.is_claimed(3, "me") && state.progress.has_end());
+        assert_eq!((state.progress.began, &state.progress.position), (Some(5), &"a.3.40.9.0".parse().ok()));
+        let fields = |text: &str| serde_json::from_str::<Value>(text).unwrap();
+        assert_eq!(fields(&state.text()), fields(VERSION_1));
+        assert_eq!(RowState::parse("", &key()), Ok(RowState::default()));
+    }
+
+    // Z6
+    #[test]
+    fn a_state_that_is_cut_off_newer_or_of_another_stream_is_refused() {
+        let table = [
+            ("state/1", "state/2", "the version of kinesis-stream"),
+            (r#""arn:s""#, r#""arn:other""#, "another region or account"),
+            ("a.3.40", "b.3.40", "another shard"),
+            ("a.3.40.9.0", "9", "SHARD.EPOCH"),
+            ("position", "place", "malformed"),
+            (":3,", ":-3,", "malformed"),
+        ];
+        for (right, wrong, cause) in table {
+            let refusal = RowState::parse(&VERSION_1.replace(right, wrong), &key()).unwrap_err();
+            assert!(refusal.contains(cause), "{wrong}: {refusal}");
+        }
+        assert!((1..VERSION_1.len()).all(|end| RowState::parse(&VERSION_1[..end], &key()).is_err()));
+    }
+
+    // Z2
+    #[test]
+    fn a_claim_fences_lower_epochs_and_other_writers_of_its_own() {
+        let state = RowState::parse(VERSION_1, &key()).unwrap();
+        // The epoch and the writer of a claim, whether it holds, and whether a note of the first writer holds after it.
+        for row @ (epoch, writer, holds, first_holds) in
+            [(2, "you", false, true), (3, "me", true, true), (3, "you", true, false), (4, "me", true, false)]
+        {
+            let after = state.claimed(&key(), epoch, writer).unwrap_or_else(|| state.clone());
+            let noted = after.noted(&Note { epoch: 3, ..Note::default() }, "me");
+            assert_eq!((after.is_claimed(epoch, writer), noted.is_some()), (holds, first_holds), "{row:?}");
+            assert_eq!(after.progress, state.progress);
+        }
+    }
+}

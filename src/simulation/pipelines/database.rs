@@ -1,0 +1,157 @@
+//! The traps of the protocol by hand, none of which a `DatabaseSink` has (Z6).
+
+use std::{collections::BTreeSet, sync::Mutex};
+
+use futures::future::join;
+use tokio::time::sleep;
+
+use super::steps::{EACH_ONCE, Item, Transactions, index, into_table, items, run_for, tally, to_end, write};
+use crate::{
+    DeliveryStreamExt, FailureKind, KinesisError, Subscription,
+    adapters::blame::{Failed, Fault},
+    simulation::{
+        model::{
+            harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
+            script::Rule,
+            scripted_service::ServiceOp,
+        },
+        positions::exactly_once::sink::Sink,
+        sinks::database::{dead, during},
+    },
+    util::mutex::lock,
+};
+
+/// Fails for each chosen row the first time.
+fn fails_once(fault: Fault, is_chosen: fn(usize) -> bool) -> impl Fn(&Item) -> Result<(), Failed> + Sync {
+    let failed = Mutex::new(BTreeSet::new());
+    move |row| {
+        if is_chosen(index(row)) && lock(&failed).insert(index(row)) { Err(fault.because("once")) } else { Ok(()) }
+    }
+}
+
+/// Subscribes to all that the stream has, with a single attempt for each record.
+async fn backfill(harness: &Harness, table: &Transactions) -> Subscription {
+    let stream = horizon().max_attempts(1).dead_letter("dead").stop_at_tip();
+    harness.instance("backfill").subscribe(table.resumes(stream)).await
+}
+
+// Z6, Z3
+#[tokio::test(start_paused = true)]
+async fn a_backfill_whose_last_batch_fails_once_is_whole_or_says_that_it_is_not() {
+    for fault in [Fault::Outage, Fault::Conflict, Fault::Unknown, Fault::TooLarge] {
+        let (harness, mut table) = (Harness::new(&["a"]), Transactions::default());
+        table.sink = table.sink.batch_size(64).unwrap();
+        harness.kinesis.put("a", 500);
+        let records = items(backfill(&harness, &table).await);
+        to_end(table.write(records, fails_once(fault, |row| row == 499))).await.unwrap();
+        assert_eq!(tally(&table.rows(), &range("a", 0..500)), EACH_ONCE, "{fault:?}");
+    }
+    let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+    harness.kinesis.put("a", 500);
+    let records = items(backfill(&harness, &table).await.close_on(sleep(seconds(10))));
+    let written = to_end(table.write(records, |_| Err(Fault::Outage.because("down")))).await;
+    assert!(matches!(written, Err(KinesisError::Incomplete { .. })), "{written:?}");
+}
+
+// Z6, A7
+#[tokio::test(start_paused = true)]
+async fn a_bad_row_outlasts_a_deploy_while_the_dead_letters_are_down() {
+    let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+    harness.kinesis.put("a", 100);
+    let insert = |row: &Item| if index(row) == 5 { Err(Fault::Row.because("too long")) } else { Ok(()) };
+    let old = harness.instance("old");
+    old.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Unreachable);
+    let records = old.subscribe(table.resumes(horizon().dead_letter("dead"))).await.close_on(sleep(seconds(10)));
+    to_end(table.write(items(records), insert)).await.unwrap();
+    assert_eq!((table.rows(), dead(&harness).len()), (range("a", 0..5), 0));
+
+    let table = Transactions::on(&table.table);
+    to_end(table.write(items(backfill(&harness, &table).await), insert)).await.unwrap();
+    assert_eq!((table.rows(), dead(&harness)), ([range("a", 0..5), range("a", 6..100)].concat(), ["a5".into()].into()));
+}
+
+// Z6
+#[tokio::test(start_paused = true)]
+async fn a_row_that_fails_alone_is_written_once_whenever_the_close_comes() {
+    for closes_after in [100, 500, 900, 5_000] {
+        let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+        harness.kinesis.put("a", 100);
+        let fails = |row: &Item| index(row) == 50 && harness.millis() < 1_000;
+        let records = harness.instance("old").subscribe(table.resumes(horizon())).await;
+        let records = items(records.close_on(sleep(millis(closes_after))));
+        let insert = |row: &Item| if fails(row) { Err(Fault::Unknown.because("not yet")) } else { Ok(()) };
+        to_end(table.write(records, insert)).await.unwrap();
+        assert_eq!(table.rows().len(), if closes_after < 1_000 { 50 } else { 100 });
+
+        let table = Transactions::on(&table.table);
+        to_end(table.write(items(backfill(&harness, &table).await), |_| Ok(()))).await.unwrap();
+        assert_eq!(table.rows(), range("a", 0..100), "{closes_after} ms");
+    }
+}
+
+// Z6
+#[tokio::test(start_paused = true)]
+async fn failures_of_two_in_a_hundred_and_an_outage_cost_little_time() {
+    let takes = async |insert: &(dyn Fn(&Item, u128) -> Result<(), Failed> + Sync)| {
+        let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+        harness.kinesis.put("a", 10_000);
+        let records = items(harness.instance("me").subscribe(table.resumes(horizon().stop_at_tip())).await);
+        to_end(table.write(records, |row| insert(row, harness.millis()))).await.unwrap();
+        assert_eq!(tally(&table.rows(), &range("a", 0..10_000)), EACH_ONCE);
+        harness.millis()
+    };
+    let once = fails_once(Fault::Unknown, |row| row % 50 == 7);
+    let (plain, failing) = (takes(&|_, _| Ok(())).await, takes(&|row, _| once(row)).await);
+    assert!(10_000 * 1_000 / failing >= 3_200, "{failing} ms, and {plain} ms without failures");
+    let is_down = |now| (500..10_500).contains(&now);
+    let with_outage = takes(&|_, now| if is_down(now) { Err(Fault::Outage.because("down")) } else { Ok(()) }).await;
+    assert!(with_outage <= plain + 10_000 + 6_000, "{with_outage} ms, and {plain} ms without the outage");
+}
+
+// Z6
+#[tokio::test(start_paused = true)]
+async fn a_commit_whose_lost_response_is_misjudged_makes_no_dead_letter() {
+    let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+    harness.kinesis.put("a", 1);
+    let written = table.sink.write(items(backfill(&harness, &table).await), async |pending, rows| {
+        pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
+        pending.lost_response = Some(Fault::Row.because("the connection was reset"));
+        Ok(())
+    });
+    to_end(written).await.unwrap();
+    assert_eq!((table.rows(), dead(&harness).len()), (range("a", 0..1), 0));
+}
+
+// Z6
+#[tokio::test(start_paused = true)]
+async fn commits_that_a_failover_has_lost_cost_no_attempt() {
+    let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+    let records = harness.instance("me").subscribe(table.resumes(horizon().max_attempts(1).dead_letter("dead"))).await;
+    let put = async |wait| {
+        harness.kinesis.put("a", 20);
+        sleep(seconds(wait)).await;
+    };
+    let script = async {
+        put(5).await;
+        let backup = table.table.backup();
+        put(5).await;
+        table.table.restore(&backup);
+        put(60).await;
+    };
+    during(table.write(items(records), |_| Ok(())), script).await;
+    assert_eq!((table.rows(), dead(&harness).len()), (range("a", 0..60), 0));
+}
+
+// Z4
+#[tokio::test(start_paused = true)]
+async fn a_bare_process_behind_resume_from_says_once_what_to_use() {
+    let (logs, sinks) = (CapturedLogs::new(), [Sink::default(), Sink::default()]);
+    let records = async |sink: &Sink| {
+        let harness = Harness::new(&["a", "b"]);
+        _ = ["a", "b"].map(|shard| harness.kinesis.put(shard, 100));
+        items(harness.instance("me").subscribe(sink.resumes(horizon())).await)
+    };
+    let bare = records(&sinks[0]).await.batches(10).unwrap().process(8, |batch| write(&sinks[0], &batch));
+    run_for(10, join(bare, into_table(records(&sinks[1]).await, 10, &sinks[1]))).await;
+    assert_eq!((sinks[0].rows().len(), logs.with("use `DatabaseSink`").len()), (200, 1));
+}

@@ -1,0 +1,116 @@
+//! The [table](super::table) as a `SinkDatabase`. It has no locks: a commit takes effect only if its row is as it was read.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{
+    item::{Flow, Item, items, shards},
+    oracle::Place,
+    world::{Failure, World},
+};
+use crate::{
+    DatabaseFault, DatabaseSink, KinesisError, SinkDatabase, SinkKey,
+    adapters::blame::{Failed, Fault},
+    util::mutex::lock,
+};
+
+pub(super) struct DrawnDatabase(pub(super) Arc<World>);
+
+#[derive(Default)]
+pub(super) struct Changes {
+    key: [String; 2],
+    read: Option<String>,
+    state: String,
+    rows: Vec<Item>,
+}
+
+fn name(key: &SinkKey) -> [String; 2] {
+    [key.stream().into(), key.shard().into()]
+}
+
+/// Draws what a driver makes of a failure of a call with these rows.
+fn judge(world: &World, failure: Failure, rows: &[Item]) -> Failed {
+    use Fault::{Conflict, Dangling, Denied, KeyTaken, Outage, Row, RowOrSetup, TooLarge, Unknown, Unplaced};
+    let faults: &[Fault] = match failure {
+        Failure::Overtaken => &[Conflict],
+        _ if rows.is_empty() => &[Outage, Conflict],
+        Failure::Down => &[Outage, Denied, Conflict],
+        Failure::NoResponse => &[Outage, TooLarge],
+        Failure::Refused => &[Row, Unknown, Conflict, KeyTaken, Dangling, Unplaced, RowOrSetup],
+        Failure::Bug => &[Unknown],
+    };
+    let fault = faults[usize::try_from(world.below(faults.len() as u64)).unwrap()];
+    if fault.may_be_of_row() {
+        world.oracle().blame(rows);
+    }
+    world.oracle().note(&format!("a transaction fails: {fault:?}"));
+    fault.because(failure)
+}
+
+impl SinkDatabase for DrawnDatabase {
+    type Transaction = Changes;
+    type Error = Failed;
+
+    async fn create(&self, key: &SinkKey) -> Result<(), Failed> {
+        let key = name(key);
+        let create = move |world: &World| {
+            lock(&world.table.0).states.entry(key).or_default();
+            Ok(())
+        };
+        self.0.call(Vec::new(), create).await.map_err(|failure| judge(&self.0, failure, &[]))
+    }
+
+    async fn begin(&self, _: Duration) -> Result<Changes, Failed> {
+        if self.0.below(4) == 0 {
+            self.0.call(Vec::new(), |_| Ok(())).await.map_err(|failure| judge(&self.0, failure, &[]))?;
+        }
+        Ok(Changes::default())
+    }
+
+    async fn lock(&self, changes: &mut Changes, key: &SinkKey) -> Result<Option<String>, Failed> {
+        changes.key = name(key);
+        changes.read = lock(&self.0.table.0).states.get(&changes.key).cloned();
+        Ok(changes.read.clone())
+    }
+
+    async fn store(&self, changes: &mut Changes, _: &SinkKey, state: &str) -> Result<(), Failed> {
+        changes.state = state.into();
+        Ok(())
+    }
+
+    async fn commit(&self, Changes { key, read, state, rows }: Changes) -> Result<(), Failed> {
+        let written = rows.clone();
+        let commit = move |world: &World| {
+            let mut table = lock(&world.table.0);
+            let row =
+                table.states.get_mut(&key).filter(|row| Some(&**row) == read.as_ref()).ok_or(Failure::Overtaken)?;
+            if !written.is_empty() {
+                world.oracle().written(Place::Sink, &written);
+            }
+            // The name of the writer is random, and a seed must replay exactly.
+            let fields: serde_json::Value = serde_json::from_str(&state).unwrap();
+            let [epoch, position, marks] = ["epoch", "position", "marks"].map(|name| &fields[name]);
+            world.oracle().note(&format!("{key:?} has epoch {epoch}, position {position} and marks {marks}"));
+            *row = state;
+            Ok(())
+        };
+        self.0.call(shards(&rows), commit).await.map_err(|failure| judge(&self.0, failure, &rows))
+    }
+
+    fn fault(&self, error: &Failed) -> DatabaseFault {
+        DatabaseFault(error.fault)
+    }
+}
+
+pub(super) async fn write(
+    world: &Arc<World>,
+    flow: Flow,
+    sink: &DatabaseSink<DrawnDatabase>,
+    size: usize,
+) -> Result<(), KinesisError> {
+    let sink = sink.clone().batch_size(size)?.max_connections(3)?;
+    let written = sink.write(flow, async |changes, rows| {
+        changes.rows = items(rows);
+        world.admit(&shards(&changes.rows)).map_err(|failure| judge(world, failure, &changes.rows))
+    });
+    written.await
+}
