@@ -311,8 +311,8 @@ where
         {
             tracing::warn!(
                 stream = %first.handle().stream(),
-                "`process` without `in_order` stands behind `resume_from`, so each failure stalls its shard and a \
-                 restart can repeat rows: use `DatabaseSink`, or add `in_order()`"
+                "`process` without `in_order` stands behind `resume_from`: each failure stalls its shard, and a \
+                 restart can repeat rows. To avoid both, use `DatabaseSink` or add `in_order()`"
             );
         }
         self.blocked.remove(&key.shard);

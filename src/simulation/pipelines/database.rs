@@ -62,7 +62,9 @@ async fn a_bad_row_outlasts_a_deploy_while_the_dead_letters_are_down() {
     let old = harness.instance("old");
     old.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Unreachable);
     let records = old.subscribe(table.resumes(horizon().dead_letter("dead"))).await.close_on(sleep(seconds(10)));
+    let closer = records.closer();
     to_end(table.write(items(records), insert)).await.unwrap();
+    assert!(!closer.close().await.is_clean());
     assert_eq!((table.rows(), dead(&harness).len()), (range("a", 0..5), 0));
 
     let table = Transactions::on(&table.table);
