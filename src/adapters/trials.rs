@@ -6,10 +6,6 @@ use crate::delivery::holder::{Buffered, RecordKey};
 
 /// Which of the waiting records get a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(
-    not(any(feature = "postgres", all(test, feature = "object-store"))),
-    expect(dead_code, reason = "only a sink of the library asks for some")
-)]
 pub(super) enum Trial {
     /// The last one, which is the farthest from a run of poison records.
     Last,

@@ -141,7 +141,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
         E: From<KinesisError> + Send,
     {
         let nobody = of_stream(&SinkKey { consumer: "-".into(), stream: "-".into(), arn: None, shard: "".into() });
-        self.write_checked(items, insert, self.rows.read(&nobody).map_ok(drop)).await
+        self.write_checked(items, insert, Box::pin(self.rows.read(&nobody)).map_ok(drop)).await
     }
 
     /// Writes, and ends at once if `check` finds a wrong setup. No item would come then, because every claim fails.
