@@ -62,6 +62,10 @@ impl SinkDatabase for Postgres {
         transaction.commit().await
     }
 
+    async fn rollback(&self, transaction: Self::Transaction) -> Result<()> {
+        transaction.rollback().await
+    }
+
     fn fault(&self, error: &Error) -> DatabaseFault {
         match (error, error.as_database_error().and_then(|error| error.try_downcast_ref::<PgDatabaseError>())) {
             (_, Some(refusal)) => DatabaseFault::of_postgres(refusal.code(), refusal.routine()),

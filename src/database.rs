@@ -30,6 +30,8 @@ use crate::position::resume::SinkKey;
 ///                           PRIMARY KEY (consumer, stream, shard))
 /// ```
 ///
+/// Where a key needs lengths, as in MySQL, give `consumer` and `stream` 255 bytes and `shard` 128, and a binary collation.
+///
 /// For a batch, the library calls [`begin`](Self::begin), [`lock`](Self::lock), your function that writes the rows,
 /// [`store`](Self::store) and [`commit`](Self::commit). To claim a shard, it calls [`create`](Self::create), and then
 /// makes such a transaction without rows. The library retries what fails, and limits each call in time.
@@ -44,7 +46,8 @@ pub trait SinkDatabase: Send + Sync + 'static {
     /// An open transaction, which your function gets to write the rows. **Dropping it must roll it back.**
     type Transaction: Send;
 
-    /// The error of these methods, and of your function.
+    /// The error of these methods, and of your function. Its text goes into dead letters and the log. The log leaves out
+    /// the values that PostgreSQL and MySQL are known to quote, and no others.
     type Error: Into<Box<dyn Error + Send + Sync>> + Send;
 
     /// Inserts the row of this key with an empty state, unless it exists. Another process may do so at the same time.
@@ -76,8 +79,8 @@ pub trait SinkDatabase: Send + Sync + 'static {
     /// Commits the transaction. After an error, the library reads the state to learn whether it has taken effect.
     fn commit(&self, transaction: Self::Transaction) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Rolls the transaction back; by default, it is dropped. An error shows that the connection is gone, so that an
-    /// [unknown](DatabaseFault::UNKNOWN) error of your function counts as an outage.
+    /// Rolls the transaction back; by default, it is dropped. Implement this for a database on a network: an error shows
+    /// that the connection is gone, so an [unknown](DatabaseFault::UNKNOWN) error of your function counts as an outage.
     fn rollback(&self, transaction: Self::Transaction) -> impl Future<Output = Result<(), Self::Error>> + Send {
         drop(transaction);
         async { Ok(()) }

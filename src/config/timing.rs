@@ -99,6 +99,12 @@ pub(crate) const SINK_RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Dur
 /// How long after the last write for a shard the sink stores a front that has no rows.
 pub(crate) const FRONT_INTERVAL: Duration = Duration::from_mins(1);
 
+/// That time if the front passes a dead letter, whose record a restart would also write as a row.
+pub(crate) const LETTER_FRONT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long such a front may delay the release of a lease beyond the drain.
+pub(crate) const LETTER_FRONT_WAIT: Duration = Duration::from_secs(3);
+
 /// How long after its last claim another program still counts towards `patience`. Health forgets it much earlier.
 pub(crate) const RIVAL_MEMORY: Duration = Duration::from_hours(1);
 

@@ -20,7 +20,8 @@ use crate::{
 const OVERTAKING: Duration = Duration::from_millis(500);
 
 /// Checks each promise of a database: several consumers and streams in one table, a stale epoch, two claims at once, a
-/// rollback, and a commit whose response is lost. The suite cannot check [`fault`](SinkDatabase::fault) or durability.
+/// rollback, and a commit whose response is lost. The suite cannot check [`fault`](SinkDatabase::fault), durability,
+/// or that your function writes its rows in the transaction.
 ///
 /// `first` and `second` lead to the same table, as in two processes: they should share no connection and no lock. The
 /// suite leaves rows of consumers whose names begin with `contract`, and can run again on the same table. Call it on a

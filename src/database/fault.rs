@@ -1,6 +1,9 @@
 //! What an error of a database means: pure.
 
-use crate::adapters::blame::Fault;
+use crate::{
+    adapters::blame::{Failed, Fault},
+    position::resume::SinkError,
+};
 
 /// What an error of a [`SinkDatabase`](crate::SinkDatabase) means, and so what becomes of the batch.
 ///
@@ -19,28 +22,31 @@ use crate::adapters::blame::Fault;
 /// }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DatabaseFault(pub(crate) Fault);
+pub struct DatabaseFault {
+    pub(crate) fault: Fault,
+    sqlstate: Option<[u8; 5]>,
+}
 
 impl DatabaseFault {
     /// The database refuses a row, and would do so again. The batch is halved until the record stands alone, which is
     /// then [rejected](crate::Delivery::reject).
-    pub const BAD_ROW: Self = Self(Fault::Row);
+    pub const BAD_ROW: Self = Self::of(Fault::Row);
 
     /// Another transaction was in the way, as in a deadlock. The batch is retried, and the sink writes less at once. No
     /// attempt is spent.
-    pub const CONFLICT: Self = Self(Fault::Conflict);
+    pub const CONFLICT: Self = Self::of(Fault::Conflict);
 
     /// The database is unavailable. Delivery pauses, and the batch is retried. No attempt is spent.
-    pub const OUTAGE: Self = Self(Fault::Outage);
+    pub const OUTAGE: Self = Self::of(Fault::Outage);
 
     /// The schema or a permission does not fit the statements. The write ends with
     /// [`Invalid`](crate::KinesisError::Invalid). Once a transaction has succeeded, the batch is retried instead, and the
     /// write ends with [`Lasting`](crate::KinesisError::Lasting) after the [`patience`](crate::KinesisStream::patience).
-    pub const SETUP: Self = Self(Fault::Setup);
+    pub const SETUP: Self = Self::of(Fault::Setup);
 
-    /// A record may be to blame, as for an error of your own. The batch is halved, and a record that fails alone uses
+    /// A record may be to blame, as for an error of your own or a foreign key whose parent may still come. The batch is halved, and a record that fails alone uses
     /// its [`max_attempts`](crate::KinesisStream::max_attempts).
-    pub const UNKNOWN: Self = Self(Fault::Unknown);
+    pub const UNKNOWN: Self = Self::of(Fault::Unknown);
 
     /// What an error of a PostgreSQL server means to `PostgresSink`, for use with another driver. This tells more cases
     /// apart than the constants do, such as a missing partition or a foreign key.
@@ -48,17 +54,31 @@ impl DatabaseFault {
     /// `sqlstate` and `routine` are fields of the error. The latter names the function of the server that has raised it.
     #[must_use]
     pub fn of_postgres(sqlstate: &str, routine: Option<&str>) -> Self {
-        Self(of_code(sqlstate, routine.unwrap_or_default()))
+        Self { fault: of_code(sqlstate, routine.unwrap_or_default()), sqlstate: sqlstate.as_bytes().try_into().ok() }
     }
-}
 
-/// The fault of a call that writes no rows of the user's, for which no record is to blame.
-pub(super) fn without_rows(fault: Fault) -> Fault {
-    match fault {
-        Fault::TooLarge => Fault::Outage,
-        Fault::Unknown => Fault::Denied,
-        _ if fault.may_be_of_row() => Fault::Setup,
-        _ => fault,
+    pub(crate) const fn of(fault: Fault) -> Self {
+        Self { fault, sqlstate: None }
+    }
+
+    /// The fault in a call that writes no rows of the user's, for which no record is to blame.
+    pub(super) fn without_rows(self) -> Self {
+        let fault = match self.fault {
+            // This is how a pooler says that its server is down.
+            _ if self.sqlstate == Some(*b"08P01") => Fault::Outage,
+            Fault::TooLarge => Fault::Outage,
+            Fault::Unknown => Fault::Denied,
+            fault if fault.may_be_of_row() => Fault::Setup,
+            fault => fault,
+        };
+        Self { fault, ..self }
+    }
+
+    /// The failure with this error. Its text gets the SQLSTATE, by which the log knows what quotes a payload (X3).
+    pub(super) fn with(self, error: SinkError) -> Failed {
+        let failed = Failed { fault: self.fault, error };
+        let Some(code) = self.sqlstate else { return failed };
+        self.fault.because(format_args!("{} (SQLSTATE {})", failed.reason(), code.escape_ascii()))
     }
 }
 
@@ -105,8 +125,25 @@ mod tests {
     fn no_record_is_blamed_for_a_call_without_rows_or_a_lost_connection() {
         use Fault::{Conflict, Denied, Outage, Row, RowOrSetup, Setup, TooLarge, Unknown};
         let faults = [Outage, Conflict, TooLarge, Row, RowOrSetup, Unknown, Setup];
+        let without_rows = |fault| DatabaseFault::of(fault).without_rows().fault;
         assert_eq!(faults.map(without_rows), [Outage, Conflict, Outage, Setup, Setup, Denied, Setup]);
         assert_eq!(faults.map(without_connection), [Outage, Conflict, TooLarge, Row, RowOrSetup, Outage, Outage]);
+        let of_pooler = DatabaseFault::of_postgres("08P01", None);
+        assert_eq!([of_pooler.fault, of_pooler.without_rows().fault], [Setup, Outage]);
+    }
+
+    // X3
+    #[test]
+    fn the_log_has_no_value_that_the_error_of_another_driver_quotes() {
+        let table = [
+            (DatabaseFault::of_postgres("22P02", None), r#"malformed array literal: "secret""#),
+            (DatabaseFault::BAD_ROW, "1062 (23000): Duplicate entry 'secret' for key 'email'"),
+            (DatabaseFault::BAD_ROW, "1366 (HY000): Incorrect integer value: 'secret' for column 'n' at row 1"),
+        ];
+        for (fault, text) in table {
+            let reason = fault.with(text.into()).reason();
+            assert!(reason.to_string().contains("secret") && !reason.redacted().contains("secret"), "{text}");
+        }
     }
 
     // Z6

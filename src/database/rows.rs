@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use futures::{FutureExt, TryFutureExt};
 use uuid::Uuid;
 
-use super::{SinkDatabase, fault::without_rows, state::RowState};
+use super::{SinkDatabase, state::RowState};
 use crate::{
     adapters::blame::{Failed, Fault},
     error::service::{StoreError, StoreErrorKind},
@@ -48,13 +48,12 @@ impl<D: SinkDatabase> Rows<D> {
     }
 
     pub(super) fn judge(&self, error: D::Error) -> Failed {
-        Failed { fault: self.database.fault(&error).0, error: error.into() }
+        self.database.fault(&error).with(error.into())
     }
 
     /// Judges the error of a call that writes no rows of the user's.
     pub(super) fn judge_own(&self, error: D::Error) -> Failed {
-        let Failed { fault, error } = self.judge(error);
-        Failed { fault: without_rows(fault), error }
+        self.database.fault(&error).without_rows().with(error.into())
     }
 
     /// Makes a call that writes no rows of the user's.

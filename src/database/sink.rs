@@ -116,7 +116,8 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// `insert` gets a transaction and items of one shard that are not in the database yet, in their order. A clone of
     /// it is called for each transaction, and again with the same items if that fails. It may also get a later record in
     /// a transaction that is rolled back, to tell a poison record from an outage. So it should have no effect outside of
-    /// the transaction, and must not commit it. [`DatabaseFault`](crate::DatabaseFault) says what follows an error.
+    /// the transaction, and must not commit it. It must return each error of the database, which may have ended the
+    /// transaction. [`DatabaseFault`](crate::DatabaseFault) says what follows an error.
     ///
     /// # Errors
     ///

@@ -35,6 +35,8 @@ pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
         (rows.call(limit, rows.database.begin(limit)).await?, None)
     } else {
         let (transaction, state) = rows.open(key, limit).await?;
+        let deleted = "the sink's row of the shard was deleted, so its records are written again as for a new sink";
+        let state = Some(state.ok_or_else(|| Fault::Stale.because(deleted))?);
         let state = state.filter(|state| state.is_claimed(write.to.epoch(), &rows.writer));
         let overtaken = || Fault::Stale.because("the sink no longer holds the claim of this instance");
         (transaction, Some(state.ok_or_else(overtaken)?))

@@ -134,7 +134,7 @@ impl DeadLetterWriter {
             rejected = spent.is_rejected, reason = %spent.reason.redacted().escape_debug(),
             "a record was given up and written as a dead letter"
         );
-        shard.letter_written(spent.record.extended_sequence_number());
+        shard.letter_written(spent.ticket, spent.record.extended_sequence_number());
         shard.settle_spent(spent.ticket, spent.settlement);
     }
 

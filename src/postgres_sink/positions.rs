@@ -235,7 +235,7 @@ impl SinkDatabase for PositionTable {
     }
 
     fn fault(&self, error: &Failed) -> DatabaseFault {
-        DatabaseFault(error.fault)
+        DatabaseFault::of(error.fault)
     }
 }
 

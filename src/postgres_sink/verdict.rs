@@ -26,7 +26,7 @@ fn of_client(error: &(dyn Error + 'static)) -> Option<Fault> {
 pub(super) fn of_rows(error: &(dyn Error + 'static)) -> Failed {
     let chain = || iter::successors(Some(error), |error| (*error).source());
     let of_server = chain().find_map(|error| error.downcast_ref::<DbError>());
-    let of_server = of_server.map(|error| DatabaseFault::of_postgres(error.code().code(), error.routine()).0);
+    let of_server = of_server.map(|error| DatabaseFault::of_postgres(error.code().code(), error.routine()).fault);
     let text = |error: &(dyn Error + 'static)| match error.downcast_ref::<DbError>() {
         // Its detail quotes the row (X3).
         Some(error) => format!("{} (SQLSTATE {})", error.message(), error.code().code()),

@@ -60,9 +60,17 @@ const QUOTED_VALUES: [(&str, &str); 9] = [
 ];
 const QUOTES: [char; 2] = ['"', '`'];
 
-/// A reason without the values that serde and PostgreSQL quote from a payload (X3).
+/// What stands directly before and after a value in the messages of MySQL.
+const MYSQL_VALUES: [(&str, &str); 2] = [("Duplicate entry '", "' for key"), (" value: '", "' for column")];
+
+/// A reason without the values that serde, PostgreSQL and MySQL quote from a payload (X3).
 pub(crate) fn without_values(reason: &str) -> String {
     let mut text = reason.to_owned();
+    for (before, after) in MYSQL_VALUES {
+        if let Some(start) = text.find(before).map(|at| at + before.len()) {
+            text.replace_range(start..text.rfind(after).filter(|end| start <= *end).unwrap_or(text.len()), "..");
+        }
+    }
     for (before, after) in QUOTED_VALUES {
         let start = if before.is_empty() { text.contains(after).then_some(0) } else { text.find(before) };
         let Some(start) = start else { continue };

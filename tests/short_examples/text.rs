@@ -83,11 +83,11 @@ fn imports_are_found_in_paths_and_attributes_but_not_in_comments_or_re_exports()
 }
 
 #[test]
-fn each_program_has_at_most_80_lines_and_45_more_for_a_database() {
+fn each_program_has_at_most_80_lines_and_50_more_for_a_database() {
     for (name, example) in EXAMPLES {
         let example = example.split("#[tokio::test").next().unwrap();
         let database = example.lines().skip_while(|line| !line.starts_with("impl SinkDatabase"));
         let database = database.take_while(|line| *line != "}").count();
-        assert!(database <= 45 && example.lines().count() - database <= 80, "{name}");
+        assert!(database <= 50 && example.lines().count() - database <= 80, "{name}");
     }
 }

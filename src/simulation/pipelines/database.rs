@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, sync::Mutex};
 
-use futures::future::join;
+use futures::{FutureExt, future::join};
 use tokio::time::sleep;
 
 use super::steps::{EACH_ONCE, Item, Transactions, index, into_table, items, run_for, tally, to_end, write};
 use crate::{
-    DeliveryStreamExt, FailureKind, KinesisError, Subscription,
+    DeliveryStreamExt, FailureKind, KinesisError, MemoryLeaseStore, Subscription,
     adapters::blame::{Failed, Fault},
     simulation::{
         model::{
@@ -142,6 +142,32 @@ async fn commits_that_a_failover_has_lost_cost_no_attempt() {
     };
     during(table.write(items(records), |_| Ok(())), script).await;
     assert_eq!((table.rows(), dead(&harness).len()), (range("a", 0..60), 0));
+}
+
+// Z1, A13
+#[tokio::test(start_paused = true)]
+async fn a_dead_letter_becomes_no_row_after_a_stop_or_a_kill_that_loses_the_leases() {
+    for (records, is_killed) in [(500, false), (12, true)] {
+        let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+        harness.kinesis.put("a", records);
+        let instance = harness.instance("broken");
+        let stream = table.resumes(horizon().dead_letter("dead").stop_after_rejections(100));
+        let refuse = |row: &Item| if index(row) < 10 { Ok(()) } else { Err(Fault::Row.because("a new constraint")) };
+        let written = table.write(items(instance.subscribe(stream).await), refuse);
+        let mut before_kill = None;
+        if is_killed {
+            before_kill = Some(during(written, sleep(seconds(3)).map(|()| table.table.backup())).await);
+        } else {
+            to_end(written).await.unwrap_err();
+        }
+        sleep(seconds(5)).await;
+
+        let mended = Transactions::on(before_kill.as_ref().unwrap_or(&table.table));
+        let without_leases = harness.with_table(MemoryLeaseStore::new());
+        to_end(mended.write(items(backfill(&without_leases, &mended).await), |_| Ok(()))).await.unwrap();
+        let all = [mended.rows(), dead(&harness).into_iter().collect()].concat();
+        assert_eq!(tally(&all, &range("a", 0..records)), EACH_ONCE, "killed: {is_killed}");
+    }
 }
 
 // Z4

@@ -219,7 +219,7 @@ impl LeaseTerm {
     /// The note that the sink is owed now, if there is one. No other is due until its result is known.
     pub(crate) fn send_note(&mut self, tracker: &Tracker, now: Instant, settings: &Settings) -> Option<Note> {
         let settled = self.settled(tracker, now, settings);
-        if !self.sink.is_due(settled, now) || self.leave_at.is_some_and(|at| now >= at) {
+        if !self.sink.is_due(settled, now) || self.leave_at.is_some_and(|at| now >= self.sink.last_note_at(at)) {
             return None;
         }
         self.sink.sent();
@@ -242,6 +242,10 @@ impl LeaseTerm {
     /// See [`Checkpointer::outrank`].
     pub(crate) fn outrank(&mut self, epoch: u64) {
         self.checkpointer.outrank(epoch);
+    }
+
+    pub(super) fn letter_written(&mut self, ticket: Ticket) {
+        self.sink.letter_written(self.order(ticket));
     }
 
     /// Notes that a record of the current generation was acknowledged, and not skipped.
@@ -308,7 +312,7 @@ impl LeaseTerm {
         if self.is_busy || self.retry.as_ref().is_some_and(|retry| now < retry.at) {
             return None;
         }
-        let awaits_note = self.leave_at.is_some_and(|at| now < at)
+        let awaits_note = self.leave_at.is_some_and(|at| now < self.sink.last_note_at(at))
             && (self.sink.is_under_way() || self.sink.is_due(self.settled(tracker, now, settings), now));
         let leaves = self.is_due_to_leave(tracker, now) && !awaits_note;
         // A checkpoint that cannot be written must not cost the lease. Conversely, a stored checkpoint renews the

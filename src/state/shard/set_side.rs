@@ -90,10 +90,13 @@ impl Shard {
     }
 
     /// Notes that a record is a dead letter now.
-    pub(crate) fn letter_written(&self, record: ExtendedSequenceNumber) {
+    pub(crate) fn letter_written(&self, ticket: Ticket, record: ExtendedSequenceNumber) {
         self.write(|inner| {
             inner.counts.dead_letters += 1;
             inner.set_retries.letter_written(record, inner.tracker.has_sets());
+            if let Some(term) = inner.current(ticket.generation()) {
+                term.letter_written(ticket);
+            }
         });
     }
 

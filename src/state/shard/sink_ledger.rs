@@ -7,7 +7,7 @@
 use tokio::time::Instant;
 
 use crate::{
-    config::timing::{FRONT_INTERVAL, SINK_RETRY_PAUSES},
+    config::timing::{FRONT_INTERVAL, LETTER_FRONT_INTERVAL, LETTER_FRONT_WAIT, SINK_RETRY_PAUSES},
     position::{Checkpoint, marks::Marks, sink::progress::Progress},
     types::{id::ShardId, sink_position::Order},
     util::backoff::doubled,
@@ -57,6 +57,8 @@ pub(super) struct SinkLedger {
     holds: Order,
     /// The stamp of the position with which the sink has every acknowledged record.
     needs: Option<Order>,
+    /// The last record that became a dead letter.
+    letter: Option<Order>,
     /// The checkpoint of the row is not where reading began, until a record is settled.
     is_row_foreign: bool,
     /// See [`Marks::began`].
@@ -98,6 +100,21 @@ impl SinkLedger {
         self.needs = self.needs.max(Some(record));
     }
 
+    /// Notes that a record became a dead letter.
+    pub(super) fn letter_written(&mut self, record: Order) {
+        self.letter = self.letter.max(Some(record));
+    }
+
+    /// Whether a restart would deliver a record that is a dead letter.
+    fn is_before_letter(&self) -> bool {
+        self.letter > Some(self.holds)
+    }
+
+    /// Until when notes are sent and awaited, if the drain of the shard ends at this time.
+    pub(super) fn last_note_at(&self, drained_at: Instant) -> Instant {
+        if self.is_before_letter() { drained_at + LETTER_FRONT_WAIT } else { drained_at }
+    }
+
     /// Notes that the sink has stored this position.
     pub(super) fn committed(&mut self, position: Order, now: Instant) {
         self.written(position);
@@ -132,6 +149,7 @@ impl SinkLedger {
             (true, 0) => now,
             (true, failures) => at + doubled(first, longest, failures),
             (false, _) if settled.front <= Some(self.holds) => return false,
+            (false, 0) if self.is_before_letter() => at + LETTER_FRONT_INTERVAL,
             (false, _) => at + FRONT_INTERVAL,
         };
         settled.is_last_chance || now >= due_at

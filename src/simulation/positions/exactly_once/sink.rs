@@ -179,6 +179,6 @@ impl SinkDatabase for Sink {
     }
 
     fn fault(&self, error: &Failed) -> DatabaseFault {
-        DatabaseFault(error.fault)
+        DatabaseFault::of(error.fault)
     }
 }

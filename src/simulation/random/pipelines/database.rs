@@ -97,7 +97,7 @@ impl SinkDatabase for DrawnDatabase {
     }
 
     fn fault(&self, error: &Failed) -> DatabaseFault {
-        DatabaseFault(error.fault)
+        DatabaseFault::of(error.fault)
     }
 }
 
