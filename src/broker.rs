@@ -381,8 +381,31 @@ impl ConnectedKinesisBroker {
     /// [`KinesisError::Invalid`] if `bucket` is not the name of a bucket, or the endpoint for S3 is no URL.
     #[cfg(feature = "object-store-aws")]
     pub fn s3_store(&self, bucket: &str) -> Result<Arc<dyn object_store::ObjectStore>, KinesisError> {
+        self.s3_store_with(bucket, |builder| builder)
+    }
+
+    /// As [`s3_store`](Self::s3_store), with other options of the client: encryption headers, S3 Express, or a longer
+    /// timeout than 30 s. `adjust` gets the builder with the credentials, the region and the endpoint of this broker.
+    ///
+    /// ```no_run
+    /// # use kinesis_stream::{ConnectedKinesisBroker, KinesisError};
+    /// # fn example(broker: &ConnectedKinesisBroker) -> Result<(), KinesisError> {
+    /// let store = broker.s3_store_with("shop-archive", |builder| builder.with_sse_kms_encryption("alias/archive"))?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`KinesisError::Invalid`] as for `s3_store`, and if the builder refuses its options.
+    #[cfg(feature = "object-store-aws")]
+    pub fn s3_store_with(
+        &self,
+        bucket: &str,
+        adjust: impl FnOnce(object_store::aws::AmazonS3Builder) -> object_store::aws::AmazonS3Builder,
+    ) -> Result<Arc<dyn object_store::ObjectStore>, KinesisError> {
         let config = lock(&self.connection.s3_config).clone().ok_or(KinesisError::NotConnected)?;
-        Ok(Arc::new(s3::store(&config, bucket)?))
+        Ok(Arc::new(s3::store(&config, bucket, adjust)?))
     }
 
     /// Closes every subscription that this broker made, in parallel and as [`Closer::close`](crate::Closer::close)

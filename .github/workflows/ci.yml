@@ -44,7 +44,7 @@ jobs:
           - { steps: postgres, cache: tests }
           - { steps: mixed, cache: tests }
           - { steps: copied, cache: tests }
-          - { steps: seaweedfs, cache: tests }
+          - { steps: seaweedfs readers, cache: tests }
           - { steps: kcl, cache: tests }
           - { steps: ops outage, cache: tests }
     steps:

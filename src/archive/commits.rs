@@ -88,7 +88,8 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
         let (due, mut memory) = open.into_due();
         let committed = async {
             let encoding = self.encodings.acquire().await;
-            let (files, fields) = due.finish().await.map_err(ArchiveError::Encode)?;
+            let partitions = self.files.partition_names().map(String::from).collect();
+            let (files, fields) = due.finish(partitions).await.map_err(ArchiveError::Encode)?;
             drop(encoding);
             memory.resize(files.iter().map(|file| file.content.len()).sum());
             self.warn_if_hidden(shard, &fields);

@@ -11,6 +11,8 @@ use super::{
 };
 use crate::{delivery::Delivery, error::KinesisError};
 
+const LARGEST_PUT: u64 = 5 << 30;
+
 type Getter<T, V> = Box<dyn Fn(&Delivery<T>) -> V + Send + Sync>;
 
 /// How items of type `T` become files: their format, their folders, and when they roll.
@@ -54,7 +56,7 @@ impl<T, C: Encoder<T>> Files<T, C> {
     }
 
     /// Commits the open files of a shard once they hold this many bytes together, before compression: 64 MiB by
-    /// default. The last record may exceed it.
+    /// default. The last record may exceed it. On Amazon S3, `write` refuses more than the 5 GiB of one put.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
@@ -125,7 +127,11 @@ impl<T, C: Encoder<T>> Files<T, C> {
         self.partitions.iter().map(|(name, _)| name.as_str())
     }
 
-    pub(super) fn check(&self) -> Result<(), KinesisError> {
+    /// `store` is how the object store displays itself.
+    pub(super) fn check(&self, store: &str) -> Result<(), KinesisError> {
+        if store.contains("AmazonS3(") && self.max_bytes.min(self.total_bound()) as u64 > LARGEST_PUT {
+            return Err(KinesisError::invalid("max_bytes", "a file is one put, and S3 takes at most 5 GiB: lower it"));
+        }
         let checked = layout::check_names(self.partition_names(), &self.time_folders);
         checked.map_err(|problem| KinesisError::invalid("files", problem))
     }

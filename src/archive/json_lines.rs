@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, fmt, io};
 
-use serde::{Serialize, de::IgnoredAny};
+use serde::{
+    Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use serde_json::Value;
 
 use super::encoder::{EncodeError, Encoder};
 use crate::delivery::Delivery;
@@ -51,6 +55,11 @@ impl JsonLines {
         })
     }
 
+    fn first_line<V: DeserializeOwned>(&self) -> BTreeMap<String, V> {
+        let lines = serde_json::Deserializer::from_slice(self.blocks.first().map_or(&self.buffer[..], |block| block));
+        lines.into_iter().next().and_then(Result::ok).unwrap_or_default()
+    }
+
     fn new(extension: &'static str, compress: fn(Blocks) -> io::Result<Vec<u8>>) -> Self {
         Self { extension, blocks: Vec::new(), buffer: Vec::new(), compress }
     }
@@ -93,9 +102,15 @@ impl<T: Serialize> Encoder<T> for JsonLines {
 
     /// Those of the first line.
     fn fields(&self) -> Vec<String> {
-        let lines = serde_json::Deserializer::from_slice(self.blocks.first().map_or(&self.buffer[..], |block| block));
-        let first: Option<BTreeMap<String, IgnoredAny>> = lines.into_iter().next().and_then(Result::ok);
-        first.unwrap_or_default().into_keys().collect()
+        self.first_line::<IgnoredAny>().into_keys().collect()
+    }
+
+    fn first_value(&self, field: &str) -> Option<String> {
+        Some(match self.first_line().remove(field)? {
+            Value::String(text) => text,
+            Value::Null => String::new(),
+            other => other.to_string(),
+        })
     }
 
     fn finish(mut self) -> Result<Vec<u8>, EncodeError> {

@@ -113,23 +113,34 @@ impl<C> OpenFiles<C> {
 }
 
 impl<C> DueFiles<C> {
-    /// Encodes the files on the blocking pool. Returns them, and the names of their fields in lower case.
-    pub(super) async fn finish<T>(self) -> Result<(Vec<File>, BTreeSet<String>), EncodeError>
+    /// Encodes the files on the blocking pool. Returns them, and the names of their fields in lower case, except those
+    /// that have the value of the partition of their name.
+    pub(super) async fn finish<T>(self, partitions: Vec<String>) -> Result<(Vec<File>, BTreeSet<String>), EncodeError>
     where
         C: Encoder<T>,
     {
-        let finish: fn(OpenFile<C>, &mut BTreeSet<String>) -> Result<File, EncodeError> =
-            |OpenFile { folder, encoder, .. }, fields| {
-                fields.extend(encoder.fields().iter().map(|field| field.to_lowercase()));
-                let (extension, mut content) = (encoder.extension(), encoder.finish()?);
-                content.shrink_to_fit();
-                Ok(File { folder, extension, content })
+        // As a pointer, this does not need `T` to outlive the task.
+        let finish: Finish<C> = |OpenFile { folder, encoder, .. }, partitions, fields| {
+            let is_repeated = |field: &String| {
+                let partition = partitions.iter().find(|(name, _)| name.to_lowercase() == field.to_lowercase());
+                partition.is_some_and(|(_, value)| encoder.first_value(field).as_ref() == Some(value))
             };
+            fields
+                .extend(encoder.fields().iter().filter(|field| !is_repeated(field)).map(|field| field.to_lowercase()));
+            let (extension, mut content) = (encoder.extension(), encoder.finish()?);
+            content.shrink_to_fit();
+            Ok(File { folder, extension, content })
+        };
         let finish_all = move || {
             let mut fields = BTreeSet::new();
-            let files: Result<_, _> = self.0.into_values().map(|file| finish(file, &mut fields)).collect();
+            let each =
+                |((_, values), file)| finish(file, &partitions.iter().zip(values).collect::<Vec<_>>(), &mut fields);
+            let files: Result<_, _> = self.0.into_iter().map(each).collect();
             files.map(|files| (files, fields))
         };
         tokio::task::spawn_blocking(finish_all).await?
     }
 }
+
+/// Encodes a file with these names and values of partitions, and adds its fields to the set.
+type Finish<C> = fn(OpenFile<C>, &[(&String, String)], &mut BTreeSet<String>) -> Result<File, EncodeError>;

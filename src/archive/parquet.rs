@@ -3,32 +3,47 @@
 //! **An item goes into its columns at once,** so all that [`Encoder::add`] accepts can be written. A check in `finish`
 //! would fail the whole file, and stall its shard.
 //!
-//! Read in this order: `schema`, `leaf` (which values a column takes), `column`, and `shredder`.
+//! Read in this order: `schema` and its `text`, `leaf` (which values a column takes), `column`, `shredder`, and `names`.
 
-use std::{fmt, mem, sync::Arc};
+use std::{
+    fmt, mem,
+    sync::{Arc, Mutex},
+};
 
 use parquet::{
-    basic::{Compression, ZstdLevel},
-    file::{properties::WriterProperties, writer::SerializedFileWriter},
+    basic::{Compression, Type as Physical, ZstdLevel},
+    file::{
+        properties::{EnabledStatistics, WriterProperties},
+        writer::SerializedFileWriter,
+    },
+    schema::types::SchemaDescriptor,
 };
 use serde::Serialize;
 
 mod column;
 mod leaf;
+mod names;
 mod schema;
 mod shredder;
+mod text;
 
 use self::{
     column::{BLOCK, Column},
-    schema::Schema,
-    shredder::RowSlot,
+    names::{Naming, Usage},
+    schema::{Schema, Shape},
+    shredder::{Misfit, RowSlot},
 };
 use super::encoder::{EncodeError, Encoder};
-use crate::{delivery::Delivery, error::KinesisError, util::cut::cut};
+use crate::{
+    delivery::Delivery,
+    error::KinesisError,
+    util::{cut::cut, mutex::lock},
+};
 
 /// Encodes each payload as one row of a `.parquet` file, with zstd at level 3. Needs the feature `parquet`.
 ///
-/// The schema is a Parquet message type. Its fields are matched by name with those that the payload serializes.
+/// The schema is a Parquet message type, and may have comments. Its fields are matched by name with those that the payload
+/// serializes. As in query engines, the case of a name does not matter.
 ///
 /// ```
 /// use kinesis_stream::{
@@ -59,7 +74,8 @@ use crate::{delivery::Delivery, error::KinesisError, util::cut::cut};
 /// | `binary (STRING)`, `binary (ENUM)` | a string, or a variant without data |
 /// | `binary (JSON)` | any value, as JSON text |
 /// | `binary` | bytes, or a string |
-/// | `int64 (TIMESTAMP(unit, utc))` | a whole number in that unit, an RFC 3339 string, or a `SystemTime` |
+/// | `int64 (TIMESTAMP(unit, true))` | a whole number in that unit, a `SystemTime`, or a string with a zone: RFC 3339, or as in `2026-01-31 12:18:27+00` |
+/// | `int64 (TIMESTAMP(unit, false))` | the same, also without a zone; the time is stored as it is written |
 /// | `int32 (DATE)` | days since 1970, or `YYYY-MM-DD` |
 /// | `int32`, `int64` or `fixed_len_byte_array` with `DECIMAL(precision, scale)` | a number or a string |
 /// | `group` | a struct or a map |
@@ -75,7 +91,9 @@ use crate::{delivery::Delivery, error::KinesisError, util::cut::cut};
 #[must_use = "pass a function that clones it to `Files::new`"]
 pub struct Parquet {
     schema: Arc<Schema>,
-    ignores_unknown: bool,
+    naming: Naming,
+    /// Clones share it.
+    usage: Arc<Mutex<Usage>>,
     /// The newest rows, their bytes, and the columns of earlier blocks of rows.
     columns: Vec<Column>,
     bytes: usize,
@@ -87,22 +105,30 @@ impl Parquet {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if the schema is malformed, repeats a name, or has a type that is not listed above.
+    /// [`KinesisError::Invalid`] if the schema is malformed, repeats a name, or has a type that is not listed above. The
+    /// error names the line.
     pub fn new(schema: &str) -> Result<Self, KinesisError> {
         let schema = Schema::parse(schema).map_err(|problem| KinesisError::invalid("Parquet schema", cut(&problem)))?;
         Ok(Self {
             columns: vec![Column::default(); schema.root.columns.len()],
             schema: schema.into(),
-            ignores_unknown: false,
+            naming: Naming::default(),
+            usage: Arc::default(),
             bytes: 0,
             blocks: Vec::new(),
         })
     }
 
     /// Leaves out the fields that the schema lacks. By default such an item is rejected, so that no data is lost
-    /// unnoticed.
-    pub fn ignore_unknown_fields(self) -> Self {
-        Self { ignores_unknown: true, ..self }
+    /// unnoticed. If a column stays empty meanwhile, as a misspelt one does, one warning names it and those fields.
+    pub fn ignore_unknown_fields(mut self) -> Self {
+        self.naming.ignores_unknown = true;
+        self
+    }
+
+    /// The blocks of rows, the oldest first.
+    fn all_blocks(&self) -> impl Iterator<Item = &Vec<Column>> {
+        self.blocks.iter().chain([&self.columns])
     }
 
     /// Returns the bytes of the row.
@@ -124,13 +150,24 @@ impl<T: Serialize> Encoder<T> for Parquet {
     }
 
     fn add(&mut self, item: &Delivery<T>) -> Result<usize, EncodeError> {
-        match RowSlot::row(&self.schema.root, &mut self.columns, self.ignores_unknown).write(item.payload()) {
-            Ok(()) => Ok(self.end_row()),
-            Err(misfit) => {
-                self.columns.iter_mut().for_each(Column::discard_row);
-                Err(format!("the item does not fit the Parquet schema: {misfit}").into())
+        self.naming.exact_only.clear();
+        while let Err(misfit) =
+            RowSlot::row(&self.schema.root, &mut self.columns, &mut self.naming).write(item.payload())
+        {
+            self.columns.iter_mut().for_each(Column::discard_row);
+            match misfit {
+                Misfit::Ambiguous(path) => self.naming.exact_only.push(path),
+                misfit => return Err(format!("the item does not fit the Parquet schema: {misfit}").into()),
             }
         }
+        Ok(self.end_row())
+    }
+
+    fn first_value(&self, field: &str) -> Option<String> {
+        let Shape::Group(fields, by_name) = &self.schema.root.shape else { return None };
+        let field = &fields[*by_name.get(field)?];
+        let Shape::Leaf(leaf) = field.shape else { return None };
+        self.all_blocks().next()?[field.columns.start].first_text(leaf)
     }
 
     fn fields(&self) -> Vec<String> {
@@ -138,7 +175,16 @@ impl<T: Serialize> Encoder<T> for Parquet {
     }
 
     fn finish(mut self) -> Result<Vec<u8>, EncodeError> {
-        let properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::try_new(3)?));
+        let is_filled = |index: &usize| self.all_blocks().any(|block| block[*index].has_values());
+        lock(&self.usage).note_file(&self.schema.root, &self.naming, (0..self.columns.len()).filter(is_filled));
+        let mut properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::try_new(3)?));
+        let columns = SchemaDescriptor::new(Arc::clone(&self.schema.message));
+        for column in
+            columns.columns().iter().filter(|it| matches!(it.physical_type(), Physical::FLOAT | Physical::DOUBLE))
+        {
+            // Under the old order, a reader would trust bounds that leave out NaN.
+            properties = properties.set_column_statistics_enabled(column.path().clone(), EnabledStatistics::None);
+        }
         let mut file =
             SerializedFileWriter::new(Vec::new(), Arc::clone(&self.schema.message), properties.build().into())?;
         let mut rows = file.next_row_group()?;
@@ -149,7 +195,21 @@ impl<T: Serialize> Encoder<T> for Parquet {
             writer.close()?;
         }
         rows.close()?;
-        Ok(file.into_inner()?)
+        let mut content = file.into_inner()?;
+        use_old_column_order(&mut content, columns.num_columns());
+        Ok(content)
+    }
+}
+
+/// Replaces the order `IEEE_754_TOTAL_ORDER` of floats, for which older readers refuse the whole file. The crate has no
+/// setting for it. The orders end the footer, three bytes each; its stop byte, its length and `PAR1` follow.
+fn use_old_column_order(file: &mut [u8], columns: usize) {
+    const OLD: [u8; 3] = [0x1c, 0, 0];
+    const TOTAL: [u8; 3] = [0x2c, 0, 0];
+    let end = file.len().saturating_sub(9);
+    let (orders, _) = file[end.saturating_sub(3 * columns)..end].as_chunks_mut();
+    if orders.iter().all(|order| [OLD, TOTAL].contains(order)) {
+        orders.fill(OLD);
     }
 }
 

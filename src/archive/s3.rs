@@ -6,7 +6,7 @@ use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvid
 use aws_types::SdkConfig;
 use object_store::{
     CredentialProvider,
-    aws::{AmazonS3, AmazonS3Builder, AwsCredential},
+    aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum},
 };
 
 use super::error::CREDENTIALS;
@@ -29,7 +29,11 @@ pub(crate) fn config(of_kinesis: &SdkConfig, access: &Access) -> SdkConfig {
 }
 
 /// See [`ConnectedKinesisBroker::s3_store`](crate::ConnectedKinesisBroker::s3_store).
-pub(crate) fn store(sdk: &SdkConfig, bucket: &str) -> Result<AmazonS3, KinesisError> {
+pub(crate) fn store(
+    sdk: &SdkConfig,
+    bucket: &str,
+    adjust: impl FnOnce(AmazonS3Builder) -> AmazonS3Builder,
+) -> Result<AmazonS3, KinesisError> {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
     if !(3..=255).contains(&bucket.len()) || !bucket.chars().all(is_allowed) {
         let problem = "expected the name of a bucket, without `s3://`; the prefix goes to `Archive::new`";
@@ -45,14 +49,20 @@ pub(crate) fn store(sdk: &SdkConfig, bucket: &str) -> Result<AmazonS3, KinesisEr
     } else if let Some(host) = special_host(&region, sdk.use_fips() == Some(true), sdk.use_dual_stack() == Some(true)) {
         builder = builder.with_virtual_hosted_style_request(true).with_endpoint(format!("https://{bucket}.{host}"));
     }
-    builder.with_region(region).build().map_err(|error| KinesisError::invalid("bucket", error.to_string()))
+    // A bucket with a default retention of Object Lock refuses a put without a checksum.
+    let builder = builder.with_region(region).with_checksum_algorithm(Checksum::SHA256);
+    adjust(builder).build().map_err(|error| KinesisError::invalid("bucket", error.to_string()))
 }
 
 /// The host of S3, unless it is the one that `object_store` assumes.
 fn special_host(region: &str, is_fips: bool, is_dual_stack: bool) -> Option<String> {
-    let parts = [(is_fips, "-fips"), (is_dual_stack, ".dualstack"), (region.starts_with("cn-"), ".cn")];
-    let [fips, dual_stack, china] = parts.map(|(applies, part)| if applies { part } else { "" });
-    parts.iter().any(|(applies, _)| *applies).then(|| format!("s3{fips}{dual_stack}.{region}.amazonaws.com{china}"))
+    let domain = match region.split('-').next() {
+        Some("cn") => "com.cn",
+        Some("eusc") => "eu",
+        _ => "com",
+    };
+    let (fips, dual_stack) = (if is_fips { "-fips" } else { "" }, if is_dual_stack { ".dualstack" } else { "" });
+    (is_fips || is_dual_stack || domain != "com").then(|| format!("s3{fips}{dual_stack}.{region}.amazonaws.{domain}"))
 }
 
 #[derive(Debug)]
@@ -72,5 +82,23 @@ impl CredentialProvider for SdkCredentials {
             secret_key: keys.secret_access_key().into(),
             token: keys.session_token().map(String::from),
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_region_outside_of_amazonaws_com_has_its_own_host() {
+        let table = [
+            ("eu-west-1", false, None),
+            ("us-east-1", true, Some("s3-fips.us-east-1.amazonaws.com")),
+            ("cn-north-1", false, Some("s3.cn-north-1.amazonaws.com.cn")),
+            ("eusc-de-east-1", false, Some("s3.eusc-de-east-1.amazonaws.eu")),
+        ];
+        for (region, is_fips, host) in table {
+            assert_eq!(special_host(region, is_fips, false).as_deref(), host);
+        }
     }
 }

@@ -86,7 +86,8 @@ impl Archive {
     /// - The first error of `items`, after the open files are committed. Without dead letters, a rejected record is
     ///   one, and nothing behind it is committed.
     /// - [`KinesisError::Invalid`] if an item's subscription was not made with [`resume`](Self::resume), or if the
-    ///   items come from two streams. Give each stream its own archive. Also if two folders of `files` have one name.
+    ///   items come from two streams. Give each stream its own archive. Also if two folders of `files` have one name,
+    ///   or its files may be too large for S3.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     ///
     /// # Cancel safety
@@ -103,7 +104,7 @@ impl Archive {
         E: From<KinesisError> + Send,
     {
         self.check_stream()?;
-        files.check()?;
+        files.check(&self.logs.store.to_string())?;
         let memory = Memory::new(files.total_bound(), Arc::clone(&self.sink.memory));
         let (mut error, mut source) = (None, None);
         // An error ends the items. Their subscription lives on until the commits are done.

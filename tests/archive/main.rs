@@ -6,6 +6,7 @@ use std::env;
 
 use tokio::process::Command;
 
+mod engines;
 #[cfg(target_os = "linux")]
 mod memory;
 mod parquet;

@@ -39,7 +39,7 @@ const ORDER: &str = "message order {
     optional binary rest (JSON);
 }";
 
-fn add<T: Serialize>(file: &mut Parquet, item: T) -> Result<usize, String> {
+pub(crate) fn add<T: Serialize>(file: &mut Parquet, item: T) -> Result<usize, String> {
     file.add(&testing::delivery("").build().0.map(|_| item)).map_err(|error| error.to_string())
 }
 
@@ -49,7 +49,7 @@ fn rows(file: Bytes) -> Vec<String> {
     file.get_row_iter(None).unwrap().map(|row| row.unwrap().to_string()).collect()
 }
 
-fn finish(file: Parquet) -> Vec<String> {
+pub(crate) fn finish(file: Parquet) -> Vec<String> {
     rows(Encoder::<u8>::finish(file).unwrap().into())
 }
 

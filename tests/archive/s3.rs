@@ -64,6 +64,39 @@ async fn a_copy_that_fails_with_status_200_is_repeated() {
     future::join_all([&[""][..], &[unknown], &["", unknown, "", ""]].map(case)).await;
 }
 
+#[tokio::test]
+async fn each_put_has_the_checksum_that_object_lock_demands() {
+    let (kinesis, server) = (Emulator::start(), S3Server::start().await);
+    server.bucket().demands = Some("x-amz-checksum-sha256");
+    let archive = archive_at(&server).await;
+    let stream = archive.resume(numbers(&kinesis).await.patience(Duration::from_secs(1)));
+    write(&archive, broker(&kinesis).await.subscribe(stream).await.unwrap()).await.unwrap();
+    assert_holds_all(&server);
+}
+
+#[tokio::test]
+async fn an_adjusted_store_keeps_the_settings_of_its_broker() {
+    let (kinesis, server) = (Emulator::start(), S3Server::start().await);
+    server.bucket().demands = Some("x-amz-server-side-encryption");
+    let of_s3 = KinesisBroker::new().endpoint(&server.endpoint).region("eu-west-3").test_credentials();
+    let store = of_s3.connect().await.unwrap().s3_store_with(BUCKET, |builder| builder.with_sse_kms_encryption("key"));
+    let archive = Archive::new(store.unwrap(), "");
+    let stream = archive.resume(numbers(&kinesis).await.patience(Duration::from_secs(1)));
+    write(&archive, broker(&kinesis).await.subscribe(stream).await.unwrap()).await.unwrap();
+    assert_holds_all(&server);
+    assert!(server.bucket().scopes.iter().all(|scope| scope.contains("/eu-west-3/s3/")));
+}
+
+#[tokio::test]
+async fn files_that_one_put_cannot_take_are_refused_on_s3() {
+    let server = S3Server::start().await;
+    let archive = archive_at(&server).await;
+    let write = |files: Files<u8, _>| archive.write(stream::empty::<Result<_, KinesisError>>(), files);
+    let large = || Files::new(JsonLines::plain).max_bytes(6 << 30);
+    assert!(write(large()).await.unwrap_err().to_string().contains("5 GiB"));
+    write(large().max_total_bytes(1 << 30)).await.unwrap();
+}
+
 // X2
 #[tokio::test]
 async fn a_refusal_that_needs_a_person_becomes_lasting_with_its_cause() {

@@ -25,6 +25,8 @@ pub(crate) struct Bucket {
     pub(crate) false_copies: VecDeque<&'static str>,
     /// The status and the code of every response.
     pub(crate) refusal: Option<(StatusCode, &'static str)>,
+    /// Each put needs this header.
+    pub(crate) demands: Option<&'static str>,
     /// The scopes of the signatures, as in `KEY/DAY/REGION/s3/aws4_request`.
     pub(crate) scopes: BTreeSet<String>,
 }
@@ -78,6 +80,9 @@ async fn respond(
         |content| ([("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")], content).into_response();
     match (method, header("x-amz-copy-source")) {
         (Method::PUT, Some(source)) => bucket.copy(&key(source), path),
+        (Method::PUT, None) if bucket.demands.is_some_and(|name| header(name).is_none()) => {
+            error(StatusCode::BAD_REQUEST, "InvalidRequest")
+        }
         (Method::PUT, None) if header("if-none-match").is_some() && bucket.objects.contains_key(&path) => {
             error(StatusCode::PRECONDITION_FAILED, "PreconditionFailed")
         }

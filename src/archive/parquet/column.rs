@@ -1,5 +1,6 @@
 //! The values of one column and their levels, until the file is written.
 
+use aws_smithy_types::DateTime;
 use bytes::Bytes;
 use foldhash::HashSet;
 use parquet::{
@@ -8,7 +9,7 @@ use parquet::{
     errors::{ParquetError, Result},
 };
 
-use super::leaf::Stored;
+use super::leaf::{Leaf, Stored};
 
 /// Rows are moved to a block once they have this many bytes, so that no buffer grows beyond its first size.
 pub(super) const BLOCK: usize = 16 << 10;
@@ -57,6 +58,26 @@ impl Column {
         self.discard_row();
         self.bytes.shrink_to(BLOCK);
         block
+    }
+
+    pub(super) fn has_values(&self) -> bool {
+        !self.words.is_empty()
+    }
+
+    /// The value in the first row of a top-level column, as a folder would spell it. None for other types.
+    pub(super) fn first_text(&self, leaf: Leaf) -> Option<String> {
+        if self.definitions.first() == Some(&0) {
+            return Some(String::new());
+        }
+        let word = *self.words.first()?;
+        Some(match leaf {
+            Leaf::Text => String::from_utf8_lossy(self.bytes.get(..word.try_into().ok()?)?).into(),
+            Leaf::Integer { is_signed: true, .. } => word.cast_signed().to_string(),
+            Leaf::Integer { is_signed: false, .. } => word.to_string(),
+            Leaf::Boolean => (word != 0).to_string(),
+            Leaf::Date => DateTime::from_secs(word.cast_signed() * 86_400).to_string().get(..10)?.into(),
+            _ => return None,
+        })
     }
 
     /// Whether two of the last `count` values are equal.

@@ -31,6 +31,8 @@ pub(super) enum Leaf {
     Binary,
     /// With the nanoseconds of its unit.
     Timestamp(i128),
+    /// A time without a zone, with the nanoseconds of its unit.
+    LocalTime(i128),
     Date,
     /// With its width, if it is stored as bytes.
     Decimal {
@@ -71,7 +73,14 @@ impl Leaf {
         let (info, physical) = (field.get_basic_info(), field.get_physical_type());
         let integer = |bits, is_signed| Self::Integer { bits, is_signed };
         Some(match (info.logical_type_ref(), info.converted_type(), physical) {
-            (Some(LogicalType::Timestamp(time)), ..) if time.unit == TimeUnit::NANOS => Self::Timestamp(1),
+            (Some(LogicalType::Timestamp(time)), ..) => {
+                let unit = match time.unit {
+                    TimeUnit::NANOS => 1,
+                    TimeUnit::MICROS => 1_000,
+                    TimeUnit::MILLIS => 1_000_000,
+                };
+                if time.is_adjusted_to_u_t_c { Self::Timestamp(unit) } else { Self::LocalTime(unit) }
+            }
             (_, C::TIMESTAMP_MICROS, _) => Self::Timestamp(1_000),
             (_, C::TIMESTAMP_MILLIS, _) => Self::Timestamp(1_000_000),
             (_, C::DATE, _) => Self::Date,
@@ -116,7 +125,12 @@ impl Leaf {
             Self::Double => "a number".into(),
             Self::Text | Self::Json => "a string".into(),
             Self::Binary => "bytes or a string".into(),
-            Self::Timestamp(_) => "a time in the years 1 to 9999: in the unit of the column, or in RFC 3339".into(),
+            Self::Timestamp(_) => {
+                "a time in the years 1 to 9999: in the unit of the column, or in RFC 3339 with a zone \
+                                   such as Z, because the column is in UTC. For local times, use TIMESTAMP(unit, false)"
+                    .into()
+            }
+            Self::LocalTime(_) => "a time in the years 1 to 9999: in the unit of the column, or in RFC 3339".into(),
             Self::Date => "a day in the years 1 to 9999: a number, or YYYY-MM-DD".into(),
             Self::Decimal { precision, scale, .. } => {
                 format!("a number of {precision} digits, {scale} after the point; beyond {EXACT_DIGITS} no float")
@@ -137,9 +151,10 @@ impl Leaf {
                 let fits = |number: &f64| !number.is_finite() || number.abs() <= f64::from(f32::MAX);
                 Some(Stored::Word(real(number).filter(fits)?.to_bits()))
             }
-            (Self::Timestamp(unit), Scalar::Text(text)) => time(nanos(text)?, unit),
-            (Self::Timestamp(unit), Scalar::Time(nanos)) => time(nanos, unit),
-            (Self::Timestamp(unit), number) => time(whole(number)?.checked_mul(unit)?, unit),
+            (Self::Timestamp(unit), Scalar::Text(text)) => time(instant(text)?, unit),
+            (Self::LocalTime(unit), Scalar::Text(text)) => time(nanos(&(split_zone(text)?.0 + "Z"))?, unit),
+            (Self::Timestamp(unit) | Self::LocalTime(unit), Scalar::Time(nanos)) => time(nanos, unit),
+            (Self::Timestamp(unit) | Self::LocalTime(unit), number) => time(whole(number)?.checked_mul(unit)?, unit),
             (Self::Date, Scalar::Text(day)) => time(nanos(&format!("{day}T00:00:00Z"))?, NANOS_OF_A_DAY),
             (Self::Date, number) => time(whole(number)?.checked_mul(NANOS_OF_A_DAY)?, NANOS_OF_A_DAY),
             (Self::Decimal { precision, scale, bytes }, number) => {
@@ -183,6 +198,29 @@ fn real(number: Scalar<'_>) -> Option<f64> {
 
 fn nanos(time: &str) -> Option<i128> {
     DateTime::from_str(time, Format::DateTimeWithOffset).ok().map(|time| time.as_nanos())
+}
+
+/// None for a time without a zone.
+fn instant(time: &str) -> Option<i128> {
+    nanos(time).or_else(|| split_zone(time).and_then(|(local, zone)| nanos(&(local + &zone?))))
+}
+
+/// A time as databases and `strftime` write it, in the form of RFC 3339: its local part, and its zone if it has one.
+fn split_zone(time: &str) -> Option<(String, Option<String>)> {
+    let (day, rest) = (time.get(..10)?, time.get(10..)?.strip_prefix(['T', 't', ' '])?);
+    let (clock, zone) = rest.split_at(rest.find(['Z', 'z', '+', '-', ' ']).unwrap_or(rest.len()));
+    let zone = zone.trim_start();
+    let is_offset = |digits: &[u8]| digits.iter().all(u8::is_ascii_digit);
+    let zone = match *zone.as_bytes() {
+        [] => None,
+        [b'Z' | b'z'] | [b'U', b'T', b'C'] => Some("Z".into()),
+        [b'+' | b'-', tens, ones] if is_offset(&[tens, ones]) => Some(format!("{zone}:00")),
+        [b'+' | b'-', a, b, c, d] | [b'+' | b'-', a, b, b':', c, d] if is_offset(&[a, b, c, d]) => {
+            Some(format!("{}:{}", &zone[..3], &zone[zone.len() - 2..]))
+        }
+        _ => return None,
+    };
+    Some((format!("{day}T{clock}"), zone))
 }
 
 /// The number with its point moved right by `scale` digits. None unless that is a whole number.

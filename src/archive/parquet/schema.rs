@@ -8,7 +8,10 @@ use parquet::{
     schema::{parser::parse_message_type, types::Type},
 };
 
-use super::leaf::Leaf;
+use super::{
+    leaf::Leaf,
+    text::{line_of_mistake, without_comments},
+};
 
 pub(super) struct Schema {
     pub(super) message: Arc<Type>,
@@ -29,7 +32,7 @@ pub(super) struct Node {
 
 pub(super) enum Shape {
     Leaf(Leaf),
-    /// With the index of each name.
+    /// With the index of each name, as it is written and in lower case.
     Group(Vec<Node>, HashMap<String, usize>),
     /// With the repetition level of all elements but the first.
     List(Box<Node>, i16),
@@ -47,6 +50,15 @@ struct Above<'a> {
 
 impl Schema {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let text = without_comments(text);
+        Self::build(&text).map_err(|problem| {
+            // The parser accepts a text that ends before its closing braces.
+            let line = line_of_mistake(&text, |part| Self::build(part).is_err_and(|other| other == problem));
+            line.map(|line| format!("line {line}: ")).unwrap_or_default() + &problem
+        })
+    }
+
+    fn build(text: &str) -> Result<Self, String> {
         let expected = "expected `message NAME { required int64 id; optional binary name (STRING); .. }`";
         let message = parse_message_type(text).map_err(|error| format!("{expected}: {error}"))?;
         // The parser ignores what follows the message.
@@ -65,6 +77,18 @@ impl Schema {
         let (name, path) = Default::default();
         let root = Node { name, path, is_optional: false, definition: 0, columns: 0..columns, shape };
         Ok(Self { message: message.into(), root })
+    }
+}
+
+impl Node {
+    /// The leaves below it, in the order of their columns.
+    pub(super) fn leaves(&self) -> Vec<&Self> {
+        match &self.shape {
+            Shape::Leaf(_) => vec![self],
+            Shape::Group(fields, _) => fields.iter().flat_map(Self::leaves).collect(),
+            Shape::List(element, _) => element.leaves(),
+            Shape::Map(entry, _) => entry.iter().flat_map(Self::leaves).collect(),
+        }
     }
 }
 
@@ -127,6 +151,7 @@ fn group(group: &Type, here: Above<'_>, columns: &mut usize) -> Result<Shape, St
     if fields.is_empty() {
         return Err(format!("`{}` has no fields", group.name()));
     }
-    let by_name = fields.iter().enumerate().map(|(index, field)| (field.name.clone(), index)).collect();
+    let spellings = |(index, field): (usize, &Node)| [(field.name.clone(), index), (field.name.to_lowercase(), index)];
+    let by_name = fields.iter().enumerate().flat_map(spellings).collect();
     Ok(Shape::Group(fields, by_name))
 }

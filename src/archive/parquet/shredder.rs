@@ -17,6 +17,7 @@ use serde_json::{Value, value::RawValue};
 use super::{
     column::Column,
     leaf::{Leaf, Scalar},
+    names::Naming,
     schema::{Node, Shape},
 };
 use crate::util::cut::cut_at;
@@ -30,6 +31,9 @@ pub(super) enum Misfit {
     /// An error of the value's `Serialize`, which lacks the name of the field.
     #[error("{0}")]
     Custom(String),
+    /// The item spells the field with this path in two ways. It may fit if only the spelling of the schema counts.
+    #[error("field `{0}` appears twice")]
+    Ambiguous(String),
     /// Nothing was written, and the value may fit in the form that it has in JSON.
     #[error("it has a form that is not supported")]
     Indirect,
@@ -48,16 +52,16 @@ pub(super) struct RowSlot<'a> {
     node: &'a Node,
     columns: &'a mut [Column],
     repetition: i16,
-    ignores_unknown: bool,
+    naming: &'a mut Naming,
 }
 
 impl<'a> RowSlot<'a> {
-    pub(super) fn row(root: &'a Node, columns: &'a mut [Column], ignores_unknown: bool) -> Self {
-        Self { node: root, columns, repetition: 0, ignores_unknown }
+    pub(super) fn row(root: &'a Node, columns: &'a mut [Column], naming: &'a mut Naming) -> Self {
+        Self { node: root, columns, repetition: 0, naming }
     }
 
     fn of<'b>(&'b mut self, node: &'b Node, repetition: i16) -> RowSlot<'b> {
-        RowSlot { node, columns: self.columns, repetition, ignores_unknown: self.ignores_unknown }
+        RowSlot { node, columns: self.columns, repetition, naming: self.naming }
     }
 
     #[inline]
@@ -84,7 +88,7 @@ impl<'a> RowSlot<'a> {
         match (shape, first) {
             (_, b'-' | b'0'..=b'9') => self.scalar(Scalar::Number(json)),
             (Shape::Leaf(Leaf::Binary), b'[') => self.scalar(Scalar::Bytes(&self.parse::<Vec<u8>>(json)?)),
-            (Shape::Leaf(Leaf::Timestamp(_)), b'{') => {
+            (Shape::Leaf(Leaf::Timestamp(_) | Leaf::LocalTime(_)), b'{') => {
                 let time = self.parse::<SystemTime>(json)?.duration_since(UNIX_EPOCH).map_err(|_| self.mismatch())?;
                 self.scalar(Scalar::Time(time.as_nanos().cast_signed()))
             }
@@ -175,17 +179,37 @@ impl<'a> Compound<'a> {
             (self.field, self.count) = (Some(next), self.count + 1);
             return Ok(());
         }
-        self.field = by_name.get(name).map(|index| &fields[*index]);
-        let Some(index) = by_name.get(name) else {
-            let unknown =
-                || format!("the schema lacks `{}`; add it, or set ignore_unknown_fields()", cut_at(name, 100));
-            return if self.slot.ignores_unknown { Ok(()) } else { Err(self.slot.problem(unknown())) };
+        // Query engines ignore the case of a name, so schemas are often written in lower case.
+        let in_lower_case = || name.contains(char::is_uppercase).then(|| by_name.get(&name.to_lowercase()))?;
+        let found = by_name.get(name).or_else(in_lower_case).map(|index| (index, &fields[*index]));
+        let is_exact_only = |field: &Node| self.slot.naming.exact_only.contains(&field.path);
+        let Some((index, field)) = found.filter(|(_, field)| field.name == name || !is_exact_only(field)) else {
+            self.field = None;
+            return self.unknown(name, found.map(|(_, field)| field));
         };
+        let may_be_respelt = !is_exact_only(field);
+        self.field = Some(field);
         if self.seen.is_empty() {
             self.seen = (0..fields.len()).map(|index| index < self.count).collect();
         }
-        let is_repeated = std::mem::replace(&mut self.seen[*index], true);
-        if is_repeated { Err(self.slot.problem(format_args!("`{name}` appears twice"))) } else { Ok(()) }
+        match std::mem::replace(&mut self.seen[*index], true) {
+            true if may_be_respelt => Err(Misfit::Ambiguous(field.path.clone())),
+            true => Err(self.slot.problem(format_args!("`{name}` appears twice"))),
+            false => Ok(()),
+        }
+    }
+
+    /// `alike` differs from the name in case alone, and the item has another spelling of it too.
+    fn unknown(&mut self, name: &str, alike: Option<&Node>) -> Written {
+        if self.slot.naming.ignores_unknown {
+            self.slot.naming.ignore(name);
+            return Ok(());
+        }
+        let name = cut_at(name, 100);
+        Err(self.slot.problem(match alike {
+            Some(alike) => format!("`{name}` is a second spelling of `{}`; rename one of them", alike.name),
+            None => format!("the schema lacks `{name}`; add it, or set ignore_unknown_fields()"),
+        }))
     }
 
     fn key(&mut self, key: &(impl Serialize + ?Sized)) -> Written {
