@@ -2,7 +2,8 @@
 //!
 //! | operation | the emulator | here |
 //! |---|---|---|
-//! | `CreateStream` | needs a number of shards, and ignores the mode | an on-demand stream has four shards |
+//! | `CreateStream` | needs a number of shards, and ignores the mode | an on-demand stream has four shards, and refuses a number |
+//! | `DescribeStream` | ignores `Limit` and `ExclusiveStartShardId` | pages of up to 100 shards |
 //! | `DescribeStream`, `DescribeStreamSummary` | the creation time is a whole second, two seconds early | in the millisecond of `CreateStream` |
 //! | `GetRecords` | `ApproximateArrivalTimestamp` in whole seconds | in milliseconds |
 //! | | `MillisBehindLatest` is 0 before the tip, and on a full page | the age of the last record, at least 1 |
@@ -10,7 +11,7 @@
 //! | `GetShardIterator` | `AT_TIMESTAMP` by the second; past the newest record, the whole shard | by the millisecond; no old record |
 //! | `ListShards` | rejects `NextToken` | continues where the previous page ended |
 //! | | `AT_LATEST` lists closed shards | open ones only |
-//! | `ListStreams` | names only | the caller's streams, with summaries and tokens |
+//! | `ListStreams` | names only, 10 by default | the caller's streams, with summaries and tokens; 100 by default and at most |
 //! | `UpdateShardCount` | the new shards have no parents | splits and merges: see `scaling` |
 //! | all with `DryRun` | ignores it | checks the request, and has no effect |
 //! | all with `StreamARN` | most reject it | finds the stream of any account, and checks where the ARN may be: see `accounts` |
@@ -19,6 +20,8 @@
 //! Not corrected (test these on another server, or with `edit`):
 //!
 //! - `GetRecords` responses above 10 MiB, and records above 1 MiB;
+//! - a `PutRecords` request of 5 to 10 MiB, and a partition key of up to 256 characters but more bytes: both are refused;
+//! - the record distribution strategy `AUTO`, which is ignored: each record needs a partition key;
 //! - an on-demand stream that scales by itself, and the limits of `UpdateShardCount` on steps and calls;
 //! - the other shard filters;
 //! - enhanced fan-out on a stream of another account, and a `ResourceARN` of one;
@@ -97,6 +100,10 @@ impl Faithful {
         if let Some(name) = request_json["StreamName"].as_str().filter(|_| accounts::takes_an_arn(asked.operation())) {
             asked.rewrite(&request::with(&request_json, "StreamARN", accounts::inner_arn(name)));
         }
+        let is_sized = request_json["ShardCount"].is_number();
+        if asked.operation() == "CreateStream" && is_sized && request::is_on_demand(&request_json) {
+            return Ok(response::refusal("InvalidArgumentException", "An on-demand stream takes no ShardCount."));
+        }
         let is_dry_run = request_json["DryRun"] == true;
         let is_dry_put = is_dry_run && matches!(asked.op, Op::PutRecord | Op::PutRecords);
         if is_dry_put || asked.operation() == "UpdateShardCount" {
@@ -164,14 +171,16 @@ impl Faithful {
     /// The request to send to the emulator instead, if it needs another one.
     fn better(&self, operation: &str, request_json: &Value) -> Option<Value> {
         match operation {
-            "CreateStream" if request::is_on_demand(request_json) && request_json["ShardCount"].is_null() => {
+            "CreateStream" if request::is_on_demand(request_json) => {
                 let sized = request::with(request_json, "ShardCount", ON_DEMAND_SHARDS);
                 Some(request::with(&sized, "StreamModeDetails", json!({ "StreamMode": "ON_DEMAND" })))
             }
             "GetShardIterator" => request::place_by_number(request_json, &self.memory(), current_time_ms()),
             "ListShards" => Some(request::list_from_token(request_json, self.shards_per_page)),
             "ListStreams" => {
-                Some(request::with(request_json, "ExclusiveStartStreamName", request_json["NextToken"].as_str()?))
+                let limited = request::with(request_json, "Limit", request::page_size(request_json));
+                let token = request_json["NextToken"].as_str();
+                Some(token.map(|token| request::with(&limited, "ExclusiveStartStreamName", token)).unwrap_or(limited))
             }
             _ => None,
         }
@@ -183,7 +192,10 @@ impl Faithful {
         match operation {
             "CreateStream" => return self.created(request_json, now).await,
             "PutRecord" | "PutRecords" => return response::remember(&mut self.memory(), request_json, &body, now),
-            "DescribeStream" => response::describe(&self.memory(), &mut body["StreamDescription"]),
+            "DescribeStream" => {
+                response::describe(&self.memory(), &mut body["StreamDescription"]);
+                response::page_of_shards(request_json, &mut body["StreamDescription"]);
+            }
             "DescribeStreamSummary" => response::describe(&self.memory(), &mut body["StreamDescriptionSummary"]),
             "ListShards" => response::relist(request_json, &mut body),
             "ListStreams" => response::summarize(&self.store, caller, &mut body).await,

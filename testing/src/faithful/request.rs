@@ -39,6 +39,11 @@ pub(super) fn list_from_token(request_json: &Value, shards_per_page: u64) -> Val
     asked
 }
 
+/// `ListStreams`, `DescribeStream`: the most entries of the response.
+pub(super) fn page_size(request_json: &Value) -> usize {
+    request_json["Limit"].as_u64().and_then(|limit| limit.try_into().ok()).unwrap_or(100).min(100)
+}
+
 /// `CreateStream`: whether the stream is on demand, as it is if the request has neither a mode nor a number of shards.
 pub(super) fn is_on_demand(request_json: &Value) -> bool {
     let mode = &request_json["StreamModeDetails"]["StreamMode"];

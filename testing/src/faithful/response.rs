@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::{
     accounts::{self, Caller},
     memory::{Memory, Millis},
+    request::page_size,
 };
 use crate::wire::answer;
 
@@ -89,6 +90,15 @@ pub(super) fn describe(memory: &Memory, description: &mut Value) {
         description["StreamCreationTimestamp"] = seconds(at);
     }
     accounts::restore(description);
+}
+
+/// `DescribeStream`: keeps the shards of the page that was asked for.
+pub(super) fn page_of_shards(request_json: &Value, description: &mut Value) {
+    let Some(shards) = description["Shards"].as_array_mut() else { return };
+    shards.retain(|shard| shard["ShardId"].as_str() > request_json["ExclusiveStartShardId"].as_str());
+    let has_more = shards.len() > page_size(request_json);
+    shards.truncate(page_size(request_json));
+    description["HasMoreShards"] = has_more.into();
 }
 
 /// `ListStreams`: leaves out the streams of other accounts, and adds the summaries and the token of the next page.

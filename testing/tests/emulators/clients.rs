@@ -79,6 +79,28 @@ async fn a_subscription_in_cbor_gets_its_events_in_cbor_while_it_lasts() {
 }
 
 #[tokio::test]
+async fn listings_have_the_limits_of_the_service_and_an_on_demand_stream_takes_no_shard_count() {
+    let kinesis = Emulator::start();
+    let client = kinesis.client();
+    for number in 0..101 {
+        client.create_stream().stream_name(format!("t{number}")).shard_count(1).send().await.unwrap();
+    }
+    for limit in [None, Some(1_000)] {
+        let listed = client.list_streams().set_limit(limit).send().await.unwrap();
+        assert_eq!((listed.stream_names.len(), listed.has_more_streams), (100, true));
+    }
+    kinesis.create_stream("s", 3).await;
+    for (after, expected) in [(None, (2, true)), (Some("shardId-000000000001".to_owned()), (1, false))] {
+        let page = client.describe_stream().stream_name("s").limit(2).set_exclusive_start_shard_id(after).send().await;
+        let page = page.unwrap().stream_description.unwrap();
+        assert_eq!((page.shards.len(), page.has_more_shards), expected);
+    }
+    let on_demand = StreamModeDetails::builder().stream_mode(StreamMode::OnDemand).build().unwrap();
+    let sized = client.create_stream().stream_name("u").stream_mode_details(on_demand).shard_count(2).send().await;
+    assert_eq!(sized.unwrap_err().code(), Some("InvalidArgumentException"));
+}
+
+#[tokio::test]
 async fn an_on_demand_stream_begins_with_four_shards() {
     let on_demand = StreamModeDetails::builder().stream_mode(StreamMode::OnDemand).build().unwrap();
     for mode in [Some(on_demand.clone()), None] {
