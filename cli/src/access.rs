@@ -12,12 +12,13 @@ use aws_config::{
     timeout::TimeoutConfig,
 };
 use aws_sdk_kinesis::{Client, config::Credentials};
-use clap::Args;
+use clap::{Args, parser::ValueSource};
 use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker};
 
 use crate::{
-    consumer::{Consumer, Table},
+    consumer::{Consumer, LeaseGroup, Table},
     ending::Ending,
+    output,
     postgres::Connection,
     stream::Stream,
 };
@@ -37,6 +38,9 @@ pub(crate) struct Access {
     /// The name of the consumer, which is part of the keys of its leases
     #[arg(long, global = true, value_name = "NAME", env = "KINESIS_STREAM_CONSUMER", default_value = "default")]
     pub(crate) consumer: String,
+    /// Who has named the consumer. None if it is the default.
+    #[arg(skip)]
+    pub(crate) consumer_source: Option<ValueSource>,
     /// The table of its leases: in DynamoDB, or with --postgres `name` or `schema.name`
     #[arg(long, global = true, value_name = "NAME", env = "KINESIS_STREAM_TABLE")]
     pub(crate) table: Option<String>,
@@ -120,6 +124,29 @@ impl Access {
             leases = leases.kcl_streams([stream])?;
         }
         Ok(Consumer::new(leases, (!self.is_for_kcl()).then_some(table), &self.consumer, stream))
+    }
+
+    /// Selects the only consumer that the table has for the stream, unless one was named. This is for commands that
+    /// change nothing, and leaves all errors to them.
+    pub(crate) async fn with_only_consumer(mut self) -> Self {
+        if self.consumer_source.is_none()
+            && !self.is_for_kcl()
+            && let (Some(wanted), Ok(Some(table))) = (&self.stream, self.lease_table().await)
+        {
+            let of_stream = |group| match group {
+                LeaseGroup::Named { consumer, stream } if stream == *wanted => Some(consumer),
+                _ => None,
+            };
+            let consumers: Vec<_> =
+                table.groups().await.unwrap_or_default().into_iter().filter_map(of_stream).collect();
+            if let [only] = &consumers[..]
+                && *only != self.consumer
+            {
+                output::note(&format!("note: showing {only}, the only consumer of {wanted} in {}", table.name()));
+                self.consumer.clone_from(only);
+            }
+        }
+        self
     }
 
     /// Whether the Kinesis Client Library must understand the checkpoints.

@@ -7,7 +7,10 @@ use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker, KinesisPosition, Kinesis
 use kinesis_stream_testing::{DynamoDb, Emulator, Harness};
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::{access::Access, output};
+use crate::{
+    access::{Access, LOCAL_REGION},
+    output,
+};
 
 const STREAM: &str = "orders";
 const CONSUMER: &str = "billing";
@@ -36,7 +39,7 @@ pub(crate) struct Demo {
 
 impl Demo {
     /// Starts everything, and returns once all instances read.
-    pub(crate) async fn start(asked: &Access) -> Result<Self> {
+    pub(crate) async fn start() -> Result<Self> {
         let (kinesis, dynamodb) = (Emulator::start().into_harness(), DynamoDb::start());
         kinesis.create_stream(STREAM, SHARDS).await;
         let mut tasks = JoinSet::new();
@@ -59,11 +62,12 @@ impl Demo {
         let access = Access {
             stream: Some(STREAM.to_owned()),
             consumer: CONSUMER.to_owned(),
+            consumer_source: None,
             table: Some(TABLE.to_owned()),
             postgres: None,
             kcl: false,
             kcl_stream: None,
-            region: asked.region.clone(),
+            region: Some(LOCAL_REGION.to_owned()),
             profile: None,
             endpoint: Some(kinesis.endpoint()),
             dynamodb_endpoint: Some(dynamodb.endpoint()),

@@ -40,12 +40,13 @@ pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
     object
 }
 
-/// Whether this has all fields that [`write`] always writes.
+/// Whether this has all fields that [`write`] always writes. A dead letter has them too, and a `format` besides.
 pub(crate) fn is_record(text: &str) -> bool {
     serde_json::from_str::<BTreeMap<String, &RawValue>>(text).is_ok_and(|fields| {
         let has = |name: &str| fields.contains_key(name);
         ["arrived_at", "shard", "sequence_number", "partition_key", "headers"].into_iter().all(has)
             && (has("payload") || has("payload_base64"))
+            && !has("format")
     })
 }
 

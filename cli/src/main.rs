@@ -29,6 +29,7 @@ mod demo;
 mod edit;
 mod ending;
 mod escape;
+mod globals;
 mod hints;
 mod holders;
 mod json_record;
@@ -68,19 +69,23 @@ async fn main() -> ExitCode {
         Ok(options) => options,
         Err(error) => return ending::report_usage(&error),
     };
+    options.notes.iter().for_each(|note| output::note(note));
     log::start(options.log_level());
-    match run(options).await {
+    match Box::pin(run(options)).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => ending::report(&failure),
     }
 }
 
-async fn run(Options { command, access, json }: Options) -> anyhow::Result<()> {
+async fn run(Options { command, access, json, .. }: Options) -> anyhow::Result<()> {
     match command {
+        Command::View(view @ (View::Leases(_) | View::Lag(_) | View::Top(_))) => {
+            show(view, &access.with_only_consumer().await, json).await
+        }
         Command::View(view) => show(view, &access, json).await,
         Command::Put(options) => put::run(options, &access, json).await,
         Command::Create(options) => create::run(&options, &access, json).await,
-        Command::Redrive(options) => redrive::run(&options, &access, json).await,
+        Command::Redrive(options) => redrive::run(&options.of_consumer(&access), &access, json).await,
         Command::Completions { shell } => {
             // The generator panics if it cannot write.
             let mut script = Vec::new();
@@ -91,7 +96,7 @@ async fn run(Options { command, access, json }: Options) -> anyhow::Result<()> {
         Command::Serve(options) => serve::run(&options, &access, json).await,
         #[cfg(feature = "demo")]
         Command::Demo { view } => {
-            let demo = demo::Demo::start(&access).await?;
+            let demo = demo::Demo::start().await?;
             let shown = show(view, demo.access(), json).await;
             demo.stop().await;
             shown

@@ -3,10 +3,14 @@
 use std::{ffi::OsString, iter};
 
 use clap::{
-    Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind, parser::ValueSource,
+    Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand,
+    error::{ContextKind, ContextValue, ErrorKind},
+    parser::ValueSource,
 };
 
-use crate::{access::Access, create, ending, keys, lag, leases, put, redrive, release, reset, streams, tail, top};
+use crate::{
+    access::Access, create, ending, globals, keys, lag, leases, put, redrive, release, reset, streams, tail, top,
+};
 
 /// The id of the operand that names the stream.
 const OPERAND: &str = "stream-operand";
@@ -22,6 +26,9 @@ pub(crate) struct Options {
     /// Print one JSON object a line
     #[arg(long, global = true)]
     pub(crate) json: bool,
+    /// What to say about options that have no effect.
+    #[arg(skip)]
+    pub(crate) notes: Vec<String>,
 }
 
 impl Options {
@@ -34,13 +41,15 @@ impl Options {
             let operand = Arg::new(OPERAND).value_name("STREAM").help("The stream [default: that of --stream]");
             command.next_help_heading(None).arg(operand)
         }
-        with_operand(Self::command())
+        globals::hide_unused(with_operand(Self::command()))
     }
 
     /// Reads a command line.
     pub(crate) fn read(words: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
-        let matches = Self::grammar().try_get_matches_from(words)?;
+        let matches = Self::grammar().try_get_matches_from(words).map_err(with_harmless_tip)?;
         let mut options = Self::from_arg_matches(&matches)?;
+        options.notes = globals::notes(&Self::command(), &matches);
+        options.access.consumer_source = matches.value_source("consumer").filter(|it| *it != ValueSource::DefaultValue);
         let commands = iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
         let operand = |matches: &ArgMatches| matches.try_get_one::<String>(OPERAND).ok().flatten().cloned();
         if let Some(name) = commands.filter_map(operand).last() {
@@ -64,6 +73,27 @@ impl Options {
             _ => "warn",
         }
     }
+}
+
+/// Replaces the tip for an unknown command. Similar spelling alone would suggest `reset` for `delete`.
+fn with_harmless_tip(mut error: clap::Error) -> clap::Error {
+    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand).cloned() else { return error };
+    let similar = match error.remove(ContextKind::SuggestedSubcommand) {
+        Some(ContextValue::Strings(names)) => names,
+        Some(ContextValue::String(name)) => vec![name],
+        _ => Vec::new(),
+    };
+    let is_harmless = |name: &&str| !["put", "create", "redrive", "reset", "release"].contains(name);
+    let tip = match typed.as_str() {
+        "ls" | "list" | "list-streams" => Some("streams"),
+        "describe" | "describe-stream" | "list-shards" => Some("shards"),
+        "cat" | "consume" | "get" | "read" => Some("tail"),
+        _ => similar.iter().map(String::as_str).filter(is_harmless).find(|name| name.get(..2) == typed.get(..2)),
+    };
+    if let Some(tip) = tip {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(tip.to_owned()));
+    }
+    error
 }
 
 #[derive(Debug, Subcommand)]

@@ -4,7 +4,7 @@ use std::{
     fs,
     io::{self, IsTerminal},
     num::NonZeroU32,
-    path::PathBuf,
+    path::{Path, PathBuf},
     pin::pin,
     thread,
 };
@@ -37,12 +37,17 @@ mod records;
 mod rows;
 mod source;
 mod table;
+mod typing;
 
 pub(crate) const ABOUT: &str = "\
 CSV: the first row is the header. Each other row becomes a JSON object of strings, so 007 and 1.50 stay as they are. A
 field in quotes may hold separators, line breaks and doubled quotes. Spaces outside of quotes around a field are left
 out, and so are rows without a value. A row with another number of fields is named and skipped; a misplaced quote ends
 the input.
+
+With --typed, a value such as -1.50 is a number, true and false are booleans, and an empty value, NULL and \\N are null.
+Ids stay text if they have a leading zero, more than 15 digits or an exponent without a point, as 007 and 12E5 do. Name
+other ids and postal codes with --text-column.
 
 Headers travel in an envelope before the payload, which only the library kinesis-stream and this program remove.";
 
@@ -84,10 +89,21 @@ impl Options {
             _ if is_stdin(file) => Ok(None),
             Ok(found) if found.is_dir() => Err(format!("{} is a directory: name its files", file.display())),
             Ok(found) => Ok(found.is_file().then_some(found.len())),
-            Err(error) => Err(format!("cannot open {}: {error}", file.display())),
+            Err(error) => Err(format!("cannot open {}: {error}{}", file.display(), self.as_stream(file))),
         };
         let sizes: Result<Vec<_>, _> = self.files.iter().map(size).collect();
         Ok(sizes.map_err(Ending::Usage)?.into_iter().sum())
+    }
+
+    /// The advice for a missing file that may be meant as the stream, as the operand of other commands is.
+    fn as_stream(&self, file: &Path) -> String {
+        let is_name = |name: &str| name.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter));
+        let is_stream = |name: &str| is_name(name) || name.starts_with("arn:");
+        if self.files[0] != file || !file.to_str().is_some_and(is_stream) {
+            return String::new();
+        }
+        let words: Vec<_> = self.files.iter().map(|file| file.to_string_lossy()).collect();
+        format!(". If that is the stream, run `kinesis-stream put -s {}`", words.join(" "))
     }
 
     fn note_tables(&self) {
@@ -127,7 +143,7 @@ enum Failure {
 pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result<()> {
     options.source.check(&options.key)?;
     options.note_tables();
-    let (name, size) = (access.stream_name()?, options.size()?);
+    let (size, name) = (options.size()?, access.stream_name()?);
     access.stream().await?.check().await?;
     let broker = access.broker().await?.connect().await?;
     let sink = broker.publisher().sink(options.target(name))?;

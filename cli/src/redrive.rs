@@ -3,14 +3,15 @@
 use std::{io, path::PathBuf, pin::pin};
 
 use anyhow::{Result, anyhow};
-use clap::Args;
+use clap::{Args, parser::ValueSource};
 use kinesis_stream::{DeadLetter, MemoryLeaseStore, prelude::*};
 use tokio::{select, signal};
 
-use self::{journal::Journal, run::Run};
+use self::{journal::Journal, outlet::Outlet, run::Run};
 use crate::{access::Access, ending::Ending, log, output, position::Position, rejects::Rejects};
 
 mod journal;
+mod outlet;
 mod run;
 mod tally;
 
@@ -24,8 +25,8 @@ its filters, and a record with two dead letters is published once. Runs on other
 file: see --state. If a run is killed, the next one publishes the records that were in flight again, and says how
 many.";
 
-/// How many keys are published at once.
-const AT_ONCE: usize = 64;
+/// How many keys are published at once: as many as one request holds.
+const AT_ONCE: usize = 500;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -62,12 +63,30 @@ struct Filter {
     /// Only records that came from this stream; may be repeated
     #[arg(long, value_name = "STREAM")]
     source: Vec<String>,
-    /// Only records that this consumer gave up; may be repeated
+    /// Only records that this consumer gave up, as with --consumer; may be repeated
     #[arg(long, value_name = "CONSUMER")]
     given_up_by: Vec<String>,
     /// Only records with this partition key; may be repeated
     #[arg(long, value_name = "KEY")]
     key: Vec<String>,
+}
+
+impl Options {
+    /// Makes `--consumer` a filter, as whoever gives it means. Its variable yields to `--given-up-by`.
+    pub(crate) fn of_consumer(mut self, access: &Access) -> Self {
+        let consumer = &access.consumer;
+        match access.consumer_source {
+            Some(ValueSource::CommandLine) => self.filter.given_up_by.push(consumer.clone()),
+            Some(_) if self.filter.given_up_by.is_empty() => {
+                output::note(&format!(
+                    "note: KINESIS_STREAM_CONSUMER selects the letters of {consumer}; --given-up-by selects others"
+                ));
+                self.filter.given_up_by.push(consumer.clone());
+            }
+            _ => {}
+        }
+        self
+    }
 }
 
 impl Filter {
@@ -111,7 +130,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     let broker = access.broker().await?.lease_store(MemoryLeaseStore::new()).connect().await?;
     let letters = KinesisStream::new(name).consumer("redrive").ack_on_drop().deaggregate();
     let letters = letters.start_at(options.from.place.clone()).stop_at(options.until.place.clone());
-    let run = Run::new(options, description, journal, options.apply.then(|| broker.publisher()));
+    let run = Run::new(options, description, journal, options.apply.then(|| Outlet::new(broker.publisher())));
     let read = pass(broker.subscribe(letters).await?, &run).await;
     let (tally, ended) = run.finish();
     broker.shutdown().await;

@@ -24,7 +24,8 @@ mod plan;
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true, help = format!("Where to read from: {FORMS}"))]
-    to: Position,
+    #[arg(value_parser = |text: &str| text.parse().map(|position: Position| (position, text.to_owned())))]
+    to: (Position, String),
     /// Change the checkpoints; without it, this only shows what would change
     #[arg(long)]
     apply: bool,
@@ -45,8 +46,13 @@ const FOREIGN_CHECKPOINTS: &str = "the stream does not accept the checkpoints of
 pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
     let (stream, consumer) = (access.stream().await?, access.consumer().await?);
     let (description, shards, leases) = try_join!(stream.describe(), stream.shards(), consumer.leases_or_hint())?;
-    options.to.note_zone();
-    let record = options.to.find_record(&stream, &shards).await?;
+    let (to, typed) = &options.to;
+    to.note_zone();
+    if to.millis(description.clock.now()) > Some(description.clock.at_most()) {
+        let problem = format!("--to {typed} is in the future: give a time that has passed, or `latest`");
+        return Err(Ending::Usage(problem).into());
+    }
+    let record = to.find_record(&stream, &shards).await?;
     let rows = leases.into_rows()?;
     if options.apply && !options.force && rows.is_empty() {
         return Err(Ending::Refused(NO_LEASES.to_owned()).into());
@@ -54,7 +60,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     if access.kcl && !options.force {
         refuse_other_stream(&stream, &rows).await?;
     }
-    let mut changes = plan(&shards, rows, &options.to.place, description.clock.now())?;
+    let mut changes = plan(&shards, rows, &to.place, description.clock.now())?;
     if access.is_for_kcl() {
         changes = kcl::translate(&stream, changes).await?;
     }

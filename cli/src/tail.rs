@@ -142,7 +142,11 @@ pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result
     let broker = access.broker().await?.lease_store(leases).connect().await?;
     let records = broker.subscribe(stream).await?.close_on(signal::ctrl_c().map(drop)).tolerant();
     if from == Position::latest() && (options.no_follow || io::stderr().is_terminal()) {
-        let what = if options.no_follow { "this starts and stops at the newest record" } else { "waiting for records" };
+        let what = match options.limit {
+            _ if options.no_follow => "this starts and stops at the newest record".to_owned(),
+            Some(limit) => format!("waiting for the next {}", output::count(limit as u64, "record")),
+            None => "waiting for records".to_owned(),
+        };
         output::note(&format!("note: {what}; for those that are stored, add --from horizon or --from 1h"));
     }
     let printed = print_all(records, &options, json).await;

@@ -44,7 +44,11 @@ pub(super) enum Entry {
     /// A line or a JSON value.
     Text(String),
     /// A record as `tail --json` printed it.
-    Copy(String),
+    Copy {
+        text: String,
+        /// No option has said that the input has such records.
+        is_guessed: bool,
+    },
     /// A row of CSV, with the value of its key column.
     Row {
         key: Option<String>,
@@ -93,7 +97,11 @@ impl Records {
                 }
                 None => self.plain(text.into_bytes())?,
             },
-            Entry::Copy(text) => json_record::read(&text, || self.random_key())?,
+            Entry::Copy { text, is_guessed } => json_record::read(&text, || self.random_key()).map_err(|problem| {
+                let guess = "; by its first line, the input was taken for --format records. To publish each line as \
+                             it is, use --format lines";
+                problem + if is_guessed { guess } else { "" }
+            })?,
             Entry::Row { key: Some(key), json } => Outgoing::new(key, json),
             Entry::Row { key: None, json: payload } | Entry::File(payload) => self.plain(payload)?,
         };

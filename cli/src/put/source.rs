@@ -13,6 +13,7 @@ use super::{
     layout::Layout,
     records::{Entry, Key},
     table,
+    typing::Typing,
 };
 use crate::{ending::Ending, json_record};
 
@@ -44,6 +45,8 @@ pub(super) struct Source {
     /// What separates the fields of CSV [default: the one of , ; | and \t that fits]
     #[arg(long, alias = "delimiter", value_name = "CHARACTER", value_parser = table::parse_separator)]
     separator: Option<u8>,
+    #[command(flatten)]
+    typing: Typing,
     /// Pass over the first N lines of each input, such as a title or a comment
     #[arg(long, value_name = "N", default_value_t = 0)]
     skip_lines: u32,
@@ -59,6 +62,7 @@ impl Source {
             Format::Records if key.is_given() => "--format records has its own keys: leave out the key option",
             Format::Csv | Format::Tsv if key.has_delimiter() => "a table takes its key from a column: use --key-field",
             Format::Csv | Format::Tsv => return Ok(()),
+            _ if self.typing.typed => "--typed is for --format csv",
             _ if self.separator.is_some() => "--separator is for --format csv",
             _ => return Ok(()),
         };
@@ -92,7 +96,7 @@ impl Source {
             Format::Csv | Format::Tsv => {
                 let has_quotes = self.format == Format::Csv;
                 let separator = self.separator.or((!has_quotes).then_some(b'\t'));
-                return table::split(text, separator, has_quotes, key.field(), &mut |place, row| {
+                return table::split(text, separator, has_quotes, (key.field(), &self.typing), &mut |place, row| {
                     emit(Some(place), row)
                 });
             }
@@ -100,7 +104,7 @@ impl Source {
         entries::split(text, layout, &mut |place, text| {
             let entry = |text: String| {
                 let is_copy = *copies.get_or_insert_with(|| json_record::is_record(&text));
-                if is_copy { Entry::Copy(text) } else { Entry::Text(text) }
+                if is_copy { Entry::Copy { text, is_guessed: self.format == Format::Auto } } else { Entry::Text(text) }
             };
             emit(Some(place), text.map(entry))
         })

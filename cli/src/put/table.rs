@@ -1,4 +1,4 @@
-//! Makes a JSON object of each row of CSV. The header names the fields, and each value stays the text that it is.
+//! Makes a JSON object of each row of CSV. The header names the fields, and by default each value stays text.
 
 use std::{
     collections::BTreeSet,
@@ -7,12 +7,13 @@ use std::{
 };
 
 use csv::{ByteRecord, Reader, ReaderBuilder};
-use serde::Serializer;
+use serde::{Serializer, ser::SerializeMap};
 
 use super::{
     entries::{self, Place},
     records::Entry,
     rows::{Dialect, Rows},
+    typing::{Typing, literal},
 };
 
 /// In a tie the last one wins: a comma is the likeliest to be text.
@@ -37,7 +38,7 @@ pub(super) fn split(
     mut text: impl BufRead,
     separator: Option<u8>,
     has_quotes: bool,
-    key_field: Option<&str>,
+    (key_field, typing): (Option<&str>, &Typing),
     emit: &mut dyn FnMut(Place, Result<Entry, String>) -> ControlFlow<()>,
 ) -> io::Result<()> {
     let mut head = entries::head(&mut text, |head| head.trim_ascii().contains(&b'\n'))?;
@@ -54,7 +55,7 @@ pub(super) fn split(
         return Ok(());
     }
     let line = reader.get_ref().line();
-    let header = Columns::new(&row, &sample, key_field);
+    let header = Columns::new(&row, &sample, key_field, typing);
     let header =
         header.map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {problem}")))?;
     while next_row(&mut reader, &mut row)? {
@@ -116,10 +117,17 @@ struct Columns {
     names: Vec<String>,
     /// The column of the partition key.
     key: Option<usize>,
+    /// Whether the values of each column get types.
+    is_typed: Vec<bool>,
 }
 
 impl Columns {
-    fn new(row: &ByteRecord, sample: &[(u64, usize, usize)], key_field: Option<&str>) -> Result<Self, String> {
+    fn new(
+        row: &ByteRecord,
+        sample: &[(u64, usize, usize)],
+        key_field: Option<&str>,
+        typing: &Typing,
+    ) -> Result<Self, String> {
         let mut names: Vec<_> = texts(row)?.into_iter().take(width(row)).map(str::to_owned).collect();
         let rows = sample.get(1..).unwrap_or_default();
         let wider: Vec<_> = rows.iter().filter(|(.., width)| *width > names.len()).collect();
@@ -147,8 +155,12 @@ impl Columns {
         if let Some(name) = names.iter().find(|name| !seen.insert(*name)) {
             return Err(format!("two columns have the name {name:?}: rename one; the first row must be the header"));
         }
-        let key = key_field.map(|field| column(&names, field)).transpose()?;
-        Ok(Self { names, key })
+        let key = key_field.map(|field| column(&names, field, "--key-field")).transpose()?;
+        let mut is_typed = vec![typing.typed; names.len()];
+        for name in &typing.text_column {
+            is_typed[column(&names, name, "--text-column")?] = false;
+        }
+        Ok(Self { names, key, is_typed })
     }
 
     fn entry(&self, row: &ByteRecord) -> Result<Entry, String> {
@@ -161,9 +173,21 @@ impl Columns {
         {
             return Err("it repeats the header".to_owned());
         }
+        let json = self.object(&values).map_err(|error| error.to_string())?;
+        Ok(Entry::Row { key: self.key.map(|column| values[column].to_owned()), json })
+    }
+
+    fn object(&self, values: &[&str]) -> serde_json::Result<Vec<u8>> {
         let mut json = serde_json::Serializer::new(Vec::new());
-        json.collect_map(self.names.iter().zip(&values)).map_err(|error| error.to_string())?;
-        Ok(Entry::Row { key: self.key.map(|column| values[column].to_owned()), json: json.into_inner() })
+        let mut object = json.serialize_map(None)?;
+        for ((name, is_typed), value) in self.names.iter().zip(&self.is_typed).zip(values) {
+            match is_typed.then(|| literal(value)).flatten() {
+                Some(literal) => object.serialize_entry(name, literal)?,
+                None => object.serialize_entry(name, value)?,
+            }
+        }
+        object.end()?;
+        Ok(json.into_inner())
     }
 }
 
@@ -173,12 +197,12 @@ fn texts(row: &ByteRecord) -> Result<Vec<&str>, String> {
 }
 
 /// The column with this name, or else the only one that differs in case alone.
-fn column(names: &[String], field: &str) -> Result<usize, String> {
+fn column(names: &[String], field: &str, option: &str) -> Result<usize, String> {
     let alike: Vec<_> = (0..names.len()).filter(|index| names[*index].to_lowercase() == field.to_lowercase()).collect();
     let found = names.iter().position(|name| name == field).or_else(|| (alike.len() == 1).then(|| alike[0]));
     found.ok_or_else(|| {
         let names = &names[..names.len().min(MOST_NAMED)];
-        format!("the header has no column {field:?} for --key-field; it has {names:?}")
+        format!("the header has no column {field:?} for {option}; it has {names:?}")
     })
 }
 
@@ -189,7 +213,7 @@ mod tests {
     /// The payloads and the problems, and why the reading stopped.
     fn read(text: &[u8]) -> Vec<String> {
         let mut entries = Vec::new();
-        let read = split(text, None, true, Some("id"), &mut |place, entry| {
+        let read = split(text, None, true, (Some("id"), &Typing::default()), &mut |place, entry| {
             entries.push(match entry {
                 Ok(Entry::Row { key, json }) => format!("{} {}", key.unwrap(), String::from_utf8(json).unwrap()),
                 Ok(other) => panic!("{other:?}"),
@@ -224,7 +248,7 @@ mod tests {
     fn without_quoting_a_quote_is_text() {
         let mut rows = Vec::new();
         let text = b"id\ttitle\n1\t\"open\n2\t\"a\" b, c\n3\t5\"\n";
-        split(&text[..], Some(b'\t'), false, None, &mut |_, entry| {
+        split(&text[..], Some(b'\t'), false, (None, &Typing::default()), &mut |_, entry| {
             let Ok(Entry::Row { json, .. }) = entry else { panic!("{entry:?}") };
             rows.push(serde_json::from_slice::<serde_json::Value>(&json).unwrap()["title"].take());
             ControlFlow::Continue(())

@@ -6,12 +6,13 @@ use std::{
 };
 
 use anyhow::{Error, Result};
-use kinesis_stream::{DeadLetter, Delivery, KinesisError, Publisher};
+use kinesis_stream::{DeadLetter, Delivery, KinesisError};
 use tokio::sync::watch;
 
 use super::{
     Options,
     journal::{Id, Journal, Mark},
+    outlet::Outlet,
     tally::LetterTally,
 };
 use crate::{ending, log, stream::Description};
@@ -26,7 +27,7 @@ pub(super) struct Run<'a> {
     /// Later letters are left to the next run: they may be of records that this one has published.
     began: i64,
     /// None in a dry run.
-    publisher: Option<Publisher>,
+    outlet: Option<Outlet>,
     state: Mutex<RunState>,
     is_stopped: watch::Sender<bool>,
 }
@@ -40,19 +41,14 @@ struct RunState {
 }
 
 impl<'a> Run<'a> {
-    pub(super) fn new(
-        options: &'a Options,
-        stream: Description,
-        journal: Journal,
-        publisher: Option<Publisher>,
-    ) -> Self {
+    pub(super) fn new(options: &'a Options, stream: Description, journal: Journal, outlet: Option<Outlet>) -> Self {
         let left = options.limit.unwrap_or(u64::MAX);
         let state = Mutex::new(RunState { journal, tally: LetterTally::new(options.rejects), left, failure: None });
         let run = Self {
             options,
             created: stream.created,
             began: stream.clock.at_most(),
-            publisher,
+            outlet,
             state,
             is_stopped: watch::Sender::new(false),
         };
@@ -107,11 +103,11 @@ impl<'a> Run<'a> {
     async fn redrive(&self, letter: &DeadLetter, place: &str) -> Result<()> {
         let target = self.options.to.as_deref().unwrap_or_else(|| letter.record().stream());
         let id = Id::of(letter.record(), target, self.created);
-        let (true, Some(publisher)) = (self.claim(letter, id)?, &self.publisher) else { return Ok(()) };
-        let sent = publisher.publish(target, letter.original()).await;
+        let (true, Some(outlet)) = (self.claim(letter, id)?, &self.outlet) else { return Ok(()) };
+        let sent = outlet.publish(target, letter.original()).await;
         let state = &mut *self.state();
         match sent {
-            Ok(_) => {
+            Ok(()) => {
                 state.tally.of(letter).note_published();
                 state.journal.mark(id, Mark::Published)
             }

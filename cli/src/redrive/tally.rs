@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How many reasons the table shows. A reason may quote its record, so each letter may have its own.
-const MOST_SHOWN: usize = 40;
+const MOST_SHOWN: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct LetterTally {
@@ -53,6 +53,29 @@ impl Counts {
     }
 }
 
+/// Adds up the counts of reasons that differ only in ids. A reason that is alone of its kind stays as it is.
+fn sum_up(selected: &BTreeMap<(String, String), Counts>) -> BTreeMap<(String, String), Counts> {
+    let mut kinds = BTreeMap::<_, Vec<_>>::new();
+    for ((stream, reason), counts) in selected {
+        kinds.entry((stream.clone(), without_ids(reason))).or_default().push((reason, counts));
+    }
+    let sum = |((stream, kind), reasons): ((String, String), Vec<(&String, &Counts)>)| {
+        let of = |count: fn(&Counts) -> u64| reasons.iter().map(|(_, counts)| count(counts)).sum();
+        let [letters, done_before] = [of(|it| it.letters), of(|it| it.done_before)];
+        let counts = Counts { letters, done_before, published: of(|it| it.published), pending: of(|it| it.pending) };
+        ((stream, if let [(only, _)] = reasons[..] { only.clone() } else { kind }), counts)
+    };
+    kinds.into_iter().map(sum).collect()
+}
+
+/// A reason with a `*` for each text in double quotes, and for each word with a digit or an `@`.
+fn without_ids(reason: &str) -> String {
+    let unquoted: String =
+        reason.split('"').enumerate().map(|(at, part)| if at % 2 == 1 { "*" } else { part }).collect();
+    let is_id = |word: &str| word.contains(|letter: char| letter.is_ascii_digit() || letter == '@');
+    unquoted.split(' ').map(|word| if is_id(word) { "*" } else { word }).collect::<Vec<_>>().join(" ")
+}
+
 impl LetterTally {
     pub(super) fn new(rejects: Rejects) -> Self {
         Self { selected: BTreeMap::new(), not_selected: 0, other_records: 0, in_doubt: 0, rejects }
@@ -74,7 +97,8 @@ impl LetterTally {
     /// `journal` is the file of a run that publishes.
     pub(super) fn print(&self, journal: Option<&PathBuf>, json: bool) -> io::Result<()> {
         self.print_notes();
-        let mut rows: Vec<_> = self.selected.iter().collect();
+        let summed_up = (!json && self.selected.len() > MOST_SHOWN).then(|| sum_up(&self.selected));
+        let mut rows: Vec<_> = summed_up.as_ref().unwrap_or(&self.selected).iter().collect();
         rows.sort_by_key(|(_, counts)| Reverse(counts.letters));
         if json {
             return rows.into_iter().try_for_each(|((stream, reason), counts)| {
@@ -93,7 +117,8 @@ impl LetterTally {
         }
         output::print(table)?;
         if rows.len() > MOST_SHOWN {
-            output::line(&format!("and {} more reasons (--json shows them)", rows.len() - MOST_SHOWN))?;
+            let letters = output::count(rows[MOST_SHOWN..].iter().map(|(_, it)| it.letters).sum(), "letter");
+            output::line(&format!("and {letters} with {} more reasons (--json shows them)", rows.len() - MOST_SHOWN))?;
         }
         if self.not_selected > 0 {
             output::line(&format!("The filters leave out {}.", output::count(self.not_selected, "dead letter")))?;

@@ -25,6 +25,7 @@ mod redrive;
 mod served;
 mod shorthand;
 mod streams;
+mod surprises;
 mod typed;
 
 const STREAM: &str = "orders";
@@ -93,16 +94,18 @@ impl Site {
     async fn feed(&self, stream: &str, command: &str, input: &[u8]) -> Ended {
         let table = self.postgres.as_ref().map_or(TABLE, |(_, table)| table);
         let postgres = self.postgres.as_ref().map(|(connection, _)| format!("--postgres={connection}"));
+        let has_leases = ["leases", "lag", "top", "reset", "release"].iter().any(|name| command.starts_with(name));
         let access = [
             ("--stream", stream),
+            ("--endpoint", &self.kinesis.endpoint()),
             ("--consumer", "billing"),
             ("--table", table),
-            ("--endpoint", &self.kinesis.endpoint()),
             ("--dynamodb-endpoint", &self.dynamodb.endpoint()),
         ];
         let access = access.into_iter().flat_map(|(option, value)| [option.to_owned(), value.to_owned()]);
-        let kcl = self.kcl.then(|| "--kcl".to_owned());
-        finish(tool().args(words(command).chain(access).chain(kcl).chain(postgres)), input).await
+        let access = access.chain(self.kcl.then(|| "--kcl".to_owned())).chain(postgres);
+        // The other commands ignore all but the first two options, and would say so.
+        finish(tool().args(words(command).chain(access.take(if has_leases { usize::MAX } else { 4 }))), input).await
     }
 
     fn leases(&self) -> Arc<dyn LeaseStore> {
@@ -535,7 +538,7 @@ async fn errors_say_what_to_do() {
     let access = format!("--endpoint {kinesis} --dynamodb-endpoint {dynamodb}");
     let missing = run(words(&format!("leases --stream {STREAM} --table nope {access}"))).await.failed(1);
     assert!(missing.contains("table \"nope\""), "{missing}");
-    let missing = run(words(&format!("shards --stream nope {access}"))).await.failed(1);
+    let missing = run(words(&format!("shards --stream nope --endpoint {kinesis}"))).await.failed(1);
     assert!(missing.starts_with("error: cannot list the shards of nope: ") && missing.contains("nope"), "{missing}");
     let unknown = site.run("reset --to soon").await.failed(2);
     assert!(unknown.contains("invalid position: expected horizon, latest, a time"), "{unknown}");

@@ -111,15 +111,17 @@ async fn a_redrive_that_fails_or_is_killed_goes_on_in_order() {
     site.kinesis.put_all("dead", (1..=4).map(|number| ("k", letter(number, "k", "late")))).await;
     let (faults, endpoint) = (site.kinesis.faults(), site.kinesis.endpoint());
     let command = format!("redrive dead --apply --endpoint {endpoint} --state \"{}\"", state.display());
+    // A role that may only call PutRecord gets the first record through.
+    faults.on(Op::PutRecords).fail(AwsError::ACCESS_DENIED);
     faults.on(Op::PutRecord).nth(2).fail(AwsError::ACCESS_DENIED);
     assert!(run(words(&command)).await.failed(1).contains("stopped at the dead letter"));
     assert_eq!(payloads(&site.kinesis, STREAM).await, "1");
 
     faults.lift_all();
     faults.clear();
-    faults.on(Op::PutRecord).nth(2).hang();
+    faults.on(Op::PutRecords).nth(2).hang();
     let mut killed = tool().args(words(&command)).spawn().unwrap();
-    timeout(PATIENCE, faults.called(Op::PutRecord, 2)).await.unwrap();
+    timeout(PATIENCE, faults.called(Op::PutRecords, 2)).await.unwrap();
     killed.kill().await.unwrap();
     let last = run(words(&command)).await;
     fs::remove_file(state).unwrap();
@@ -136,9 +138,10 @@ async fn a_redrive_that_is_told_to_stop_waits_for_its_records_and_repeats_none()
         site.kinesis.put_all("dead", (1..=3).map(|number| ("k", letter(number, "k", "late")))).await;
         let (faults, endpoint) = (site.kinesis.faults(), site.kinesis.endpoint());
         let command = format!("redrive dead --apply --endpoint {endpoint} --state \"{}\"", state.display());
-        let held = faults.on(Op::PutRecord).nth(2).hold();
+        faults.clear();
+        let held = faults.on(Op::PutRecords).nth(2).hold();
         let mut stopped = tool().args(words(&command)).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        timeout(PATIENCE, faults.called(Op::PutRecord, 2)).await.unwrap();
+        timeout(PATIENCE, faults.called(Op::PutRecords, 2)).await.unwrap();
         assert!(
             Command::new("kill").args([signal, &stopped.id().unwrap().to_string()]).status().await.unwrap().success()
         );

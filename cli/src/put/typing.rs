@@ -1,0 +1,53 @@
+//! Which values of a table become numbers, booleans and nulls: pure.
+
+use clap::Args;
+use serde_json::value::RawValue;
+
+/// A double keeps every whole number with this many digits. A longer one is an id, which a consumer would round.
+const EXACT_DIGITS: usize = 15;
+
+#[derive(Debug, Default, Args)]
+pub(super) struct Typing {
+    /// Make numbers, booleans and nulls of the values of CSV that look so; 007 and long ids stay text
+    #[arg(long, alias = "infer-types")]
+    pub(super) typed: bool,
+    /// With --typed, keep this column as text; may be repeated
+    #[arg(long, value_name = "COLUMN", requires = "typed")]
+    pub(super) text_column: Vec<String>,
+}
+
+/// The JSON that a value stands for, unless it is text. A number keeps its digits.
+pub(super) fn literal(value: &str) -> Option<&RawValue> {
+    let unsigned = value.strip_prefix('-').unwrap_or(value);
+    let digits = unsigned.bytes().take_while(u8::is_ascii_digit).count();
+    let json = match value {
+        "" | "null" | "NULL" | "\\N" => "null",
+        "true" | "True" | "TRUE" => "true",
+        "false" | "False" | "FALSE" => "false",
+        _ if !(1..=EXACT_DIGITS).contains(&digits) => return None,
+        _ if matches!(unsigned.as_bytes().get(digits), None | Some(b'.')) => {
+            value.parse::<f64>().ok().filter(|number| number.is_finite()).map(|_| value)?
+        }
+        _ => return None,
+    };
+    // JSON has no leading zeros.
+    serde_json::from_str(json).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_value_that_loses_nothing_gets_a_type() {
+        for same in ["0", "-7", "1.50", "0.5", "1.5E+3", "999999999999999", "true", "null"] {
+            assert_eq!(literal(same).map(RawValue::get), Some(same));
+        }
+        assert_eq!(["", "\\N", "FALSE"].map(|value| literal(value).unwrap().get()), ["null", "null", "false"]);
+        for text in
+            ["007", "-01", "+49", "1.", ".5", "1,5", "12E5", "1.0e999", "1234567890123456", "1.2.3", "Null", "1 "]
+        {
+            assert!(literal(text).is_none(), "{text}");
+        }
+    }
+}
