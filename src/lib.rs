@@ -157,7 +157,7 @@
 //! | `Bytes` | bytes | [`Bytes`] |
 //! | `Client` | aws-sdk-dynamodb, with the feature `dynamodb` | `DynamoDbClient` |
 //! | `Config`, `MakeTlsConnect`, `Transaction` | tokio-postgres, with the feature `postgres` | `tokio_postgres`, `PostgresConfig` |
-//! | `ObjectStore`, `Path` | `object_store`, with the feature `object-store` | `archive::object_store` |
+//! | `ObjectStore`, `Path`, `AmazonS3Builder` | `object_store`, with the feature `object-store` | `archive::object_store` |
 //! | `Item` | `serde_dynamo`, with the feature `dynamodb-changes` | `payload::serde_dynamo` |
 //! | `Error`, `Map`, `Value` | `serde_json`, with the feature `json` | |
 //! | `Serialize`, `DeserializeOwned` | `serde`, with the features `json` and `serde` | |
