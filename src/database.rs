@@ -3,7 +3,7 @@
 //! **An implementation only stores a text under a key.** Epochs, fencing and positions are all in that text, so the
 //! library alone decides what a transaction may write.
 //!
-//! Read in this order: [`SinkDatabase`] (what the user writes), [`state`] (the text), [`rows`] (claims and notes),
+//! Read in this order: [`SinkDatabase`] (what the user writes), [`row_state`] (the text), [`rows`] (claims and notes),
 //! [`transaction`] (one batch) and [`sink`]. What becomes of a batch that fails is decided in
 //! [`transactions`](crate::adapters::transactions).
 
@@ -12,9 +12,9 @@ use std::{error::Error, time::Duration};
 #[cfg(any(test, feature = "contract"))]
 pub(crate) mod contract;
 pub(crate) mod fault;
+pub(crate) mod row_state;
 pub(crate) mod rows;
 pub(crate) mod sink;
-pub(crate) mod state;
 mod transaction;
 
 use self::fault::DatabaseFault;
@@ -30,7 +30,8 @@ use crate::position::resume::SinkKey;
 ///                           PRIMARY KEY (consumer, stream, shard))
 /// ```
 ///
-/// Where a key needs lengths, as in MySQL, give `consumer` and `stream` 255 bytes and `shard` 128, and a binary collation.
+/// Where a key needs lengths, as in MySQL, give `consumer` and `stream` 255 bytes and `shard` 128, and a binary
+/// collation.
 ///
 /// For a batch, the library calls [`begin`](Self::begin), [`lock`](Self::lock), your function that writes the rows,
 /// [`store`](Self::store) and [`commit`](Self::commit). To claim a shard, it calls [`create`](Self::create), and then
@@ -46,8 +47,8 @@ pub trait SinkDatabase: Send + Sync + 'static {
     /// An open transaction, which your function gets to write the rows. **Dropping it must roll it back.**
     type Transaction: Send;
 
-    /// The error of these methods, and of your function. Its text goes into dead letters and the log. The log leaves out
-    /// the values that PostgreSQL and MySQL are known to quote, and no others.
+    /// The error of these methods, and of your function. Its text goes into dead letters and the log. The log leaves
+    /// out the values that PostgreSQL and MySQL are known to quote, and no others.
     type Error: Into<Box<dyn Error + Send + Sync>> + Send;
 
     /// Inserts the row of this key with an empty state, unless it exists. Another process may do so at the same time.
@@ -79,8 +80,9 @@ pub trait SinkDatabase: Send + Sync + 'static {
     /// Commits the transaction. After an error, the library reads the state to learn whether it has taken effect.
     fn commit(&self, transaction: Self::Transaction) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Rolls the transaction back; by default, it is dropped. Implement this for a database on a network: an error shows
-    /// that the connection is gone, so an [unknown](DatabaseFault::UNKNOWN) error of your function counts as an outage.
+    /// Rolls the transaction back; by default, it is dropped. Implement this for a database on a network: an error
+    /// shows that the connection is gone, so an [unknown](DatabaseFault::UNKNOWN) error of your function counts as an
+    /// outage.
     fn rollback(&self, transaction: Self::Transaction) -> impl Future<Output = Result<(), Self::Error>> + Send {
         drop(transaction);
         async { Ok(()) }

@@ -27,8 +27,8 @@ pub trait Encoder<T>: Send + 'static {
         Vec::new()
     }
 
-    /// The value that one of the [`fields`](Self::fields) has in the first item, as text: none by default. A folder with
-    /// the name of the field and this value hides nothing, so the archive does not warn of it.
+    /// The value that one of the [`fields`](Self::fields) has in the first item, as text: none by default. A folder
+    /// with the name of the field and this value hides nothing, so the archive does not warn of it.
     fn first_value(&self, _field: &str) -> Option<String> {
         None
     }

@@ -3,7 +3,8 @@
 //! **An item goes into its columns at once,** so all that [`Encoder::add`] accepts can be written. A check in `finish`
 //! would fail the whole file, and stall its shard.
 //!
-//! Read in this order: `schema` and its `text`, `leaf` (which values a column takes), `column`, `shredder`, and `names`.
+//! Read in this order: `schema` and its `text`, `leaf` (which values a column takes), `column`, `shredder`, and
+//! `names`.
 
 use std::{
     fmt, mem,
@@ -42,8 +43,8 @@ use crate::{
 
 /// Encodes each payload as one row of a `.parquet` file, with zstd at level 3. Needs the feature `parquet`.
 ///
-/// The schema is a Parquet message type, and may have comments. Its fields are matched by name with those that the payload
-/// serializes. As in query engines, the case of a name does not matter.
+/// The schema is a Parquet message type, and may have comments. Its fields are matched by name with those that the
+/// payload serializes. As in query engines, the case of a name does not matter.
 ///
 /// ```
 /// use kinesis_stream::{
@@ -105,8 +106,8 @@ impl Parquet {
     ///
     /// # Errors
     ///
-    /// [`KinesisError::Invalid`] if the schema is malformed, repeats a name, or has a type that is not listed above. The
-    /// error names the line.
+    /// [`KinesisError::Invalid`] if the schema is malformed, repeats a name, or has a type that is not listed above.
+    /// The error names the line.
     pub fn new(schema: &str) -> Result<Self, KinesisError> {
         let schema = Schema::parse(schema).map_err(|problem| KinesisError::invalid("Parquet schema", cut(&problem)))?;
         Ok(Self {

@@ -7,8 +7,8 @@ use tokio::time::timeout;
 
 use super::{
     SinkDatabase,
+    row_state::RowState,
     rows::{Rows, STATE_TIMEOUT},
-    state::RowState,
 };
 use crate::{
     adapters::blame::{Failed, Fault},

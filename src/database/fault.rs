@@ -40,18 +40,20 @@ impl DatabaseFault {
     pub const OUTAGE: Self = Self::of(Fault::Outage);
 
     /// The schema or a permission does not fit the statements. The write ends with
-    /// [`Invalid`](crate::KinesisError::Invalid). Once a transaction has succeeded, the batch is retried instead, and the
-    /// write ends with [`Lasting`](crate::KinesisError::Lasting) after the [`patience`](crate::KinesisStream::patience).
+    /// [`Invalid`](crate::KinesisError::Invalid). Once a transaction has succeeded, the batch is retried instead, and
+    /// the write ends with [`Lasting`](crate::KinesisError::Lasting) after the
+    /// [`patience`](crate::KinesisStream::patience).
     pub const SETUP: Self = Self::of(Fault::Setup);
 
-    /// A record may be to blame, as for an error of your own or a foreign key whose parent may still come. The batch is halved, and a record that fails alone uses
-    /// its [`max_attempts`](crate::KinesisStream::max_attempts).
+    /// A record may be to blame, as for an error of your own or a foreign key whose parent may still come. The batch is
+    /// halved, and a record that fails alone uses its [`max_attempts`](crate::KinesisStream::max_attempts).
     pub const UNKNOWN: Self = Self::of(Fault::Unknown);
 
     /// What an error of a PostgreSQL server means to `PostgresSink`, for use with another driver. This tells more cases
     /// apart than the constants do, such as a missing partition or a foreign key.
     ///
-    /// `sqlstate` and `routine` are fields of the error. The latter names the function of the server that has raised it.
+    /// `sqlstate` and `routine` are fields of the error. The latter names the function of the server that has raised
+    /// it.
     #[must_use]
     pub fn of_postgres(sqlstate: &str, routine: Option<&str>) -> Self {
         Self { fault: of_code(sqlstate, routine.unwrap_or_default()), sqlstate: sqlstate.as_bytes().try_into().ok() }

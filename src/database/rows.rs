@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use futures::{FutureExt, TryFutureExt};
 use uuid::Uuid;
 
-use super::{SinkDatabase, state::RowState};
+use super::{SinkDatabase, row_state::RowState};
 use crate::{
     adapters::blame::{Failed, Fault},
     error::service::{StoreError, StoreErrorKind},

@@ -51,7 +51,8 @@ const LONGEST_TIMEOUT: Duration = Duration::from_hours(1);
 /// ```
 ///
 /// The database holds the whole progress, so a single instance needs no lease store. Each program that writes the same
-/// stream to the same database needs its own [consumer name](crate::KinesisBroker::consumer). Clones share the database.
+/// stream to the same database needs its own [consumer name](crate::KinesisBroker::consumer). Clones share the
+/// database.
 #[must_use = "a sink does nothing until it writes"]
 pub struct DatabaseSink<D> {
     rows: Rows<D>,
@@ -69,8 +70,8 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     }
 
     /// The most batches that are written at once, each of another shard; 8 by default. Keep it below the size of your
-    /// pool, from which claims take connections too. After a conflict between transactions, the sink writes one shard at
-    /// a time, and widens slowly.
+    /// pool, from which claims take connections too. After a conflict between transactions, the sink writes one shard
+    /// at a time, and widens slowly.
     ///
     /// # Errors
     ///
@@ -114,10 +115,10 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// [resequences](crate::DeliveryStreamExt::resequence) them.
     ///
     /// `insert` gets a transaction and items of one shard that are not in the database yet, in their order. A clone of
-    /// it is called for each transaction, and again with the same items if that fails. It may also get a later record in
-    /// a transaction that is rolled back, to tell a poison record from an outage. So it should have no effect outside of
-    /// the transaction, and must not commit it. It must return each error of the database, which may have ended the
-    /// transaction. [`DatabaseFault`](crate::DatabaseFault) says what follows an error.
+    /// it is called for each transaction, and again with the same items if that fails. It may also get a later record
+    /// in a transaction that is rolled back, to tell a poison record from an outage. So it should have no effect
+    /// outside of the transaction, and must not commit it. It must return each error of the database, which may have
+    /// ended the transaction. [`DatabaseFault`](crate::DatabaseFault) says what follows an error.
     ///
     /// # Errors
     ///
@@ -125,8 +126,8 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     ///   [dead letters](KinesisStream::dead_letter), a bad row is one.
     /// - [`KinesisError::Invalid`] if the setup is wrong before any transaction has succeeded, or if an item's
     ///   subscription was not made with [`resume`](Self::resume).
-    /// - [`KinesisError::Lasting`] if the setup becomes wrong later, or a single record times out, and that lasts for the
-    ///   [`patience`](KinesisStream::patience).
+    /// - [`KinesisError::Lasting`] if the setup becomes wrong later, or a single record times out, and that lasts for
+    ///   the [`patience`](KinesisStream::patience).
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     ///
     /// # Cancel safety

@@ -1,7 +1,7 @@
 //! The transaction of one batch: lock the state, write the rows that its position does not cover, and advance it.
 //!
-//! **The state is stored last.** In PostgreSQL, a commit succeeds without effect after an error that the user's function
-//! has ignored, while that statement fails.
+//! **The state is stored last.** In PostgreSQL, a commit succeeds without effect after an error that the user's
+//! function has ignored, while that statement fails.
 
 use std::time::Duration;
 

@@ -19,8 +19,8 @@ use crate::{
     database::{
         SinkDatabase,
         fault::{DatabaseFault, without_connection},
+        row_state::RowState,
         rows::unreadable,
-        state::RowState,
     },
     error::{KinesisError, chain::Chain, service::StoreError},
     position::{

@@ -11,7 +11,7 @@ use tokio_postgres::Transaction;
 use super::verdict;
 use crate::{
     adapters::blame::{Failed, Fault},
-    database::state::RowState,
+    database::row_state::RowState,
     delivery::Delivery,
     position::resume::SinkKey,
     postgres::pool::Busy,

@@ -20,7 +20,8 @@
 //! Not corrected (test these on another server, or with `edit`):
 //!
 //! - `GetRecords` responses above 10 MiB, and records above 1 MiB;
-//! - a `PutRecords` request of 5 to 10 MiB, and a partition key of up to 256 characters but more bytes: both are refused;
+//! - a `PutRecords` request of 5 to 10 MiB, and a partition key of up to 256 characters but more bytes: both are
+//!   refused;
 //! - the record distribution strategy `AUTO`, which is ignored: each record needs a partition key;
 //! - an on-demand stream that scales by itself, and the limits of `UpdateShardCount` on steps and calls;
 //! - the other shard filters;

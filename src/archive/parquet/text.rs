@@ -5,7 +5,8 @@ const MOST_STATEMENTS: usize = 2_000;
 
 const ENDS_OF_STATEMENTS: [char; 3] = [';', '{', '}'];
 
-/// The text without its comments, in the same lines. `#` and `--` begin one only between statements: a name may begin so.
+/// The text without its comments, in the same lines. `#` and `--` begin one only between statements: a name may begin
+/// so.
 pub(super) fn without_comments(text: &str) -> String {
     let (mut kept, mut rest) = (String::new(), text.trim_start_matches('\u{feff}'));
     let (mut is_between_words, mut is_between_statements) = (true, true);

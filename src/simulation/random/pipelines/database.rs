@@ -1,4 +1,5 @@
-//! The [table](super::table) as a `SinkDatabase`. It has no locks: a commit takes effect only if its row is as it was read.
+//! The [table](super::table) as a `SinkDatabase`. It has no locks: a commit takes effect only if its row is as it was
+//! read.
 
 use std::{sync::Arc, time::Duration};
 
