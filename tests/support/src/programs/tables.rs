@@ -144,7 +144,7 @@ impl Tables {
 
     async fn texts(&self, query: &str) -> Result<Vec<String>, Failure> {
         if self.is_postgres() {
-            return self.connect().await?.query(query, &[]).await?.iter().map(|row| Ok(row.try_get(0)?)).collect();
+            return self.begin().await?.query_typed(query, &[]).await?.iter().map(|row| Ok(row.try_get(0)?)).collect();
         }
         let file = rusqlite::Connection::open(&self.database)?;
         file.busy_timeout(Duration::from_secs(10))?;
@@ -152,12 +152,13 @@ impl Tables {
     }
 
     async fn execute(&self, statements: &str) -> Result<(), Failure> {
-        Ok(self.connect().await?.batch_execute(statements).await?)
+        Ok(self.begin().await?.batch_execute(&format!("{statements}; COMMIT")).await?)
     }
 
-    async fn connect(&self) -> Result<Client, Failure> {
+    /// Begins a transaction in the schema. Through PgBouncer, a setting lasts no longer.
+    async fn begin(&self) -> Result<Client, Failure> {
         let client = connect_postgres(&self.database).await?;
-        client.batch_execute(&format!("SET search_path = {}", self.schema)).await?;
+        client.batch_execute(&format!("BEGIN; SET LOCAL search_path = {}", self.schema)).await?;
         Ok(client)
     }
 }
