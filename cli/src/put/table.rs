@@ -13,8 +13,9 @@ use super::{
     entries::{self, Place},
     records::Entry,
     rows::{Dialect, Rows},
-    typing::{Typing, literal},
+    typing::{ColumnKinds, Typing, literal},
 };
+use crate::output;
 
 /// In a tie the last one wins: a comma is the likeliest to be text.
 const SEPARATORS: [u8; 4] = [b'|', b',', b';', b'\t'];
@@ -56,7 +57,7 @@ pub(super) fn split(
     }
     let line = reader.get_ref().line();
     let header = Columns::new(&row, &sample, key_field, typing);
-    let header =
+    let mut header =
         header.map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {problem}")))?;
     while next_row(&mut reader, &mut row)? {
         if emit(Place::Line(reader.get_ref().line()), header.entry(&row)).is_break() {
@@ -117,8 +118,8 @@ struct Columns {
     names: Vec<String>,
     /// The column of the partition key.
     key: Option<usize>,
-    /// Whether the values of each column get types.
-    is_typed: Vec<bool>,
+    /// None for a column whose values stay text.
+    kinds: Vec<Option<ColumnKinds>>,
 }
 
 impl Columns {
@@ -156,14 +157,14 @@ impl Columns {
             return Err(format!("two columns have the name {name:?}: rename one; the first row must be the header"));
         }
         let key = key_field.map(|field| column(&names, field, "--key-field")).transpose()?;
-        let mut is_typed = vec![typing.typed; names.len()];
+        let mut kinds = vec![typing.typed.then(ColumnKinds::default); names.len()];
         for name in &typing.text_column {
-            is_typed[column(&names, name, "--text-column")?] = false;
+            kinds[column(&names, name, "--text-column")?] = None;
         }
-        Ok(Self { names, key, is_typed })
+        Ok(Self { names, key, kinds })
     }
 
-    fn entry(&self, row: &ByteRecord) -> Result<Entry, String> {
+    fn entry(&mut self, row: &ByteRecord) -> Result<Entry, String> {
         let (values, columns) = (texts(row)?, self.names.len());
         if values.len() < columns || width(row) > columns {
             return Err(format!("the header has {columns} fields, and this row {}", values.len()));
@@ -177,11 +178,17 @@ impl Columns {
         Ok(Entry::Row { key: self.key.map(|column| values[column].to_owned()), json })
     }
 
-    fn object(&self, values: &[&str]) -> serde_json::Result<Vec<u8>> {
+    fn object(&mut self, values: &[&str]) -> serde_json::Result<Vec<u8>> {
         let mut json = serde_json::Serializer::new(Vec::new());
         let mut object = json.serialize_map(None)?;
-        for ((name, is_typed), value) in self.names.iter().zip(&self.is_typed).zip(values) {
-            match is_typed.then(|| literal(value)).flatten() {
+        for ((name, kinds), value) in self.names.iter().zip(&mut self.kinds).zip(values) {
+            if kinds.as_mut().is_some_and(|kinds| kinds.is_surprise(value)) {
+                output::note(&format!(
+                    "note: --typed leaves some values of the column {name:?} as text: write numbers as in -1234.5, or \
+                     keep all as text with --text-column"
+                ));
+            }
+            match kinds.and_then(|_| literal(value)) {
                 Some(literal) => object.serialize_entry(name, literal)?,
                 None => object.serialize_entry(name, value)?,
             }

@@ -16,6 +16,27 @@ pub(super) struct Typing {
     pub(super) text_column: Vec<String>,
 }
 
+/// What the values of a typed column have been so far.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ColumnKinds {
+    has_typed: bool,
+    has_text: bool,
+    is_noted: bool,
+}
+
+impl ColumnKinds {
+    /// Notes a value. True the first time that a consumer with a typed field would refuse some values of the column:
+    /// it has text beside numbers or booleans, or numbers with commas.
+    pub(super) fn is_surprise(&mut self, value: &str) -> bool {
+        let literal = literal(value).map(RawValue::get);
+        self.has_typed |= literal.is_some_and(|json| json != "null");
+        self.has_text |= literal.is_none();
+        let is_part = |letter: char| letter.is_ascii_digit() || "-,. \u{a0}".contains(letter);
+        let has_comma = value.contains(',') && value.chars().all(is_part);
+        (self.has_typed && self.has_text || has_comma) && !std::mem::replace(&mut self.is_noted, true)
+    }
+}
+
 /// The JSON that a value stands for, unless it is text. A number keeps its digits.
 pub(super) fn literal(value: &str) -> Option<&RawValue> {
     let unsigned = value.strip_prefix('-').unwrap_or(value);
@@ -37,6 +58,15 @@ pub(super) fn literal(value: &str) -> Option<&RawValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_column_of_mixed_types_or_of_numbers_with_commas_is_a_surprise_once() {
+        let table = [(["1", "", "2"], 0), (["a", "", "b, c"], 0), (["12", "007", "n/a"], 1), (["1,5", "2,5", "3"], 1)];
+        for (values, surprises) in table {
+            let mut kinds = ColumnKinds::default();
+            assert_eq!(values.into_iter().filter(|value| kinds.is_surprise(value)).count(), surprises, "{values:?}");
+        }
+    }
 
     #[test]
     fn only_a_value_that_loses_nothing_gets_a_type() {

@@ -140,6 +140,8 @@ async fn put_gives_csv_types_on_request_and_keeps_ids_as_text() {
         r#"{"id":"007","zip":"53111","sum":-1.50,"big":"1234567890123456","ok":true,"note":null,"code":"12E5"}"#,
     ];
     assert_eq!(fields(&served.records(STREAM).await, "payload"), expected);
+    let mixed = served.feed("put --format csv --typed", b"id\n12\n007\n").await;
+    assert!(mixed.code == 0 && mixed.err.contains("column \"id\" as text"), "{mixed:?}");
     assert!(served.feed("put --typed", table).await.failed(2).contains("--format csv"));
     let misspelt = served.feed("put --format csv --typed --text-column zap", table).await;
     assert!(misspelt.failed(5).contains("no column \"zap\" for --text-column"));
