@@ -42,6 +42,7 @@ pub(crate) enum Fault {
     /// The schema or a permission does not fit the statements.
     Setup,
     /// The transaction was not atomic, so no other may follow.
+    #[cfg_attr(not(any(test, feature = "postgres")), expect(dead_code, reason = "only that sink can find it out"))]
     Broken,
     /// The position or the claim is not as this instance left it.
     Stale,

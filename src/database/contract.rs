@@ -172,7 +172,7 @@ fn claim_in_task<D: SinkDatabase>(rows: &Rows<D>, key: &SinkKey, epoch: u64) -> 
         }
     });
     claim.map(|ended| {
-        let claimed = ended.unwrap_or_else(|panic| Err(Fault::Broken.because(panic)));
+        let claimed = ended.unwrap_or_else(|panic| Err(Fault::Unknown.because(panic)));
         works("a claim beside another transaction", claimed);
     })
 }
