@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use deadpool::managed::{self, Object, PoolError};
-use tokio::{runtime::Handle, time::timeout};
+use tokio::{
+    runtime::Handle,
+    time::{sleep, timeout},
+};
 use tokio_postgres::{Client, Error, Transaction};
 
 use super::{
@@ -17,6 +20,10 @@ const LARGEST_SIZE: usize = 1_000;
 
 /// How long a connection keeps its place in the pool while its statement is cancelled.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a statement may end by itself, and how long its connection stays open after a cancellation. PgBouncer 1.18
+/// crashes if a client disconnects while its cancellation is being forwarded.
+const CANCEL_MARGIN: Duration = Duration::from_millis(100);
 
 /// Clones share the connections.
 #[derive(Clone)]
@@ -108,8 +115,13 @@ impl Drop for Busy {
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(timeout(CANCEL_TIMEOUT, async move {
                 // The statement has ended when the connection responds.
-                cancel.await.ok()?;
-                connection.client()?.check_connection().await.ok()
+                let client = connection.client()?;
+                if timeout(CANCEL_MARGIN, client.check_connection()).await.is_err() {
+                    cancel.await.ok()?;
+                    _ = client.check_connection().await;
+                    sleep(CANCEL_MARGIN).await;
+                }
+                Some(())
             }));
         }
     }

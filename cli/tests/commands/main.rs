@@ -94,6 +94,7 @@ impl Site {
     async fn feed(&self, stream: &str, command: &str, input: &[u8]) -> Ended {
         let table = self.postgres.as_ref().map_or(TABLE, |(_, table)| table);
         let postgres = self.postgres.as_ref().map(|(connection, _)| format!("--postgres={connection}"));
+        let lists_streams = command.starts_with("streams");
         let has_leases = ["leases", "lag", "top", "reset", "release"].iter().any(|name| command.starts_with(name));
         let access = [
             ("--stream", stream),
@@ -102,10 +103,16 @@ impl Site {
             ("--table", table),
             ("--dynamodb-endpoint", &self.dynamodb.endpoint()),
         ];
-        let access = access.into_iter().flat_map(|(option, value)| [option.to_owned(), value.to_owned()]);
+        let access = access.into_iter().map(|(option, value)| format!("{option}={value}"));
         let access = access.chain(self.kcl.then(|| "--kcl".to_owned())).chain(postgres);
-        // The other commands ignore all but the first two options, and would say so.
-        finish(tool().args(words(command).chain(access.take(if has_leases { usize::MAX } else { 4 }))), input).await
+        // A command names each option that it ignores.
+        let is_used = |option: &String| match option.split('=').next().unwrap() {
+            "--stream" => !lists_streams,
+            "--endpoint" => true,
+            "--consumer" | "--kcl" => has_leases,
+            _ => has_leases || lists_streams,
+        };
+        finish(tool().args(words(command).chain(access.filter(is_used))), input).await
     }
 
     fn leases(&self) -> Arc<dyn LeaseStore> {
