@@ -35,6 +35,9 @@ pub(crate) struct Access {
     /// The name of the stream, or its ARN
     #[arg(short, long, alias = "stream-name", global = true, value_name = "NAME", env = "KINESIS_STREAM_NAME")]
     pub(crate) stream: Option<String>,
+    /// Whether `--stream` is on the command line.
+    #[arg(skip)]
+    pub(crate) is_stream_typed: bool,
     /// The name of the consumer, which is part of the keys of its leases
     #[arg(long, global = true, value_name = "NAME", env = "KINESIS_STREAM_CONSUMER", default_value = "default")]
     pub(crate) consumer: String,
@@ -49,7 +52,8 @@ pub(crate) struct Access {
     /// `?sslmode=disable` turns TLS off
     #[arg(long, global = true, value_name = "URL", env = "KINESIS_STREAM_POSTGRES", hide_env_values = true)]
     pub(crate) postgres: Option<Connection>,
-    /// The keys of the table are shard ids alone, as the Kinesis Client Library (KCL) writes them
+    /// The keys of the table are shard ids alone, as the Kinesis Client Library (KCL) writes them. Such a table has
+    /// one consumer, so leave out --consumer
     #[arg(long, global = true)]
     pub(crate) kcl: bool,
     /// The stream as a KCL application with several streams names it, such as 123456789012:orders:1700000000
@@ -149,6 +153,11 @@ impl Access {
         self
     }
 
+    /// The name to show for the consumer. An application of the KCL has the name of its table.
+    pub(crate) fn consumer_label(&self) -> &str {
+        self.table.as_ref().filter(|_| self.is_for_kcl()).unwrap_or(&self.consumer)
+    }
+
     /// Whether the Kinesis Client Library must understand the checkpoints.
     pub(crate) fn is_for_kcl(&self) -> bool {
         self.kcl || self.kcl_stream.is_some()
@@ -163,6 +172,10 @@ impl Access {
         let timeouts = TimeoutConfig::builder().operation_attempt_timeout(ATTEMPT_TIMEOUT).build();
         let mut loader = aws_config::defaults(BehaviorVersion::latest()).timeout_config(timeouts);
         if let Some(endpoint) = endpoint {
+            anyhow::ensure!(
+                !endpoint.is_empty(),
+                "an endpoint is empty: give its URL, or unset its variable to use AWS"
+            );
             loader = loader.endpoint_url(endpoint);
         }
         let is_local = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));

@@ -61,6 +61,7 @@ impl Demo {
         tasks.spawn(split(kinesis.clone()));
         let access = Access {
             stream: Some(STREAM.to_owned()),
+            is_stream_typed: false,
             consumer: CONSUMER.to_owned(),
             consumer_source: None,
             table: Some(TABLE.to_owned()),

@@ -1,11 +1,12 @@
-//! Which command uses which global option: pure.
+//! Which command uses which global option.
 //!
 //! Released command lines pass any of them to any command. So one that a command does not use is still accepted, but is
-//! hidden in its help, and is named on stderr if it was typed.
+//! hidden in its help, and is named on stderr if it was typed. The same goes for one that another option makes void,
+//! unless ignoring it would change the wrong leases.
 
-use std::iter;
+use std::{env, iter};
 
-use clap::{Arg, ArgMatches, Command, parser::ValueSource};
+use clap::{Arg, ArgMatches, Command, error::ErrorKind, parser::ValueSource};
 
 /// Whether a command, such as `lag` or `demo lag`, uses the option with this id.
 fn uses(command: &str, option: &str) -> bool {
@@ -32,14 +33,61 @@ pub(crate) fn hide_unused(root: Command) -> Command {
     root.mut_subcommands(|command| hide(command, "", &globals))
 }
 
-/// A line for each option that was typed and has no effect.
-pub(crate) fn notes(root: &Command, matches: &ArgMatches) -> Vec<String> {
+/// Removes the variable of an option if it is empty, so that `NAME= command` unsets it. An empty endpoint stays, and is
+/// refused when it is used: without it, a command that was meant for an emulator would go to AWS.
+pub(crate) fn without_empty_variable(option: Arg) -> Arg {
+    let is_empty = option.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());
+    if is_empty && !option.get_id().as_str().ends_with("endpoint") { option.env(None::<&str>) } else { option }
+}
+
+/// Why an option that a command uses has no effect beside the other options.
+struct Void {
+    reason: &'static str,
+    /// Whether the option names other leases than those that the command works on.
+    means_other_leases: bool,
+}
+
+/// Finds out whether the other options make the one with this id void.
+fn void(command: &str, option: &str, matches: &ArgMatches) -> Option<Void> {
+    let source = |id: &str| matches.value_source(id).filter(|source| *source != ValueSource::DefaultValue);
+    let has = |id: &str| source(id).is_some();
+    let has_operands = || matches.subcommand().is_some_and(|(_, inner)| inner.contains_id("streams"));
+    let (reason, means_other_leases) = match (command, option) {
+        ("serve", "stream") if has_operands() => ("its operands name the streams", false),
+        ("streams", "postgres" | "dynamodb_endpoint") if !has("table") => ("no --table is given", false),
+        (_, "consumer") if command != "redrive" && (has("kcl") || has("kcl_stream")) => {
+            ("a table of the KCL has one consumer, which --table selects", true)
+        }
+        (_, "dynamodb_endpoint") => match source("postgres")? {
+            ValueSource::CommandLine => ("--postgres selects a table in PostgreSQL", false),
+            _ => ("KINESIS_STREAM_POSTGRES selects a table in PostgreSQL", true),
+        },
+        _ => return None,
+    };
+    Some(Void { reason, means_other_leases })
+}
+
+/// Returns a line for each option that was typed and has no effect. Fails if the command would therefore change other
+/// leases than those that were meant.
+pub(crate) fn notes(root: &Command, matches: &ArgMatches) -> Result<Vec<String>, clap::Error> {
     let commands = iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand());
     let command = commands.map(|(name, _)| name).collect::<Vec<_>>().join(" ");
-    let is_ignored = |option: &&Arg| {
-        let id = option.get_id().as_str();
-        option.is_global_set() && matches.value_source(id) == Some(ValueSource::CommandLine) && !uses(&command, id)
-    };
-    let ignored = root.get_arguments().filter(is_ignored).filter_map(Arg::get_long);
-    ignored.map(|option| format!("note: `{command}` ignores --{option}")).collect()
+    let is_typed = |option: &&Arg| matches.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine);
+    let mut notes = Vec::new();
+    for option in root.get_arguments().filter(|option| option.is_global_set()).filter(is_typed) {
+        let (id, name) = (option.get_id().as_str(), option.get_long().unwrap_or_default());
+        if !uses(&command, id) {
+            notes.push(format!("note: `{command}` ignores --{name}"));
+        } else if let Some(Void { reason, means_other_leases }) = void(&command, id, matches) {
+            if means_other_leases && matches!(command.as_str(), "reset" | "release") {
+                let problem = format!(
+                    "--{name} has no effect, because {reason}. Nothing was changed. If you mean that table, leave out \
+                     --{name}"
+                );
+                return Err(clap::Error::raw(ErrorKind::ArgumentConflict, problem));
+            }
+            notes.push(format!("note: `{command}` ignores --{name}, because {reason}"));
+        }
+    }
+    Ok(notes)
 }

@@ -30,7 +30,7 @@ const HINTS: [(&str, &str); 20] = [
     (", while the call waited for a free connection: raise max_connections()", ""),
     ("raise the limit with `payload::decompress_at_most`", "--raw --no-decode prints it for another program"),
     (", and `discard_foreign_hash_keys` discards nothing", ""),
-    (", or the sink of `resume_from` does not answer; `stats()` shows when one succeeds", ""),
+    (", or an exactly-once sink has not said where to resume; `stats()` shows when one succeeds", ""),
     ("; the library re", "; kinesis-stream re"),
 ];
 

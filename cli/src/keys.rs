@@ -83,6 +83,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     shards.retain(|shard| options.shard.is_empty() || options.shard.contains(&shard.id));
     let clock = description.clock;
     let (now, at_most) = (clock.now(), clock.at_most());
+    options.from.check_start("--from", at_most)?;
     options.from.check_before(&options.until, at_most)?;
     [&options.from, &options.until].into_iter().for_each(Position::note_zone);
     let from = options.from.millis(now).unwrap_or_default().min(now);

@@ -41,22 +41,26 @@ impl Options {
             let operand = Arg::new(OPERAND).value_name("STREAM").help("The stream [default: that of --stream]");
             command.next_help_heading(None).arg(operand)
         }
-        globals::hide_unused(with_operand(Self::command()))
+        globals::hide_unused(with_operand(Self::command().mut_args(globals::without_empty_variable)))
     }
 
     /// Reads a command line.
     pub(crate) fn read(words: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
         let matches = Self::grammar().try_get_matches_from(words).map_err(with_harmless_tip)?;
         let mut options = Self::from_arg_matches(&matches)?;
-        options.notes = globals::notes(&Self::command(), &matches);
+        options.notes = globals::notes(&Self::command(), &matches)?;
+        options.access.is_stream_typed = matches.value_source("stream") == Some(ValueSource::CommandLine);
         options.access.consumer_source = matches.value_source("consumer").filter(|it| *it != ValueSource::DefaultValue);
         let commands = iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
         let operand = |matches: &ArgMatches| matches.try_get_one::<String>(OPERAND).ok().flatten().cloned();
         if let Some(name) = commands.filter_map(operand).last() {
-            let is_typed = matches.value_source("stream") == Some(ValueSource::CommandLine);
+            let is_typed = options.access.is_stream_typed;
             if let Some(other) = options.access.stream.as_ref().filter(|other| is_typed && **other != name) {
                 let problem = format!("{name} and --stream {other} are different streams: name one");
                 return Err(clap::Error::raw(ErrorKind::ArgumentConflict, problem));
+            }
+            if matches.subcommand_name() == Some("demo") {
+                options.notes.push(format!("note: `demo` ignores {name}, because it has a stream of its own"));
             }
             options.access.stream = Some(name);
         }

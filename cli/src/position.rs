@@ -49,12 +49,14 @@ const KINESIS_BEGAN: Timestamp = Timestamp::constant(1_385_856_000, 0);
 /// A Unix time with more digits is in milliseconds: in seconds it would be after the year 5000.
 const DIGITS_OF_SECONDS: usize = 11;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct Position {
     pub(crate) place: KinesisPosition,
     anchor: Anchor,
     /// The time, if it was given without a zone.
     taken_as_utc: Option<Timestamp>,
+    /// The text that was typed, if the position is a date or a Unix time.
+    typed: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,7 +85,7 @@ impl Position {
     }
 
     fn new(place: KinesisPosition, anchor: Anchor) -> Self {
-        Self { place, anchor, taken_as_utc: None }
+        Self { place, anchor, taken_as_utc: None, typed: None }
     }
 
     pub(crate) fn names_record(&self) -> bool {
@@ -97,6 +99,12 @@ impl Position {
             Anchor::Ago(time) => Some(now.saturating_sub(time.as_millis().try_into().unwrap_or(i64::MAX)).max(0)),
             Anchor::Record(..) => None,
         }
+    }
+
+    /// Fails if this position, at which `option` starts to read, is later than `now` in Unix milliseconds.
+    pub(crate) fn check_start(&self, option: &str, now: i64) -> Result<(), Ending> {
+        let Some(typed) = self.typed.as_ref().filter(|_| self.millis(now) > Some(now)) else { return Ok(()) };
+        Err(Ending::Usage(format!("{option} {typed} is in the future: give a time that has passed")))
     }
 
     /// Fails if this is `--from`, and no time lies between it and `--until`.
@@ -153,8 +161,8 @@ impl Position {
 impl FromStr for Position {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let text = without_prefix(text.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase());
+    fn from_str(typed: &str) -> Result<Self, String> {
+        let text = without_prefix(typed.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase());
         if HORIZON.contains(&text.as_str()) {
             return Ok(Self::horizon());
         }
@@ -173,7 +181,8 @@ impl FromStr for Position {
         }
         let taken_as_utc = with_zone.is_none().then_some(time);
         let millis = time.as_millisecond();
-        Ok(Self { taken_as_utc, ..Self::new(KinesisPosition::timestamp(millis), Anchor::Time(millis)) })
+        let typed = Some(typed.to_owned());
+        Ok(Self { taken_as_utc, typed, ..Self::new(KinesisPosition::timestamp(millis), Anchor::Time(millis)) })
     }
 }
 

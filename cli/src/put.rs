@@ -46,8 +46,8 @@ out, and so are rows without a value. A row with another number of fields is nam
 the input.
 
 With --typed, a value such as -1.50 is a number, true and false are booleans, and an empty value, NULL and \\N are null.
-Ids stay text if they have a leading zero, more than 15 digits or an exponent without a point, as 007 and 12E5 do. Name
-other ids and postal codes with --text-column.
+Ids stay text if they have a leading zero, more than 15 digits or an exponent without a point, as 007 and 12E5 do. A
+value in quotes stays text, too. Name other ids and postal codes with --text-column.
 
 Headers travel in an envelope before the payload, which only the library kinesis-stream and this program remove.";
 
@@ -84,26 +84,25 @@ pub(crate) struct Options {
 
 impl Options {
     /// The size of the input, if it is known. A misspelt file fails here, before anything is published.
-    fn size(&self) -> Result<Option<u64>, Ending> {
+    fn size(&self, access: &Access) -> Result<Option<u64>, Ending> {
         let size = |file: &PathBuf| match fs::metadata(file) {
             _ if is_stdin(file) => Ok(None),
             Ok(found) if found.is_dir() => Err(format!("{} is a directory: name its files", file.display())),
             Ok(found) => Ok(found.is_file().then_some(found.len())),
-            Err(error) => Err(format!("cannot open {}: {error}{}", file.display(), self.as_stream(file))),
+            Err(error) => Err(format!("cannot open {}: {error}{}", file.display(), self.as_stream(file, access))),
         };
         let sizes: Result<Vec<_>, _> = self.files.iter().map(size).collect();
         Ok(sizes.map_err(Ending::Usage)?.into_iter().sum())
     }
 
     /// The advice for a missing file that may be meant as the stream, as the operand of other commands is.
-    fn as_stream(&self, file: &Path) -> String {
+    fn as_stream(&self, file: &Path, access: &Access) -> String {
         let is_name = |name: &str| name.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter));
         let is_stream = |name: &str| is_name(name) || name.starts_with("arn:");
-        if self.files[0] != file || !file.to_str().is_some_and(is_stream) {
+        if access.is_stream_typed || self.files[0] != file || !file.to_str().is_some_and(is_stream) {
             return String::new();
         }
-        let words: Vec<_> = self.files.iter().map(|file| file.to_string_lossy()).collect();
-        format!(". If that is the stream, run `kinesis-stream put -s {}`", words.join(" "))
+        format!(". If that is the stream, put -s before {}", file.display())
     }
 
     fn note_tables(&self) {
@@ -143,7 +142,7 @@ enum Failure {
 pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result<()> {
     options.source.check(&options.key)?;
     options.note_tables();
-    let (size, name) = (options.size()?, access.stream_name()?);
+    let (size, name) = (options.size(access)?, access.stream_name()?);
     access.stream().await?.check().await?;
     let broker = access.broker().await?.connect().await?;
     let sink = broker.publisher().sink(options.target(name))?;

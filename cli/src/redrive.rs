@@ -18,7 +18,7 @@ mod tally;
 pub(crate) const ABOUT: &str = "\
 STREAM is the stream of the dead letters, in any of their formats. Each record returns to the stream that it came from,
 with its key and its headers, and in the order of the letters of its key. It arrives after newer records, and reaches
-all consumers of that stream.
+all consumers of that stream. To keep their order, the letters of one key go one at a time, with a round trip for each.
 
 A file on this host notes each record that is published. So no later run publishes it to the same stream again, whatever
 its filters, and a record with two dead letters is published once. Runs on other hosts or by other users need the same
@@ -113,6 +113,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
         return Err(Ending::Usage("--to names the stream of the dead letters".to_owned()).into());
     }
     let description = calls.describe().await?;
+    options.from.check_start("--from", description.clock.at_most())?;
     options.from.check_before(&options.until, description.clock.at_most())?;
     if options.from.names_record() && calls.shards().await?.len() > 1 {
         let problem = "--from names a record, which would leave out the letters of the other shards: give a time";
@@ -134,6 +135,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     let read = pass(broker.subscribe(letters).await?, &run).await;
     let (tally, ended) = run.finish();
     broker.shutdown().await;
+    tally.note_other_consumers(&options.filter.given_up_by);
     let printed = tally.print(options.apply.then_some(&path), json);
     read.and(ended)?;
     tally.check(options.apply)?;

@@ -33,6 +33,16 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    /// Adds advice to an error if the first operand may be meant as the stream, as the operand of other commands is.
+    fn with_advice(&self, error: Ending, access: &Access) -> Ending {
+        match self.shards.first().filter(|first| !access.is_stream_typed && !first.as_str().starts_with("shardId-")) {
+            Some(name) => Ending::Usage(format!(
+                "{error}. {name} was read as a shard. If that is the stream, put -s before {name}"
+            )),
+            None => error,
+        }
+    }
+
     /// Whether to free this lease.
     fn selects(&self, lease: &Lease) -> bool {
         let Some(holder) = lease.owner.as_deref() else { return false };
@@ -43,6 +53,8 @@ impl Options {
 
 /// Shows which leases would be free, and frees them on request.
 pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
+    let with_advice = |error| options.with_advice(error, access);
+    access.stream_name().map_err(with_advice)?;
     let consumer = access.consumer().await?;
     let mut leases = consumer.leases_or_hint().await?.rows;
     // A row can outlive its shard, so only a shard without a row must be listed.
@@ -50,7 +62,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     without_row.retain(|shard| leases.iter().all(|lease| lease.key.shard != *shard));
     if !without_row.is_empty() {
         let listed = access.stream().await?.shards().await?;
-        without_row.iter().try_for_each(|shard| shard_name::find(&listed, shard).map(drop))?;
+        without_row.iter().try_for_each(|shard| shard_name::find(&listed, shard).map(drop)).map_err(with_advice)?;
     }
     leases.retain(|lease| options.selects(lease));
     if leases.is_empty() {

@@ -24,8 +24,7 @@ mod plan;
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true, help = format!("Where to read from: {FORMS}"))]
-    #[arg(value_parser = |text: &str| text.parse().map(|position: Position| (position, text.to_owned())))]
-    to: (Position, String),
+    to: Position,
     /// Change the checkpoints; without it, this only shows what would change
     #[arg(long)]
     apply: bool,
@@ -46,12 +45,9 @@ const FOREIGN_CHECKPOINTS: &str = "the stream does not accept the checkpoints of
 pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Result<()> {
     let (stream, consumer) = (access.stream().await?, access.consumer().await?);
     let (description, shards, leases) = try_join!(stream.describe(), stream.shards(), consumer.leases_or_hint())?;
-    let (to, typed) = &options.to;
+    let to = &options.to;
     to.note_zone();
-    if to.millis(description.clock.now()) > Some(description.clock.at_most()) {
-        let problem = format!("--to {typed} is in the future: give a time that has passed, or `latest`");
-        return Err(Ending::Usage(problem).into());
-    }
+    to.check_start("--to", description.clock.at_most())?;
     let record = to.find_record(&stream, &shards).await?;
     let rows = leases.into_rows()?;
     if options.apply && !options.force && rows.is_empty() {

@@ -68,6 +68,7 @@ impl Options {
         let ends_later = self.until.as_ref().is_none_or(|until| until.millis(now).is_some_and(|end| end > now));
         let default = if ends_later && !self.from_beginning { Position::latest() } else { Position::horizon() };
         let from = self.from.clone().unwrap_or(default);
+        from.check_start("--from", now)?;
         self.until.iter().try_for_each(|until| from.check_before(until, now))?;
         Ok((from, if self.no_follow && ends_later { Some(Position::latest()) } else { self.until.clone() }))
     }
@@ -113,7 +114,8 @@ pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result
         return Err(Ending::Usage("--raw and --json are different outputs: use one".to_owned()).into());
     }
     let (name, leases, calls) = (access.stream_name()?, MemoryLeaseStore::new(), access.stream().await?);
-    let now = if options.until.is_some() { calls.describe().await?.clock.at_most() } else { 0 };
+    let needs_clock = options.from.is_some() || options.until.is_some();
+    let now = if needs_clock { calls.describe().await?.clock.at_most() } else { 0 };
     let (from, until) = options.range(now)?;
     let ends = || iter::once(&from).chain(&until);
     ends().for_each(Position::note_zone);
@@ -141,7 +143,7 @@ pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result
     }
     let broker = access.broker().await?.lease_store(leases).connect().await?;
     let records = broker.subscribe(stream).await?.close_on(signal::ctrl_c().map(drop)).tolerant();
-    if from == Position::latest() && (options.no_follow || io::stderr().is_terminal()) {
+    if from.place == Position::latest().place && (options.no_follow || io::stderr().is_terminal()) {
         let what = match options.limit {
             _ if options.no_follow => "this starts and stops at the newest record".to_owned(),
             Some(limit) => format!("waiting for the next {}", output::count(limit as u64, "record")),

@@ -67,7 +67,7 @@ pub(crate) async fn run(options: &Options, access: &Access) -> Result<()> {
         bail!("`top` needs a terminal; use `leases` or `lag`, with --json for programs");
     }
     let watcher = Watcher::new(access, options.lag_every).await?;
-    let mut screen = Screen::new(access.stream_name()?, &access.consumer);
+    let mut screen = Screen::new(access.stream_name()?, access.consumer_label());
     let (looks, mut looked) = mpsc::channel(1);
     let mut watching = pin!(watcher.run(options.every, looks));
     // It restores the terminal also after a panic.

@@ -56,13 +56,18 @@ pub(crate) fn store(
 
 /// The host of S3, unless it is the one that `object_store` assumes.
 fn special_host(region: &str, is_fips: bool, is_dual_stack: bool) -> Option<String> {
-    let domain = match region.split('-').next() {
-        Some("cn") => "com.cn",
-        Some("eusc") => "eu",
-        _ => "com",
+    let mut words = region.split('-');
+    let domain = match (words.next(), words.next()) {
+        (Some("cn"), _) => "amazonaws.com.cn",
+        (Some("eusc"), _) => "amazonaws.eu",
+        (_, Some("iso")) => "c2s.ic.gov",
+        (_, Some("isob")) => "sc2s.sgov.gov",
+        (_, Some("isoe")) => "cloud.adc-e.uk",
+        (_, Some("isof")) => "csp.hci.ic.gov",
+        _ => "amazonaws.com",
     };
     let (fips, dual_stack) = (if is_fips { "-fips" } else { "" }, if is_dual_stack { ".dualstack" } else { "" });
-    (is_fips || is_dual_stack || domain != "com").then(|| format!("s3{fips}{dual_stack}.{region}.amazonaws.{domain}"))
+    (is_fips || is_dual_stack || domain != "amazonaws.com").then(|| format!("s3{fips}{dual_stack}.{region}.{domain}"))
 }
 
 #[derive(Debug)]
@@ -96,6 +101,9 @@ mod tests {
             ("us-east-1", true, Some("s3-fips.us-east-1.amazonaws.com")),
             ("cn-north-1", false, Some("s3.cn-north-1.amazonaws.com.cn")),
             ("eusc-de-east-1", false, Some("s3.eusc-de-east-1.amazonaws.eu")),
+            ("us-gov-west-1", false, None),
+            ("us-isob-east-1", false, Some("s3.us-isob-east-1.sc2s.sgov.gov")),
+            ("eu-isoe-west-1", false, Some("s3.eu-isoe-west-1.cloud.adc-e.uk")),
         ];
         for (region, is_fips, host) in table {
             assert_eq!(special_host(region, is_fips, false).as_deref(), host);

@@ -74,6 +74,32 @@ async fn a_field_whose_name_differs_in_case_fills_its_column() {
 }
 
 #[tokio::test]
+async fn another_spelling_that_does_not_fit_is_ignored_beside_the_exact_one_and_named_without_it() {
+    let schema = "message m { required int32 id; optional group geo { optional int32 zip; } }";
+    let mut file = Parquet::new(schema).unwrap().ignore_unknown_fields();
+    for item in [
+        r#"{"ID": "A-7", "id": 3}"#,
+        r#"{"ID": null, "id": 3}"#,
+        r#"{"GEO": {"zip": "x"}, "ID": [], "geo": null, "id": 3}"#,
+    ] {
+        add(&mut file, RawValue::from_string(item.into()).unwrap()).unwrap();
+    }
+    let refused = add(&mut file, json!({"ID": "A-7"})).unwrap_err();
+    assert!(refused.contains("`ID`") && refused.contains("`id`"), "{refused}");
+    assert_eq!(finish(file), ["{id: 3, geo: null}"; 3]);
+}
+
+#[tokio::test]
+async fn a_misspelt_column_is_named_in_a_wide_and_sparse_schema() {
+    let sparse = (0..40).map(|number| format!("optional int32 c{number};")).collect::<Vec<_>>().concat();
+    let schema = format!("message m {{ {sparse} optional int32 emial; }}");
+    let mut file = Parquet::new(&schema).unwrap().ignore_unknown_fields();
+    add(&mut file, json!({"email": 1})).unwrap();
+    let lines = warnings(async { drop(finish(file)) }).await;
+    assert!(matches!(&lines[..], [line] if line.contains("emial")), "{lines:?}");
+}
+
+#[tokio::test]
 async fn a_column_that_stays_empty_beside_ignored_fields_is_named_once() {
     let logged = async |item: Value| {
         let schema = "message m { required int32 id; optional group customer { optional binary emial (STRING); } }";

@@ -27,6 +27,8 @@ struct Scanner {
     state: ScanState,
     line: u64,
     previous: u8,
+    /// Whether each complete field of the row was in quotes. The CSV parser does not tell.
+    quoted: Vec<bool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,7 +43,7 @@ enum ScanState {
 
 impl<R: BufRead> Rows<R> {
     pub(super) fn new(text: R, dialect: Dialect) -> Self {
-        let scanner = Scanner { dialect, state: ScanState::BeforeField, line: 1, previous: 0 };
+        let scanner = Scanner { dialect, state: ScanState::BeforeField, line: 1, previous: 0, quoted: Vec::new() };
         Self { text, scanner, row: Cursor::default(), line: 1 }
     }
 
@@ -49,9 +51,15 @@ impl<R: BufRead> Rows<R> {
         self.line
     }
 
+    /// Whether each field of the last row was in quotes.
+    pub(super) fn quoted(&self) -> &[bool] {
+        &self.scanner.quoted
+    }
+
     /// The next row with its line feed. Empty at the end.
     fn next_row(&mut self) -> io::Result<Vec<u8>> {
         let mut row = Vec::new();
+        self.scanner.quoted.clear();
         loop {
             if row.is_empty() {
                 self.line = self.scanner.line;
@@ -88,6 +96,7 @@ impl Scanner {
             }
             _ if ends_row && row.is_empty() => (ScanState::BeforeField, None),
             _ if ends_row || byte == separator => {
+                self.quoted.push(matches!(self.state, ScanState::AtQuote | ScanState::AfterField));
                 while row.pop_if(|byte| is_space(byte)).is_some() {}
                 (ScanState::BeforeField, Some(if ends_row { b'\n' } else { byte }))
             }

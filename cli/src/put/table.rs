@@ -60,7 +60,7 @@ pub(super) fn split(
     let mut header =
         header.map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {problem}")))?;
     while next_row(&mut reader, &mut row)? {
-        if emit(Place::Line(reader.get_ref().line()), header.entry(&row)).is_break() {
+        if emit(Place::Line(reader.get_ref().line()), header.entry(&row, reader.get_ref().quoted())).is_break() {
             break;
         }
     }
@@ -120,6 +120,8 @@ struct Columns {
     key: Option<usize>,
     /// None for a column whose values stay text.
     kinds: Vec<Option<ColumnKinds>>,
+    /// Whether the note about a row with all values in quotes was printed.
+    has_noted_quotes: bool,
 }
 
 impl Columns {
@@ -161,10 +163,10 @@ impl Columns {
         for name in &typing.text_column {
             kinds[column(&names, name, "--text-column")?] = None;
         }
-        Ok(Self { names, key, kinds })
+        Ok(Self { names, key, kinds, has_noted_quotes: false })
     }
 
-    fn entry(&mut self, row: &ByteRecord) -> Result<Entry, String> {
+    fn entry(&mut self, row: &ByteRecord, quoted: &[bool]) -> Result<Entry, String> {
         let (values, columns) = (texts(row)?, self.names.len());
         if values.len() < columns || width(row) > columns {
             return Err(format!("the header has {columns} fields, and this row {}", values.len()));
@@ -174,21 +176,34 @@ impl Columns {
         {
             return Err("it repeats the header".to_owned());
         }
-        let json = self.object(&values).map_err(|error| error.to_string())?;
+        self.note_quotes(&values, quoted);
+        let json = self.object(&values, quoted).map_err(|error| error.to_string())?;
         Ok(Entry::Row { key: self.key.map(|column| values[column].to_owned()), json })
     }
 
-    fn object(&mut self, values: &[&str]) -> serde_json::Result<Vec<u8>> {
+    /// Says once that `--typed` gives a row no types. Some programs put every value in quotes.
+    fn note_quotes(&mut self, values: &[&str], quoted: &[bool]) {
+        let mut typed = self.kinds.iter().zip(values).filter(|(kinds, value)| kinds.is_some() && !value.is_empty());
+        if !self.has_noted_quotes && !quoted.contains(&false) && typed.any(|(_, value)| literal(value).is_some()) {
+            self.has_noted_quotes = true;
+            output::note(
+                "note: a row has all its values in quotes, so --typed leaves them as text: export bare numbers",
+            );
+        }
+    }
+
+    fn object(&mut self, values: &[&str], quoted: &[bool]) -> serde_json::Result<Vec<u8>> {
         let mut json = serde_json::Serializer::new(Vec::new());
         let mut object = json.serialize_map(None)?;
-        for ((name, kinds), value) in self.names.iter().zip(&mut self.kinds).zip(values) {
-            if kinds.as_mut().is_some_and(|kinds| kinds.is_surprise(value)) {
+        for (index, ((name, kinds), value)) in self.names.iter().zip(&mut self.kinds).zip(values).enumerate() {
+            let is_quoted = quoted.get(index) == Some(&true);
+            if kinds.as_mut().is_some_and(|kinds| kinds.is_surprise(value, is_quoted)) {
                 output::note(&format!(
-                    "note: --typed leaves some values of the column {name:?} as text: write numbers as in -1234.5, or \
-                     keep all as text with --text-column"
+                    "note: --typed leaves some values of the column {name:?} as text: write numbers as in -1234.5 and \
+                     without quotes, or keep all as text with --text-column"
                 ));
             }
-            match kinds.and_then(|_| literal(value)) {
+            match kinds.filter(|_| !is_quoted).and_then(|_| literal(value)) {
                 Some(literal) => object.serialize_entry(name, literal)?,
                 None => object.serialize_entry(name, value)?,
             }

@@ -8,7 +8,7 @@ const EXACT_DIGITS: usize = 15;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct Typing {
-    /// Make numbers, booleans and nulls of the values of CSV that look so; 007 and long ids stay text
+    /// Make numbers, booleans and nulls of the values of CSV that look so; 007, long ids and values in quotes stay text
     #[arg(long, alias = "infer-types")]
     pub(super) typed: bool,
     /// With --typed, keep this column as text; may be repeated
@@ -27,8 +27,8 @@ pub(super) struct ColumnKinds {
 impl ColumnKinds {
     /// Notes a value. True the first time that a consumer with a typed field would refuse some values of the column:
     /// it has text beside numbers or booleans, or numbers with commas.
-    pub(super) fn is_surprise(&mut self, value: &str) -> bool {
-        let literal = literal(value).map(RawValue::get);
+    pub(super) fn is_surprise(&mut self, value: &str, is_quoted: bool) -> bool {
+        let literal = literal(value).filter(|_| !is_quoted).map(RawValue::get);
         self.has_typed |= literal.is_some_and(|json| json != "null");
         self.has_text |= literal.is_none();
         let is_part = |letter: char| letter.is_ascii_digit() || "-,. \u{a0}".contains(letter);
@@ -64,7 +64,11 @@ mod tests {
         let table = [(["1", "", "2"], 0), (["a", "", "b, c"], 0), (["12", "007", "n/a"], 1), (["1,5", "2,5", "3"], 1)];
         for (values, surprises) in table {
             let mut kinds = ColumnKinds::default();
-            assert_eq!(values.into_iter().filter(|value| kinds.is_surprise(value)).count(), surprises, "{values:?}");
+            assert_eq!(
+                values.into_iter().filter(|value| kinds.is_surprise(value, false)).count(),
+                surprises,
+                "{values:?}"
+            );
         }
     }
 

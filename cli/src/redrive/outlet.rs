@@ -4,33 +4,46 @@ use std::{
     collections::HashMap,
     sync::{
         Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use kinesis_stream::{KinesisError, Outgoing, PublishSink, PublishTo, Publisher};
+use futures::{FutureExt, future::join};
+use kinesis_stream::{KinesisError, Outgoing, PublishError, PublishSink, PublishTo, Publisher};
 
-/// Each key has one record in flight, so a single key waits this long for each of its records.
+/// How long a record waits for others to share its request.
 const LINGER: Duration = Duration::from_millis(2);
+
+/// Up to this many records in flight do not linger. Each key has only one in flight, so a few keys would wait for each
+/// of their records and still fill no request.
+const FEW: usize = 4;
 
 pub(super) struct Outlet {
     publisher: Publisher,
     sinks: Mutex<HashMap<String, PublishSink>>,
+    linger: Duration,
+    in_flight: AtomicUsize,
     /// `PutRecords` was denied. Earlier releases needed only `PutRecord`.
     is_one_by_one: AtomicBool,
 }
 
 impl Outlet {
     pub(super) fn new(publisher: Publisher) -> Self {
-        Self { publisher, sinks: Mutex::default(), is_one_by_one: AtomicBool::new(false) }
+        Self {
+            publisher,
+            sinks: Mutex::default(),
+            linger: LINGER,
+            in_flight: AtomicUsize::new(0),
+            is_one_by_one: AtomicBool::new(false),
+        }
     }
 
     /// Returns once the record is stored or has failed.
     pub(super) async fn publish(&self, stream: &str, mut record: Outgoing) -> Result<(), KinesisError> {
         if !self.is_one_by_one.load(Relaxed) {
-            match self.sink(stream)?.publish(record).await.map_err(kinesis_stream::PublishError::into_parts) {
-                Ok(_) => return Ok(()),
+            match self.send(&self.sink(stream)?, record).await.map_err(PublishError::into_parts) {
+                Ok(()) => return Ok(()),
                 Err((denied, KinesisError::Denied { .. })) => record = denied,
                 Err((_, cause)) => return Err(cause),
             }
@@ -39,13 +52,48 @@ impl Outlet {
         self.publisher.publish(stream, record).await.map(drop)
     }
 
+    async fn send(&self, sink: &PublishSink, record: Outgoing) -> Result<(), PublishError> {
+        let is_among_few = self.in_flight.fetch_add(1, Relaxed) < FEW;
+        // The first poll of a flush ends the linger. The rest of it would wait for the records of other keys.
+        let hurry = async {
+            if is_among_few {
+                drop(sink.clone().flush().now_or_never());
+            }
+        };
+        let (sent, ()) = join(sink.publish(record), hurry).await;
+        self.in_flight.fetch_sub(1, Relaxed);
+        sent.map(drop)
+    }
+
     fn sink(&self, stream: &str) -> Result<PublishSink, KinesisError> {
         let mut sinks = self.sinks.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(sink) = sinks.get(stream) {
             return Ok(sink.clone());
         }
-        let sink = self.publisher.sink(PublishTo::new(stream).linger(LINGER))?;
+        let sink = self.publisher.sink(PublishTo::new(stream).linger(self.linger))?;
         sinks.insert(stream.to_owned(), sink.clone());
         Ok(sink)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kinesis_stream::KinesisBroker;
+    use kinesis_stream_testing::Emulator;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_records_of_a_single_key_do_not_linger() {
+        let kinesis = Emulator::start();
+        kinesis.create_stream("orders", 1).await;
+        let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
+        let broker = broker.connect().await.unwrap();
+        let outlet = Outlet { linger: Duration::from_mins(1), ..Outlet::new(broker.publisher()) };
+        for _ in 0..2 * FEW {
+            let published = outlet.publish("orders", Outgoing::new("key", "text"));
+            timeout(Duration::from_secs(10), published).await.expect("the record does not linger").unwrap();
+        }
     }
 }

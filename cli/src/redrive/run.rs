@@ -88,7 +88,7 @@ impl<'a> Run<'a> {
             return;
         }
         let place = format!("{}:{}", delivery.shard(), delivery.sequence_number());
-        match DeadLetter::try_from(delivery) {
+        match DeadLetter::try_from(delivery).inspect(|letter| self.state().tally.add_consumer(letter)) {
             Ok(letter) if self.options.filter.selects(&letter) => {
                 if let Err(failure) = self.redrive(&letter, &place).await {
                     self.fail(failure.context(format!("stopped at the dead letter {place}")));

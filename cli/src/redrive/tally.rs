@@ -1,6 +1,11 @@
 //! The counts of a redrive, and how they are shown.
 
-use std::{cmp::Reverse, collections::BTreeMap, io, path::PathBuf};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::PathBuf,
+};
 
 use kinesis_stream::DeadLetter;
 use serde::Serialize;
@@ -18,10 +23,15 @@ use crate::{
 /// How many reasons the table shows. A reason may quote its record, so each letter may have its own.
 const MOST_SHOWN: usize = 16;
 
+/// How many consumers a note names.
+const MOST_NAMED: usize = 20;
+
 #[derive(Debug)]
 pub(super) struct LetterTally {
     /// By the stream that the records came from, and the reason.
     selected: BTreeMap<(String, String), Counts>,
+    /// The consumers of all letters, whether or not the filters select them.
+    consumers: BTreeSet<String>,
     pub(super) not_selected: u64,
     /// Records that are no dead letters.
     pub(super) other_records: u64,
@@ -78,11 +88,35 @@ fn without_ids(reason: &str) -> String {
 
 impl LetterTally {
     pub(super) fn new(rejects: Rejects) -> Self {
-        Self { selected: BTreeMap::new(), not_selected: 0, other_records: 0, in_doubt: 0, rejects }
+        Self {
+            selected: BTreeMap::new(),
+            consumers: BTreeSet::new(),
+            not_selected: 0,
+            other_records: 0,
+            in_doubt: 0,
+            rejects,
+        }
     }
 
     pub(super) fn of(&mut self, letter: &DeadLetter) -> &mut Counts {
         self.selected.entry((letter.record().stream().to_owned(), letter.reason().to_owned())).or_default()
+    }
+
+    pub(super) fn add_consumer(&mut self, letter: &DeadLetter) {
+        self.consumers.insert(letter.consumer().to_owned());
+    }
+
+    /// Names the consumers that have letters, if none of the wanted ones has any.
+    pub(super) fn note_other_consumers(&self, wanted: &[String]) {
+        if wanted.is_empty() || self.consumers.is_empty() || wanted.iter().any(|it| self.consumers.contains(it)) {
+            return;
+        }
+        let mut names: Vec<_> = self.consumers.iter().take(MOST_NAMED).cloned().collect();
+        if self.consumers.len() > MOST_NAMED {
+            names.push(format!("and {} more", self.consumers.len() - MOST_NAMED));
+        }
+        let (wanted, names) = (wanted.join(" or "), names.join(", "));
+        output::note(&format!("note: no letter is from {wanted}. These consumers have letters: {names}"));
     }
 
     /// Fails if a run that publishes has left out what it was asked for.

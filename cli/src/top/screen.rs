@@ -45,6 +45,8 @@ pub(super) struct Screen {
     stream: String,
     consumer: String,
     rows: Vec<(Row, Rates)>,
+    /// Whether any look has succeeded. Until then the empty rows say nothing about the stream.
+    has_looked: bool,
     /// Why the last look failed.
     error: Option<String>,
     order: Order,
@@ -58,6 +60,7 @@ impl Screen {
             stream: escape::line(stream),
             consumer: escape::line(consumer),
             rows: Vec::new(),
+            has_looked: false,
             error: None,
             order: Order::Lag,
             shows_ended: false,
@@ -68,7 +71,7 @@ impl Screen {
     /// Shows this look. After a failed one, the last shards stay.
     pub(super) fn update(&mut self, look: Look) {
         match look {
-            Ok(rows) => (self.rows, self.error) = (rows, None),
+            Ok(rows) => (self.rows, self.has_looked, self.error) = (rows, true, None),
             Err(error) => self.error = Some(escape::line(&error)),
         }
     }
@@ -114,7 +117,12 @@ impl Screen {
         ])
         .areas(frame.area());
         frame.render_widget(self.title(title.width), title);
-        draw_instances(frame, top, instances);
+        if self.has_looked {
+            draw_instances(frame, top, instances);
+        } else {
+            let block = Block::bordered().title(" Instances ");
+            frame.render_widget(Paragraph::new("reading the leases and the shards").dim().block(block), top);
+        }
         self.draw_shards(frame, shards);
         let foot_line = match &self.error {
             Some(error) => Line::from(format!(" {error}")).red(),
@@ -124,10 +132,14 @@ impl Screen {
     }
 
     fn title(&self, width: u16) -> Line<'_> {
+        let stream = Span::from(format!(" {} ", self.stream)).bold().reversed();
+        if !self.has_looked {
+            return Line::from(vec![stream, Span::from(format!(" consumer {}", self.consumer))]);
+        }
         let open = self.rows.iter().filter(|(row, _)| row.state != State::Ended);
         let furthest = self.rows.iter().filter_map(|(row, _)| row.known_lag()).max();
         let mut title = Line::from(vec![
-            Span::from(format!(" {} ", self.stream)).bold().reversed(),
+            stream,
             Span::from(format!(" consumer {}   {} shards   furthest behind ", self.consumer, open.count())),
             Span::styled(furthest.map_or_else(|| "-".to_owned(), duration), lag_style(furthest)),
         ]);
@@ -308,6 +320,18 @@ mod tests {
             ["│shardId-1", "silent", "worker-a", "-", "0s", "▁▁", "1.0x", "-", "9s", "-", "│"]
         );
         assert!(lines[9].starts_with("│ "), "{lines:#?}");
+    }
+
+    #[test]
+    fn the_screen_counts_nothing_until_a_look_succeeds() {
+        let mut screen = Screen::new("quakes", "archive");
+        for look in [Err("the table is missing".to_owned()), Ok(Vec::new())] {
+            let lines = drawn(&screen);
+            assert_eq!(lines[0], " quakes  consumer archive");
+            assert!(lines[2].contains("reading the leases") && !lines.concat().contains('0'), "{lines:#?}");
+            screen.update(look);
+        }
+        assert!(drawn(&screen)[2].contains("nobody holds a lease"));
     }
 
     #[test]

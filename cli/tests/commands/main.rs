@@ -109,7 +109,9 @@ impl Site {
         let is_used = |option: &String| match option.split('=').next().unwrap() {
             "--stream" => !lists_streams,
             "--endpoint" => true,
-            "--consumer" | "--kcl" => has_leases,
+            "--consumer" => has_leases && !self.kcl && !command.contains("--kcl"),
+            "--kcl" => has_leases,
+            "--dynamodb-endpoint" if self.postgres.is_some() => false,
             _ => has_leases || lists_streams,
         };
         finish(tool().args(words(command).chain(access.filter(is_used))), input).await

@@ -60,7 +60,6 @@ async fn errors_name_the_options_of_the_tool() {
         ("leases --table nope", "check --table and --region"),
         ("reset --to horizon --table nope", "serve --table NAME"),
         ("lag --table arn:aws:dynamodb:eu-west-1:123456789012:table/leases", "use --region eu-west-1"),
-        ("tail --from 2999-01-01T00:00Z", "invalid --from"),
         ("lag --kcl-stream quakes", "invalid --kcl-stream"),
         ("lag --kcl-stream 123456789012:other:1", "--kcl-stream has no stream"),
         ("tail -s nope", "`kinesis-stream streams` lists"),

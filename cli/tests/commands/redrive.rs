@@ -53,7 +53,9 @@ Nothing was published. To publish 4 records, repeat the command with --apply.
         ("", "1 3 4 2"),
     ];
     for (options, expected) in runs {
-        served.run(&format!("redrive dead --apply {options}")).await.done();
+        let Ended { code, err, .. } = served.run(&format!("redrive dead --apply {options}")).await;
+        let notes = usize::from(options.contains("--given-up-by other"));
+        assert_eq!((code, err.lines().count()), (0, notes), "{options}: {err}");
         assert_eq!(payloads(&served.kinesis, STREAM).await, expected, "{options}");
     }
     assert_eq!(payloads(&served.kinesis, "scratch").await, "2");

@@ -105,13 +105,14 @@ async fn redrive_sums_up_reasons_with_ids_and_publishes_in_batches_in_the_order_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn put_shows_the_command_for_a_stream_that_is_given_as_a_file() {
+async fn put_advises_the_option_for_a_stream_that_is_given_as_a_file() {
     let served = Served::start("orders:1").await;
     served.write("file", "text\n");
     let without_variable = finish(served.command("put orders file").env_remove("KINESIS_STREAM_NAME"), b"").await;
     for ended in [served.run("put orders file").await, without_variable] {
-        assert!(ended.failed(2).contains("kinesis-stream put -s orders file"));
+        assert!(ended.failed(2).ends_with("If that is the stream, put -s before orders\n"));
     }
+    assert!(!served.run("put -s orders nofile").await.failed(2).contains("-s"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -182,8 +183,103 @@ async fn the_tip_for_an_unknown_command_fits_and_changes_no_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reset_into_the_future_is_a_wrong_option_that_is_shown_as_typed() {
+async fn a_start_in_the_future_is_a_wrong_option_that_is_shown_as_typed() {
     let served = Served::start("orders:1 --table leases").await;
-    let said = served.run("reset --to 2999-01-01").await.failed(2);
-    assert!(said.contains("--to 2999-01-01 is in the future"), "{said}");
+    for start in ["reset --to", "tail --from", "tail --shard 0 --from", "keys --from", "redrive --from"] {
+        let said = served.run(&format!("{start} 2999-01-01")).await.failed(2);
+        let option = start.rsplit(' ').next().unwrap();
+        assert!(said.contains(&format!("{option} 2999-01-01 is in the future")), "{start}: {said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_option_that_another_makes_void_is_named_and_refused_where_it_means_other_leases() {
+    let served = Served::start("orders:1 --table leases").await;
+    let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let (postgres, dynamodb) = (format!("postgres://user@{closed}/db"), format!("--dynamodb-endpoint http://{closed}"));
+    let with = async |variable: &str, value: &str, command: &str| {
+        finish(served.command(command).env(format!("KINESIS_STREAM_{variable}"), value), b"").await
+    };
+    for command in ["reset --to horizon --apply --force", "release 0 --apply --force"] {
+        for kcl in ["--kcl", "--kcl-stream 000000000000:orders:1"] {
+            let said = served.run(&format!("{command} {kcl} --consumer other")).await.failed(2);
+            assert!(said.contains("--consumer has no effect"), "{said}");
+        }
+        let said = with("POSTGRES", &postgres, &format!("{command} {dynamodb}")).await.failed(2);
+        assert!(said.contains("--dynamodb-endpoint has no effect"), "{said}");
+    }
+    assert_eq!(fields(&served.run("leases --kcl --watch 0s --json").await.json(), "state"), ["unread"]);
+    with("CONSUMER", "other", "reset --kcl --to horizon").await.done();
+
+    let table = [
+        (served.run("lag --kcl --consumer other").await, "--consumer"),
+        (served.run(&format!("release 0 --postgres {postgres} {dynamodb}")).await, "--dynamodb-endpoint"),
+        (with("TABLE", "", &format!("streams --postgres {postgres}")).await, "--postgres"),
+        (with("TABLE", "", &format!("streams {dynamodb}")).await, "--dynamodb-endpoint"),
+    ];
+    for (ended, option) in table {
+        assert!(ended.code != 2 && ended.err.contains(&format!("ignores {option}, because")), "{ended:?}");
+    }
+    // The port is in use, so `serve` ends after its notes.
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    for (operand, is_noted) in [("aa", true), ("", false)] {
+        let serve = format!("serve {operand} -s bb --port {}", taken.local_addr().unwrap().port());
+        assert_eq!(served.run(&serve).await.failed(1).contains("ignores --stream"), is_noted, "{serve}");
+    }
+    #[cfg(target_os = "linux")]
+    {
+        served.on_terminal(120, "top --kcl --consumer other", |screen| screen.contains("consumer leases")).await;
+        served.on_terminal(120, "demo shards quakes", |screen| screen.contains("ignores quakes")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_variable_is_unset_unless_it_is_an_endpoint() {
+    let served = Served::start("orders:1 dead:1 --table leases").await;
+    served.kinesis.put("dead", "k", letter(1, "k", "late")).await;
+    let without = async |variable: &str, command: &str| {
+        finish(served.command(command).env(format!("KINESIS_STREAM_{variable}"), ""), b"").await
+    };
+    assert!(without("CONSUMER", "redrive dead").await.done().contains("To publish 1 record"));
+    assert!(without("NAME", "shards").await.failed(2).contains("--stream NAME is missing"));
+    without("POSTGRES", "lag").await.done();
+    for variable in ["ENDPOINT", "DYNAMODB_ENDPOINT"] {
+        assert!(without(variable, "lag").await.failed(1).contains("an endpoint is empty"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_names_the_consumers_that_have_letters() {
+    let served = Served::start("orders:1 dead:1").await;
+    let letters = [letter(1, "k", "late"), letter(2, "k", "late").replace("billing", "audit")];
+    served.kinesis.put_all("dead", letters.map(|letter| ("k", letter))).await;
+    for option in ["--consumer", "--given-up-by"] {
+        let ended = served.run(&format!("redrive dead {option} nobody")).await;
+        assert_eq!(ended.err, "note: no letter is from nobody. These consumers have letters: audit, billing\n");
+    }
+    served.run("redrive dead --consumer audit --reason other").await.done();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn release_says_that_its_operand_was_read_as_a_shard() {
+    let served = Served::start("orders:1 --table leases").await;
+    let without_variable = finish(served.command("release quakes").env_remove("KINESIS_STREAM_NAME"), b"").await;
+    for ended in [served.run("release quakes").await, without_variable] {
+        assert!(ended.failed(2).contains("quakes was read as a shard"));
+    }
+    for command in ["release 7", "release -s orders quakes"] {
+        assert!(!served.run(command).await.failed(2).contains("was read as"), "{command}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn put_keeps_csv_values_in_quotes_as_text() {
+    let served = Served::start("orders:1").await;
+    let table = b"a,b,c,d,e\r\n\"12\",\"\", \"NULL\" ,12,\r\n\r\n,,,,\r\n\"x,\"\"\ny\",,NULL,1,\"true\"";
+    served.feed("put --format csv --typed --key k", table).await.done();
+    let expected =
+        [r#"{"a":"12","b":"","c":"NULL","d":12,"e":null}"#, r#"{"a":"x,\"\ny","b":null,"c":null,"d":1,"e":"true"}"#];
+    assert_eq!(fields(&served.records(STREAM).await, "payload"), expected);
+    let all = served.feed("put --format csv --typed", b"a,b\n\"1\",\"x\"\n\"2\",\"y\"\n").await;
+    assert_eq!((all.code, all.err.matches("all its values in quotes").count()), (0, 1), "{all:?}");
 }

@@ -6,7 +6,7 @@ use super::schema::Node;
 use crate::util::cut::cut_at;
 
 /// How many ignored fields, and how many empty columns, the warning names.
-const MOST_NAMED: usize = 12;
+const MOST_NAMED: usize = 100;
 
 /// How one file treats the names of fields.
 #[derive(Clone, Default)]

@@ -131,7 +131,7 @@ impl<'a> RowSlot<'a> {
     fn compound(self, is_sequence: bool) -> Result<Compound<'a>, Misfit> {
         match (&self.node.shape, is_sequence) {
             (Shape::List(..), true) | (Shape::Group(..) | Shape::Map(..), false) => {
-                Ok(Compound { slot: self, count: 0, seen: Vec::new(), field: None })
+                Ok(Compound { slot: self, count: 0, seen: Vec::new(), field: None, spelling: None, misfit: None })
             }
             _ => Err(Misfit::Indirect),
         }
@@ -164,6 +164,10 @@ pub(super) struct Compound<'a> {
     seen: Vec<bool>,
     /// The field whose key came last. None if it is ignored.
     field: Option<&'a Node>,
+    /// The key that came last, if the schema spells it in another way.
+    spelling: Option<String>,
+    /// Why the value of such a key does not fit. That counts only if the spelling of the schema does not follow.
+    misfit: Option<String>,
 }
 
 impl<'a> Compound<'a> {
@@ -188,7 +192,7 @@ impl<'a> Compound<'a> {
             return self.unknown(name, found.map(|(_, field)| field));
         };
         let may_be_respelt = !is_exact_only(field);
-        self.field = Some(field);
+        (self.field, self.spelling) = (Some(field), (field.name != name).then(|| name.to_owned()));
         if self.seen.is_empty() {
             self.seen = (0..fields.len()).map(|index| index < self.count).collect();
         }
@@ -232,16 +236,30 @@ impl<'a> Compound<'a> {
         let (node, repeats_at) = match &self.slot.node.shape {
             Shape::Map(entry, repeats_at) => (&entry[1], *repeats_at),
             Shape::List(element, repeats_at) => (&**element, *repeats_at),
-            Shape::Group(..) | Shape::Leaf(_) => {
-                return self.field.map_or(Ok(()), |field| self.slot.of(field, self.slot.repetition).write(value));
-            }
+            Shape::Group(..) | Shape::Leaf(_) => return self.field_value(value),
         };
         self.entry(node, repeats_at).write(value)?;
         self.count += 1;
         Ok(())
     }
 
+    #[inline]
+    fn field_value(&mut self, value: &(impl Serialize + ?Sized)) -> Written {
+        let Some(field) = self.field else { return Ok(()) };
+        match (self.slot.of(field, self.slot.repetition).write(value), self.spelling.take()) {
+            (Err(Misfit::Problem(problem)), Some(spelling)) => {
+                let name = &field.name;
+                self.misfit.get_or_insert_with(|| format!("{problem} (the item spells `{name}` as `{spelling}`)"));
+                Ok(())
+            }
+            (written, _) => written,
+        }
+    }
+
     fn finish(mut self) -> Written {
+        if let Some(problem) = self.misfit {
+            return Err(Misfit::Problem(problem));
+        }
         let node = self.slot.node;
         let Shape::Group(fields, _) = &node.shape else {
             if self.count == 0 {
