@@ -13,6 +13,7 @@
 //! - **floor**: the same loop in CBOR, which looks at each record where it lies in the response;
 //! - **ack**: a subscription whose consumer, one task, calls [`Delivery::ack`] on every record;
 //! - **commit**: the same with [`Delivery::commit`], 64 at a time, on a store in memory;
+//! - **commit-on-main**, **readme-on-main**: these two in `block_on`, as under `#[tokio::main]`, and not in a task;
 //! - **readme**: the README's program: `map`, `buffer_unordered(64)`, `chunks_timeout(500)` and `commit_all`;
 //! - **batches**: the same with [`batches`](Subscription::batches) of a page each, with one commit per batch;
 //! - **by-hand**: a function for each record, 32 at a time, in `try_for_each_concurrent` with an ack or a nack;
@@ -53,7 +54,7 @@ use tokio::{runtime, time::Duration};
 use self::{
     cost::{Cost, Result, STREAM, clients, config, print_table},
     floor::{InCbor, members},
-    reading::{ack, bare, ending, look, records, subscribed, title},
+    reading::{ack, bare, ending, look, records, subscribed, title, unpaced},
 };
 
 mod cost;
@@ -108,6 +109,8 @@ enum Way {
     Ack,
     Commit,
     Readme,
+    CommitOnMain,
+    ReadmeOnMain,
     Batches,
     ByHand,
     Handle,
@@ -194,6 +197,10 @@ impl Setup {
                 Way::Readme => {
                     subscribed(broker, stream().deaggregate(), canned, |subscription| readme(subscription, all)).await
                 }
+                Way::CommitOnMain => on_main(broker, stream(), canned, |subscription| commit(subscription, all)).await,
+                Way::ReadmeOnMain => {
+                    on_main(broker, stream().deaggregate(), canned, |subscription| readme(subscription, all)).await
+                }
                 Way::Ack => subscribed(broker, stream(), canned, |subscription| ack(subscription, all)).await,
                 Way::Commit => subscribed(broker, stream(), canned, |subscription| commit(subscription, all)).await,
                 Way::Batches => {
@@ -221,6 +228,20 @@ impl Setup {
             Err(io::Error::other(format!("there are {all} records, but {way:?} read {read}")).into())
         }
     }
+}
+
+/// As [`subscribed`], with the consumer on this thread, which is no worker of the runtime.
+async fn on_main<F: Future<Output = Result<u32>>>(
+    broker: &ConnectedKinesisBroker,
+    stream: KinesisStream,
+    canned: &Canned,
+    consume: impl FnOnce(Subscription) -> F,
+) -> Result<u32> {
+    let subscription = broker.subscribe(unpaced(stream, canned)?).await?;
+    let closer = subscription.closer();
+    let read = consume(subscription).await;
+    closer.close().await;
+    read
 }
 
 /// The same user records in aggregates. The Kinesis Producer Library closes one at 50 KiB.

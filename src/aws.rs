@@ -4,7 +4,7 @@
 //! - `classify`: turns an SDK error into a [`ServiceFailure`](crate::error::service::ServiceFailure).
 //! - `dead_connections`: stops the reuse of connections on which calls time out.
 //! - `credentials`: loads credentials in a task of their own, ahead of their end.
-//! - `http_clients`: more HTTP clients than one, so that no limit of one connection bounds all calls.
+//! - `http_clients`: a pool of HTTP clients, so that no full or dead connection holds up all calls.
 //! - `standard_credentials`: the SDK's own search for credentials, which finds keys that were replaced.
 //! - `proxy`: which proxy is on the way, and which endpoints are reached directly.
 //! - `canned`: an HTTP client with fixed responses, for tests.

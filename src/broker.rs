@@ -121,7 +121,7 @@ impl KinesisBroker {
     /// # }
     /// ```
     ///
-    /// It does not apply to the lease store: give it to `DynamoDbLeaseStore::from_config` as well.
+    /// The configuration does not apply to the lease store: give it to `DynamoDbLeaseStore::from_config` as well.
     ///
     /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials)
     /// take precedence over it.
@@ -384,8 +384,9 @@ impl ConnectedKinesisBroker {
         self.s3_store_with(bucket, |builder| builder)
     }
 
-    /// As [`s3_store`](Self::s3_store), with other options of the client: encryption headers, S3 Express, or a longer
-    /// timeout than 30 s. `adjust` gets the builder with the credentials, the region and the endpoint of this broker.
+    /// Makes a store as [`s3_store`](Self::s3_store) does, with other options of the client: encryption headers, S3
+    /// Express, or a longer timeout than 30 s. `adjust` gets the builder with the credentials, the region and the
+    /// endpoint of this broker.
     ///
     /// ```no_run
     /// # use kinesis_stream::{ConnectedKinesisBroker, KinesisError};

@@ -3,6 +3,7 @@
 //! - `admission`: the [`Budget`] that the shards of one subscription share, and the [`Grant`] that stands for one read
 //!   and then for its page.
 //! - `estimate`: the [`Forecast`] of how many bytes a read may bring, a pure value.
+//! - `parked`: which of the pages that wait for their shard are stalled.
 //! - `returned`: the [`ReturnedBytes`] of records that wait in an adapter, or were given back.
 //!
 //! `admission` and `estimate` bound the pages that were read and not delivered yet; read `admission` first. `returned`
@@ -15,6 +16,7 @@
 
 mod admission;
 mod estimate;
+mod parked;
 mod returned;
 
 /// What a held record takes besides its data and its partition key, in bytes: its other fields and the names of all in
@@ -23,6 +25,6 @@ pub(crate) const RECORD_OVERHEAD: usize = 192;
 
 pub(crate) use self::{
     admission::{Budget, Grant, Turn},
-    estimate::{Forecast, records_that_fit},
+    estimate::{Forecast, LARGEST, records_that_fit},
     returned::{CountedBytes, ReturnedBytes, ShardReturnedBytes},
 };

@@ -10,7 +10,7 @@
 //! - `acker`: [`Acker`], which settles one record, or one part of it; `delivered_record`: the way of a nack,
 //! - [`holder`]: the interface for adapters, over `buffered`, `shard_handle`, `gap_watch`, `step_retries` and
 //!   [`sources`],
-//! - `split_record`: what the parts share: their verdicts (`part_verdicts`), and where they are (`part_stages`),
+//! - `split_record`: what the parts share: their outcomes (`part_verdicts`), and where they are (`part_stages`),
 //! - `ack_set`: [`AckSet`], many ackers without their records,
 //! - `positions`: what a sink may store with some deliveries,
 //! - `commit_all`: settling many deliveries with one checkpoint write per shard,

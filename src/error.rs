@@ -140,7 +140,7 @@ pub enum KinesisError {
     /// them, it gives the shard up if another instance can take it. Otherwise it continues with growing pauses. No
     /// record is lost.
     ///
-    /// It also reports a server that keeps ending a shard which is listed as open. The reader keeps that shard.
+    /// This error also reports a server that keeps ending a shard which is listed as open. The reader keeps that shard.
     #[error(
         "stream {stream}, shard {shard}: a read failed ({failures} in a row; {})",
         if *.gave_up { "the reader gave up; a new one starts at the next listing" } else { "the reader retries" }
@@ -213,8 +213,8 @@ pub enum KinesisError {
         owner: Option<Arc<str>>,
     },
 
-    /// A [`seek`](crate::Seeker::seek) could not move some shards. They continue at their old position; all others
-    /// moved.
+    /// A [`seek`](crate::Seeker::seek) could not reposition some shards. They continue at their old position; all
+    /// others were repositioned.
     #[error(
         "stream {stream}: {} could not be moved; reading continues at their old position",
         shards.iter().map(|shard| format!("shard {shard}")).collect::<Vec<_>>().join(", ")
@@ -225,12 +225,12 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shards that stayed at their old position.
         shards: Vec<ShardId>,
-        /// Why the first of them could not be moved.
+        /// Why the first of the shards could not be repositioned.
         source: ServiceFailure,
     },
 
     /// A [`seek`](crate::Seeker::seek) could not store its position in the lease rows of some shards. They may continue
-    /// at their old position or at the new one; all others moved. Repeat the seek.
+    /// at their old position or at the new one; all others were repositioned. Repeat the seek.
     #[error(
         "stream {stream}: the position of {} may not be stored; repeat the seek",
         shards.iter().map(|shard| format!("shard {shard}")).collect::<Vec<_>>().join(", ")
@@ -239,9 +239,9 @@ pub enum KinesisError {
     Reset {
         /// The stream.
         stream: Arc<str>,
-        /// The shards that may not have moved.
+        /// The shards that may not have been repositioned.
         shards: Vec<ShardId>,
-        /// Why one of them could not be stored.
+        /// Why the position of one of the shards could not be stored.
         source: StoreError,
     },
 
@@ -321,17 +321,17 @@ pub enum KinesisError {
     AttemptsSpent {
         /// The record as it was read, with its position.
         record: Arc<Record>,
-        /// How many times this process delivered it.
+        /// How many times this process delivered the record.
         attempts: u32,
-        /// Whether it was [rejected](crate::Delivery::reject). False if it used up its attempts, or was
-        /// [too old](crate::KinesisStream::max_age) for a dead letter that could not be written.
+        /// Whether the record was [rejected](crate::Delivery::reject). False if it used up its attempts, or was [too
+        /// old](crate::KinesisStream::max_age) for a dead letter that could not be written.
         rejected: bool,
         /// The reason of the last attempt: the text given to [`nack_because`](crate::Delivery::nack_because) or
         /// [`reject`](crate::Delivery::reject), or `given back`, `dropped`, `dropped by a panic`,
         /// or `older than ..`. Unlike the text of the error, it keeps the values that serde and PostgreSQL quote.
         reason: Arc<str>,
-        /// Why it could not become a dead letter: the service refused it, or it is too large together with the added
-        /// headers. None if no [`dead_letter`](crate::KinesisStream::dead_letter) stream is set.
+        /// Why the record could not become a dead letter: the service refused it, or it is too large together with the
+        /// added headers. None if no [`dead_letter`](crate::KinesisStream::dead_letter) stream is set.
         source: Option<ServiceFailure>,
     },
 
@@ -398,9 +398,9 @@ pub enum KinesisError {
     /// A failure that only a person can end has lasted for the [`patience`](crate::KinesisStream::patience) of the
     /// subscription: a missing permission, credentials that do not load, a missing lease table, dead-letter stream or
     /// consumer of enhanced fan-out, a table with another key, a KMS key that cannot be used, a wrong schema for a
-    /// `PostgresSink`, or a shard whose sets fail while others commit. The library keeps trying, and yields this error
-    /// once per patience.
-    /// [`SubscriptionStats::failing`](crate::SubscriptionStats::failing) shows the failure from its beginning.
+    /// `PostgresSink`, or a shard whose `AckSet`s fail while others commit. The library keeps trying, and yields this
+    /// error once per patience. [`SubscriptionStats::failing`](crate::SubscriptionStats::failing) shows the failure
+    /// from its beginning.
     #[error("stream {stream}: a failure has lasted for {} s, and only a person can end it", lasted.as_secs())]
     #[non_exhaustive]
     Lasting {
@@ -432,11 +432,11 @@ pub enum KinesisError {
     GaveUp {
         /// The stream.
         stream: Arc<str>,
-        /// How many times it was sent. Zero if it was never sent.
+        /// How many times the record was sent. Zero if it was never sent.
         attempts: u32,
-        /// The time since the sink accepted it.
+        /// The time since the sink accepted the record.
         waited: Duration,
-        /// The last failure. None if it was never sent.
+        /// The last failure. None if the record was never sent.
         source: Option<ServiceFailure>,
     },
 
@@ -481,7 +481,7 @@ pub enum KinesisError {
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
 
-    /// The [sets](crate::AckSet) or folds of a shard are given back again and again while other shards commit, or a
+    /// The [`AckSet`s](crate::AckSet) or folds of a shard are nacked again and again while other shards commit, or a
     /// `PostgresSink` cannot write it until a person acts. The library keeps trying. The stream yields this only as the
     /// source of [`Lasting`](Self::Lasting).
     #[error("stream {stream}, shard {shard}: its records were given back {failures} times in a row: {reason}")]
@@ -526,7 +526,7 @@ fn fan_out_remedy(source: &ServiceFailure) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorClass {
-    /// The library handles it, and no record is lost. It is logged when it happens, and
+    /// The library handles the error, and no record is lost. The error is logged when it happens, and
     /// [`Subscription::tolerant`](crate::Subscription::tolerant) drops it.
     Transient,
     /// The library skipped records that the service no longer keeps, and reads on. It is logged at ERROR, and

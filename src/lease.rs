@@ -77,14 +77,15 @@ impl fmt::Display for LeaseKey {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Lease {
-    /// Whose row it is.
+    /// The consumer, stream and shard that the row belongs to.
     pub key: LeaseKey,
     /// The instance that holds the shard; none while it is free.
     pub owner: Option<Arc<str>>,
-    /// One higher with every take.
+    /// The epoch of the lease, which every take increases.
     pub epoch: u64,
-    /// One higher with every write of any kind. A counter that does not move for the time to live of a lease is
-    /// the sign of a dead owner: the observer measures that on its own monotonic clock, so no two clocks are compared.
+    /// The count of writes: every write of any kind increases it by one. A counter that does not change for the time to
+    /// live of a lease is the sign of a dead owner: the observer measures that on its own monotonic clock, so no two
+    /// clocks are compared.
     pub counter: u64,
     /// How far the consumer has come; none before anything was read.
     pub checkpoint: Option<Checkpoint>,
@@ -102,7 +103,7 @@ pub struct Lease {
     /// For how long the last owner's lease lives after a write, so that instances with a shorter time to live wait as
     /// long. None if the owner did not say.
     pub ttl: Option<Duration>,
-    /// What [`LeaseStore::renew_with`] stored last as the mark of an idle or moved shard. None by default.
+    /// What [`LeaseStore::renew_with`] stored last as the mark of an idle or repositioned shard. None by default.
     pub quiet: Option<QuietMark>,
     /// The throughput of the shard in bytes a second, smoothed, or 1 KiB a record if that is more. None unless its
     /// last owner balances by throughput. A take replaces it with [`Take::weight`].
@@ -134,14 +135,14 @@ pub struct Leases {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct UnreadableLease {
-    /// Whose row it is.
+    /// The consumer, stream and shard that the row belongs to.
     pub key: LeaseKey,
-    /// Why it cannot be read. The text names the table, the row and the column.
+    /// Why the row cannot be read. The text names the table, the row and the column.
     pub error: StoreError,
 }
 
 impl Leases {
-    /// These rows.
+    /// Creates a listing of `rows`, with no unreadable rows.
     #[must_use]
     pub fn new(rows: Vec<Lease>) -> Self {
         Self { rows, unreadable: Vec::new() }
@@ -184,7 +185,7 @@ impl FromIterator<Lease> for Leases {
 /// [`checkpoint`](LeaseStore::checkpoint) and [`release`](LeaseStore::release) are conditional on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// Whose row it is.
+    /// The consumer, stream and shard that the lease is for.
     pub key: LeaseKey,
     /// The holder.
     pub owner: Arc<str>,
@@ -196,9 +197,9 @@ pub struct Held {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Take {
-    /// Whose row it is.
+    /// The consumer, stream and shard that the lease is for.
     pub key: LeaseKey,
-    /// The instance that takes it.
+    /// The instance that takes the lease.
     pub owner: Arc<str>,
     /// Kept in the row: see [`Lease::ttl`].
     pub ttl: Option<Duration>,
@@ -445,7 +446,7 @@ impl Lease {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "stores construct the variants, so the row cannot be boxed")]
 pub enum Write<T = ()> {
-    /// It was applied.
+    /// The write was applied.
     Applied(T),
     /// The condition did not hold and nothing was written. Here is the row as it stands; none if there is no row.
     Refused(Option<Lease>),

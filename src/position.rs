@@ -55,7 +55,7 @@ const KINESIS_BEGAN: i64 = 1_385_856_000_000;
 /// let from_this_record = KinesisPosition::sequence("shardId-000000000000", "4959033827149025660855969253836");
 /// ```
 ///
-/// It has a text, for configuration files and command lines:
+/// A position has a text form, for configuration files and command lines:
 ///
 /// ```
 /// # use kinesis_stream::{KinesisError, KinesisPosition};
@@ -71,7 +71,7 @@ pub struct KinesisPosition(pub(crate) AskedPosition);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AskedPosition {
     Fixed(Position),
-    /// This long before the position is used, by the service's clock.
+    /// The time that lies this long before the position is used, by the service's clock.
     Ago(Duration),
 }
 
@@ -119,7 +119,7 @@ impl KinesisPosition {
     /// The records of the last minutes, hours or days: the first record of each shard that arrived at most this long
     /// ago. The service's clock decides, at the time when the position is used: each `subscribe` and each seek counts
     /// from its own present. As an [`initial_position`](crate::KinesisStream::initial_position), it counts from the
-    /// first opening of a shard. A time before the oldest kept record selects that record.
+    /// consumer's first start. A time before the oldest kept record selects that record.
     #[must_use]
     pub fn ago(time: Duration) -> Self {
         Self(AskedPosition::Ago(time))
@@ -223,7 +223,7 @@ impl Origin {
         }
     }
 
-    /// The Kinesis record that it names.
+    /// The Kinesis record that this position names.
     pub(crate) fn record(&self) -> Option<&SequenceNumber> {
         match self {
             Self::At(from) => Some(from.sequence_number()),

@@ -89,7 +89,7 @@ impl PostgresSink {
         Self::at(Address::parse(connection)?, positions)
     }
 
-    /// As [`new`](Self::new), with this configuration.
+    /// Makes a sink as [`new`](Self::new) does, with this configuration.
     ///
     /// # Errors
     ///

@@ -1,6 +1,6 @@
 //! Everything that a pipeline needs, in one import: `use kinesis_stream::prelude::*;`
 //!
-//! It has the types of this crate that pipelines name, the combinators of [`futures`], and what those lack:
+//! The prelude has the types of this crate that pipelines name, the combinators of [`futures`], and what those lack:
 //! [`buffer_by_key`] and [`buffer_by_shard`](DeliveryStreamExt::buffer_by_shard), [`chunks_timeout`] and
 //! [`try_chunks_timeout`].
 //! Do not also import the `StreamExt` of tokio-stream: it hides that of `futures`, or makes `.map` and `.next`

@@ -12,6 +12,7 @@
 //! - [`next`]: what a page means: continue, reopen, stop or end,
 //! - [`quiet`]: how far a new iterator may jump over an empty stretch,
 //! - [`pacing`]: when the next read may be sent,
+//! - [`read_size`]: how many records it asks for,
 //! - [`giving_up`]: whether a reader whose calls fail continues or gives up,
 //! - [`slow_reads`]: whether the shard lags because its reads ask for few records,
 //! - [`refused_position`]: whether the service does not accept a checkpoint,
@@ -30,6 +31,7 @@ pub(crate) mod pacing;
 pub(crate) mod place;
 pub(crate) mod quiet;
 pub(crate) mod read_ahead;
+pub(crate) mod read_size;
 pub(crate) mod reader;
 pub(crate) mod refusals;
 pub(crate) mod refused_position;

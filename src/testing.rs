@@ -93,8 +93,8 @@ pub fn batch<R: Into<TestRecord>>(records: impl IntoIterator<Item = R>) -> (Batc
 
 /// A subscription that yields these records, and errors if there are any. Await it to start it.
 ///
-/// It is a real [`Subscription`](crate::Subscription), so every combinator works. It redelivers what is given back, and
-/// it ends once every record is settled or given up.
+/// The result is a real [`Subscription`](crate::Subscription), so every combinator works. It redelivers what is nacked,
+/// and it ends once every record is settled or given up.
 ///
 /// ```
 /// use kinesis_stream::{KinesisStream, prelude::*, testing::{self, Verdict}};

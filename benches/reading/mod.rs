@@ -54,6 +54,12 @@ pub(crate) async fn bare(client: &Client, stream: &'static str, canned: &Canned,
     try_join_all(shards).await?.into_iter().sum()
 }
 
+/// The stream from its beginning, in the pages of the endpoint and without pauses.
+pub(crate) fn unpaced(stream: KinesisStream, canned: &Canned) -> Result<KinesisStream> {
+    let limit = u32::try_from(canned.records_per_page)?;
+    Ok(stream.start_at(KinesisPosition::horizon()).read_limit(limit).reads_per_second(u32::MAX))
+}
+
 /// Reads everything with a subscription that a separate task consumes, without pacing.
 pub(crate) async fn subscribed<F>(
     broker: &ConnectedKinesisBroker,
@@ -64,11 +70,7 @@ pub(crate) async fn subscribed<F>(
 where
     F: Future<Output = Result<u32>> + Send + 'static,
 {
-    let stream = stream
-        .start_at(KinesisPosition::horizon())
-        .read_limit(u32::try_from(canned.records_per_page)?)
-        .reads_per_second(u32::MAX);
-    let subscription = broker.subscribe(stream).await?;
+    let subscription = broker.subscribe(unpaced(stream, canned)?).await?;
     let closer = subscription.closer();
     let read = tokio::spawn(consume(subscription)).await??;
     closer.close().await;

@@ -1,7 +1,7 @@
 //! Records that are delivered and settled together.
 //!
 //! **An error passes the batch that is being filled,** because it does not have to wait; a fatal error is yielded after
-//! the batch, as the end of the stream is. Records that no handler saw are given back, whatever a drop means for this
+//! the batch, as the end of the stream is. Records that no handler saw are nacked, whatever a drop means for this
 //! subscription.
 
 use std::{
@@ -61,7 +61,7 @@ pub struct Batch<T = Bytes> {
     lacks_position: AtomicBool,
     /// The user has looked at the deliveries.
     was_read: AtomicBool,
-    /// It only shows whether a sink of the library works, and must take no effect (B3).
+    /// The batch only shows whether a sink of the library works, and must take no effect (B3).
     pub(super) is_trial: bool,
 }
 
@@ -98,7 +98,7 @@ impl<T> Batch<T> {
     }
 
     /// Checks a batch that is about to be acknowledged (Z4). If the user found no position and never looked at the
-    /// records, they cannot be in the sink. Then they are given back, and the subscription ends.
+    /// records, they cannot be in the sink. Then they are nacked, and the subscription ends.
     pub(super) fn checked(self) -> Result<Self, KinesisError> {
         let Some(first) = self.deliveries.first().filter(|_| self.lacks_position.load(Relaxed)) else {
             return Ok(self);
@@ -150,12 +150,12 @@ impl<T> Batch<T> {
     /// each shard and epoch. A batch of one shard ([`batches_by_shard`](crate::Subscription::batches_by_shard),
     /// [`process`](crate::Batches::process)) has one. See [`resume_from`](crate::KinesisStream::resume_from).
     ///
-    /// A position never skips a record. Under `resume_from`, that of [`in_order`](crate::Process::in_order) is exact.
-    /// Elsewhere it stops before an unsettled record that was given back or is still in a step above. With
-    /// [parts](Delivery::split) or [keyed batches](crate::Batches::group_by), it stops before any that is neither
-    /// settled nor whole in this batch. So it may lie before rows of this batch, which a restart then repeats, or be
-    /// missing. **Write the rows even then.** If you acknowledge such a batch without having looked at its deliveries,
-    /// they are given back and the subscription ends with [`KinesisError::Invalid`].
+    /// A position never skips a record. Under `resume_from`, the position of an [`in_order`](crate::Process::in_order)
+    /// batch is exact. Elsewhere the position stops before an unsettled record that was nacked or is still in an
+    /// upstream step. With [parts](Delivery::split) or [keyed batches](crate::Batches::group_by), it stops before any
+    /// record that is neither settled nor whole in this batch. So it may lie before rows of this batch, which a restart
+    /// then repeats, or be missing. **Write the rows even then.** If you acknowledge such a batch without having looked
+    /// at its deliveries, they are nacked and the subscription ends with [`KinesisError::Invalid`].
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let found = sink_positions(&self.deliveries).into_iter().filter_map(|(last, position)| {
@@ -245,43 +245,43 @@ impl<T> Batch<T> {
         Self::of(self.deliveries.split_off(n))
     }
 
-    /// Settles all, with one checkpoint write for each shard. Returns once the lease store holds the checkpoints, or
-    /// once it is clear that it will not hold them now: see [`commit_all`].
+    /// Settles all deliveries, with one checkpoint write for each shard. Returns once the lease store holds the
+    /// checkpoints, or once it is clear that it will not hold them now: see [`commit_all`].
     ///
     /// # Errors
     ///
-    /// As [`Delivery::commit`], for the first shard whose write keeps failing. All records stay settled, and the
-    /// library keeps writing. [`KinesisError::Invalid`] if the batch cannot have been written: see
+    /// Returns the error of [`Delivery::commit`] for the first shard whose write keeps failing. All records stay
+    /// settled, and the library keeps writing. [`KinesisError::Invalid`] if the batch cannot have been written: see
     /// [`sink_positions`](Self::sink_positions).
     ///
     /// # Cancel safety
     ///
-    /// Once this was polled, all are settled and their checkpoints will be written. A future that was never polled
-    /// drops the batch.
+    /// Once the future was polled, all deliveries are settled and their checkpoints will be written. A future that was
+    /// never polled drops the batch.
     pub async fn commit(self) -> Result<Commit, KinesisError> {
         commit_all(self.checked()?.deliveries).await
     }
 
-    /// Settles the first `n`, as [`commit`](Self::commit) does, and gives the rest back, as [`nack`](Self::nack) does.
-    /// Use this when your sink writes in order and stops at the first failure.
+    /// Settles the first `n`, as [`commit`](Self::commit) does, and nacks the rest, as [`nack`](Self::nack) does. Use
+    /// this when your sink writes in order and stops at the first failure.
     ///
     /// The result is the commit of the first `n`. It is [`Commit::Deferred`] if the rest holds a redelivered record
     /// that precedes them in its shard.
     ///
     /// # Errors
     ///
-    /// As [`commit`](Self::commit).
+    /// This method fails as [`commit`](Self::commit) does.
     ///
     /// # Cancel safety
     ///
-    /// As [`commit`](Self::commit). The first poll gives the rest back.
+    /// This method is as cancel safe as [`commit`](Self::commit). The first poll nacks the rest.
     pub async fn commit_first(mut self, n: usize) -> Result<Commit, KinesisError> {
         self.split_off(n).nack();
         self.commit().await
     }
 
-    /// Gives back the deliveries for which `failed` returns true, as [`nack`](Self::nack) does, and settles all others,
-    /// as [`commit`](Self::commit) does. `failed` gets the index of a delivery in the batch, and the delivery. Use this
+    /// Nacks the deliveries for which `failed` returns true, as [`nack`](Self::nack) does, and settles all others, as
+    /// [`commit`](Self::commit) does. `failed` gets the index of a delivery in the batch, and the delivery. Use this
     /// when your sink returns a result for each record.
     ///
     /// A failed record holds the checkpoint of its shard back until it is settled. If it precedes other records of its
@@ -299,11 +299,12 @@ impl<T> Batch<T> {
     ///
     /// # Errors
     ///
-    /// As [`commit`](Self::commit).
+    /// This method fails as [`commit`](Self::commit) does.
     ///
     /// # Cancel safety
     ///
-    /// As [`commit`](Self::commit). The first poll calls `failed` and gives the failed deliveries back.
+    /// This method is as cancel safe as [`commit`](Self::commit). The first poll calls `failed` and nacks the failed
+    /// deliveries.
     pub async fn commit_except(
         self,
         mut failed: impl FnMut(usize, &Delivery<T>) -> bool,
@@ -339,11 +340,12 @@ impl<T> Batch<T> {
     ///
     /// # Errors
     ///
-    /// As [`commit`](Self::commit).
+    /// This method fails as [`commit`](Self::commit) does.
     ///
     /// # Cancel safety
     ///
-    /// As [`commit`](Self::commit). The first poll calls `reason` and rejects.
+    /// This method is as cancel safe as [`commit`](Self::commit). The first poll calls `reason` and rejects the
+    /// deliveries that have a reason.
     pub async fn commit_rejecting<R: Display>(
         self,
         mut reason: impl FnMut(usize, &Delivery<T>) -> Option<R>,
@@ -363,24 +365,24 @@ impl<T> Batch<T> {
         ack_all(self.checked().unwrap_or_default().deliveries);
     }
 
-    /// Gives all back, as [`Delivery::nack`] does.
+    /// Nacks all deliveries, as [`Delivery::nack`] does.
     pub fn nack(self) {
         self.into_iter().for_each(Delivery::nack);
     }
 
-    /// Gives all back for one reason, as [`Delivery::nack_because`] does.
+    /// Nacks all deliveries for one reason, as [`Delivery::nack_because`] does.
     pub fn nack_because(self, reason: impl Display) {
         let reason = Reason::because(reason);
         self.into_iter().for_each(|delivery| delivery.nack_because(&reason));
     }
 
-    /// Gives all back because the sink is unavailable, as [`Delivery::unavailable`] does.
+    /// Nacks all deliveries because the sink is unavailable, as [`Delivery::unavailable`] does.
     pub fn unavailable(self, reason: impl Display) {
         let reason = Reason::because(reason);
         self.into_iter().for_each(|delivery| delivery.unavailable(&reason));
     }
 
-    /// Gives all back with this pause, as [`Delivery::nack_after`] does.
+    /// Nacks all deliveries with this pause, as [`Delivery::nack_after`] does.
     pub fn nack_after(self, pause: Duration) {
         self.into_iter().for_each(|delivery| delivery.nack_after(pause));
     }

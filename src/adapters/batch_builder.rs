@@ -47,7 +47,7 @@ struct WaitingBatch<T> {
     buffered: Buffered<Vec<Delivery<T>>>,
     key: Option<KeyHash>,
     weight: usize,
-    /// It takes no more records.
+    /// The batch takes no more records.
     is_closed: bool,
 }
 
@@ -60,7 +60,7 @@ impl<T> WaitingBatch<T> {
         self.buffered.records.len()
     }
 
-    /// One for each run of records of a shard.
+    /// The shards of the batch: one handle for each run of records of a shard.
     fn shards(&self) -> impl Iterator<Item = &ShardHandle> {
         let runs = self.buffered.records.chunk_by(|one, next| one.handle().shares_shard(next.handle()));
         runs.map(|run| run[0].handle())
@@ -89,9 +89,10 @@ impl<T> WaitingBatch<T> {
 /// What the source of the records does, which decides whether an unfinished batch goes out.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Supply {
-    /// It may have more records ready.
+    /// The source may have more records ready.
     Flowing,
-    /// It has no record now. The subscriptions that made these requests wait for verdicts.
+    /// The source has no record now. The subscriptions that made these requests wait for the outcomes of their
+    /// deliveries.
     Idle(FlushRequests),
     Ended,
 }
@@ -271,7 +272,7 @@ impl<T> BatchBuilder<T> {
         self.waiting.iter().find(|waiting| is_free(waiting.first()))?.since.checked_add(self.max_wait)
     }
 
-    /// How many batches it holds.
+    /// How many batches the builder holds.
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }

@@ -27,7 +27,8 @@ use crate::{config::redelivery::Reason, delivery::holder::Nack};
 /// }
 /// ```
 ///
-/// It converts from `()`, which means that all are done, and from a `Vec` of the indices to retry.
+/// A `BatchFailures` converts from `()`, which means that all records are done, and from a `Vec` of the indices to
+/// retry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use = "the answer of a handler says which records of a batch failed"]
 pub struct BatchFailures {
@@ -73,7 +74,7 @@ impl AfterCall {
         matches!(self, Self::Settle(ends) if ends.contains(&RecordEnd::Done))
     }
 
-    /// What it says of a trial.
+    /// What the handler's answer means for a trial.
     pub(super) fn of_trial(&self) -> TrialEnd {
         match self {
             _ if self.has_succeeded() => TrialEnd::Succeeded,
@@ -94,19 +95,20 @@ impl BatchFailures {
         Self::default()
     }
 
-    /// No record is done, and no smaller batch would help. All are given back for this reason and spend an attempt, as
-    /// with [`Batch::nack_because`](crate::Batch::nack_because). For an outage, see [`unavailable`](Self::unavailable).
+    /// No record is done, and no smaller batch would help. All records are nacked for this reason and spend an attempt,
+    /// as with [`Batch::nack_because`](crate::Batch::nack_because). For an outage, see
+    /// [`unavailable`](Self::unavailable).
     pub fn all(reason: impl Display) -> Self {
         Self { all: Some(RecordEnd::because(Nack::Retry(None), reason)), ..Self::none() }
     }
 
-    /// No record is done, because the sink is unavailable. All are given back without spending an attempt, and delivery
-    /// pauses, as [`Delivery::unavailable`](crate::Delivery::unavailable) says.
+    /// No record is done, because the sink is unavailable. All records are nacked without spending an attempt, and
+    /// delivery pauses, as [`Delivery::unavailable`](crate::Delivery::unavailable) says.
     pub fn unavailable(reason: impl Display) -> Self {
         Self { all: Some(RecordEnd::because(Nack::Unavailable, reason)), ..Self::none() }
     }
 
-    /// The record at this index failed and is given back, as [`Delivery::nack_because`](crate::Delivery::nack_because)
+    /// The record at this index failed and is nacked, as [`Delivery::nack_because`](crate::Delivery::nack_because)
     /// does.
     pub fn retry(&mut self, index: usize, reason: impl Display) {
         self.by_index.insert(index, RecordEnd::because(Nack::Retry(None), reason));
@@ -117,8 +119,8 @@ impl BatchFailures {
         self.by_index.insert(index, RecordEnd::because(Nack::Reject, reason));
     }
 
-    /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then
-    /// all records are given back.
+    /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then all
+    /// records are nacked.
     fn ends(self, len: usize) -> Vec<RecordEnd> {
         if let Some(end) = self.all {
             return vec![end; len];
@@ -168,7 +170,7 @@ impl From<Vec<usize>> for BatchFailures {
 }
 
 impl FromIterator<usize> for BatchFailures {
-    /// The records at these indices are given back without a reason.
+    /// The records at these indices are nacked without a reason.
     fn from_iter<I: IntoIterator<Item = usize>>(failed: I) -> Self {
         let by_index = failed.into_iter().map(|index| (index, NACKED)).collect();
         Self { by_index, ..Self::none() }

@@ -45,7 +45,7 @@ pub(super) struct BatchParts<T> {
     answered: Option<(AfterCall, Instant)>,
     /// The records that failed, and the pause before their next attempt, until that was begun.
     retry: Option<(Batch<T>, Option<Duration>)>,
-    /// The next one is the last.
+    /// The parts of the batch that wait for their call, in reverse order: the last element goes next.
     rest: Vec<Buffered<Batch<T>>>,
     /// Set with `in_order`.
     sink: Option<SinkId>,
@@ -90,7 +90,8 @@ impl<T> BatchParts<T> {
         }
     }
 
-    /// Call it once [`settle_call`](Self::settle_call) has the last part. The next one has at most `items`.
+    /// Decides the next step of the batch. Call this once [`settle_call`](Self::settle_call) has the last part. The
+    /// next part has at most `items`.
     pub(super) fn next(&mut self, items: usize) -> NextStep<T> {
         if self.must_wait() {
             return NextStep::Pause(ASSIGNMENT_RECHECK);
@@ -146,7 +147,7 @@ impl<T> BatchParts<T> {
         }
     }
 
-    /// Whether it needs the next batch of its shard for its trials, if a call has at most `items`.
+    /// Whether this batch needs the next batch of its shard for its trials, if a call has at most `items`.
     pub(super) fn wants_later_records(&self, items: usize) -> bool {
         let waiting = self.rest.iter().map(|part| part.records.len()).sum();
         self.retry.is_some() && self.trials.as_ref().is_some_and(|trials| trials.wants_records(waiting, items))
@@ -183,7 +184,7 @@ impl<T> BatchParts<T> {
         self.retry.take_if(|_| !is_in_order).map(|(failed, pause)| (failed, pause.unwrap_or_default()))
     }
 
-    /// Whether no other call follows, because its shard is leaving.
+    /// Whether no other call follows, because the shard of the batch is leaving.
     pub(super) fn is_leaving(&self) -> bool {
         match (&self.answered, &self.retry) {
             (Some(_), _) => false,
@@ -192,7 +193,7 @@ impl<T> BatchParts<T> {
         }
     }
 
-    /// Whether its next call searches for a poison record, although the sink may be down.
+    /// Whether the next call for this batch searches for a poison record, although the sink may be down.
     pub(super) fn is_searching(&self) -> bool {
         let is_unknown = |first: &Delivery<T>| !first.is_suspect() && first.handle().assignment().starts_work();
         self.is_halved && self.retry.is_none() && self.next_record().is_some_and(is_unknown)

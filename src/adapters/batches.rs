@@ -65,8 +65,8 @@ const WHAT: &str = "batch size";
 /// Under [`resume_from`](crate::KinesisStream::resume_from), it [resequences](crate::DeliveryStreamExt::resequence) its
 /// source first.
 ///
-/// Records of an unfinished batch count as in flight. Dropping the stream gives them back without counting an
-/// attempt, whatever [`on_drop`](crate::KinesisStream::on_drop) says, and drops the source.
+/// Records of an unfinished batch count as in flight. Dropping the stream nacks them without counting an attempt,
+/// whatever [`on_drop`](crate::KinesisStream::on_drop) says, and drops the source.
 ///
 /// # Reading
 ///
@@ -222,7 +222,7 @@ impl<S, T, E> Batches<S, T, E> {
         self
     }
 
-    /// The same stream with batches grouped like this.
+    /// Sets how the stream groups records into batches.
     pub(super) fn grouped(mut self, grouping: Grouping) -> Self {
         self.filling.builder.grouping = grouping;
         self
@@ -273,7 +273,7 @@ impl<S, T, E> Batches<S, T, E> {
         filling.resequencer.nack_leaving();
     }
 
-    /// The source, for its handles.
+    /// Returns the source stream, so that you can get its handles.
     pub fn get_ref(&self) -> &S {
         &self.source
     }
@@ -395,7 +395,7 @@ impl Subscription {
     ///
     /// # Errors
     ///
-    /// As [`batches`](Self::batches).
+    /// This method fails as [`batches`](Self::batches) does.
     pub fn batches_by_shard(self, size: usize) -> Result<Batches, KinesisError> {
         self.in_batches(size, Grouping::ByShard)
     }
@@ -411,7 +411,7 @@ impl<F> Tolerant<F> {
     ///
     /// # Errors
     ///
-    /// As [`Subscription::batches`].
+    /// This method fails as [`Subscription::batches`] does.
     pub fn batches(self, size: usize) -> Result<Batches<Self>, KinesisError> {
         self.in_batches(size, Grouping::Mixed)
     }
@@ -420,7 +420,7 @@ impl<F> Tolerant<F> {
     ///
     /// # Errors
     ///
-    /// As [`Subscription::batches`].
+    /// This method fails as [`Subscription::batches`] does.
     pub fn batches_by_shard(self, size: usize) -> Result<Batches<Self>, KinesisError> {
         self.in_batches(size, Grouping::ByShard)
     }

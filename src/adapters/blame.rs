@@ -90,9 +90,9 @@ pub(super) enum Remedy {
     Again,
     /// Another transaction follows after these trials and a pause, and no attempt is spent.
     Wait(Option<Trial>),
-    /// As `Wait`, but only an operator can end the failure.
+    /// Another transaction follows as with `Wait`, but only an operator can end the failure.
     Escalate(Option<Trial>),
-    /// It is halved. A single record spends an attempt.
+    /// The batch is halved. A single record spends an attempt.
     Halve,
     Reject,
     /// The shard is claimed and read again.
@@ -158,7 +158,7 @@ pub(super) struct Try {
 /// The failures of one generation of a shard.
 #[derive(Debug, Default)]
 pub(super) struct ShardFailures {
-    /// The last one, and how often it came in a row.
+    /// The last failure, and how often it came in a row.
     last: Option<((RecordKey, RecordKey, Fault), u32)>,
     /// The last record of the batch that is being halved, its fault, and how many transactions had begun at its
     /// failure.

@@ -16,8 +16,8 @@ use crate::delivery::Delivery;
 /// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) and
 /// [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard).
 ///
-/// It is fused. It is `Unpin` if the source is, whatever the futures are, and `Send` if the source, `f` and the
-/// futures are.
+/// This stream is fused. It is `Unpin` if the source is, whatever the futures are, and `Send` if the source, `f` and
+/// the futures are.
 #[must_use = "streams do nothing unless polled"]
 #[pin_project(PinnedDrop)]
 pub struct BufferBy<S, T, F, Fut> {
@@ -43,7 +43,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
 
     /// How many deliveries may wait for their key: 1,000 by default, a page of the default
     /// [`read_limit`](crate::KinesisStream::read_limit); 0 counts as 1. At this bound the source is not polled.
-    /// Deliveries that wait behind a record that was given back do not count.
+    /// Deliveries that wait behind a record that was nacked do not count.
     ///
     /// Raise it if some keys are much more frequent than others: more waiting deliveries mean that more other keys are
     /// found. Each one counts against [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
@@ -52,7 +52,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
         self
     }
 
-    /// The source, for its handles.
+    /// Returns the source stream, so that you can get its handles.
     pub fn get_ref(&self) -> &S {
         &self.source
     }

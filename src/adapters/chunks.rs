@@ -98,7 +98,7 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     /// }
     /// ```
     ///
-    /// It continues after an error, as its source does.
+    /// The stream of chunks continues after an error, as its source does.
     ///
     /// # Cancel safety
     ///
@@ -117,7 +117,7 @@ impl<S: Stream<Item = Result<T, E>>, T, E> TryChunkStreamExt<T, E> for S {}
 /// The chunk that is being filled.
 struct OpenChunk<T> {
     items: Vec<T>,
-    /// When it is due. None if it is empty, or waits without a limit.
+    /// When the chunk is due. None if it is empty, or waits without a limit.
     due: Option<Instant>,
     n: usize,
     timeout: Duration,
@@ -135,7 +135,13 @@ impl<T> OpenChunk<T> {
             self.due = Instant::now().checked_add(self.timeout);
         }
         self.items.push(item);
-        if self.items.len() < self.n { None } else { self.take() }
+        if self.items.len() < self.n {
+            return None;
+        }
+        // After a full chunk the next one is likely to fill too, and growing it would copy its items several times.
+        let full = self.take();
+        self.items.reserve_exact(self.n);
+        full
     }
 
     /// The items so far, if there are any.
@@ -175,7 +181,7 @@ pub struct ChunksTimeout<S, T> {
 }
 
 impl<S, T> ChunksTimeout<S, T> {
-    /// The source, for its handles.
+    /// Returns the source stream, so that you can get its handles.
     pub fn get_ref(&self) -> &S {
         &self.source
     }
@@ -238,7 +244,7 @@ pub struct TryChunksTimeout<S, T, E> {
 }
 
 impl<S, T, E> TryChunksTimeout<S, T, E> {
-    /// The source, for its handles.
+    /// Returns the source stream, so that you can get its handles.
     pub fn get_ref(&self) -> &S {
         &self.source
     }

@@ -12,7 +12,7 @@ use crate::subscription::{Subscription, Tolerant};
     label = "move this call up, to directly after `subscribe(..).await?`"
 )]
 pub trait Closable {
-    /// The subscription at its head.
+    /// The subscription at the head of this stream.
     fn subscription(&self) -> &Subscription;
 }
 

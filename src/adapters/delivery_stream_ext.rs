@@ -78,11 +78,12 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future gives back the items in its calls, whatever [`on_drop`](crate::KinesisStream::on_drop) says.
+    /// Dropping the future nacks the items in its calls, whatever [`on_drop`](crate::KinesisStream::on_drop) says.
     ///
     /// # Panics
     ///
-    /// If `f` or a step before it panics, this gives the unfinished items back, closes as above, and then panics too.
+    /// If `f` or a step before it panics, the future nacks the unfinished items, closes the subscriptions as when the
+    /// stream ends, and then panics too.
     fn handle<F, X, Kind>(self, n: usize, f: F) -> Handle<Self, T, F, impl Future<Output = Called<T, ()>>>
     where
         F: AsyncFn(&Delivery<T>) -> Result<(), X> + Clone,
@@ -112,17 +113,17 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// - Each item has [`max_attempts`](crate::KinesisStream::max_attempts). After the last one its whole record is
     ///   given up, with that error as the reason. Once a call succeeds, its failures do not count against later steps.
     /// - `f` and its errors are those of [`handle`](Self::handle), so it can reject a record or report an outage.
-    /// - A pause of the shard, a close, a hand-over or a lost lease ends the retries, and gives the record back.
+    /// - A pause of the shard, a close, a hand-over or a lost lease ends the retries, and nacks the record.
     /// - A bounded read waits for the calls and retries.
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream gives back the items that it holds, whatever
+    /// `next` is cancel safe. Dropping the stream nacks the items that it holds, whatever
     /// [`on_drop`](crate::KinesisStream::on_drop) says. Calls run only while the stream is polled.
     ///
     /// # Panics
     ///
-    /// If `f` panics, polling panics too, and the item is given back. Do not poll the stream after that.
+    /// If `f` panics, polling panics too, and the item is nacked. Do not poll the stream after that.
     fn map_retrying<U, F, X, Kind>(self, n: usize, f: F) -> MapRetrying<Self, T, F, impl Future<Output = Called<T, U>>>
     where
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
@@ -165,8 +166,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
 
     /// Runs up to `n` futures at once, at most one for each partition key, and yields their results as they finish.
     ///
-    /// It is `try_buffer_unordered` that keeps the order of each key. (AWS Lambda calls this its parallelization
-    /// factor.)
+    /// This adapter works like `try_buffer_unordered`, but keeps the order of each key. (AWS Lambda calls this its
+    /// parallelization factor.)
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -197,11 +198,10 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// `f` is called for the deliveries of a key in the order in which they arrive, and for each one only after the
     /// future of the one before has finished.
     ///
-    /// A delivery that its future *gave back* (nacked it, or dropped it where that means the same) blocks its key:
-    /// later deliveries of the key wait until it was redelivered and its next future finished without giving it back.
-    /// Other keys continue. It does not matter where the record is settled. So a record that always fails blocks its
-    /// key, and in the end, through [`max_in_flight`](crate::KinesisStream::max_in_flight), its shard. Three things
-    /// prevent that:
+    /// A delivery that its future nacked (or dropped, where a drop counts as a nack) blocks its key: later deliveries
+    /// of the key wait until it was redelivered and its next future finished without nacking it. Other keys continue.
+    /// It does not matter where the record is settled. So a record that always fails blocks its key, and in the end,
+    /// through [`max_in_flight`](crate::KinesisStream::max_in_flight), its shard. Three things prevent that:
     ///
     /// - [Reject](Delivery::reject) a record that no attempt can help. Its key continues at once.
     /// - Set [`max_attempts`](crate::KinesisStream::max_attempts). The key continues once the
@@ -210,7 +210,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// - Look at [`Delivery::attempt`], before or in `f`, and put the record aside yourself.
     ///
     /// A delivery that outlives its future unsettled, in the result or in another task, blocks nothing: the order is
-    /// then that of the futures. If it is given back later, it is redelivered after those that started meanwhile.
+    /// then that of the futures. If it is nacked later, it is redelivered after those that started meanwhile.
     ///
     /// A key is the same key wherever it comes from: another shard, after a split or merge or through explicit hash
     /// keys, and another stream that is merged into this one. A record without a partition key has no order and waits
@@ -221,7 +221,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// - The source is polled only while fewer than `n` futures run and fewer than
     ///   [`max_waiting`](BufferBy::max_waiting) deliveries wait behind them, 1,000 by default. At that bound reading
     ///   slows down and running futures continue.
-    /// - Deliveries that wait behind one that was given back do not count, for two reasons: that one can be redelivered
+    /// - Deliveries that wait behind one that was nacked do not count, for two reasons: that one can be redelivered
     ///   only if the source is polled, and other keys have to make progress. They are unsettled, so the `max_in_flight`
     ///   of their shard bounds them: choose it with this in mind.
     ///
@@ -229,8 +229,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// If the lease of a shard is lost, or its reading starts over, deliveries of it that wait here are dropped and `f`
     /// is not called for them: the instance that reads the shard next delivers them again. At a close or a hand-over,
-    /// running futures finish and waiting deliveries are given back. Only those that precede work that has begun are
-    /// still started, for half of the drain time, so that the checkpoint covers that work.
+    /// running futures finish and waiting deliveries are nacked. Only those that precede work that has begun are still
+    /// started, for half of the drain time, so that the checkpoint covers that work.
     ///
     /// # Cost
     ///
@@ -240,8 +240,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # Cancel safety
     ///
     /// `next` is cancel safe. Dropping the stream drops the running futures, with the usual effect on the deliveries in
-    /// them. It gives waiting deliveries back, also under [`OnDrop::Ack`](crate::OnDrop::Ack). `f` was not called for
-    /// these, so they keep the attempts they had.
+    /// them. It nacks waiting deliveries, also under [`OnDrop::Ack`](crate::OnDrop::Ack). `f` was not called for these,
+    /// so they keep the attempts they had.
     ///
     /// # Panics
     ///
@@ -257,8 +257,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// Runs up to `n` futures at once, at most one for each shard, and yields their results as they finish. In all else
     /// it is [`buffer_by_key`](Self::buffer_by_key), with the shard in place of the key.
     ///
-    /// This keeps the whole order of each shard. The children of a split or merge begin once all records of their
-    /// parents are settled. Under [`resume_from`](crate::KinesisStream::resume_from), it
+    /// This adapter keeps the whole order of each shard. The children of a split or merge begin once all records of
+    /// their parents are settled. Under [`resume_from`](crate::KinesisStream::resume_from), it
     /// [resequences](Self::resequence) its source first.
     ///
     /// ```
@@ -348,7 +348,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream gives back the parts that it has not yielded.
+    /// `next` is cancel safe. Dropping the stream nacks the parts that it has not yielded.
     fn split_each<I, X, F>(self, split: F) -> SplitEach<Self, F, I::Item>
     where
         F: FnMut(&T) -> Result<I, X>,
@@ -374,10 +374,10 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
 
     /// Puts the deliveries of each shard back into their order, in whole records, whatever the steps before it did.
     ///
-    /// It holds a delivery until its record is whole and every earlier record of the shard has passed or is settled.
-    /// The [parts](Delivery::split) of a record then pass together, in the order of their split. If one is given back
-    /// above, the others are discarded and the record is redelivered, so none passes twice. A record that is given back
-    /// below makes its shard wait, and its redelivery passes first. Errors pass at once.
+    /// The stream holds a delivery until its record is whole and every earlier record of the shard has passed or is
+    /// settled. The [parts](Delivery::split) of a record then pass together, in the order of their split. If an
+    /// upstream step nacks one part, the others are discarded and the record is redelivered, so none passes twice. A
+    /// record that a downstream step nacks makes its shard wait, and its redelivery passes first. Errors pass at once.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -390,21 +390,21 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// Held deliveries count in [`max_in_flight`](crate::KinesisStream::max_in_flight) and
     /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes). If they stop the shard while the missing
-    /// record is in a step above, it delivers more after a second, up to twice these bounds, in case that step waits
-    /// for input. A record that always fails stops its shard: set
+    /// record is in an upstream step, the shard delivers more after a second, up to twice these bounds, in case that
+    /// step waits for input. A record that always fails stops its shard: set
     /// [`max_attempts`](crate::KinesisStream::max_attempts), or reject it.
     ///
-    /// When a shard leaves, what is whole and in order still passes, and the rest is given back without spending an
+    /// When a shard leaves, what is whole and in order still passes, and the rest is nacked without spending an
     /// attempt. Superseded deliveries do not pass.
     ///
     /// # Errors
     ///
-    /// The subscription ends with [`Invalid`](crate::KinesisError::Invalid) if one record that is not given back keeps
-    /// its shard at a bound, or at its end, for [`patience`](crate::KinesisStream::patience).
+    /// The subscription ends with [`Invalid`](crate::KinesisError::Invalid) if one record that is not nacked keeps its
+    /// shard at a bound, or at its end, for [`patience`](crate::KinesisStream::patience).
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream gives back what it holds.
+    /// `next` is cancel safe. Dropping the stream nacks what it holds.
     fn resequence(self) -> Resequence<Self, T> {
         Resequence::new(self, false)
     }
@@ -412,8 +412,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// Folds the records of each shard into one value, such as a file, and yields it with an
     /// [`AckSet`](crate::AckSet). The library keeps no payload, so a fold can take millions of records.
     ///
-    /// `init` makes the value for the first record of a fold. `add` adds each record, the first one too, and returns its
-    /// weight. An error [rejects](Delivery::reject) the record; leave the value unchanged then.
+    /// `init` makes the value for the first record of a fold. `add` adds each record, the first one too, and returns
+    /// its weight. An error [rejects](Delivery::reject) the record; leave the value unchanged then.
     ///
     /// A fold closes at [`max_weight`](FoldByShard::max_weight) (64 MiB), after [`max_wait`](FoldByShard::max_wait)
     /// (1 minute), and when its shard is handed over, ends or closes. Later records then begin the next fold, and
@@ -421,13 +421,13 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// stops waiting for them after a second without one. A fold whose lease was lost is discarded. Errors pass at
     /// once.
     ///
-    /// Under `resume_from`, its position is exact: it is yielded once every record up to there is in a fold or settled,
-    /// also in other sets and as a dead letter.
+    /// Under `resume_from`, the position of a fold is exact: the fold is yielded once every record up to there is in a
+    /// fold or settled, also in other `AckSet`s and as a dead letter.
     ///
     /// `add` gets the deliveries as they come. Put [`resequence`](Self::resequence) in front if it needs their order,
-    /// or if a step gives [parts](Delivery::split) back. Otherwise the other parts of such a record are folded twice.
-    /// Under `resume_from` the library prevents that: it discards the fold and reads the shard again, and if that
-    /// repeats, it makes a fold of each record and warns.
+    /// or if a step nacks [parts](Delivery::split). Otherwise the other parts of such a record are folded twice. Under
+    /// `resume_from` the library prevents that: it discards the fold and reads the shard again, and if that repeats, it
+    /// makes a fold of each record and warns.
     ///
     /// ```
     /// use std::io::Write;
@@ -449,7 +449,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream gives its open folds back.
+    /// `next` is cancel safe. Dropping the stream nacks its open folds.
     fn fold_by_shard<A, X, I, F>(self, init: I, add: F) -> FoldByShard<Self, A, I, F>
     where
         I: FnMut(&Delivery<T>) -> A,
@@ -498,7 +498,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Errors
     ///
-    /// As [`batches`](Self::batches).
+    /// [`KinesisError::Invalid`] if `size` is outside of the limits of [`batches`](Self::batches). The source is
+    /// dropped then.
     fn batches_by_shard(self, size: usize) -> Result<Batches<Self, T, E>, KinesisError> {
         Batches::of_stream(self, size, Grouping::ByShard)
     }

@@ -47,7 +47,7 @@ type FoldKey = (usize, u64);
 struct Folds<A> {
     limits: FoldLimits,
     sink: SinkId,
-    /// The folds are those of a sink of the library.
+    /// The folds belong to a sink of the library.
     is_own_sink: bool,
     shards: BTreeMap<FoldKey, ShardFolds<A>>,
     /// By the serial number of the shard: when a record last came again, and whether one had shortly before.

@@ -26,7 +26,7 @@ use crate::{
 #[must_use = "futures do nothing unless polled"]
 #[pin_project]
 pub struct Handle<S, T, F, Fut> {
-    /// None once it only waits for the subscriptions to close.
+    /// The source and the running calls. None once the future only waits for the subscriptions to close.
     #[pin]
     pipeline: Option<Pipeline<S, T, F, Fut>>,
     sources: Sources,
@@ -37,7 +37,7 @@ pub struct Handle<S, T, F, Fut> {
 
 #[pin_project]
 struct Pipeline<S, T, F, Fut> {
-    // The first field, so it is dropped first: what giving a record back means depends on whether its source lives.
+    // The first field, so it is dropped first: what nacking a record means depends on whether its source lives.
     calls: Calls<T, F, Fut>,
     #[pin]
     source: S,

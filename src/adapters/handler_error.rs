@@ -10,7 +10,7 @@ type AnyError = Box<dyn Error + Send + Sync>;
 /// [`map_retrying`](crate::DeliveryStreamExt::map_retrying) rejects its record or reports an outage. Every other error
 /// spends an attempt.
 ///
-/// It keeps its meaning inside of another error, such as that of `anyhow`, as long as it remains a
+/// A `HandlerError` keeps its meaning inside of another error, such as that of `anyhow`, as long as it remains a
 /// [`source`](Error::source).
 ///
 /// ```

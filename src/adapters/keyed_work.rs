@@ -45,8 +45,8 @@ pub(super) enum QueueBy<T> {
 
 /// What waits for its key. Dropping it nacks its delivery.
 enum Queued<T> {
-    /// It counts against `max_buffered_bytes` meanwhile. An orphan came after the end of its subscription, for example
-    /// out of a `collect`: no next owner waits for it, so its handler runs.
+    /// A waiting delivery, which counts against `max_buffered_bytes` meanwhile. An orphan came after the end of its
+    /// subscription, for example out of a `collect`: no next owner waits for it, so its handler runs.
     Delivery { buffered: Buffered<Option<Delivery<T>>>, is_orphan: bool },
     /// The place of a part that was nacked.
     Placeholder(Arc<TrackedOutcome>),
@@ -71,9 +71,10 @@ pub(super) struct KeyedWork<T, Fut> {
     running: FuturesUnordered<TrackedWork<Fut>>,
     queues: KeyQueues<Queued<T>>,
     frontiers: Frontiers,
-    /// Those that found their queue free, until a future can start.
+    /// The entries that found their queue free. They wait here until a future can start.
     admitted: VecDeque<(u64, Queued<T>)>,
-    /// One without a key, until a future can start. It came while the parts of a redelivery were being taken.
+    /// A delivery without a key, which waits here until a future can start. It came while the parts of a redelivery
+    /// were being taken.
     keyless: Buffered<Option<Delivery<T>>>,
     /// What each queue waits for. A settlement of a part lasts only as long as somebody holds it.
     awaited: HashMap<u64, Arc<TrackedOutcome>>,
@@ -271,7 +272,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             match queued {
                 Queued::Placeholder(settlement) => self.finish(&settlement),
                 Queued::Delivery { mut buffered, is_orphan } => match buffered.take() {
-                    // It comes again, here or at the next owner of its shard, and blocks its queue until then.
+                    // The record comes again, here or at the next owner of its shard, and blocks its queue until then.
                     Some(delivery)
                         if !is_orphan && (delivery.handle().is_suspended() || !self.frontiers.begins(&delivery)) =>
                     {

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
 pub struct MapRetrying<S, T, F, Fut> {
-    // The first field, so it is dropped first: what giving a record back means depends on whether its source lives.
+    // The first field, so it is dropped first: what nacking a record means depends on whether its source lives.
     calls: Calls<T, F, Fut>,
     #[pin]
     pub(super) source: S,

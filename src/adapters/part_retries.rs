@@ -15,7 +15,7 @@ pub(super) struct PartRetries<T> {
     arrivals: u64,
 }
 
-/// Those of one call, so of one generation.
+/// The parts that failed in one call, which therefore belong to one generation.
 type FailedParts<T> = Buffered<Vec<Delivery<T>>>;
 
 fn is_redelivered<T>(failed: &FailedParts<T>) -> bool {
@@ -33,7 +33,7 @@ impl<T> PartRetries<T> {
         let mut failed = FailedParts::default();
         failed.hold.keep_read_open(first.handle());
         for mut part in parts {
-            // It has to pass the last resequencer again.
+            // The part has to pass the last resequencer again.
             part.arrive(part.stage().previous());
             failed.push(part);
         }
@@ -48,7 +48,7 @@ impl<T> PartRetries<T> {
     /// Gives the parts that are due to `retry`, at their next attempt.
     pub(super) fn take_due(&mut self, now: Instant, mut retry: impl FnMut(Delivery<T>)) {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now) {
-            // It keeps a bounded read open until the parts are in a batch.
+            // `failed` keeps a bounded read open until the parts are in a batch.
             let mut failed = first.remove();
             if is_redelivered(&failed) {
                 tried_again(Batch::of(failed.take()), true).into_iter().for_each(&mut retry);

@@ -61,18 +61,18 @@ where
     /// | the handler answers | what happens |
     /// |---|---|
     /// | `Ok(())`, `Ok(BatchFailures::none())` | all records are acknowledged |
-    /// | `Ok(vec![3, 7])`, `Ok(failures)` | these records are given back or rejected, all others are acknowledged |
-    /// | `Ok(BatchFailures::all(reason))` | all records are given back: no smaller batch would help |
-    /// | `Ok(BatchFailures::unavailable(reason))` | all are given back, no attempt is spent, and delivery pauses |
+    /// | `Ok(vec![3, 7])`, `Ok(failures)` | these records are nacked or rejected, all others are acknowledged |
+    /// | `Ok(BatchFailures::all(reason))` | all records are nacked: no smaller batch would help |
+    /// | `Ok(BatchFailures::unavailable(reason))` | all are nacked, no attempt is spent, and delivery pauses |
     /// | `Err(error)` | something in the batch is wrong: it is halved |
     ///
     /// A batch that is halved goes to the handler again, first its first half, then its second one. So a single poison
     /// record soon stands alone, at the cost of two calls for each halving: at most 18 for a batch of 500. All other
-    /// records are acknowledged as their part succeeds, once each. A record that stands alone is given back with the
-    /// error as its reason. From there on the settings for single records apply: it is redelivered after a pause, and
-    /// after [`max_attempts`](crate::KinesisStream::max_attempts) it becomes a
-    /// [dead letter](crate::KinesisStream::dead_letter) or an error. The calls of one halving are one attempt.
-    /// The first error of each text is logged. Return one of `anyhow` or `eyre` to get its causes, too.
+    /// records are acknowledged as the call for their half succeeds, once each. A record that stands alone is nacked
+    /// with the error as its reason. From there on the settings for single records apply: it is redelivered after a
+    /// pause, and after [`max_attempts`](crate::KinesisStream::max_attempts) it becomes a [dead
+    /// letter](crate::KinesisStream::dead_letter) or an error. The calls of one halving are one attempt. The first
+    /// error of each text is logged. Return one of `anyhow` or `eyre` to get its causes, too.
     ///
     /// A [part of a record](Delivery::split) that fails is retried alone, after the same pause and in a later batch.
     /// Each part has its own attempts, and the first one to spend them gives the whole record up.
@@ -98,23 +98,23 @@ where
     /// # When a shard leaves
     ///
     /// At a close, a hand-over, a seek or a lost lease, running calls finish and no other call begins. The records that
-    /// wait are given back without spending an attempt.
+    /// wait are nacked without spending an attempt.
     ///
     /// # Errors
     ///
     /// The first error of the source. Before that, running calls finish and the batches that wait get their call, for
     /// at most [`drain_timeout`](crate::KinesisStream::drain_timeout). So what has arrived before a poison record is
-    /// written. No retry is awaited, and records that are not settled by then are given back. Put
+    /// written. No retry is awaited, and records that are not settled by then are nacked. Put
     /// [`tolerant`](crate::Subscription::tolerant) in front, or a filter that takes the errors out.
     ///
     /// # Cancel safety
     ///
-    /// A future that is dropped gives all records back that are not settled, whatever
+    /// A future that is dropped nacks all records that are not settled, whatever
     /// [`on_drop`](crate::KinesisStream::on_drop) says. A call that has not answered is no attempt.
     ///
     /// # Panics
     ///
-    /// If the handler panics, this panics too, and gives the records back.
+    /// If the handler panics, this panics too, and nacks the records.
     pub fn process<R, X, F, Fut>(self, n: usize, handler: F) -> Process<S, T, E, F, Fut>
     where
         F: FnMut(Arc<Batch<T>>) -> Fut,
@@ -155,7 +155,7 @@ pub struct Process<S, T, E, F, Fut> {
 
 #[pinned_drop]
 impl<S, T, E, F, Fut> PinnedDrop for Process<S, T, E, F, Fut> {
-    // While the source lives: what giving a record back means depends on it.
+    // While the source lives: what nacking a record means depends on it.
     fn drop(self: Pin<&mut Self>) {
         let calls = self.project().calls;
         calls.running.clear();
@@ -176,14 +176,14 @@ struct Calls<T, F, Fut> {
     running: FuturesUnordered<HandlerCall<T, Fut>>,
     resting: VecDeque<RestingBatch<T>>,
     pace: HalvingPace,
-    /// Shards of which a record was given back although its batches are to be in order.
+    /// Shards of which a record was nacked although its batches are to be in order.
     blocked: HashMap<usize, RecordKey>,
     retries: PartRetries<T>,
     /// The shards whose next call has just been put off for records that are held elsewhere.
     awaiting: Vec<usize>,
     /// Set with `in_order`.
     sink: Option<SinkId>,
-    /// That of the last batch, for the settings of its subscription.
+    /// The shard of the last batch, for the settings of its subscription.
     last_shard: Option<ShardHandle>,
     /// When to check for shards that are leaving.
     recheck_at: Option<Instant>,
@@ -199,8 +199,8 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
     /// call. Records behind it in that call that did not fail are done by then. Other shards continue.
     ///
     /// If the shard is handed over or the subscription closes before the record is done, the record and everything
-    /// behind it is given back, even if the handler rejected it. The next holder of the shard delivers them in order.
-    /// With [`resume_from`](crate::KinesisStream::resume_from), records that are given up still become dead letters.
+    /// behind it is nacked, even if the handler rejected it. The next holder of the shard delivers them in order. With
+    /// [`resume_from`](crate::KinesisStream::resume_from), records that are given up still become dead letters.
     ///
     /// If the handler reports a failure while another task still holds the batch, the shard waits until that task drops
     /// it, however long that takes.
@@ -269,7 +269,7 @@ where
             }
         }
         while let Some(pause) = this.of.as_mut().and_then(|(_, parts)| parts.settle_call())
-            // A longer one is no part of the call: the next step of the batch waits for it.
+            // A longer pause is no part of the call: the next step of the batch waits for it.
             && pause <= CLONE_RECHECK
         {
             ready!(this.timer.poll(Instant::now() + pause, cx));
@@ -311,7 +311,7 @@ where
         {
             tracing::warn!(
                 stream = %first.handle().stream(),
-                "`process` without `in_order` stands behind `resume_from`: each failure stalls its shard, and a \
+                "`process` lacks `in_order` although `resume_from` is set: each failure stalls its shard, and a \
                  restart can repeat rows. To avoid both, use `DatabaseSink` or add `in_order()`"
             );
         }

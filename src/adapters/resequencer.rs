@@ -1,9 +1,9 @@
 //! Puts deliveries back into the order of their shards, in whole records (A12).
 //!
-//! It stamps each arrival with a [`Stage`], and the shard's tracker says which record is the first that has not reached
-//! that stage. Records before this *gap* pass, and the others wait in their shard's lane, a [`HeldRecords`]. A record
-//! that is settled elsewhere, or nacked below, moves the gap without telling anybody. So while it holds records, it
-//! also checks on a timer.
+//! The resequencer stamps each arrival with a [`Stage`], and the shard's tracker says which record is the first that
+//! has not reached that stage. Records before this *gap* pass, and the others wait in their shard's lane, a
+//! [`HeldRecords`]. A record that is settled elsewhere, or nacked below, moves the gap without telling anybody. So
+//! while the resequencer holds records, it also checks on a timer.
 
 use std::{
     collections::BTreeMap,
@@ -25,10 +25,10 @@ use crate::{
     util::timer::Timer,
 };
 
-/// Which deliveries it puts in order. The others pass as they come.
+/// Which deliveries a resequencer puts in order. The others pass as they come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// Those of a subscription whose positions the user stores.
+    /// The deliveries of a subscription whose positions the user stores.
     Resumed,
     All,
 }
@@ -50,9 +50,9 @@ fn lane_key<T>(delivery: &Delivery<T>) -> LaneKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
     Open,
-    /// It ended at this time. Other tasks may still close a gap.
+    /// The source ended at this time. Other tasks may still close a gap.
     Ended(Instant),
-    /// It is not polled any more, and nothing is awaited.
+    /// The source is not polled any more, and nothing is awaited.
     Stopped,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Resequencer<T> {
     pub(super) feeds_sink: bool,
     /// The rest of the record that is being yielded.
     parts: Buffered<vec::IntoIter<Delivery<T>>>,
-    /// None of them is empty.
+    /// The held records, in one lane for each generation of a shard. No lane is empty.
     lanes: BTreeMap<LaneKey, HeldRecords<T>>,
     /// The lanes whose first record may be able to pass.
     due: Vec<LaneKey>,
@@ -94,7 +94,7 @@ impl<T> Resequencer<T> {
         }
     }
 
-    /// How many deliveries it holds.
+    /// How many deliveries the resequencer holds.
     pub(super) fn len(&self) -> usize {
         self.parts.records.len() + self.lanes.values().map(HeldRecords::len).sum::<usize>()
     }
@@ -107,13 +107,13 @@ impl<T> Resequencer<T> {
         self.source == Source::Open
     }
 
-    /// Ends as soon as it has passed what can pass now.
+    /// Stops polling the source. The resequencer ends once it has passed what can pass now.
     pub(super) fn stop(&mut self) {
         self.source = Source::Stopped;
         self.due.extend(self.lanes.keys());
     }
 
-    /// Nacks all that it holds.
+    /// Nacks all deliveries that the resequencer holds.
     pub(super) fn clear(&mut self) {
         self.parts = Buffered::default();
         self.lanes.clear();

@@ -48,7 +48,7 @@ impl<T> Retry<T> {
         self.held.records.as_ref().is_some_and(|held| held.handle().assignment().redelivers() && !is_void(held))
     }
 
-    /// Ends the wait. A delivery that is given back keeps the attempts that it has spent.
+    /// Ends the wait. A delivery that is nacked keeps the attempts that it has spent.
     fn end(mut self, is_wanted: bool, now: Instant) -> Due<T> {
         match self.held.take().and_then(|delivery| delivery.redeliver_in_place(now)) {
             Some(delivery) if is_wanted => return Due::Again(delivery, self.before, self.queue),
@@ -70,7 +70,7 @@ pub(super) struct RetryQueue<T> {
     /// By due time, then by arrival.
     waiting: BTreeMap<(Instant, u64), Retry<T>>,
     arrivals: u64,
-    /// Those that the last check has found to be no longer wanted.
+    /// The retries that the last check has found to be no longer wanted.
     unwanted: Vec<Retry<T>>,
     /// When to check for shards that are paused or leaving.
     recheck_at: Option<Instant>,

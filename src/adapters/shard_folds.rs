@@ -4,7 +4,7 @@
 //! instead: a fold that is due is *sealed* at its last record. Later records begin the next fold, and earlier ones that
 //! are still under way join the sealed one. It is complete once none of those is left, and then its position is exact.
 //!
-//! **What a fold has taken, it cannot give back.** If a record comes again after some of its parts went in, the fold is
+//! **What a fold has taken, it cannot nack.** If a record comes again after some of its parts went in, the fold is
 //! discarded and the shard read again. If that repeats, each record gets its own fold, which can be discarded alone.
 
 use std::{
@@ -33,7 +33,7 @@ use crate::{
 pub struct Folded<A> {
     /// What the records were folded into.
     pub value: A,
-    /// The duty to settle them.
+    /// The duty to settle the records of the fold.
     pub acks: AckSet,
     /// The shard, the epoch and the last record. No other fold of the lease has it, so it can name a file. With
     /// [`resume_from`](crate::KinesisStream::resume_from), store it with the value. Write the folds of a shard in
@@ -51,7 +51,7 @@ pub(super) struct FoldLimits {
 /// See the module.
 pub(super) struct ShardFolds<A> {
     pub(super) shard: ShardHandle,
-    /// Set if the sink stores their positions.
+    /// Set if the sink stores the positions of the folds.
     sink: Option<SinkId>,
     /// Each record has its own fold.
     pub(super) is_per_record: bool,
@@ -72,7 +72,7 @@ struct Fold<A> {
     weight: usize,
     first: Ticket,
     last: Ticket,
-    /// When it began. Once it is sealed: when it was, or last got a record.
+    /// When the fold began. For a sealed fold: when it was sealed, or last got a record.
     since: Instant,
 }
 
@@ -251,14 +251,14 @@ impl<A> ShardFolds<A> {
         self.sealed.len() >= most || items >= most && weight / 2 >= limits.max_weight
     }
 
-    /// None if all its records were rejected.
+    /// Turns a fold into its result. None if all its records were rejected.
     fn finish(&mut self, Fold { value, mut acks, .. }: Fold<A>, end: Option<Place>) -> Option<Folded<A>> {
         let (epoch, (ticket, number)) = acks.end(end)?;
         let ordinal = if self.yielded < Some(ticket) {
             self.yielded = Some(ticket);
             ticket.ordinal()
         } else {
-            // Its last record may have ended an earlier fold. No generation has ordinals this low.
+            // The last record of this fold may have ended an earlier fold. No generation has ordinals this low.
             self.stragglers.fetch_add(1, Relaxed) + 1
         };
         let position = SinkPosition::of_delivery(self.shard.id().clone(), epoch, ordinal, number);

@@ -80,7 +80,7 @@ mod tests {
         let table = [
             (0, None, 8, 1_000),
             (1, Some(1), 1, 250),
-            // It began before the first conflict.
+            // This transaction began before the first conflict.
             (2, Some(1), 1, 250),
             (5, None, 1, 250),
             (6, None, 2, 500),

@@ -1,7 +1,7 @@
 //! The loop of a [`DatabaseSink`](crate::DatabaseSink), without its database: each batch and its position are written
 //! in one transaction (Z6).
 //!
-//! It is `in_order` with a handler that carries out what [`remedy`] decides, within the limits of a [`Throttle`].
+//! The loop is `in_order` with a handler that carries out what [`remedy`] decides, within the limits of a [`Throttle`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -60,7 +60,7 @@ impl<T> BatchWrite<T> {
 /// What the sink knows of one generation of a shard.
 struct ShardWrites {
     shard: ShardHandle,
-    /// The last position that it has committed.
+    /// The last position that the sink has committed.
     committed: Option<SinkPosition>,
     failures: ShardFailures,
 }
@@ -78,7 +78,7 @@ struct Writes {
     limits: Arc<Mutex<WriteLimits>>,
     /// The faults whose remedy was logged.
     advised: Vec<Fault>,
-    /// It is returned even if a step of the pipeline drops errors.
+    /// The error that ended the writes, which is returned even if a step of the pipeline drops errors.
     ended_by: Option<KinesisError>,
 }
 

@@ -7,11 +7,11 @@ use crate::delivery::holder::{Buffered, RecordKey};
 /// Which of the waiting records get a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trial {
-    /// The last one, which is the farthest from a run of poison records.
+    /// The last record, which is the farthest from a run of poison records.
     Last,
-    /// As `Last`, and meanwhile more records are collected.
+    /// The last record, as with `Last`, and meanwhile more records are collected.
     Newest,
-    /// Each one that has not failed a trial yet, until one succeeds. Meanwhile more records are collected.
+    /// Each record that has not failed a trial yet, until one succeeds. Meanwhile more records are collected.
     Each,
 }
 

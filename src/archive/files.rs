@@ -67,7 +67,7 @@ impl<T, C: Encoder<T>> Files<T, C> {
         Self { max_open: max_files, ..self }
     }
 
-    /// Bounds the memory of the files of all shards, open or being committed: by default 512 MiB, or twice
+    /// Bounds the memory of the files of all shards, open or being committed: by default 192 MiB, or twice
     /// [`max_bytes`](Self::max_bytes) if that is more. Each open file counts 1 to 17 KiB besides its items.
     ///
     /// Once the open files take half of what the commits leave, the larger shards commit early, with a warning the
@@ -120,7 +120,7 @@ impl<T, C: Encoder<T>> Files<T, C> {
     }
 
     pub(super) fn total_bound(&self) -> usize {
-        self.max_total_bytes.unwrap_or_else(|| self.max_bytes.saturating_mul(2).max(512 << 20))
+        self.max_total_bytes.unwrap_or_else(|| self.max_bytes.saturating_mul(2).max(192 << 20))
     }
 
     pub(super) fn partition_names(&self) -> impl Iterator<Item = &str> {

@@ -100,7 +100,7 @@ impl<T: Serialize> Encoder<T> for JsonLines {
         Ok(added)
     }
 
-    /// Those of the first line.
+    /// The field names of the first line.
     fn fields(&self) -> Vec<String> {
         self.first_line::<IgnoredAny>().into_keys().collect()
     }

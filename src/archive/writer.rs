@@ -73,13 +73,14 @@ impl Archive {
         stream.resume_own(StreamLogs(logs, name), self.sink.clone())
     }
 
-    /// Writes and settles the items until their stream ends. Any steps may stand before it: it
-    /// [resequences](crate::DeliveryStreamExt::resequence) them.
+    /// Writes and settles the items until their stream ends. You may filter, split or reorder records upstream,
+    /// because the archive [resequences](crate::DeliveryStreamExt::resequence) them.
     ///
     /// The open files of a shard are committed together: at a limit of `files`, and when the shard is handed over, ends
     /// or closes. If a commit fails, the archive logs a warning and reads the shard again from its last commit. An item
     /// that cannot be encoded rejects its record; the other items of that record may still be archived. A bounded read
-    /// waits for its last commits, and retries those that fail.
+    /// waits for its last commits, and retries those that fail. Any other subscription may close while a commit fails:
+    /// the result is then `Ok`, and the next start writes those records.
     ///
     /// # Errors
     ///

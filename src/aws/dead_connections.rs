@@ -3,6 +3,8 @@
 //! **Why the SDK does not do it.** The SDK drops a connection if a response is an error. After a timeout there is no
 //! response. All calls to one host share an HTTP/2 connection. So if the network path fails silently, every call times
 //! out until the operating system closes the connection, after some 15 minutes.
+//!
+//! The [pool](super::http_clients) finds most dead connections earlier. This also covers a client of the user's.
 
 use aws_smithy_runtime_api::{
     box_error::BoxError,

@@ -4,17 +4,20 @@
 //! [`Grant`] then stands for the read's page until that page is delivered. The owner of the page owns the grant, so no
 //! path can lose room.
 //!
-//! A read is admitted in one of two cases:
+//! A read is admitted in one of these cases, and only while fewer than [`MOST_READS`] are under way:
 //!
-//! - The bytes held and reserved leave room for it.
-//! - No held page can be delivered and no read is under way. If all pages are [parked](Grant::park), only a read can
-//!   bring a page that can be delivered, so waiting for room would never end.
-//! - No held page can be delivered and all reads under way are [late](Grant::late). They may hang, and the other shards
+//! - The bytes held and reserved leave room for it. [Parked](Grant::park) pages count like all others.
+//! - Pages are [stalled](super::parked), and all others take less than a quarter of the limit with it. So the shards
+//!   that can progress keep some room.
+//! - Nothing else can progress: every held page is stalled, and no read is under way. Waiting might never end.
+//! - Every held page is stalled and all reads under way are [late](Grant::late). They may hang, and the other shards
 //!   must be read. Only one such read, or its page, exists at a time, so a slow line costs one page beyond the limit.
 //!
+//! A read that only stalled pages keep from the first case is [cut](Grant::cut_to) to its share. Otherwise each further
+//! shard that stalls would add a whole page to the memory, and fill the room of the others.
+//!
 //! So the held bytes are bounded by the limit plus an excess: the bytes that reads under way bring beyond their
-//! reservations, and the pages that were admitted without room. Those pages add up only while they are parked, to one
-//! for each shard, since a parked shard does not read ahead. A [`Forecast`] says at admission how much to reserve.
+//! reservations, and the pages that were admitted without room. A [`Forecast`] says at admission how much to reserve.
 
 use std::{
     collections::BTreeMap,
@@ -22,12 +25,28 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::oneshot,
+    time::{Duration, Instant},
+};
 
 use crate::{
-    budget::estimate::{Experience, Forecast},
+    budget::{
+        estimate::{Experience, Forecast},
+        parked::{ParkedPages, Stay},
+    },
     util::mutex::lock,
 };
+
+/// The most reads of a subscription that are under way at once. Over HTTP/1.1 each is an open file. A thousand shards
+/// can still be polled each second, with a round trip of a quarter of a second.
+const MOST_READS: usize = 200;
+
+/// A smaller limit does not shrink the [share](Budget::share) of a page, or a single shard would miss its quota.
+const LEAST_SHARED: usize = 16 << 20;
+
+/// The most bytes of a read that is cut.
+const LARGEST_CUT: usize = 1 << 20;
 
 /// The bytes that the shards of one subscription share. Clones share the same budget.
 #[derive(Clone, Debug)]
@@ -48,6 +67,9 @@ struct BudgetState {
     excess: usize,
     /// How many held pages can be delivered.
     ready: usize,
+    parked: ParkedPages,
+    /// How many reads and pages there are.
+    grants: usize,
     /// The sizes of recent responses.
     experience: Experience,
     waiting: BTreeMap<Turn, Waiter>,
@@ -61,7 +83,16 @@ pub(crate) struct Turn(u64);
 #[derive(Debug)]
 struct Waiter {
     forecast: Forecast,
+    since: Instant,
     admitted: oneshot::Sender<Grant>,
+}
+
+/// The terms on which a read may start.
+#[derive(Clone, Copy, Debug)]
+struct Admission {
+    reservation: usize,
+    is_cut: bool,
+    is_excess: bool,
 }
 
 /// The state of a grant.
@@ -74,7 +105,7 @@ enum GrantState {
     /// The page can be delivered.
     Ready { bytes: usize },
     /// The page cannot be delivered now.
-    Parked { bytes: usize },
+    Parked { bytes: usize, stay: Stay },
 }
 
 impl Budget {
@@ -87,6 +118,8 @@ impl Budget {
             late: 0,
             excess: 0,
             ready: 0,
+            parked: ParkedPages::default(),
+            grants: 0,
             experience: Experience::new(limit),
             waiting: BTreeMap::new(),
             next_turn: 0,
@@ -114,7 +147,7 @@ impl Budget {
     /// that it had goes back, and no later turn gets that room first.
     pub(crate) async fn admit_in(&self, turn: Turn, forecast: Forecast, before: Option<Grant>) -> Grant {
         let (admitted, grant) = oneshot::channel();
-        self.update(|state| state.waiting.insert(turn, Waiter { forecast, admitted }));
+        self.update(|state| state.waiting.insert(turn, Waiter { forecast, since: Instant::now(), admitted }));
         let _place = QueuePlace { budget: self, turn };
         drop(before);
         grant.await.expect("a waiter leaves the queue without a grant only when its place is dropped")
@@ -130,6 +163,20 @@ impl Budget {
         self.state().held
     }
 
+    /// How large a page may be, so that the pages of all shards that hold or await one take half of the limit.
+    pub(crate) fn share(&self) -> usize {
+        self.state().share()
+    }
+
+    /// Finds the pages that have stalled, and admits the reads that may start because of that. Returns how long the
+    /// first read has waited, if only parked pages are in its way.
+    pub(crate) fn recheck(&self, now: Instant) -> Option<Duration> {
+        self.update(|state| state.parked.find_stalled(state.held.saturating_sub(state.limit), now));
+        let state = self.state();
+        let (_, first) = state.waiting.first_key_value()?;
+        (state.ready + state.under_way + state.late == 0).then(|| now - first.since)
+    }
+
     /// Changes the state, then admits the waiters that now have room.
     fn update<T>(&self, change: impl FnOnce(&mut BudgetState) -> T) -> T {
         let mut state = self.state();
@@ -137,9 +184,10 @@ impl Budget {
         let admitted = state.admit_waiting();
         // Waking a task may drop it, and dropping its grants takes the lock.
         drop(state);
-        for (waiter, stage, is_excess) in admitted {
+        for (waiter, Admission { reservation, is_cut, is_excess }) in admitted {
+            let (read, cut_to) = (GrantState::UnderWay { reservation }, is_cut.then_some(reservation));
             // If the waiter has left meanwhile, the send fails and the drop gives the grant back.
-            drop(waiter.admitted.send(Grant { budget: self.clone(), stage, is_excess }));
+            drop(waiter.admitted.send(Grant { budget: self.clone(), stage: read, is_excess, cut_to }));
         }
         result
     }
@@ -150,28 +198,44 @@ impl Budget {
 }
 
 impl BudgetState {
-    fn admit_waiting(&mut self) -> Vec<(Waiter, GrantState, bool)> {
+    fn admit_waiting(&mut self) -> Vec<(Waiter, Admission)> {
         let mut admitted = Vec::new();
-        while let Some(first) = self.waiting.first_entry() {
-            let reservation = first.get().forecast.bytes(self.experience, Instant::now());
-            let has_room = self.has_room(reservation);
-            if !has_room && (self.ready > 0 || self.under_way > 0 || self.late > 0 && self.excess > 0) {
-                break;
-            }
-            let is_excess = !has_room && self.late > 0;
-            let read = GrantState::UnderWay { reservation };
-            admitted.extend(self.waiting.pop_first().map(|(_, first)| (first, read, is_excess)));
-            self.excess += usize::from(is_excess);
-            self.enter(read);
+        while let Some(admission) = self.waiting.first_key_value().and_then(|(_, first)| self.judge(first.forecast)) {
+            admitted.extend(self.waiting.pop_first().map(|(_, first)| (first, admission)));
+            self.excess += usize::from(admission.is_excess);
+            self.enter(GrantState::UnderWay { reservation: admission.reservation });
         }
         admitted
     }
 
-    fn has_room(&self, reservation: usize) -> bool {
-        self.limit.checked_sub(self.held + self.reserved).is_some_and(|room| reservation <= room)
+    /// None if a read with this forecast has to wait.
+    fn judge(&self, forecast: Forecast) -> Option<Admission> {
+        if self.under_way + self.late >= MOST_READS {
+            return None;
+        }
+        let (whole, taken) = (forecast.bytes(self.experience, Instant::now()), self.held + self.reserved);
+        if taken.saturating_add(whole) <= self.limit {
+            return Some(Admission { reservation: whole, is_cut: false, is_excess: false });
+        }
+        let stalled = self.parked.stalled_bytes();
+        let can_be_cut = stalled > 0 && !matches!(forecast, Forecast::Exactly(_));
+        let reservation = if can_be_cut { whole.min(self.share()).min(LARGEST_CUT) } else { whole };
+        let has_room = (taken - stalled).saturating_add(reservation) <= self.limit / 4;
+        let admission = Admission { reservation, is_cut: reservation < whole, is_excess: !has_room && self.late > 0 };
+        (has_room || !self.can_progress()).then_some(admission)
+    }
+
+    fn share(&self) -> usize {
+        self.limit.max(LEAST_SHARED) / 2 / (self.grants + self.waiting.len() + 1)
+    }
+
+    /// Whether waiting is likely to free room.
+    fn can_progress(&self) -> bool {
+        self.ready > 0 || self.under_way > 0 || !self.parked.are_all_stalled() || self.late > 0 && self.excess > 0
     }
 
     fn enter(&mut self, stage: GrantState) {
+        self.grants += 1;
         match stage {
             GrantState::UnderWay { reservation } => {
                 self.reserved += reservation;
@@ -185,11 +249,12 @@ impl BudgetState {
                 self.held += bytes;
                 self.ready += 1;
             }
-            GrantState::Parked { bytes } => self.held += bytes,
+            GrantState::Parked { bytes, .. } => self.held += bytes,
         }
     }
 
     fn leave(&mut self, stage: GrantState) {
+        self.grants -= 1;
         match stage {
             GrantState::UnderWay { reservation } => {
                 self.reserved -= reservation;
@@ -203,7 +268,10 @@ impl BudgetState {
                 self.held -= bytes;
                 self.ready -= 1;
             }
-            GrantState::Parked { bytes } => self.held -= bytes,
+            GrantState::Parked { bytes, stay } => {
+                self.held -= bytes;
+                self.parked.leave(stay, bytes);
+            }
         }
     }
 }
@@ -228,9 +296,15 @@ pub(crate) struct Grant {
     stage: GrantState,
     /// There was no room for it, because all reads were late.
     is_excess: bool,
+    cut_to: Option<usize>,
 }
 
 impl Grant {
+    /// The bytes that the read may ask for, if these are fewer than its forecast.
+    pub(crate) fn cut_to(&self) -> Option<usize> {
+        self.cut_to
+    }
+
     /// The read takes long. It keeps its room, but if all reads are late, one more may start.
     pub(crate) fn late(&mut self) {
         if let GrantState::UnderWay { reservation } = self.stage {
@@ -247,13 +321,14 @@ impl Grant {
     /// The page cannot be delivered now: its shard is at its bound.
     pub(crate) fn park(&mut self) {
         if let GrantState::Ready { bytes } = self.stage {
-            self.shift(GrantState::Parked { bytes });
+            let stay = self.budget.state().parked.enter(bytes, Instant::now());
+            self.shift(GrantState::Parked { bytes, stay });
         }
     }
 
     /// The page can be delivered again.
     pub(crate) fn unpark(&mut self) {
-        if let GrantState::Parked { bytes } = self.stage {
+        if let GrantState::Parked { bytes, .. } = self.stage {
             self.shift(GrantState::Ready { bytes });
         }
     }
@@ -277,334 +352,4 @@ impl Drop for Grant {
 }
 
 #[cfg(test)]
-mod tests {
-    use futures::{FutureExt, executor::block_on, future::BoxFuture};
-    use proptest::{collection::vec, prelude::*, sample::Index};
-
-    use super::*;
-
-    type Turn = BoxFuture<'static, Grant>;
-
-    fn queue(budget: &Budget, reservation: usize) -> Turn {
-        let budget = budget.clone();
-        let mut turn = async move { budget.admit(Forecast::Behind { page: reservation }).await }.boxed();
-        match (&mut turn).now_or_never() {
-            Some(grant) => async { grant }.boxed(),
-            None => turn,
-        }
-    }
-
-    /// The grant of a turn that must have been admitted.
-    fn take(turn: &mut Turn) -> Grant {
-        turn.now_or_never().expect("it was admitted")
-    }
-
-    fn waits(turn: &mut Turn) -> bool {
-        turn.now_or_never().is_none()
-    }
-
-    fn admit(budget: &Budget, reservation: usize) -> Grant {
-        take(&mut queue(budget, reservation))
-    }
-
-    fn page(budget: &Budget, bytes: usize) -> Grant {
-        let mut grant = admit(budget, bytes);
-        grant.ready(bytes);
-        grant
-    }
-
-    // A5
-    #[test]
-    fn reads_are_admitted_while_held_and_reserved_bytes_leave_room() {
-        let budget = Budget::new(10);
-        let _page = page(&budget, 4);
-        let _read = admit(&budget, 3);
-        assert_eq!(budget.held(), 4);
-        let _last = admit(&budget, 3);
-        assert!(waits(&mut queue(&budget, 1)));
-        assert_eq!(budget.held(), 4);
-    }
-
-    // A5
-    #[test]
-    fn a_small_read_does_not_overtake_a_large_one() {
-        let budget = Budget::new(10);
-        let page = page(&budget, 8);
-        let (mut large, mut small) = (queue(&budget, 5), queue(&budget, 1));
-        assert!(waits(&mut large) && waits(&mut small));
-        drop(page);
-        let (_large, _small) = (take(&mut large), take(&mut small));
-    }
-
-    // A5, R11
-    #[test]
-    fn a_turn_that_is_used_again_comes_before_later_ones() {
-        let budget = Budget::new(10);
-        let turn = budget.turn();
-        let admit = |bytes, before| budget.admit_in(turn, Forecast::Exactly(bytes), before).now_or_never();
-        let small = admit(6, None);
-        let mut later = queue(&budget, 6);
-        let large = admit(9, small).expect("it takes the room that it gave back");
-        assert!(waits(&mut later));
-        drop(large);
-        drop(take(&mut later));
-    }
-
-    // A5
-    #[test]
-    fn a_waiter_that_gives_up_leaves_the_queue_and_keeps_no_room() {
-        let budget = Budget::new(10);
-        let _page = page(&budget, 8);
-        let (large, mut small) = (queue(&budget, 5), queue(&budget, 1));
-        drop(large);
-        let _small = take(&mut small);
-        let mut rest = queue(&budget, 2);
-        assert!(waits(&mut rest));
-    }
-
-    // A5
-    #[test]
-    fn dropping_a_future_that_was_admitted_gives_its_grant_back() {
-        let budget = Budget::new(10);
-        let page = page(&budget, 10);
-        let (unseen, mut next) = (queue(&budget, 10), queue(&budget, 10));
-        drop(page);
-        assert!(waits(&mut next));
-        drop(unseen);
-        drop(take(&mut next));
-        drop(admit(&budget, 10));
-    }
-
-    // A5
-    #[test]
-    fn a_page_counts_with_its_actual_size_once_it_was_read() {
-        let budget = Budget::new(10);
-        let (mut more, mut less) = (admit(&budget, 2), admit(&budget, 8));
-        more.ready(5);
-        assert_eq!(budget.held(), 5);
-        let mut waiter = queue(&budget, 1);
-        assert!(waits(&mut waiter));
-        less.ready(4);
-        assert_eq!(budget.held(), 9);
-        let _read = take(&mut waiter);
-        more.ready(2);
-        assert_eq!(budget.held(), 6);
-        let _read = admit(&budget, 3);
-    }
-
-    // A5
-    #[test]
-    fn without_room_one_read_at_a_time_is_admitted_while_no_page_can_be_delivered() {
-        let budget = Budget::new(10);
-        let mut first = admit(&budget, 11);
-        let (mut second, mut third) = (queue(&budget, 1), queue(&budget, 1));
-        assert!(waits(&mut second), "a read is under way");
-        first.ready(11);
-        assert!(waits(&mut second), "a page can be delivered");
-        first.park();
-        let mut second = take(&mut second);
-        assert!(waits(&mut third), "a read is under way");
-        second.ready(1);
-        first.unpark();
-        second.park();
-        assert!(waits(&mut third), "a page can be delivered");
-        first.park();
-        let _third = take(&mut third);
-        assert_eq!(budget.held(), 12);
-    }
-
-    // A5
-    #[test]
-    fn parking_twice_or_before_the_page_arrives_changes_nothing() {
-        let budget = Budget::new(10);
-        let mut grant = admit(&budget, 10);
-        grant.park();
-        grant.unpark();
-        assert!(waits(&mut queue(&budget, 1)), "the read is under way");
-        grant.ready(10);
-        grant.unpark();
-        grant.park();
-        grant.park();
-        assert_eq!(budget.held(), 10);
-        drop(admit(&budget, 1));
-        drop(grant);
-        assert_eq!(budget.held(), 0);
-    }
-
-    // A5
-    #[tokio::test(start_paused = true)]
-    async fn the_forecast_is_evaluated_at_admission() {
-        let budget = Budget::new(10 << 20);
-        let page = page(&budget, 10 << 20);
-        let tip = || Forecast::AtTip { since: Instant::now(), answer: 1 };
-        let mut turns = [tip(), tip()].map(|tip| {
-            let budget = budget.clone();
-            async move { budget.admit(tip).await }.boxed()
-        });
-        assert!(turns.iter_mut().all(waits));
-        tokio::time::advance(std::time::Duration::from_secs(6)).await;
-        drop(page);
-        let [first, second] = &mut turns;
-        let mut first = take(first);
-        assert!(waits(second), "each may bring six MiB by now");
-        first.late();
-        let _second = take(second);
-    }
-
-    // A5
-    #[test]
-    fn while_all_reads_are_late_one_more_at_a_time_is_admitted_without_room() {
-        let budget = Budget::new(10);
-        let mut late = admit(&budget, 10);
-        let (mut second, mut third) = (queue(&budget, 10), queue(&budget, 10));
-        assert!(waits(&mut second));
-        late.late();
-        let mut excess = take(&mut second);
-        assert!(waits(&mut third), "a read is under way");
-        excess.late();
-        assert!(waits(&mut third), "one beyond the limit is enough");
-        excess.ready(7);
-        excess.park();
-        assert!(waits(&mut third), "its page counts, too");
-        late.ready(5);
-        assert_eq!(budget.held(), 12);
-        drop(excess);
-        assert!(waits(&mut third), "a page can be delivered");
-        drop(late);
-        let _third = take(&mut third);
-    }
-
-    // A5
-    #[test]
-    fn a_late_read_that_has_returned_no_longer_limits_the_reads_beyond_the_limit() {
-        let budget = Budget::new(10);
-        let mut late = admit(&budget, 10);
-        late.late();
-        late.ready(10);
-        late.park();
-        let mut parked = admit(&budget, 1);
-        parked.ready(1);
-        parked.park();
-        let _next = admit(&budget, 1);
-    }
-
-    // A5
-    #[test]
-    fn few_first_reads_run_at_once_until_responses_show_their_size() {
-        let budget = Budget::new(64 << 20);
-        let unknown = || {
-            let budget = budget.clone();
-            async move { budget.admit(Forecast::Unknown).await }.boxed().now_or_never()
-        };
-        let first: Vec<Grant> = std::iter::from_fn(unknown).collect();
-        assert_eq!(first.len(), 6);
-        for read in first {
-            budget.learn(Forecast::Unknown, 10);
-            drop(read);
-        }
-        assert_eq!(std::iter::from_fn(unknown).collect::<Vec<_>>().len(), 9);
-        for _ in 0..30 {
-            budget.learn(Forecast::Unknown, 10);
-        }
-        assert_eq!(std::iter::from_fn(unknown).collect::<Vec<_>>().len(), 64);
-    }
-
-    // A5
-    #[tokio::test]
-    async fn freed_room_wakes_its_waiter() {
-        let budget = Budget::new(10);
-        let page = page(&budget, 10);
-        let (read, ()) = tokio::join!(budget.admit(Forecast::Behind { page: 10 }), async { drop(page) });
-        drop(read);
-        assert_eq!(budget.held(), 0);
-    }
-
-    // A5
-    #[test]
-    fn threads_that_take_park_and_give_up_never_deadlock() {
-        let budget = Budget::new(3);
-        std::thread::scope(|scope| {
-            for reservation in 1..=4 {
-                let budget = &budget;
-                scope.spawn(move || {
-                    for round in 0..500 {
-                        drop(queue(budget, reservation));
-                        let mut grant = block_on(budget.admit(Forecast::Behind { page: reservation }));
-                        grant.ready(round % 3);
-                        grant.park();
-                    }
-                });
-            }
-        });
-        assert_eq!(budget.held(), 0);
-        assert_eq!(admit(&budget, 3).stage, GrantState::UnderWay { reservation: 3 });
-    }
-
-    #[derive(Clone, Debug)]
-    enum Step {
-        Queue(usize),
-        GiveUp(Index),
-        Ready(Index, usize),
-        Park(Index),
-        Unpark(Index),
-        Drop(Index),
-    }
-
-    fn step() -> impl Strategy<Value = Step> {
-        prop_oneof![
-            4 => (0..8_usize).prop_map(Step::Queue),
-            1 => any::<Index>().prop_map(Step::GiveUp),
-            3 => (any::<Index>(), 0..10_usize).prop_map(|(of, bytes)| Step::Ready(of, bytes)),
-            2 => any::<Index>().prop_map(Step::Park),
-            1 => any::<Index>().prop_map(Step::Unpark),
-            2 => any::<Index>().prop_map(Step::Drop),
-        ]
-    }
-
-    /// The admission rule, computed from the grants that exist.
-    fn may_start(limit: usize, grants: &[Grant], reservation: usize) -> bool {
-        let taken = |grant: &Grant| match grant.stage {
-            GrantState::UnderWay { reservation } | GrantState::Late { reservation } => reservation,
-            GrantState::Ready { bytes } | GrantState::Parked { bytes } => bytes,
-        };
-        let none_deliverable = grants.iter().all(|grant| matches!(grant.stage, GrantState::Parked { .. }));
-        grants.iter().map(taken).sum::<usize>() + reservation <= limit || none_deliverable
-    }
-
-    fn act(step: &Step, budget: &Budget, queued: &mut Vec<(usize, Turn)>, grants: &mut Vec<Grant>) {
-        let pick = |of: &Index, len: usize| (len > 0).then(|| of.index(len));
-        match step {
-            Step::Queue(reservation) => queued.push((*reservation, queue(budget, *reservation))),
-            Step::GiveUp(of) => drop(pick(of, queued.len()).map(|n| queued.remove(n))),
-            Step::Ready(of, bytes) => pick(of, grants.len()).into_iter().for_each(|n| grants[n].ready(*bytes)),
-            Step::Park(of) => pick(of, grants.len()).into_iter().for_each(|n| grants[n].park()),
-            Step::Unpark(of) => pick(of, grants.len()).into_iter().for_each(|n| grants[n].unpark()),
-            Step::Drop(of) => drop(pick(of, grants.len()).map(|n| grants.remove(n))),
-        }
-    }
-
-    proptest! {
-        // A5
-        #[test]
-        fn reads_start_in_order_exactly_when_the_rule_allows(limit in 0..16_usize, steps in vec(step(), 0..60)) {
-            let budget = Budget::new(limit);
-            let (mut queued, mut grants) = (Vec::<(usize, Turn)>::new(), Vec::new());
-            for step in steps {
-                act(&step, &budget, &mut queued, &mut grants);
-                while let Some((reservation, turn)) = queued.first_mut() {
-                    let may_start = may_start(limit, &grants, *reservation);
-                    let grant = turn.now_or_never();
-                    prop_assert_eq!(grant.is_some(), may_start);
-                    let Some(grant) = grant else { break };
-                    grants.push(grant);
-                    drop(queued.remove(0));
-                }
-                prop_assert!(queued.iter_mut().all(|(_, turn)| waits(turn)));
-            }
-            drop(grants);
-            drop(queued);
-            prop_assert_eq!(budget.held(), 0);
-            drop(admit(&budget, limit));
-        }
-    }
-}
+mod tests;

@@ -21,7 +21,7 @@ use tokio::time::{Duration, Instant};
 use crate::budget::RECORD_OVERHEAD;
 
 /// The largest response that GetRecords returns to a read of the usual 1,000 records, in held bytes.
-const LARGEST: usize = (10 << 20) + 1_000 * RECORD_OVERHEAD;
+pub(crate) const LARGEST: usize = (10 << 20) + 1_000 * RECORD_OVERHEAD;
 
 /// The least reservation for a first read of a shard, in bytes.
 const LEAST_GUESS: usize = 1 << 20;

@@ -30,6 +30,9 @@ pub(crate) const REQUEST_BYTES: usize = 10 << 20;
 /// The most records that one GetRecords returns.
 pub(crate) const RECORDS_OF_A_READ: u32 = 10_000;
 
+/// The records that a shard asks for while it keeps up: as many as it accepts in a second.
+pub(crate) const USUAL_READ: u32 = 1_000;
+
 /// Refuses a value outside its limits.
 pub(crate) fn within<T>(what: &'static str, given: T, least: T, most: T) -> Result<(), KinesisError>
 where

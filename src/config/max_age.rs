@@ -16,10 +16,11 @@ const LONGEST: Duration = Duration::from_hours(365 * 24);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum TooOld {
-    /// It goes to the [`dead_letter`](crate::KinesisStream::dead_letter) stream, and is settled once it is written.
+    /// The record goes to the [`dead_letter`](crate::KinesisStream::dead_letter) stream, and is settled once it is
+    /// written.
     DeadLetter,
-    /// It is passed over: settled without being delivered. [`ShardStats::too_old`](crate::ShardStats::too_old) counts
-    /// it.
+    /// The record is passed over: settled without being delivered. [`ShardStats::too_old`](crate::ShardStats::too_old)
+    /// counts it.
     Skip,
 }
 

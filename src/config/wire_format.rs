@@ -2,8 +2,8 @@
 
 /// The format in which records travel between this library and Kinesis.
 ///
-/// It is for `GetRecords`, `PutRecord` and `PutRecords`. All other calls are in JSON, also `SubscribeToShard` of
-/// enhanced fan-out.
+/// The format applies to `GetRecords`, `PutRecord` and `PutRecords`. All other calls are in JSON, also
+/// `SubscribeToShard` of enhanced fan-out.
 ///
 /// ```no_run
 /// use kinesis_stream::{KinesisBroker, WireFormat};

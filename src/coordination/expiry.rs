@@ -40,9 +40,9 @@ pub(crate) struct TableReads {
 /// What does not count of the time between two reads of the lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unobserved {
-    /// This part of it.
+    /// This part of the time between the reads does not count.
     Part(Duration),
-    /// Neither it nor the time before.
+    /// Neither the time between the reads nor the time before them counts.
     Outage,
 }
 
@@ -93,7 +93,7 @@ struct LastSeen {
     /// The time to live that the owner named.
     ttl: Option<Duration>,
     since: Instant,
-    /// As `since`, with the time in which nobody looked.
+    /// When the row was first seen in this state. Unlike `since`, this leaves in the time in which nobody looked.
     changed_at: Instant,
     /// The holder has written to the row while this instance watched.
     is_alive: bool,

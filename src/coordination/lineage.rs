@@ -47,17 +47,17 @@ impl From<Option<&Checkpoint>> for Progress {
 /// What to do with a listed shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ShardVerdict {
-    /// It may be read. Where it opens without a checkpoint depends on its ancestry.
+    /// The shard may be read. Where it opens without a checkpoint depends on its ancestry.
     Ready(Ancestry),
-    /// These parents must be read to their end first.
+    /// The shard waits until these parents are read to their end.
     Waits(BTreeSet<ShardId>),
-    /// It was read to its end.
+    /// The shard was read to its end.
     Done,
-    /// Its row is malformed. It is not read, and its children wait.
+    /// The shard's row is malformed. The shard is not read, and its children wait.
     Unreadable,
-    /// It was closed before the subscription began, no instance ever read it or an ancestor of it, and the plan is to
-    /// read new records only: it has nothing to offer (H5). Its children are no children in the sense of R6, even if
-    /// some of them have checkpoints by now: those without a checkpoint still open at the tip.
+    /// The shard was closed before the subscription began, no instance ever read it or an ancestor of it, and the plan
+    /// is to read new records only: it has nothing to offer (H5). Its children are no children in the sense of R6, even
+    /// if some of them have checkpoints by now: those without a checkpoint still open at the tip.
     PassedOver,
 }
 

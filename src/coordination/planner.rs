@@ -90,7 +90,7 @@ const USUAL: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     AwaitsListing,
-    /// It has made passes since this time.
+    /// The planner has made passes since this time.
     Starting(Instant),
     Running,
 }
@@ -121,7 +121,7 @@ pub(crate) struct Starts {
 /// What the last pass, or the one under way, has met.
 #[derive(Debug)]
 struct PassNotes {
-    /// When it was triggered, and when it asked for the rows.
+    /// When the pass was triggered, and when it asked for the rows.
     begun_at: Instant,
     asked_at: Instant,
     /// A listing ended since the pass before.
@@ -205,12 +205,12 @@ impl Planner {
         pass.into_iter().chain(self.listings.due_at()).min()
     }
 
-    /// Whether it takes requests for a listing or a pass now.
+    /// Whether the planner takes requests for a listing or a pass now.
     pub(crate) fn is_idle(&self) -> bool {
         self.stage == Stage::Running && matches!(self.pass, Pass::Due(_))
     }
 
-    /// Whether it takes a seek now.
+    /// Whether the planner takes a seek now.
     pub(crate) fn may_seek(&self) -> bool {
         self.is_idle() && !self.resets.is_seeking()
     }

@@ -319,6 +319,7 @@ impl Drop for EndOnDrop {
         if self.context.lifecycle.is_over() {
             return;
         }
+        let was_closing = !self.context.lifecycle.is_running();
         self.context.interrupted();
         let held = self.shards.all().into_iter().filter(|shard| shard.view().is_held());
         let mut report = CloseReport::new(&self.context.stream, &self.context.consumer);
@@ -328,6 +329,13 @@ impl Drop for EndOnDrop {
             shard.retire();
         }
         self.shards.all().iter().for_each(|shard| shard.report_read(&mut report));
+        if was_closing && !report.unsaved.is_empty() {
+            tracing::warn!(
+                stream = %report.stream, consumer = %report.consumer, shards = report.unsaved.len(),
+                "the subscription did not finish closing: the next start waits for its leases to expire and may \
+                 repeat records; await `shutdown()` of the broker before `main` returns"
+            );
+        }
         self.context.finish(report);
     }
 }

@@ -59,7 +59,7 @@ impl KnownShard {
 #[derive(Debug)]
 pub(crate) struct RemovedShard {
     pub(crate) shard: ShardId,
-    /// It was never listed: only its row or its children showed it.
+    /// The shard was never listed: only its row or its children showed it.
     pub(crate) was_inferred: bool,
 }
 

@@ -66,7 +66,7 @@ impl DatabaseFault {
     /// The fault in a call that writes no rows of the user's, for which no record is to blame.
     pub(super) fn without_rows(self) -> Self {
         let fault = match self.fault {
-            // This is how a pooler says that its server is down.
+            // With this SQLSTATE, a pooler says that its server is down.
             _ if self.sqlstate == Some(*b"08P01") => Fault::Outage,
             Fault::TooLarge => Fault::Outage,
             Fault::Unknown => Fault::Denied,

@@ -22,7 +22,7 @@ use crate::{
 /// The timeout of a transaction without rows of the user's.
 pub(super) const STATE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// How often such a transaction is tried that conflicts with another one.
+/// How often a transaction without rows of the user's is tried if it conflicts with another transaction.
 const TRIES: u32 = 10;
 
 /// A query over all rows of a table, which makes the row `*` needless.

@@ -23,10 +23,11 @@ use crate::{
 /// payload, takes no room in [`max_in_flight`](crate::KinesisStream::max_in_flight), and needs the same memory for a
 /// million records of a shard as for one. No checkpoint passes its records until you settle it.
 ///
-/// **Giving it back reads its shards again from their checkpoints,** in order, under a new lease. That also repeats
-/// later records that were acknowledged, supersedes all other deliveries and sets of these shards, and spends no
-/// attempt. Dropping it gives it back, whatever [`on_drop`](crate::KinesisStream::on_drop) says. If a retry fails too,
-/// the next ones wait for [`retry_backoff`](crate::KinesisStream::retry_backoff), and the health is stalled.
+/// **Nacking an `AckSet` reads its shards again from their checkpoints,** in order, under a new lease. That also
+/// repeats later records that were acknowledged, supersedes all other deliveries and `AckSet`s of these shards, and
+/// spends no attempt. Dropping an `AckSet` nacks it, whatever [`on_drop`](crate::KinesisStream::on_drop) says. If a
+/// retry fails too, the next ones wait for [`retry_backoff`](crate::KinesisStream::retry_backoff), and the health is
+/// stalled.
 ///
 /// Settle it once it [is leaving](Self::is_leaving): hand-overs and the children of a shard wait for it.
 /// [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard) takes care of that.
@@ -44,7 +45,7 @@ use crate::{
 pub struct AckSet {
     /// By the serial number and the generation of the shard.
     ranges: BTreeMap<(usize, u64), ShardRange>,
-    /// The fold that fills it, if the sink stores the positions of that.
+    /// The fold adapter that fills this `AckSet`, if the sink stores the positions of its folds.
     sink: SinkId,
 }
 
@@ -52,7 +53,7 @@ pub struct AckSet {
 struct ShardRange {
     shard: Arc<Shard>,
     epoch: u64,
-    /// The first one. None if the generation was over by then.
+    /// The pin on the first record. None if the generation was over by then.
     pin: Option<Pin>,
     last: Place,
     records: usize,
@@ -115,7 +116,7 @@ impl ShardRange {
 }
 
 impl AckSet {
-    /// An empty set.
+    /// Creates an empty `AckSet`.
     pub fn new() -> Self {
         Self::default()
     }
@@ -148,7 +149,7 @@ impl AckSet {
         acker.skip();
     }
 
-    /// Takes over the duty of another set.
+    /// Takes over the duty of another `AckSet`.
     pub fn merge(&mut self, mut other: Self) {
         for (key, mut range) in mem::take(&mut other.ranges) {
             if let Some(own) = self.ranges.remove(&key) {
@@ -158,30 +159,31 @@ impl AckSet {
         }
     }
 
-    /// How many deliveries it stands for.
+    /// How many deliveries this `AckSet` stands for.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ranges.values().map(|range| range.deliveries).sum()
     }
 
-    /// Whether it stands for no delivery.
+    /// Whether this `AckSet` stands for no delivery.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// The leases of its shards, to await [`LeaseToken::leaving`].
+    /// The leases of the shards in this `AckSet`, to await [`LeaseToken::leaving`].
     pub fn leases(&self) -> impl Iterator<Item = LeaseToken> {
         self.ranges.values().map(ShardRange::lease)
     }
 
-    /// Whether one of its shards [is leaving](LeaseToken::leaving), so that it is time to flush.
+    /// Whether a shard in this `AckSet` [is leaving](LeaseToken::leaving), so that it is time to flush.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.leases().any(|lease| lease.is_leaving())
     }
 
-    /// Whether one of its shards was lost, moved by a seek, or is being read again because a set was given back.
+    /// Whether a shard in this `AckSet` was lost, repositioned by a seek, or is being read again because an `AckSet`
+    /// was nacked.
     #[must_use]
     pub fn is_superseded(&self) -> bool {
         self.ranges.values().any(ShardRange::is_revoked)
@@ -202,8 +204,8 @@ impl AckSet {
         }
     }
 
-    /// The positions to store in your sink with these records, at most one for each shard. Each covers only whole
-    /// records that are settled or in this set, with all their predecessors.
+    /// The positions to store in your sink with the records of this `AckSet`, at most one for each shard. Each covers
+    /// only whole records that are settled or in this `AckSet`, with all their predecessors.
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let position = |range: &ShardRange| {
@@ -243,16 +245,16 @@ impl AckSet {
         Some(super::shard_handle::ShardHandle { state: Arc::clone(shard), ticket: last.0, epoch: *epoch })
     }
 
-    /// Settles all without waiting, as [`Delivery::ack`](crate::Delivery::ack) does.
+    /// Settles all deliveries without waiting, as [`Delivery::ack`](crate::Delivery::ack) does.
     pub fn ack(mut self) {
         self.settle();
     }
 
-    /// Settles all, and waits for their checkpoints.
+    /// Settles all deliveries, and waits for their checkpoints.
     ///
     /// # Errors
     ///
-    /// As [`commit_all`](crate::commit_all).
+    /// This method fails as [`commit_all`](crate::commit_all) does.
     ///
     /// # Cancel safety
     ///
@@ -261,8 +263,8 @@ impl AckSet {
         stored(self.settle()).await
     }
 
-    /// Gives all back: their shards are read again within [`renew_interval`](crate::KinesisStream::renew_interval),
-    /// or after a backoff if they have failed before.
+    /// Nacks all deliveries: their shards are read again within
+    /// [`renew_interval`](crate::KinesisStream::renew_interval), or after a backoff if they have failed before.
     pub fn nack(mut self) {
         self.nack_all(&Reason::Nacked);
     }

@@ -31,13 +31,13 @@ pub struct Acker {
 /// What a resequencer learns of a delivery that reaches it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StageArrival {
-    /// It is a whole record, and nothing is missing before it.
+    /// The delivery is a whole record, and nothing is missing before it.
     Next,
-    /// Its record is whole, and may have to wait for earlier ones.
+    /// The delivery's record is whole, and may have to wait for earlier ones.
     Whole,
-    /// Other parts of its record are missing.
+    /// Other parts of the delivery's record are missing.
     Partial,
-    /// Its attempt has failed, or its generation is over.
+    /// The delivery's attempt has failed, or its generation is over.
     Void,
 }
 
@@ -80,7 +80,7 @@ impl Acker {
         if let RecordHolder::Part(_, rank) = self.delivered.record { rank } else { PartRank::WHOLE }
     }
 
-    /// Moves it to another stage (A12).
+    /// Moves the delivery to another stage (A12).
     #[inline]
     pub(super) fn arrive(&mut self, stage: Stage) -> StageArrival {
         let before = std::mem::replace(&mut self.delivered.stage, stage);
@@ -124,11 +124,11 @@ impl Acker {
     ///
     /// # Errors
     ///
-    /// The same as [`Delivery::commit`](crate::Delivery::commit).
+    /// This method fails as [`Delivery::commit`](crate::Delivery::commit) does.
     ///
     /// # Cancel safety
     ///
-    /// The same as [`Delivery::commit`](crate::Delivery::commit).
+    /// This method is as cancel safe as [`Delivery::commit`](crate::Delivery::commit).
     pub async fn commit(mut self) -> Result<Commit, KinesisError> {
         let (shard, ticket) = (Arc::clone(&self.delivered.handle.state), self.delivered.handle.ticket);
         let pending = if self.split_record().is_some() {

@@ -20,7 +20,7 @@ pub(crate) struct Buffered<C: Default + IntoIterator<Item: Into<Acker>>> {
 }
 
 impl<C: Default + IntoIterator<Item: Into<Acker>>> Buffered<C> {
-    /// Their bytes are not counted. That suits the rest of a record or a batch on which work has begun.
+    /// Holds records without counting their bytes. That suits the rest of a record or a batch on which work has begun.
     #[inline]
     pub(crate) fn new(records: C) -> Self {
         Self { records, hold: Hold::default() }

@@ -33,9 +33,9 @@ pub(super) struct DeliveredRecord {
     pub(super) is_redelivery: bool,
     /// The record as Kinesis returned it, for a redelivery.
     pub(super) record: RecordHolder,
-    /// An adapter has taken it out of the order of its shard.
+    /// An adapter has taken the delivery out of the order of its shard.
     pub(super) is_regrouped: bool,
-    /// How many resequencers it has reached.
+    /// How many resequencers the delivery has reached.
     pub(super) stage: Stage,
     /// The streak in which the record first failed.
     pub(super) first_failure: Option<StreakId>,
@@ -51,11 +51,12 @@ pub(super) struct DeliveredRecord {
 pub(crate) enum RetryPlace {
     /// In the subscription, which redelivers it.
     Stream,
-    /// With its holder, if this instance gives it another attempt.
+    /// With the holder of the delivery, if this instance gives the record another attempt.
     Holder,
-    /// With its holder, also if it is left to the next owner: the holder then nacks it with all that is behind it.
+    /// With the holder of the delivery, also if the record is left to the next owner: the holder then nacks it with all
+    /// that is behind it.
     HolderInOrder,
-    /// With this step, if this instance gives it another attempt. The first pauses are short.
+    /// With this step, if this instance gives the record another attempt. The first pauses are short.
     Step(StepId),
 }
 

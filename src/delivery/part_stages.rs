@@ -6,7 +6,8 @@ use crate::state::stage::Stage;
 #[derive(Debug, Default)]
 pub(super) struct PartStages {
     open: usize,
-    /// Those that have reached a resequencer. Most pipelines have none, and then this allocates nothing.
+    /// The number of open parts at each stage after the first. Most pipelines have no resequencer, and then this
+    /// allocates nothing.
     ahead: Vec<(Stage, usize)>,
 }
 

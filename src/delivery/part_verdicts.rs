@@ -9,7 +9,7 @@ use crate::{
 /// A part that was nacked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FailedPart {
-    /// Without the last one, if that does not count.
+    /// The attempts of the part, without the last attempt if that one does not count.
     pub(super) attempts: u32,
     pub(super) nack: Nack,
     pub(super) reason: Reason,

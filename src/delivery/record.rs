@@ -56,7 +56,7 @@ use crate::{
 /// | [`reject(reason)`](Self::reject) | never to be done: a dead letter or an error, without another attempt |
 /// | drop | as [`on_drop`](crate::KinesisStream::on_drop) says: by default like `nack()` |
 ///
-/// You may settle the deliveries of a shard in any order. The shard's checkpoint moves over the longest settled run
+/// You may settle the deliveries of a shard in any order. The shard's checkpoint advances over the longest settled run
 /// from the front, so it never passes an unsettled record.
 #[must_use = "dropping a delivery gives its record back for a redelivery; commit or ack it"]
 pub struct Delivery<T = Bytes> {
@@ -137,17 +137,17 @@ impl<T> Delivery<T> {
         self.acker.delivered.record.partition_key()
     }
 
-    /// The same without a check for UTF-8.
+    /// The partition key as bytes, without a check for UTF-8.
     pub(crate) fn partition_key_bytes(&self) -> Option<&[u8]> {
         self.acker.delivered.record.partition_key.as_deref()
     }
 
-    /// The name of its stream.
+    /// The name of the stream that the record was read from.
     pub fn stream(&self) -> &str {
         &self.acker.delivered.handle.state.context.stream
     }
 
-    /// Its shard.
+    /// The shard that the record was read from.
     pub fn shard(&self) -> &ShardId {
         &self.acker.delivered.handle.state.id
     }
@@ -196,8 +196,8 @@ impl<T> Delivery<T> {
     }
 
     /// How often this process has delivered the record, this delivery included: 1 for the first one. The count lives in
-    /// this process and lasts as long as the lease of the shard: after a restart, a seek or a move to another instance
-    /// it starts at 1. Attempts during an [outage](Self::unavailable) do not count.
+    /// this process and lasts as long as the lease of the shard: after a restart, a seek or a change of the shard's
+    /// owner it starts at 1. Attempts during an [outage](Self::unavailable) do not count.
     pub fn attempt(&self) -> u32 {
         self.acker.delivered.attempts
     }
@@ -219,12 +219,12 @@ impl<T> Delivery<T> {
     /// [`resume_from`](crate::KinesisStream::resume_from). A [part](Self::split) has the position of its whole record,
     /// so do not store that: see [`Batch::sink_positions`](crate::Batch::sink_positions).
     ///
-    /// It stands for all earlier records of the shard, so take it behind
+    /// The position stands for all earlier records of the shard, so take it behind
     /// [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard) or
     /// [`resequence`](crate::DeliveryStreamExt::resequence). Elsewhere, an error in the log says once if a record comes
     /// too late.
     pub fn sink_position(&self) -> SinkPosition {
-        // It has no other position to fall back on, so a wrong one can only be reported.
+        // A single delivery has no other position to fall back on, so a wrong one can only be reported.
         let shard = &self.handle().state;
         if self.bypasses_resequencer() && shard.position_taken(self.handle().ticket) {
             shard.context.warn_of_late_record(&shard.id);
@@ -304,8 +304,8 @@ impl<T> Delivery<T> {
         self.acker.skip();
     }
 
-    /// Gives the record back: the library redelivers it after a pause that doubles with every attempt, from one second
-    /// to one minute unless [`retry_backoff`](crate::KinesisStream::retry_backoff) says otherwise. The other records of
+    /// Nacks the record: the library redelivers it after a pause that doubles with every attempt, from one second to
+    /// one minute unless [`retry_backoff`](crate::KinesisStream::retry_backoff) says otherwise. The other records of
     /// its shard do not wait for it, so later records may arrive before it. This delivery counts as an attempt for
     /// [`max_attempts`](crate::KinesisStream::max_attempts). Needs no runtime.
     pub fn nack(self) {
@@ -343,8 +343,8 @@ impl<T> Delivery<T> {
         self.acker.nack_after(pause);
     }
 
-    /// Gives the record back because your sink is unavailable. This spends no attempt, so an outage makes no dead
-    /// letters. Needs no runtime.
+    /// Nacks the record because your sink is unavailable. This spends no attempt, so an outage makes no dead letters.
+    /// Needs no runtime.
     ///
     /// The whole subscription then holds its records back and keeps its leases. It delivers one record as a probe,
     /// after pauses that double from 0.1 s to at most 4 s, with jitter. The first acknowledgement ends the outage.
@@ -431,14 +431,15 @@ impl<T> Delivery<T> {
         }
     }
 
-    /// Makes one delivery of each item: the `flat_map` of deliveries. The parts have the key, headers and position of
-    /// the record, and go through every adapter, into other tasks, or into different sinks.
+    /// Makes one delivery of each item: the `flat_map` of deliveries. Each of the deliveries that a record was split
+    /// into is called a *part*. The parts have the key, headers and position of the record, and go through every
+    /// adapter, into other tasks, or into different sinks.
     ///
-    /// The record is settled once all parts are. If any was rejected, the record is; otherwise, if any was given back,
-    /// the record is. **A redelivery repeats the whole record,** so also the parts that succeeded, unless a
-    /// [resequencer](crate::DeliveryStreamExt::resequence) has held them back. [`process`](crate::Batches::process)
-    /// retries a part alone. A record without parts is [skipped](Self::skip). `commit` on a part returns
-    /// [`Commit::Deferred`] while others are open or have failed.
+    /// The record is settled once all parts are. If any part was rejected, the record is rejected; otherwise, if any
+    /// part was nacked, the record is nacked. **A redelivery repeats the whole record,** so also the parts that
+    /// succeeded, unless a [resequencer](crate::DeliveryStreamExt::resequence) has held them back.
+    /// [`process`](crate::Batches::process) retries a part alone. A record without parts is [skipped](Self::skip).
+    /// `commit` on a part returns [`Commit::Deferred`] while others are open or have failed.
     ///
     /// ```
     /// # use kinesis_stream::Delivery;
@@ -448,7 +449,7 @@ impl<T> Delivery<T> {
     /// ```
     #[must_use]
     pub fn split<I: IntoIterator>(self, split: impl FnOnce(T) -> I) -> Vec<Delivery<I::Item>> {
-        // All items come first: if making one panics, the whole record is given back.
+        // All items come first: if making one panics, the whole record is nacked.
         let items: Vec<_> = split(self.payload.take(&self.acker.delivered.record.payload)).into_iter().collect();
         let parts = self.acker.split(items.len()).into_iter().zip(items);
         parts.map(|(acker, item)| Delivery { payload: Payload::Mapped(item), acker }).collect()
@@ -493,7 +494,7 @@ impl<T> Delivery<T> {
         self.acker.split_record().map_or_else(|| self.acker.delivered.record.bytes(), |split| split.share)
     }
 
-    /// How many deliveries its record has that are not settled. None if one has failed.
+    /// How many deliveries of this record are not settled. None if one has failed.
     pub(super) fn open_parts(&self) -> Option<usize> {
         self.acker.split_record().map(Arc::as_ref).map_or(Some(1), SplitRecord::open_parts)
     }
@@ -505,13 +506,13 @@ impl<T> Delivery<T> {
 
 // For the holders of records: see `holder.rs`.
 impl<T> Delivery<T> {
-    /// Its shard and its subscription.
+    /// The handle of the delivery's shard and subscription.
     #[inline]
     pub(crate) fn handle(&self) -> &ShardHandle {
         &self.acker.delivered.handle
     }
 
-    /// Its [position](Self::sink_position), only to compare it.
+    /// The [position](Self::sink_position) of the delivery, only for comparisons.
     pub(crate) fn own_position(&self) -> SinkPosition {
         let delivered = &self.acker.delivered;
         delivered
@@ -535,7 +536,7 @@ impl<T> Delivery<T> {
         self.acker.delivered.suspect();
     }
 
-    /// Notes that its call in this step has succeeded, which ends an outage of that step (B2).
+    /// Notes that the call for this delivery in this step has succeeded, which ends an outage of that step (B2).
     #[inline]
     pub(crate) fn passed(&self, step: StepId) {
         let context = &self.handle().state.context;
@@ -548,7 +549,7 @@ impl<T> Delivery<T> {
         self.acker.split_record().is_some()
     }
 
-    /// Whether another part of its record was nacked.
+    /// Whether another part of the delivery's record was nacked.
     pub(crate) fn has_failed_sibling(&self) -> bool {
         self.open_parts().is_none()
     }
@@ -562,7 +563,7 @@ impl<T> Delivery<T> {
         self.acker.delivered.stage
     }
 
-    /// Moves it to the stage of a resequencer, or back to an earlier one.
+    /// Moves the delivery to the stage of a resequencer, or back to an earlier one.
     #[inline]
     pub(crate) fn arrive(&mut self, stage: Stage) -> StageArrival {
         self.acker.arrive(stage)
@@ -593,7 +594,7 @@ impl<T> Delivery<T> {
         repeats
     }
 
-    /// Notes that it leaves the order of its shard.
+    /// Notes that the delivery leaves the order of its shard.
     pub(crate) fn regroup(&mut self) {
         self.acker.delivered.is_regrouped = true;
     }
@@ -603,7 +604,8 @@ impl<T> Delivery<T> {
         self.acker.nack_unseen();
     }
 
-    /// Nacks it. If the record waits with its holder, returns it, and the pause before its next attempt.
+    /// Nacks the delivery. If the record waits with its holder, returns the delivery, and the pause before its next
+    /// attempt.
     pub(crate) fn nack_in_place(mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Option<(Self, Duration)> {
         let disposition = self.acker.delivered.nack(nack, reason, place);
         let pause = if let Disposition::Redeliver(pause) = disposition { pause } else { Duration::ZERO };

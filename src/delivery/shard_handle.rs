@@ -69,7 +69,7 @@ impl ShardHandle {
         Arc::ptr_eq(&self.state, &other.state)
     }
 
-    /// Whether both have the same assignment, now and later.
+    /// Whether both handles have the same assignment, now and later.
     #[inline]
     pub(crate) fn shares_generation(&self, other: &Self) -> bool {
         self.shares_shard(other) && self.ticket.shares_generation(other.ticket)

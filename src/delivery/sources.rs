@@ -28,7 +28,7 @@ thread_local! {
 pub(crate) struct Introduction(Option<StepId>);
 
 impl Introduction {
-    /// Call it at each poll.
+    /// Introduces the subscription to the `handle` that polls it, if that is a new one. Call this at each poll.
     #[inline]
     pub(crate) fn answer(&mut self, context: &Arc<SubscriptionContext>) {
         if let Some(asker) = ASKER.get().filter(|asker| self.0 != Some(*asker)) {
@@ -123,20 +123,21 @@ impl Sources {
         }
     }
 
-    /// Begins to close them, with their drain.
+    /// Begins to close the subscriptions, each with its drain.
     pub(crate) fn close(&self) {
         for Source { context, .. } in self.found.iter().filter(|source| source.context.lifecycle.is_running()) {
             context.wind_down(context.settings.drain_timeout);
         }
     }
 
-    /// Closes them, because their pipeline is about to be dropped. What it holds is not acknowledged by that.
+    /// Closes the subscriptions, because their pipeline is about to be dropped. What the pipeline holds is not
+    /// acknowledged by that.
     pub(crate) fn abandon(&self) {
         self.found.iter().for_each(|source| source.context.gauges.is_abandoned.store(true, Relaxed));
         self.close();
     }
 
-    /// Their reports, once all have closed.
+    /// The close reports of the subscriptions, once all have closed.
     pub(crate) fn poll_reports(&mut self, cx: &mut Context<'_>) -> Poll<Vec<Arc<CloseReport>>> {
         let reports: Option<_> = self.found.iter_mut().map(|source| source.poll_report(cx)).collect();
         reports.map_or(Poll::Pending, Poll::Ready)

@@ -11,7 +11,8 @@ pub(crate) struct BeforeRetries {
 }
 
 impl BeforeRetries {
-    /// Call it before the nack. A failure elsewhere does not make the delivery suspect in this step.
+    /// Saves the delivery's count of attempts and its first failure. Call this before the nack. A failure elsewhere
+    /// does not make the delivery suspect in this step.
     pub(crate) fn take<T>(delivery: &mut Delivery<T>) -> Self {
         delivery.acker.detach();
         let delivered = &mut *delivery.acker.delivered;
@@ -19,7 +20,7 @@ impl BeforeRetries {
         Self { attempts: delivered.attempts, is_redelivery: delivered.is_redelivery, first_failure }
     }
 
-    /// Call it once a retry has succeeded.
+    /// Restores the saved state of the delivery. Call this once a retry has succeeded.
     pub(crate) fn restore<T>(self, delivery: &mut Delivery<T>) {
         let delivered = &mut *delivery.acker.delivered;
         if let Some(first) = delivered.first_failure {

@@ -80,8 +80,8 @@ pub enum FailureKind {
 
 /// One failed call on Kinesis. [`source`](Error::source) is the SDK's own error.
 ///
-/// Its text names the call, the region and the response of the service, or says that no response came. The sources tell
-/// why.
+/// The text of the failure names the call, the region and the response of the service, or says that no response came.
+/// The sources tell why.
 #[derive(Clone)]
 pub struct ServiceFailure {
     action: Action,
@@ -177,7 +177,7 @@ impl ServiceFailure {
         self.action
     }
 
-    /// Why it failed.
+    /// Why the call failed.
     #[must_use]
     pub fn kind(&self) -> FailureKind {
         self.kind
@@ -312,7 +312,7 @@ impl StoreError {
         Self { kind, ..self }
     }
 
-    /// Why it failed.
+    /// Why the call on the store failed.
     #[must_use]
     pub fn kind(&self) -> StoreErrorKind {
         self.kind

@@ -24,7 +24,7 @@ use crate::{
         config::{self, timeouts},
         credentials::{self, BackgroundCredentials, LoadError},
         dead_connections::DeadConnections,
-        http_clients::OwnClients,
+        http_clients::{CALL_SILENCE, OwnClients},
         proxy,
     },
     config::{stream_arn::is_arn, wire_format::WireFormat},
@@ -93,7 +93,7 @@ impl SdkService {
         let timeouts = timeouts(&config, ATTEMPT_TIMEOUT);
         let mut builder = Builder::from(&config).timeout_config(timeouts);
         builder.push_interceptor(SharedInterceptor::permanent(DeadConnections));
-        if let Some(pool) = own_clients.pool() {
+        if let Some(pool) = own_clients.pool(CALL_SILENCE) {
             builder = builder.http_client(pool);
         }
         let client = Client::from_conf(builder.clone().build());

@@ -204,8 +204,8 @@ impl DynamoDbLeaseStore {
     /// Makes the shard alone the key of a row, as the KCL does for one stream. Use this for a table that the KCL wrote
     /// or will read.
     ///
-    /// Such a table is for one consumer and one stream. The store refuses every consumer and stream other than the
-    /// first that uses it. It cannot see other processes.
+    /// A table with bare shard ids is for one consumer and one stream. The store refuses every consumer and stream
+    /// other than the first that uses it. It cannot see other processes.
     pub fn bare_shard_ids(mut self) -> Self {
         self.keys = Keys::bare();
         self

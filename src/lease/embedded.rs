@@ -23,7 +23,7 @@ mod worker;
 
 /// Leases in a file of this host. They outlive the process, also one that is killed, and a power loss.
 ///
-/// This is the recommended store for a service that runs as one instance and has no DynamoDB. It needs no server.
+/// This store is recommended for a service that runs as one instance and has no DynamoDB. It needs no server.
 /// Behind the cargo feature `embedded`.
 ///
 /// ```no_run
@@ -95,9 +95,9 @@ impl EmbeddedLeaseStore {
     /// Opens the file, or creates it if it does not exist. Its folder must exist. On Unix, only the user of this
     /// process may read and write a new file.
     ///
-    /// This reads the whole file and blocks the thread for that long: some milliseconds for up to thousands of shards.
-    /// It needs no runtime. It opens the file here, and not at the first call, so that you learn of an unusable file at
-    /// once.
+    /// This call reads the whole file and blocks the thread for that long: some milliseconds for up to thousands of
+    /// shards. It needs no runtime. It opens the file here, and not at the first call, so that you learn of an unusable
+    /// file at once.
     ///
     /// # Errors
     ///

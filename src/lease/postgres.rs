@@ -114,7 +114,8 @@ impl PostgresLeaseStore {
         Self::at(Address::parse(connection)?, table)
     }
 
-    /// As [`new`](Self::new), with this configuration. If it sets no `connect_timeout`, that is 2 s for each host.
+    /// Makes a store as [`new`](Self::new) does, with this configuration. If it sets no `connect_timeout`, that is 2 s
+    /// for each host.
     ///
     /// # Errors
     ///
@@ -204,7 +205,7 @@ impl PostgresLeaseStore {
     ///
     /// # Cancel safety
     ///
-    /// It writes no row, so it may be dropped at any time.
+    /// This call writes no row, so its future may be dropped at any time.
     pub async fn consumers(&self) -> Result<Vec<(String, String)>, StoreError> {
         self.table.consumers().await
     }

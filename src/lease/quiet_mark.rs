@@ -9,8 +9,9 @@
 //! | `began/1 MILLISECONDS` | A sink without a position is owed the records from this time on. |
 //! | `tentative/1 CHECKPOINT` | That checkpoint holds only if the sink does not know the shard. |
 //!
-//! They share one text, so that no store needs another column and 0.1.2 still reads the row. A release ignores a text
-//! with a part that it does not know. So the last three, which 0.1.3 lacks, never stand beside a move of an open shard.
+//! The parts share one text, so that no store needs another column and 0.1.2 still reads the row. A release ignores a
+//! text with a part that it does not know. So the last three, which 0.1.3 lacks, never stand beside a move of an open
+//! shard.
 
 use std::fmt;
 

@@ -29,7 +29,7 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// What a tool stores that has taken a lease only to move its consumer to this checkpoint. Unlike a plain
+    /// What a tool stores that has taken a lease only to reposition its consumer to this checkpoint. Unlike a plain
     /// checkpoint, it outranks the older positions of a sink under [`resume_from`](crate::KinesisStream::resume_from).
     ///
     /// ```

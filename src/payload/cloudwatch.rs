@@ -79,7 +79,7 @@ struct Event {
 ///
 /// # Errors
 ///
-/// Those of [`decompress`], and [`PayloadError::Malformed`] if the content has another format.
+/// Returns the errors of [`decompress`], and [`PayloadError::Malformed`] if the content has another format.
 pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogEvent>, PayloadError> {
     let mut text = decompress(payload)?;
     if Codec::of(&text).is_some() {

@@ -37,7 +37,7 @@ pub fn decompress(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Bytes, Payloa
 ///
 /// # Errors
 ///
-/// The same as for [`decompress`].
+/// This function fails as [`decompress`] does, with `limit` in place of [`DECOMPRESSION_LIMIT`].
 pub fn decompress_at_most(payload: &(impl AsRef<[u8]> + ?Sized), limit: usize) -> Result<Bytes, PayloadError> {
     let mut rest = payload.as_ref();
     let Some(codec) = Codec::of(rest) else { return Ok(Bytes::copy_from_slice(rest)) };

@@ -49,11 +49,11 @@ pub struct TableChange<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum ChangeKind {
-    /// It was added.
+    /// The item was added.
     Insert,
-    /// Its attributes changed.
+    /// The item's attributes changed.
     Modify,
-    /// It was deleted, or it expired.
+    /// The item was deleted, or it expired.
     Remove,
 }
 

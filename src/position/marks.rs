@@ -8,7 +8,7 @@ use crate::{
 /// A seek, a reset, or the restart after a lost checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Move {
-    /// Positions from this one on are of records that were read after the move.
+    /// Positions from this one on are of records that were read after the shard was repositioned.
     pub(crate) from: Order,
     pub(crate) place: Checkpoint,
 }

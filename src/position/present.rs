@@ -150,7 +150,7 @@ impl KinesisPosition {
         Ok(alone.into_iter().next().map(|(_, checkpoint)| checkpoint))
     }
 
-    /// The checkpoints that move a consumer of these shards to this position, parents first: what a
+    /// The checkpoints that reposition a consumer of these shards to this position, parents first: what a
     /// [seek](crate::Seeker::seek) stores, for tools that write leases. `now` is as for
     /// [`checkpoint`](Self::checkpoint).
     ///
@@ -171,7 +171,7 @@ impl KinesisPosition {
     ///
     /// # Errors
     ///
-    /// As for [`checkpoint`](Self::checkpoint).
+    /// This method fails as [`checkpoint`](Self::checkpoint) does.
     pub fn checkpoints<'a>(
         &self,
         shards: &[StreamShard<'a>],

@@ -65,7 +65,7 @@ impl From<SinkPosition> for SinkClaim {
 pub struct SinkKey {
     pub(crate) consumer: Arc<str>,
     pub(crate) stream: Arc<str>,
-    /// It tells streams of one name in different regions or accounts apart.
+    /// The ARN of the stream, which tells streams of one name in different regions or accounts apart.
     pub(crate) arn: Option<Arc<str>>,
     pub(crate) shard: ShardId,
 }
@@ -103,7 +103,7 @@ pub(crate) struct Elsewhere {
     pub(crate) began: Option<i64>,
     /// The other consumers and streams with a position in a shard of this id, for the log.
     pub(crate) holders: Vec<String>,
-    /// One of those positions was not written by the library, so it may be meant for this consumer.
+    /// The position of one of the `holders` was not written by the library, so it may be meant for this consumer.
     pub(crate) has_migrated: bool,
 }
 

@@ -36,9 +36,9 @@ pub(crate) struct Start {
 /// In Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartTime {
-    /// The same at every start; 0 is the oldest record.
+    /// A time that is the same at every start; 0 is the oldest record.
     Fixed(i64),
-    /// Another one at every start.
+    /// A time that differs at every start.
     Relative(i64),
     /// The tip, at a time when it was known which shards are closed. These have nothing to offer.
     Tip(i64),
@@ -49,11 +49,12 @@ enum StartTime {
 /// What the consumer has to do with the ancestors of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ancestry {
-    /// It has read none of them.
+    /// The consumer has read none of the ancestors.
     Root,
-    /// It has read them, and began with their line in this subscription.
+    /// The consumer has read the ancestors, and began with their line in this subscription.
     NewLine,
-    /// It had their line before, or the shard appeared later. All its records are owed.
+    /// The consumer had the line of the ancestors before, or the shard appeared later. All records of the shard are
+    /// owed.
     KnownLine,
 }
 
@@ -90,7 +91,8 @@ impl Start {
         Self { time, record }
     }
 
-    /// The same start for a listing that comes late: a shard that it shows as closed may have records since the tip.
+    /// Adapts this start to a listing that comes late: a shard that the listing shows as closed may have records since
+    /// the tip.
     pub(crate) fn listed_late(self) -> Self {
         match self.time {
             StartTime::Tip(millis) => Self { time: StartTime::Relative(millis), ..self },
@@ -98,7 +100,7 @@ impl Start {
         }
     }
 
-    /// The shard whose record it names.
+    /// The shard whose record this start names.
     pub(crate) fn named_shard(&self) -> Option<&ShardId> {
         self.record.as_ref().map(|(shard, _)| shard)
     }

@@ -74,7 +74,7 @@ impl StopPoint {
 impl From<Position> for StopPoint {
     fn from(position: Position) -> Self {
         match position {
-            // It is refused before.
+            // `horizon` never gets here: the descriptor refuses it as a stop.
             Position::Horizon | Position::Latest => Self::Tip,
             Position::Timestamp(unix_millis) => Self::Time(unix_millis),
             Position::Sequence(shard, from) => Self::Before(shard, from.into_sequence_number()),

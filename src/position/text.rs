@@ -64,7 +64,7 @@ impl FromStr for KinesisPosition {
     }
 }
 
-/// As its text.
+/// Serializes the position as its text form.
 #[cfg(feature = "serde")]
 impl serde::Serialize for KinesisPosition {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

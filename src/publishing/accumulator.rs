@@ -213,11 +213,6 @@ impl<T> Accumulator<T> {
         self.keys.route(record, self.map.is_some())
     }
 
-    /// Brings the keys of these records into the cache.
-    pub(super) fn preload_keys(&self, records: &[Box<PendingRecord<T>>]) {
-        self.keys.preload_new(records.iter().map(|held| &held.record));
-    }
-
     /// The bytes of room that the open records of a key take.
     pub(super) fn room_of(&self, key: u64) -> usize {
         self.keys.room_of(key)

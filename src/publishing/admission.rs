@@ -85,19 +85,13 @@ impl<T> Admission<T> {
             return None;
         }
         match self.shares.room(route, of_key, bytes) {
-            Room::Free => Some(self.shares.enter(route, of_key, bytes)),
+            Room::Free => Some(self.shares.enter(route, bytes)),
             Room::OverShare => None,
             Room::Full => {
                 self.is_full = true;
                 None
             }
         }
-    }
-
-    /// Whether records of so many bytes in all would find room now, whatever their keys are.
-    #[inline]
-    pub(super) fn has_room_for_any(&self, bytes: usize) -> bool {
-        !self.is_full && self.waiting == 0 && self.shares.has_room_for_any(bytes)
     }
 
     /// Queues a record that found no room.
@@ -137,7 +131,7 @@ impl<T> Admission<T> {
         self.is_full = matches!(next, Some((.., Room::Full)));
         let (ticket, RoomRequest { route, bytes }, _) = next.filter(|_| !self.is_full)?;
         *from = ticket + 1;
-        Some((self.remove(route.key, 0)?, self.shares.enter(route, of_key(route.key), bytes)))
+        Some((self.remove(route.key, 0)?, self.shares.enter(route, bytes)))
     }
 
     /// Removes a record that still waits. Also returns whether another one may have room now: the record held none, but
@@ -155,7 +149,7 @@ impl<T> Admission<T> {
         self.waiting = 0;
         let mut waiting: Vec<_> = mem::take(&mut self.queues).into_values().flatten().collect();
         waiting.sort_unstable_by_key(|waiting| waiting.ticket);
-        waiting.into_iter().map(|each| (each.record, self.shares.enter(each.need.route, 0, each.need.bytes))).collect()
+        waiting.into_iter().map(|each| (each.record, self.shares.enter(each.need.route, each.need.bytes))).collect()
     }
 
     pub(super) fn is_waiting(&self, WaitingTicket { key, ticket }: WaitingTicket) -> bool {

@@ -40,13 +40,13 @@ impl PublishError {
         &self.0.record
     }
 
-    /// Why it was not published.
+    /// Why the record was not published.
     #[must_use]
     pub fn cause(&self) -> &KinesisError {
         &self.0.cause
     }
 
-    /// How often it was sent.
+    /// How often the record was sent.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.0.attempts

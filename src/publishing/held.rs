@@ -4,7 +4,7 @@
 //! allocators are slow where small blocks change threads. So a settled record's box and buffer serve the next record.
 //! They are reused first in, first out, which keeps records in memory in the order in which they are sent.
 
-use std::{collections::VecDeque, hint::black_box};
+use std::collections::VecDeque;
 
 use tokio::time::Instant;
 
@@ -47,22 +47,6 @@ impl<T> PendingRecord<T> {
             completion,
         })
     }
-}
-
-/// Brings records into the cache. A sink holds more of them than fit there, and only in a loop as short as this do
-/// the misses overlap.
-pub(super) fn preload<'r, T: 'r>(records: impl Iterator<Item = &'r PendingRecord<T>>) {
-    // A field of each of its cache lines.
-    let fields = |held: &PendingRecord<T>| (held.since, held.record.size(), held.route.key, held.wants_receipt);
-    records.for_each(|held| _ = black_box(fields(held)));
-}
-
-/// The same for the ends of their bytes. The processor fetches what lies between by itself.
-pub(super) fn preload_bytes<'r, T: 'r>(records: impl Iterator<Item = &'r PendingRecord<T>>) {
-    let ends = |record: &Prepared| {
-        record.partition_key().first().zip(record.data().last()).map_or(0, |(first, last)| first ^ last)
-    };
-    black_box(records.fold(0, |all, held| all ^ ends(&held.record)));
 }
 
 /// See the module.

@@ -172,10 +172,10 @@ impl PublishTo {
     /// # drop(clicks);
     /// ```
     ///
-    /// **Permissions.** It needs `kinesis:ListShards`. Each sink, and each call of `publish_all`, lists the shards
-    /// before its first request, after 10 s without a response, and after a split or merge. It sends nothing meanwhile,
-    /// for 3 s at most. While it has records, it also lists every five minutes. `kinesis:DescribeStreamSummary` is
-    /// optional: see `AUTO` below.
+    /// **Permissions.** Aggregation across keys needs `kinesis:ListShards`. Each sink, and each call of `publish_all`,
+    /// lists the shards before its first request, after 10 s without a response, and after a split or merge. It sends
+    /// nothing meanwhile, for 3 s at most. While it has records, it also lists every five minutes.
+    /// `kinesis:DescribeStreamSummary` is optional: see `AUTO` below.
     ///
     /// **Splits and merges.** An aggregate that was under way during a split may land in a shard that does not own all
     /// of its records. The KCL drops such an aggregate, so the sink sends all of its records again, before later ones

@@ -52,9 +52,9 @@ impl Publisher {
     /// # }
     /// ```
     ///
-    /// It has the contract of [`PublishSink::publish`]: a failure that can pass is retried after 0.1 s, doubling to 5 s
-    /// with jitter, for two minutes by default. So this call waits for the end of an outage. Each attempt is one call:
-    /// the SDK does not retry it.
+    /// This method has the contract of [`PublishSink::publish`]: a failure that can pass is retried after 0.1 s,
+    /// doubling to 5 s with jitter, for two minutes by default. So this call waits for the end of an outage. Each
+    /// attempt is one call: the SDK does not retry it.
     ///
     /// # Errors
     ///
@@ -130,7 +130,7 @@ impl Publisher {
     /// entries, and bounds the bytes in flight: see [`PublishSink`]. `stream` is a name, or a [`PublishTo`] with
     /// settings.
     ///
-    /// This makes no call. The broker must be connected before the first record is sent, not before.
+    /// Creating the sink makes no call. The broker must be connected before the first record is sent, not before.
     ///
     /// ```no_run
     /// # use kinesis_stream::prelude::*;

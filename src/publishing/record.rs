@@ -233,9 +233,9 @@ pub enum PublishOrder {
     /// A request whose answer was lost is sent again, so a record may be stored twice, and after a timeout its second
     /// copy may come after later ones: the *first* copies are in order.
     ///
-    /// It is the order of one sink, its clones included: two sinks do not know of each other. It rests on the service
-    /// numbering a record after those that it has acknowledged, which AWS does not guarantee for `PutRecords`, and on a
-    /// stream whose record distribution strategy is not `AUTO`.
+    /// The order holds within one sink, its clones included: two sinks do not know of each other. The order rests on
+    /// the service numbering a record after those that it has acknowledged, which AWS does not guarantee for
+    /// `PutRecords`, and on a stream whose record distribution strategy is not `AUTO`.
     #[default]
     ByKey,
     /// Records go out as soon as there is room, any number of a key at a time. No order is promised, not even inside a

@@ -113,11 +113,8 @@ impl SinkShared {
         Ok(Submitted { waiting, has_failures })
     }
 
-    /// The state, for anything but a new record.
     fn state(&self) -> MutexGuard<'_, SinkState> {
-        let mut state = lock(&self.state);
-        state.accept_collected();
-        state
+        lock(&self.state)
     }
 
     /// Whether the connection takes another record.

@@ -12,17 +12,18 @@ pub struct PublishStats {
     pub stream: Arc<str>,
     /// Records that were stored.
     pub published: u64,
-    /// Their bytes, data and keys together.
+    /// The bytes of the records that were stored, data and keys together.
     pub bytes: u64,
     /// Records that failed after the sink had accepted them.
     pub failed: u64,
-    /// The same records by the cause of their failure.
+    /// The records counted in `failed`, by the cause of their failure.
     pub failures: PublishFailures,
     /// Requests that were sent.
     pub requests: u64,
     /// Requests that have ended, with or without success.
     pub answered: u64,
-    /// The time that these requests took together. Divide it by `answered` for the mean latency of a call.
+    /// The time that the requests counted in `answered` took together. Divide it by `answered` for the mean latency of
+    /// a call.
     pub call_time: Duration,
     /// How many times a record was queued for a retry.
     pub retries: u64,
@@ -30,7 +31,8 @@ pub struct PublishStats {
     pub throttles: u64,
     /// Records that are accepted and not yet settled.
     pub in_flight: u64,
-    /// The bytes that they hold of [`max_in_flight_bytes`](crate::PublishTo::max_in_flight_bytes), as counted there.
+    /// The bytes that the records in flight hold of [`max_in_flight_bytes`](crate::PublishTo::max_in_flight_bytes), as
+    /// counted there.
     pub in_flight_bytes: usize,
     /// Records that wait for room. `in_flight` does not contain them.
     pub waiting: usize,

@@ -25,10 +25,10 @@ pub(crate) enum Link {
 pub(crate) enum Fill {
     Empty,
     Partial,
-    /// As many as were asked for. There may be more, whatever the lag says: some servers compare arrival times, which
-    /// the records of one request share.
+    /// The page has as many records as were asked for. There may be more, whatever the lag says: some servers compare
+    /// arrival times, which the records of one request share.
     Full,
-    /// The stop of a bounded read lies in it.
+    /// The stop of a bounded read lies in the page.
     Cut,
 }
 
@@ -44,7 +44,8 @@ pub(crate) struct PageFacts {
     pub(crate) has_ended: bool,
     /// The service's time of the tip that the page shows: when its read was sent, or its subscription began.
     pub(crate) shows: Option<i64>,
-    /// The same for the page after it. It is no later for the events of one subscription.
+    /// The service's time of the tip that the next page shows. For the events of one subscription, it is no later than
+    /// `shows`.
     pub(crate) next_shows: Option<i64>,
     /// The service's time now.
     pub(crate) now: Option<i64>,
@@ -54,7 +55,7 @@ pub(crate) struct PageFacts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     Continue,
-    /// It needs a new iterator or subscription.
+    /// The reader needs a new iterator or subscription.
     Reopen,
     /// A bounded read is done with the shard.
     Stop,

@@ -5,8 +5,8 @@
 //! before it. This is strict whatever the latency, and still allows a burst of one allowance.
 //!
 //! **Bytes are paced together with reads.** At up to five reads a second, a page of n bytes is followed by a pause of
-//! n / 2 MiB seconds. A user who allows more reads than Kinesis does reads from another server, so the byte rate grows
-//! in proportion.
+//! n / 2 MiB seconds. That pause begins when the service gets the request, so the transfer of the page costs no quota.
+//! A user who allows more reads than Kinesis does reads from another server, so the byte rate grows in proportion.
 //!
 //! **A burst of five reads is allowed; six reads within a second are not.** The limit counts from the response to the
 //! fifth-last read. This is as strict as the server's own count, whatever the latency. For a shard that lags, even
@@ -32,6 +32,9 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The limits of a shard per second: reads, and bytes.
 const READS_PER_SECOND: u64 = 5;
 const BYTES_PER_SECOND: u64 = 2 << 20;
+
+/// How long a request is taken to be on its way. One that takes longer than the next can cost a throttle.
+const WAY_THERE: Duration = Duration::from_millis(10);
 
 /// By how much the lag of an idle shard may vary.
 const LAG_JITTER: Duration = Duration::from_secs(2);
@@ -66,6 +69,8 @@ pub(crate) struct Pace {
     poll_interval: Duration,
     /// The response times of the last second's reads, at most one allowance of them, oldest first.
     responses: VecDeque<Instant>,
+    /// When the read under way was sent.
+    sent_at: Option<Instant>,
     /// The end of the pause after the last outcome.
     pause_until: Option<Instant>,
     /// The lag of the last empty response that was at the tip or showed a change.
@@ -79,6 +84,7 @@ impl Pace {
             reads_per_second: usize::try_from(reads_per_second).unwrap_or(usize::MAX).max(1),
             poll_interval,
             responses: VecDeque::new(),
+            sent_at: None,
             pause_until: None,
             empty_lag: None,
         }
@@ -91,6 +97,11 @@ impl Pace {
         allowed.max(self.pause_until)
     }
 
+    /// Notes that a read is sent.
+    pub(crate) fn read_sent(&mut self, at: Instant) {
+        self.sent_at = Some(at);
+    }
+
     /// Notes the outcome of the read under way.
     pub(crate) fn read_done(&mut self, at: Instant, outcome: ReadOutcome) {
         self.responses.push_back(at);
@@ -98,7 +109,9 @@ impl Pace {
         {
             self.responses.pop_front();
         }
-        self.pause_until = Some(at + self.pause(outcome).min(LONGEST));
+        let paid =
+            self.sent_at.take().map_or(Duration::ZERO, |sent_at| at.saturating_duration_since(sent_at + WAY_THERE));
+        self.pause_until = Some(at + self.pause(outcome, paid).min(LONGEST));
         match outcome {
             ReadOutcome::Empty => self.empty_lag = Some(Duration::ZERO),
             ReadOutcome::Gap(lag) if !self.stands_still(lag) => self.empty_lag = Some(lag),
@@ -112,10 +125,13 @@ impl Pace {
         lag < FAR_BEHIND && risen.is_some_and(|risen| risen <= LAG_JITTER)
     }
 
-    fn pause(&self, outcome: ReadOutcome) -> Duration {
+    /// The pause after a response. `paid` is how much of the pause for its bytes has passed already.
+    fn pause(&self, outcome: ReadOutcome, paid: Duration) -> Duration {
         match outcome {
-            ReadOutcome::Page { bytes, at_tip: false } => self.pause_for(bytes),
-            ReadOutcome::Page { bytes, at_tip: true } => self.pause_for(bytes).max(self.pause_at_tip()),
+            ReadOutcome::Page { bytes, at_tip: false } => self.pause_for(bytes).saturating_sub(paid),
+            ReadOutcome::Page { bytes, at_tip: true } => {
+                self.pause_for(bytes).saturating_sub(paid).max(self.pause_at_tip())
+            }
             ReadOutcome::Empty | ReadOutcome::Throttled => self.poll_interval,
             ReadOutcome::Failed(pause) => pause,
             ReadOutcome::Gap(lag) if self.stands_still(lag) => self.poll_interval,
@@ -168,6 +184,7 @@ mod tests {
         let mut read = |outcome: &ReadOutcome| {
             now = pace.next_read().map_or(now, |earliest| earliest.max(now));
             let sent = now;
+            pace.read_sent(sent);
             now += latency;
             pace.read_done(now, *outcome);
             sent - start
@@ -194,12 +211,12 @@ mod tests {
     #[test]
     fn the_outcome_decides_the_pause() {
         let table = [
-            ("a byte costs its fraction of a second, rounded up", behind(1), Duration::from_nanos(477)),
-            ("2 MiB", behind(2 << 20), millis(1_000)),
-            ("the largest page", behind(10 << 20), millis(5_000)),
+            ("a page that is paid for when it arrives", behind(20_000), millis(0)),
+            ("2 MiB, counted from 10 ms after the request", behind(2 << 20), millis(990)),
+            ("the largest page", behind(10 << 20), millis(4_990)),
             ("records without a byte", behind(0), millis(0)),
             ("a small page up to the tip", at_tip(0), millis(350)),
-            ("a large page up to the tip", at_tip(1 << 20), millis(500)),
+            ("a large page up to the tip", at_tip(1 << 20), millis(490)),
             ("no records", ReadOutcome::Empty, POLL),
             ("no records yet", ReadOutcome::Gap(SECOND), millis(0)),
             ("throttled", ReadOutcome::Throttled, POLL),
@@ -271,7 +288,7 @@ mod tests {
     fn the_byte_rate_grows_with_reads_above_the_limit_and_never_shrinks_below_it() {
         let table = [(1, 1_000), (5, 1_000), (10, 500), (5_000, 1)];
         for (reads, pause) in table {
-            let paused = Pace::new(reads, POLL).pause(behind(2 << 20));
+            let paused = Pace::new(reads, POLL).pause(behind(2 << 20), Duration::ZERO);
             assert_eq!(paused.as_millis(), pause, "{reads} reads a second");
         }
     }

@@ -25,7 +25,7 @@ use crate::{
 /// The pages of a shard in order, each with the shard. The stream ends when the shard is at its end or its tip, its
 /// reader gave up, or its generation is over.
 ///
-/// It is `Sync`, so that futures that borrow a subscription can move to other threads.
+/// The stream is `Sync`, so that futures that borrow a subscription can move to other threads.
 pub(crate) type Pages = Pin<Box<dyn Stream<Item = (Arc<Shard>, Page)> + Send + Sync>>;
 
 /// Starts reading at once, or after the backoff of a set that failed (A10), and yields each page when the shard has

@@ -5,8 +5,8 @@
 //! expired iterators and errors until it holds records, and stops there.
 //!
 //! **It does not matter where records come from.** The [`Place`] that the reader takes them from is an iterator or a
-//! live subscription; `pushed` has what only a subscription needs. `call` makes one GetRecords call, and `response` takes
-//! up what it, or an event, brought.
+//! live subscription; `pushed` has what only a subscription needs. `call` makes one GetRecords call, and `response`
+//! takes up what it, or an event, brought.
 //!
 //! **The reader retries GetRecords itself;** nothing below it does. It has to pace reads by the shard's limits and has
 //! to know about each failed attempt.
@@ -184,7 +184,7 @@ impl Reader {
         self.quiet = QuietStretch::marked(until);
     }
 
-    /// The same reader with its first place.
+    /// Returns this reader with `place` as its first place.
     pub(crate) fn at(self, place: Place) -> Self {
         Self { cursor: Cursor::At(place), ..self }
     }

@@ -3,6 +3,7 @@
 //! [`steps`] has the steps and the sinks that the tests combine.
 
 mod archive;
+mod backlog;
 mod database;
 mod folds;
 mod guards;

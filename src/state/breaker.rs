@@ -43,7 +43,7 @@ impl StreakId {
 /// A failed attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FailedAttempt {
-    /// One, or those of a set. Zero for a part whose record counts already.
+    /// How many records failed: one, or all records of an `AckSet`. Zero for a part whose record counts already.
     pub(crate) records: u64,
     /// The handler says that the sink is unavailable.
     pub(crate) is_declared: bool,
@@ -51,9 +51,9 @@ pub(crate) struct FailedAttempt {
     pub(crate) is_last: bool,
     /// The usual pause before the next attempt.
     pub(crate) pause: Duration,
-    /// How far it had come.
+    /// How far in the pipeline the delivery had come.
     pub(crate) stage: Stage,
-    /// Set if it failed in a step that retries in place.
+    /// Set if the attempt failed in a step that retries in place.
     pub(crate) step: Option<StepId>,
 }
 

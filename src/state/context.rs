@@ -92,12 +92,12 @@ pub(crate) struct SubscriptionContext {
     pub(crate) watchdog: SubscriptionWatch,
     /// How many leases were taken so far.
     leases_taken: AtomicU32,
-    /// The most records that the next read of any shard asks for (R7).
+    /// The limit that the user has given for the next read of any shard, or 0 (R7).
     read_limit: AtomicU32,
     lease_read_limit: LeaseReadLimit,
     failures: Mutex<Failures>,
     pub(crate) warnings: Warnings,
-    /// That of the stream, once it is described.
+    /// The ARN of the stream, once the stream is described.
     pub(crate) arn: OnceLock<Arc<str>>,
     pub(crate) meter: Meter,
     pub(crate) verdicts: VerdictLog,
@@ -117,6 +117,8 @@ pub(crate) struct Gauges {
     pub(crate) unowned: AtomicUsize,
     /// The bytes of all pages in memory, also of those that were delivered and of which the user keeps a record.
     pub(crate) page_bytes: Arc<AtomicUsize>,
+    /// The mean bytes of a record on the last page of any shard, or 0 before the first page.
+    pub(crate) record_bytes: AtomicUsize,
     /// Leases handed over on request, and lost to other instances.
     pub(crate) handed_over: AtomicU64,
     pub(crate) lost: AtomicU64,
@@ -134,7 +136,7 @@ pub(crate) struct Gauges {
     pub(crate) is_filling_batch: AtomicBool,
     /// The last stage of the pipeline that a delivery has reached.
     last_stage: AtomicU8,
-    /// That of the resequencer which a delivery has reached last.
+    /// The intake of the resequencer that a delivery has reached last.
     intake: Mutex<Option<IntakeWatch>>,
     /// The number of the stream's last [request to flush](crate::util::flush).
     pub(crate) flush_request: AtomicUsize,
@@ -171,7 +173,7 @@ impl SubscriptionContext {
             budget: Budget::new(settings.max_buffered_bytes),
             returned_bytes: ReturnedBytes::new(settings.max_buffered_bytes),
             read_health: ReadHealth::new(2 * settings.renew_interval),
-            read_limit: AtomicU32::new(settings.read_limit),
+            read_limit: AtomicU32::new(settings.read_limit.unwrap_or(0)),
             lease_read_limit: LeaseReadLimit::new(settings.renew_interval),
             failures: Mutex::new(Failures::new(settings.patience)),
             leases_taken: AtomicU32::new(0),
@@ -211,7 +213,7 @@ impl SubscriptionContext {
         answer
     }
 
-    /// What it shares with the other subscriptions of its consumer, owner and lease store (E7).
+    /// What this subscription shares with the other subscriptions of its consumer, owner and lease store (E7).
     pub(crate) fn siblings(&self) -> &Arc<Siblings> {
         self.siblings.get_or_init(Arc::default)
     }
@@ -279,7 +281,7 @@ impl SubscriptionContext {
         if error.class() == ErrorClass::Lasting {
             tracing::error!(
                 stream = %self.stream, consumer = %self.consumer, error = %Chain(&error),
-                "a failure lasts that only a person can end"
+                "retries have not ended a failure: fix the cause that the error names"
             );
         }
         self.events.error(shard, error);
@@ -489,14 +491,14 @@ impl SubscriptionContext {
         }
     }
 
-    /// The most records that a read asks for.
-    pub(crate) fn read_limit(&self) -> u32 {
-        self.read_limit.load(Ordering::Relaxed)
+    /// The most records that a read asks for, if the user has given a `read_limit` or a batch size.
+    pub(crate) fn read_limit(&self) -> Option<u32> {
+        Some(self.read_limit.load(Ordering::Relaxed)).filter(|records| *records > 0)
     }
 
     /// Sets the most records that a read asks for. Each shard uses it from its next read.
-    pub(crate) fn set_read_limit(&self, records: u32) {
-        self.read_limit.store(records, Ordering::Relaxed);
+    pub(crate) fn set_read_limit(&self, records: Option<u32>) {
+        self.read_limit.store(records.unwrap_or(0), Ordering::Relaxed);
     }
 
     /// Whether reading has ended, the stream has nothing left to yield, and no handler may still nack a record.

@@ -30,7 +30,8 @@ const LIMIT: Duration = Duration::from_secs(5);
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Distribution {
-    /// It stays set: records that were written under AUTO stay where they are after a switch back.
+    /// Whether the stream was ever seen in the mode AUTO. The flag stays set: records that were written under AUTO stay
+    /// where they are after a switch back.
     was_auto: AtomicBool,
     /// When the last call was sent, and whether it was answered.
     last_call: Mutex<Option<(Instant, bool)>>,

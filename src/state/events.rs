@@ -39,27 +39,27 @@ pub(crate) struct Nacked {
     pub(crate) ticket: Ticket,
     pub(crate) shard: ShardId,
     pub(crate) record: Kept,
-    /// How often it was delivered.
+    /// How often the record was delivered.
     pub(crate) attempts: u32,
     /// The streak in which it first failed.
     pub(crate) first_failure: Option<StreakId>,
     pub(crate) is_rejected: bool,
-    /// Why it was nacked the last time.
+    /// Why the record was nacked the last time.
     pub(crate) reason: Reason,
-    /// Why its dead letter will never be written.
+    /// Why the record's dead letter will never be written.
     pub(crate) refusal: Option<Box<ServiceFailure>>,
-    /// Tells `buffer_by_key` its outcome.
+    /// Tells `buffer_by_key` the outcome of the record.
     pub(crate) settlement: Option<Settlement>,
-    /// Counts it while it waits.
+    /// Counts the bytes of the record while it waits.
     pub(crate) _counted: CountedBytes,
 }
 
 /// A record that waits until it is due.
 #[derive(Debug)]
 pub(crate) enum Redelivery {
-    /// It is redelivered.
+    /// The record is redelivered.
     Again(Nacked),
-    /// It has used up its attempts, so the stream yields it as an error.
+    /// The record has used up its attempts, so the stream yields it as an error.
     Spent(Nacked),
 }
 
@@ -120,7 +120,7 @@ enum Rank {
     ShardGone,
     OtherLoss,
     Lasting(Option<Work>),
-    /// The newest one stays. Of all other ranks, the first one does.
+    /// The newest error of this rank stays. In all other ranks, the first error stays.
     Passing,
 }
 

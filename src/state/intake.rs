@@ -33,7 +33,7 @@ impl Intake {
         self.shared.store(STOPPED, Ordering::Relaxed);
     }
 
-    /// Call it on the task that polls.
+    /// Returns a watch on this intake. Call this on the task that polls.
     pub(crate) fn watch(&self) -> IntakeWatch {
         IntakeWatch { shared: Arc::downgrade(&self.shared), task: task::try_id() }
     }

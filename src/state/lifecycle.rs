@@ -63,7 +63,7 @@ impl Lifecycle {
         })
     }
 
-    /// Whether it closes without a drain: it was dropped, it has failed, or its drain was ended.
+    /// Whether the subscription closes without a drain: it was dropped, it has failed, or its drain was ended.
     pub(crate) fn was_cut_short(&self) -> bool {
         self.stage.read(|stage| matches!(stage, LifecycleStage::Closing { drains: false, .. }))
     }

@@ -29,11 +29,11 @@ pub(crate) enum Nack {
     Dropped,
     /// No handler has received the delivery.
     Unseen,
-    /// It is older than `max_age` (A8).
+    /// The record is older than `max_age` (A8).
     TooOld(TooOld),
-    /// The write of its dead letter has failed, and may succeed later.
+    /// The write of the record's dead letter has failed, and may succeed later.
     LetterFailed,
-    /// The destination will never accept its dead letter.
+    /// The destination will never accept the record's dead letter.
     LetterRefused,
 }
 
@@ -47,17 +47,18 @@ impl Nack {
 /// What becomes of a nacked record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disposition {
-    /// It gets another attempt here, after this pause.
+    /// The record gets another attempt here, after this pause.
     Redeliver(Duration),
-    /// It is settled once its dead letter is written.
+    /// The record is settled once its dead letter is written.
     DeadLetter,
-    /// It is settled once the stream has yielded an error that carries it.
+    /// The record is settled once the stream has yielded an error that carries it.
     Error,
-    /// It is settled at once.
+    /// The record is settled at once.
     Skip,
-    /// It stays unsettled, for the next owner of its shard. `is_given_up`: it would have had no other attempt here.
+    /// The record stays unsettled, for the next owner of its shard. `is_given_up`: it would have had no other attempt
+    /// here.
     NextOwner { is_given_up: bool },
-    /// Its generation is over, so the nack has no effect.
+    /// The record's generation is over, so the nack has no effect.
     Stale,
 }
 

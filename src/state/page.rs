@@ -25,7 +25,7 @@ use crate::{
 /// An aggregated record of a page.
 #[derive(Clone, Copy, Debug)]
 struct Aggregate {
-    /// Its index in the page.
+    /// The index of the record in the page.
     index: usize,
     contents: Contents,
 }
@@ -33,7 +33,7 @@ struct Aggregate {
 /// How a page delivers aggregated records.
 #[derive(Clone, Copy, Debug, Default)]
 struct Deaggregation {
-    /// Their user records are delivered.
+    /// Whether the user records inside aggregated records are delivered.
     is_on: bool,
     /// Only those user records that belong to these hash keys; all if it is none.
     hash_keys: Option<HashKeys>,
@@ -62,7 +62,7 @@ impl Drop for HeldBytes {
 /// The records of one read that are not delivered yet. The bytes of the whole page count against the subscription's
 /// budget until the page is dropped.
 ///
-/// Its memory may live longer: each delivered record is a slice of it. The budget does not bound that (see
+/// The page's memory may live longer: each delivered record is a slice of it. The budget does not bound that (see
 /// [`budget`](crate::budget)). The gauge `page_bytes` counts the page until its last slice is gone.
 #[derive(Debug)]
 pub(crate) struct Page {
@@ -145,7 +145,7 @@ impl Page {
         Some(ExtendedSequenceNumber::new(number, last))
     }
 
-    /// Its records and their bytes, as the service counts them.
+    /// The number of records in the page and their bytes, as the service counts them.
     pub(crate) fn size(&self) -> (u64, u64) {
         (self.records.len() as u64, self.records.bytes() as u64)
     }
@@ -189,7 +189,7 @@ impl Page {
         Some(entry)
     }
 
-    /// Parks its bytes while none of its records can be delivered, so that other shards can still be read.
+    /// Parks the bytes of the page while none of its records can be delivered, so that other shards can still be read.
     pub(crate) fn park(&mut self) {
         self.grant.park();
     }

@@ -9,14 +9,14 @@ use tokio::time::Instant;
 
 use crate::kinesis::ServiceTime;
 
-/// No response has told it.
+/// The value of a time that no response has told yet.
 const UNKNOWN: i64 = i64::MIN;
 
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct ServiceClock {
     began: Instant,
-    /// What it showed at `began`, in Unix milliseconds.
+    /// What the service's clock showed at `began`, in Unix milliseconds.
     at_began: AtomicI64,
     /// The time in the last response that told one.
     told: AtomicI64,
@@ -41,12 +41,12 @@ impl ServiceClock {
         }
     }
 
-    /// The time that it told last. The service has passed it, however wrong the clocks of this host are.
+    /// The time that the service told last. The service has passed it, however wrong the clocks of this host are.
     pub(crate) fn told(&self) -> Option<i64> {
         Some(self.told.load(Ordering::Relaxed)).filter(|told| *told != UNKNOWN)
     }
 
-    /// The time that it has certainly reached. None if it is not known.
+    /// The time that the service's clock has certainly reached. None if it is not known.
     pub(crate) fn at_least(&self, now: Instant) -> Option<i64> {
         let at_began = self.at_began.load(Ordering::Relaxed);
         (at_began != UNKNOWN).then(|| at_began.saturating_add(self.since_began(now)))

@@ -34,12 +34,12 @@ pub(crate) struct RecordKey {
 }
 
 impl RecordKey {
-    /// Whether it precedes the other record in the same shard.
+    /// Whether this record precedes the other record in the same shard.
     pub(crate) fn precedes(&self, other: &Self) -> bool {
         self.shard == other.shard && self.ticket < other.ticket
     }
 
-    /// Whether both belong to the same generation of the same shard.
+    /// Whether both records belong to the same generation of the same shard.
     pub(crate) fn shares_generation(&self, other: &Self) -> bool {
         self.shard == other.shard && self.ticket.generation() == other.ticket.generation()
     }
@@ -56,7 +56,7 @@ pub(crate) enum Outcome {
     /// Redelivered, and not settled.
     Redelivered,
     Settled,
-    /// Neither settled nor to be redelivered: its generation is over, or about to be.
+    /// The record is neither settled nor to be redelivered: its generation is over, or about to be.
     Lost,
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct OutcomeWatch(Arc<WatchInner>);
 
 #[derive(Debug, Default)]
 struct WatchInner {
-    /// Every poll checks it, so it is outside the lock.
+    /// Whether `ended` has entries. Every poll checks this flag, so it is outside the lock.
     has_ended: AtomicBool,
     ended: Mutex<Vec<Arc<TrackedOutcome>>>,
     waker: AtomicWaker,
@@ -148,7 +148,7 @@ impl Settlement {
         let attached =
             settlement.iter().flat_map(Self::entries).find(|entry| entry.watch.as_ptr() == Arc::as_ptr(&watch.0));
         if let Some(entry) = attached {
-            // Its redelivery is here, so nothing waits for it any more.
+            // The record's redelivery is here, so nothing waits for it any more.
             entry.outcome.store(Outcome::Delivered as u8, Ordering::Release);
             return Arc::clone(entry);
         }

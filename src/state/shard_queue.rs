@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::id::ShardId;
 
-/// What knows its shard and the generation in which it was read.
+/// An item that knows its shard and the generation in which it was read.
 pub(crate) trait OfShard {
     fn shard(&self) -> &ShardId;
     fn generation(&self) -> u64;

@@ -27,7 +27,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Share {
     pub(crate) leases: usize,
-    /// Their weights together; 0 in a stream that is not balanced by throughput (E8).
+    /// The total weight of the leases; 0 in a stream that is not balanced by throughput (E8).
     pub(crate) load: u64,
 }
 
@@ -63,7 +63,7 @@ struct WaitingRead {
 #[derive(Debug)]
 pub(crate) struct Siblings {
     began: Instant,
-    /// Those who wait for the read that is about to begin. None if there is no such read.
+    /// The subscriptions that wait for the read that is about to begin. None if there is no such read.
     gathering: Mutex<Option<Vec<WaitingRead>>>,
     shares: Mutex<SharesByStream>,
 }
@@ -170,7 +170,7 @@ impl Siblings {
         };
         let mut rows = rows.into_iter();
         for waiter in waiters {
-            // It fails only if that subscription no longer waits.
+            // The send fails only if that subscription no longer waits.
             let _ = waiter.rows.send(rows.next());
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The tracker cannot see the user's combinators. So each resequencer stamps what reaches it with the next stage, and a
 //! record has the least stage of its open parts. Resequencers in a row then wait for each other, and those on the
-//! branches of a split do not. A record that is given back begins again.
+//! branches of a split do not. A record that is nacked begins again.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub(crate) struct Stage(pub(super) u8);
 
 impl Stage {
-    /// It has reached none.
+    /// The delivery has reached no resequencer.
     pub(crate) const DELIVERED: Self = Self(0);
-    /// It has reached a sink that stores positions. No step follows that could give it back.
+    /// The delivery has reached a sink that stores positions. No step follows that could nack it.
     pub(crate) const SINK: Self = Self(u8::MAX);
 
     #[inline]
@@ -36,12 +36,12 @@ impl StepId {
     }
 }
 
-/// Names an adapter that stores positions, so that it can tell its own sets from those of others.
+/// Names an adapter that stores positions, so that it can tell its own `AckSet`s from those of others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SinkId(usize);
 
 impl SinkId {
-    /// One that differs from all others, and from the default, which stands for the user's own sets.
+    /// An id that differs from all others, and from the default, which stands for the user's own `AckSet`s.
     pub(crate) fn unique() -> Self {
         static NEXT: AtomicUsize = AtomicUsize::new(1);
         Self(NEXT.fetch_add(1, Ordering::Relaxed))

@@ -13,7 +13,7 @@ use tracing::{Level, Span, field::Empty, span};
 
 use crate::{kinesis::Fetched, state::shard::Shard, types::id::SequenceNumber};
 
-/// The target of these spans.
+/// The target of the spans that this module makes.
 const TARGET: &str = "kinesis_stream::trace";
 /// OpenTelemetry has no name for Kinesis yet. This one follows `aws.sns`.
 const SYSTEM: &str = "aws.kinesis";

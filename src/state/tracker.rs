@@ -55,7 +55,7 @@ impl Ticket {
         Self { generation, offset }
     }
 
-    /// Whether both are from the same generation.
+    /// Whether both tickets are from the same generation.
     pub(crate) fn shares_generation(self, other: Self) -> bool {
         self.generation == other.generation
     }
@@ -72,7 +72,7 @@ struct TrackedRecord {
 
 #[derive(Debug)]
 enum RecordState {
-    /// `setback` is the highest stage from which it had to begin again.
+    /// `setback` is the highest stage from which the record had to begin again.
     Open {
         since: Instant,
         arrived_at: Option<i64>,
@@ -86,13 +86,13 @@ enum RecordState {
 }
 
 impl TrackedRecord {
-    /// Whether the watermark may pass it.
+    /// Whether the watermark may pass the record.
     fn is_settled(&self) -> bool {
         matches!(self.state, RecordState::Settled) && !self.is_pinned
     }
 }
 
-/// The first record of a set, and whose set it is.
+/// The first record of an `AckSet`, and the sink that the `AckSet` belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pin {
     pub(crate) ticket: Ticket,
@@ -111,14 +111,14 @@ struct Pins {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Obstacle {
     pub(crate) ticket: Ticket,
-    /// None if it is settled, and only a pin holds it.
+    /// The stage of the record. None if the record is settled, and only a pin holds it.
     pub(crate) stage: Option<Stage>,
     pub(crate) is_nacked: bool,
     pub(crate) is_given_up: bool,
-    /// It was nacked at some time, so later records may have passed it.
+    /// The record was nacked at some time, so later records may have passed it.
     pub(crate) is_set_back: bool,
     pub(crate) pins: usize,
-    /// Whose set it begins, if all its pins are of one sink.
+    /// The sink whose `AckSet` the record begins, if all the record's pins are of one sink.
     pub(crate) sink: Option<SinkId>,
 }
 
@@ -130,7 +130,7 @@ pub(crate) type Place = (Ticket, ExtendedSequenceNumber);
 pub(crate) struct Reach {
     /// None if the first record of the generation is in the way.
     pub(crate) last: Option<Place>,
-    /// What follows it. None if no delivered record does.
+    /// The record that follows `last`, and why the watermark cannot pass it. None if no delivered record does.
     pub(crate) obstacle: Option<Obstacle>,
 }
 
@@ -152,7 +152,7 @@ pub(crate) struct Watermark {
 #[derive(Debug)]
 struct UndeliveredPage {
     left: usize,
-    /// None of them arrived before this time, in Unix milliseconds.
+    /// None of the records arrived before this time, in Unix milliseconds.
     arrived_at: Option<i64>,
 }
 
@@ -283,8 +283,8 @@ impl Tracker {
         true
     }
 
-    /// Counts an open record as one of a set. If it is the first of the set, it takes the set's pin. False if the ticket
-    /// is stale or settled.
+    /// Counts an open record as one of a set. If it is the first of the set, it takes the set's pin. False if the
+    /// ticket is stale or settled.
     pub(crate) fn join_set(&mut self, ticket: Ticket, sink: SinkId, pin: &mut Option<Pin>) -> bool {
         let Some(index) = self.find(ticket) else { return false };
         let RecordState::Open { since, arrived_at, .. } = self.entries[index].state else { return false };
@@ -395,7 +395,7 @@ impl Tracker {
         gap.map(|gap| self.obstacle(gap))
     }
 
-    /// Whether these are the first unsettled records, without another one between them, and no set holds one.
+    /// Whether these are the first unsettled records, without another one between them, and no `AckSet` holds one.
     pub(crate) fn is_front(&self, first: Ticket, last: Ticket, records: usize) -> bool {
         self.pins.is_empty() && self.find(first) == Some(0) && last.offset + 1 == first.offset + records as u64
     }

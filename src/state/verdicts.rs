@@ -1,9 +1,9 @@
 //! What handlers decided about their deliveries, for the feature `testing`. Without the feature this is empty, and with
 //! it a [`VerdictLog`] keeps something only if a test enables it.
 //!
-//! It has two hooks. [`VerdictLog::delivered`] opens a verdict, which travels with the duty to settle: into the parts
-//! of the record, and into sets. [`OpenVerdict::nacked`] notes a failure. An acknowledgement needs no hook: a verdict
-//! that nobody holds any more, and of which no holder was nacked, is `Acked`.
+//! The log has two hooks. [`VerdictLog::delivered`] opens a verdict, which travels with the duty to settle: into the
+//! parts of the record, and into sets. [`OpenVerdict::nacked`] notes a failure. An acknowledgement needs no hook: a
+//! verdict that nobody holds any more, and of which no holder was nacked, is `Acked`.
 
 use crate::{
     config::redelivery::Reason,
@@ -25,25 +25,25 @@ mod log {
     /// What became of a delivery: what the code under test decided.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub enum Verdict {
-        /// Nothing yet: it was not delivered, or it is not settled. This is also the verdict on a record that the
-        /// library took back before a handler received it, for example from an unfinished batch.
+        /// Nothing yet: the record was not delivered, or it is not settled. This is also the outcome of a record that
+        /// the library took back before a handler received it, for example from an unfinished batch.
         Open,
-        /// It was committed or acknowledged, or dropped where [`ack_on_drop`](crate::KinesisStream::ack_on_drop) is
-        /// set.
+        /// The delivery was committed or acknowledged, or dropped where
+        /// [`ack_on_drop`](crate::KinesisStream::ack_on_drop) is set.
         Acked,
-        /// It was given back for another attempt.
+        /// The delivery was nacked for another attempt.
         Nacked {
             /// The text given to [`nack_because`](crate::Delivery::nack_because).
             reason: Option<String>,
             /// The pause given to [`nack_after`](crate::Delivery::nack_after).
             after: Option<Duration>,
         },
-        /// It was given up at once, by [`reject`](crate::Delivery::reject).
+        /// The record was given up at once, by [`reject`](crate::Delivery::reject).
         Rejected {
             /// The text given to `reject`.
             reason: String,
         },
-        /// It was dropped without being settled: by an early `?`, a cancelled future, a panic, or by mistake.
+        /// The delivery was dropped without being settled: by an early `?`, a cancelled future, a panic, or by mistake.
         Dropped,
     }
 

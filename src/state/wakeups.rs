@@ -85,7 +85,7 @@ impl Wakeups {
         self.check_stream.store(true, Ordering::Relaxed);
     }
 
-    /// As [`check_stream`](Self::check_stream), and lists at once.
+    /// Asks for the check of [`check_stream`](Self::check_stream), and lists at once.
     pub(crate) fn check_stream_now(&self) {
         self.check_stream();
         self.list_now();

@@ -16,7 +16,10 @@ use tracing::Instrument;
 
 use self::waits::Advanced;
 use crate::{
-    config::{position_sink::PositionSink, timing::WATCHDOG_INTERVAL},
+    config::{
+        position_sink::PositionSink,
+        timing::{SILENCE_LIMIT, WATCHDOG_INTERVAL},
+    },
     error::KinesisError,
     state::{
         context::{EndsTheSubscription, SubscriptionContext},
@@ -51,6 +54,9 @@ fn check(context: &SubscriptionContext, shards: &Shards) {
     let progress = shards.iter().map(|shard| shard.sample(now)).fold(Advanced::default(), Advanced::merge);
     for shard in &shards {
         shard.act_on_waits(progress, now);
+    }
+    if let Some(waited) = context.budget.recheck(now).filter(|waited| *waited >= SILENCE_LIMIT) {
+        context.warn_of_parked_pages(waited);
     }
     let stop = lock(&context.watchdog.deferred_stop).take_if(|_| !shards.iter().any(|shard| shard.has_given_up()));
     if let Some(error) = stop {

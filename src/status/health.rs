@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use crate::{
     config::timing::{STALL_DIVISOR, UNSETTLED_LIMIT},
-    error::KinesisError,
+    error::{KinesisError, chain::Chain},
     status::{
         stall::Judgement,
         stats::{ShardStats, SinkFailure, SubscriptionState, SubscriptionStats},
@@ -95,7 +95,7 @@ impl HealthLimits {
 pub enum Health {
     /// All is well.
     Ok,
-    /// It reads, but the reading or the work of a shard is far behind its tip.
+    /// The subscription reads, but the reading or the work of a shard is far behind its tip.
     #[non_exhaustive]
     Behind {
         /// The shard that is furthest behind.
@@ -114,7 +114,7 @@ pub enum Health {
         /// The time since the first one.
         lasted: Duration,
     },
-    /// It closes or has ended.
+    /// The subscription closes or has ended.
     Ended,
     /// A [`Pauser`](crate::Pauser) has paused shards, and all else is well.
     #[non_exhaustive]
@@ -150,13 +150,13 @@ pub enum Stall {
     /// A delivery has been unsettled for long: it keeps failing, a handler is stuck, or a step keeps it.
     #[non_exhaustive]
     Unsettled {
-        /// Its shard.
+        /// The shard of the delivery.
         shard: ShardId,
-        /// Its sequence number.
+        /// The sequence number of the delivery's record.
         sequence_number: SequenceNumber,
-        /// The time since it was delivered first.
+        /// The time since the record was delivered first.
         age: Duration,
-        /// Why it waits, as far as the library can tell, with its last failure. The wording may change.
+        /// Why the delivery waits, as far as the library can tell, with its last failure. The wording may change.
         cause: Option<String>,
     },
     /// Shards that no instance reads, because of [`max_leases`](crate::KinesisStream::max_leases).
@@ -165,7 +165,7 @@ pub enum Stall {
         /// How many.
         shards: usize,
     },
-    /// Your sink is unavailable, every record fails, the sets of a shard keep being given back, or nearly all its
+    /// Your sink is unavailable, every record fails, the `AckSet`s of a shard keep being nacked, or nearly all its
     /// records are given up.
     Sink(SinkFailure),
 }
@@ -195,8 +195,8 @@ impl SubscriptionStats {
     /// How the subscription is, by the default [`HealthLimits`]. If several things are wrong, it names the one that
     /// most needs a person, in this order: ended, denied, stalled, behind, paused. A paused shard is never behind.
     ///
-    /// Use it for a readiness page and for alerts. Do not let an orchestrator restart the process because of it: a
-    /// restart fixes neither a missing permission nor a lag, and moves leases.
+    /// Use the health for a readiness page and for alerts. Do not let an orchestrator restart the process because of
+    /// it: a restart fixes neither a missing permission nor a lag, and makes leases change owners.
     ///
     /// ```
     /// # use kinesis_stream::StatsHandle;
@@ -289,7 +289,7 @@ impl fmt::Display for Health {
                 write!(f, "behind: shard {shard} is {} s behind its tip", behind.as_secs())
             }
             Self::Stalled(stall) => write!(f, "stalled: {stall}"),
-            Self::Denied { error, lasted } => write!(f, "denied for {} s: {error}", lasted.as_secs()),
+            Self::Denied { error, lasted } => write!(f, "denied for {} s: {}", lasted.as_secs(), Chain(error)),
             Self::Ended => f.write_str("ended"),
             Self::Paused { shards } => write!(f, "paused: {shards} of its shards"),
         }
@@ -299,10 +299,10 @@ impl fmt::Display for Health {
 impl fmt::Display for Stall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Failing { error, lasted } => write!(f, "failing for {} s: {error}", lasted.as_secs()),
+            Self::Failing { error, lasted } => write!(f, "failing for {} s: {}", lasted.as_secs(), Chain(error)),
             Self::Unanswered { shard, lasted, error } => {
                 write!(f, "the reads of shard {shard} have had no answer for {} s", lasted.as_secs())?;
-                error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
+                error.as_ref().map_or(Ok(()), |error| write!(f, ": {}", Chain(error)))
             }
             Self::Unsettled { shard, sequence_number, age, cause } => {
                 write!(f, "record {sequence_number} of shard {shard} has been unsettled for {} s", age.as_secs())?;
@@ -357,6 +357,21 @@ mod tests {
                 let health = stats.health();
                 assert_eq!((health.as_str(), health.is_ok()), (expected, expected == "ok"), "row {row}, {value}");
             }
+        }
+    }
+
+    // L8
+    #[test]
+    fn the_text_names_the_cause_of_an_error() {
+        let source = std::sync::Arc::new(std::io::Error::other("the folder is read-only"));
+        let error = KinesisError::Resume { stream: "s".into(), shard: "x".into(), epoch: 1, failures: 1, source };
+        let lasted = seconds(1);
+        for health in [
+            Health::Denied { error: error.clone(), lasted },
+            Health::Stalled(Stall::Failing { error: error.clone(), lasted }),
+            Health::Stalled(Stall::Unanswered { shard: "x".into(), lasted, error: Some(error) }),
+        ] {
+            assert!(health.to_string().ends_with(": the folder is read-only"), "{health}");
         }
     }
 

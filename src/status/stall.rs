@@ -185,7 +185,7 @@ impl fmt::Display for Judgement {
         if self.is_outage && self.record.holder != HeldBy::DeadLetter && self.record.failure.is_some() {
             f.write_str("the record is retried until the outage of the sink ends. Restore the sink")
         } else if self.keeps_failing() {
-            f.write_str("the record keeps failing. Fix the cause, or give up a poison record with `reject`")
+            f.write_str("the record keeps failing. Fix the cause that the error names. If the record itself is bad, `reject` it")
         } else {
             self.record.holder.fmt(f)
         }

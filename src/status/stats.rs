@@ -35,7 +35,7 @@ pub struct SubscriptionStats {
     /// This instance: the owner in its lease rows.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::text"))]
     pub owner: Arc<str>,
-    /// Whether it runs.
+    /// Whether the subscription runs.
     pub state: SubscriptionState,
     /// The bytes of the pages that are read and not completely delivered, with 192 bytes for each record besides its
     /// data and its partition key.
@@ -48,7 +48,7 @@ pub struct SubscriptionStats {
     /// The bytes of the files that an `Archive` has in memory for all shards: open, or being committed. Zero without
     /// an archive.
     pub archive_bytes: usize,
-    /// Their bound, `Files::max_total_bytes`. Zero until an archive writes.
+    /// The bound of `archive_bytes`, which is `Files::max_total_bytes`. Zero until an archive writes.
     pub max_archive_bytes: usize,
     /// Shards whose leases other instances held when the subscription started, and which may still become free.
     pub awaited: usize,
@@ -62,15 +62,15 @@ pub struct SubscriptionStats {
     /// permission. Empty while all is well.
     pub failing: Vec<OngoingFailure>,
     /// The earliest [`ShardStats::delivered_until`] of this instance's shards. None while that of one is not known,
-    /// while a shard has no owner, and between the end of a shard and the start of its children. Records may still be in
-    /// your own combinators: close windows by [`acked_until`](Self::acked_until).
+    /// while a shard has no owner, and between the end of a shard and the start of its children. Records may still be
+    /// in your own combinators: close windows by [`acked_until`](Self::acked_until).
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
     pub delivered_until: Option<SystemTime>,
     /// The watermark for windows: every record of this instance's shards that arrived before this time is settled or
     /// in an [`AckSet`](crate::AckSet), whatever steps lie in between. None when `delivered_until` is.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
     pub acked_until: Option<SystemTime>,
-    /// Set while your sink is unavailable, while every record fails, while the sets of a shard keep being given back,
+    /// Set while your sink is unavailable, while every record fails, while the `AckSet`s of a shard keep being nacked,
     /// or while nearly all records of a shard are given up. The oldest of these failures.
     pub sink_failure: Option<SinkFailure>,
     /// How long batches and folds hold a record on purpose.
@@ -90,11 +90,11 @@ pub struct SubscriptionStats {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum SubscriptionState {
-    /// It holds leases, and reads or waits for shards.
+    /// The subscription holds leases, and reads or waits for shards.
     Running,
-    /// It no longer reads. Deliveries in flight may be settled.
+    /// The subscription no longer reads. Deliveries in flight may be settled.
     Closing,
-    /// It is over: its leases are released.
+    /// The subscription is over: its leases are released.
     Ended,
 }
 
@@ -130,7 +130,7 @@ pub struct LeaseCounts {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ErrorCounts {
-    /// The library handles them.
+    /// Errors that the library handles.
     pub transient: u64,
     /// Records were skipped, because the service no longer keeps them.
     pub loss: u64,
@@ -224,13 +224,13 @@ impl ShardState {
 pub struct ShardStats {
     /// The shard.
     pub shard: ShardId,
-    /// Its state.
+    /// The state of the shard.
     pub state: ShardState,
-    /// The instance that holds it: this one, or another one according to the last read of the leases, which is at most
-    /// one [`renew_interval`](crate::KinesisStream::renew_interval) old.
+    /// The instance that holds the shard: this one, or another one according to the last read of the leases, which is
+    /// at most one [`renew_interval`](crate::KinesisStream::renew_interval) old.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::some_text"))]
     pub owner: Option<Arc<str>>,
-    /// The epoch of that lease.
+    /// The epoch of the owner's lease.
     pub epoch: Option<u64>,
     /// How far reading is behind the tip of the shard: what the last response said
     /// ([`MillisBehindLatest`](https://docs.aws.amazon.com/kinesis/latest/APIReference/API_GetRecords.html)), and the
@@ -249,8 +249,8 @@ pub struct ShardStats {
     pub work_lag: Option<Duration>,
     /// The watermark of arrival times: the stream has yielded every record of the shard that arrived before this time,
     /// and none of them waits for a redelivery. It advances while the shard is idle at its tip, and never while reads
-    /// are throttled or paused. It goes back if records are given back or read again. None if this instance does not
-    /// hold the shard, or has not read it yet. It is serialized as Unix seconds.
+    /// are throttled or paused. It goes back if records are nacked or read again. None if this instance does not hold
+    /// the shard, or has not read it yet. It is serialized as Unix seconds.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::some_time"))]
     pub delivered_until: Option<SystemTime>,
     /// Whether this instance holds the shard and a [`Pauser`](crate::Pauser) has paused it.
@@ -266,7 +266,7 @@ pub struct ShardStats {
     pub bytes_held: usize,
     /// Unsettled records: delivered, waiting for a redelivery, or waiting to be written to the dead-letter stream.
     pub in_flight: usize,
-    /// The oldest of them, and the time since its first delivery.
+    /// The oldest unsettled record, and the time since its first delivery.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub oldest: Option<(SequenceNumber, Duration)>,
     /// What the watchdog makes of the unsettled records.
@@ -283,12 +283,12 @@ pub struct ShardStats {
     /// not count again; what is read again after an expired lease, a seek or a
     /// restart does.
     pub records: u64,
-    /// The bytes of these records: data and partition keys, as the service counts them.
+    /// The bytes of the records that were read: data and partition keys, as the service counts them.
     pub bytes: u64,
     /// Deliveries that were acknowledged: by `commit`, `ack`, or by a drop if
     /// [`ack_on_drop`](crate::KinesisStream::ack_on_drop) is set.
     pub acked: u64,
-    /// Deliveries that were given back: by a nack or a drop.
+    /// Deliveries that were nacked, by a call or by a drop.
     pub given_back: u64,
     /// Successful reads. With enhanced fan-out: events, also the empty ones of an idle shard.
     pub reads: u64,
@@ -303,7 +303,7 @@ pub struct ShardStats {
     /// that are not written to the dead-letter stream yet, those that were rejected, and those that go to the
     /// dead-letter stream because they are [too old](crate::KinesisStream::max_age).
     pub spent: u64,
-    /// How many of these were [rejected](crate::Delivery::reject).
+    /// How many spent records were [rejected](crate::Delivery::reject).
     pub rejected: u64,
     /// How many spent records were written to the dead-letter stream.
     pub dead_letters: u64,
@@ -314,7 +314,8 @@ pub struct ShardStats {
     pub foreign_hash_keys: u64,
     /// Batches that [`process`](crate::Batches::process) gave to its handler; halves of a batch do not count again.
     pub batches: u64,
-    /// How often such a batch, or a part of it, was halved because the handler returned an error for all of it.
+    /// How often a batch of `process`, or a piece of one, was halved because the handler returned an error for all of
+    /// it.
     pub halvings: u64,
     /// The last error that was reported for this shard, and the time since then.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged_error"))]

@@ -110,11 +110,12 @@ impl KinesisStream {
     /// Starts every time at this position, whatever was read before. Not set by default. Most services want
     /// [`initial_position`](Self::initial_position) instead.
     ///
-    /// It overwrites the checkpoints as a [seek](crate::Seeker::seek) does, and `subscribe` waits up to 30 s for that.
-    /// With [`horizon`](KinesisPosition::horizon) or [`timestamp`](KinesisPosition::timestamp), shards that were read
-    /// to their end are read again, parents before children. With [`sequence`](KinesisPosition::sequence), the
-    /// descendants of that shard are read from their oldest record, and other shards continue. The shards of other live
-    /// instances stay where they are. A timestamp that is ahead of the service's clock by a minute or more is refused.
+    /// This setting overwrites the checkpoints as a [seek](crate::Seeker::seek) does, and `subscribe` waits up to 30 s
+    /// for that. With [`horizon`](KinesisPosition::horizon) or [`timestamp`](KinesisPosition::timestamp), shards that
+    /// were read to their end are read again, parents before children. With [`sequence`](KinesisPosition::sequence),
+    /// the descendants of that shard are read from their oldest record, and other shards continue. The shards of other
+    /// live instances stay where they are. A timestamp that is ahead of the service's clock by a minute or more is
+    /// refused.
     ///
     /// ```
     /// # use kinesis_stream::{KinesisPosition, KinesisStream};
@@ -208,9 +209,10 @@ impl KinesisStream {
     /// Lets an exactly-once sink continue at the checkpoints of this consumer, in the shards where it has no position.
     /// By default such a shard begins at the [`initial_position`](Self::initial_position), with a warning.
     ///
-    /// Set it to move an at-least-once consumer to `PostgresSink`, an `Archive` or [`resume_from`](Self::resume_from),
-    /// under the same consumer name and lease store. The sink continues after the last record that the checkpoint
-    /// covers, also inside an aggregated record. Without such a sink, the setting has no effect.
+    /// Use this setting to migrate an at-least-once consumer to `PostgresSink`, an `Archive` or
+    /// [`resume_from`](Self::resume_from), under the same consumer name and lease store. The sink continues after the
+    /// last record that the checkpoint covers, also inside an aggregated record. Without such a sink, the setting has
+    /// no effect.
     ///
     /// ```
     /// # use kinesis_stream::prelude::*;
@@ -408,9 +410,9 @@ impl KinesisStream {
         self.on_drop(OnDrop::Ack)
     }
 
-    /// The shortest and the longest pause before a record that was given back is redelivered. The pause doubles with
-    /// every attempt. Both are from 1 ms to 24 h; the default is 1 s to 1 min. A second is short enough for failures
-    /// that pass, and a minute keeps a failure that does not pass to one attempt a minute.
+    /// The shortest and the longest pause before a record that was nacked is redelivered. The pause doubles with every
+    /// attempt. Both are from 1 ms to 24 h; the default is 1 s to 1 min. A second is short enough for failures that
+    /// pass, and a minute keeps a failure that does not pass to one attempt a minute.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -431,21 +433,21 @@ impl KinesisStream {
     /// is also repeated until something shows that the sink works, for up to 2 minutes by default.
     /// [`attempt`](crate::Delivery::attempt) stays the same meanwhile.
     ///
-    /// The attempts of a record are spent once it was given back this often, by [`nack`](crate::Delivery::nack) or by a
+    /// The attempts of a record are spent once it was nacked this often, by [`nack`](crate::Delivery::nack) or by a
     /// drop that redelivers. [`reject`](crate::Delivery::reject) spends them at once, also without a limit. It then
     /// goes to the [`dead_letter`](Self::dead_letter) stream. Without one, the stream yields
     /// [`KinesisError::AttemptsSpent`], which carries the record and settles it. That error is of the class
     /// [`Record`](crate::ErrorClass::Record), so it ends a `try_` pipeline unless the pipeline matches on it.
     ///
     /// [`attempt`](crate::Delivery::attempt) counts the attempts: in this process, under this lease. Attempts start at
-    /// 1 again after a restart, after the shard moved to another instance and after a [seek](crate::Seeker), also for a
-    /// record whose attempts were spent but that was not yet written or handed out. Two more cases spend no attempt: a
-    /// record that waited in [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) or in an unfinished batch and
-    /// was dropped there, and a record that is given back after the subscription closes or was dropped. The next start
+    /// 1 again after a restart, after the shard passed to another instance and after a [seek](crate::Seeker), also for
+    /// a record whose attempts were spent but that was not yet written or handed out. Two more cases spend no attempt:
+    /// a record that waited in [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) or in an unfinished batch and
+    /// was dropped there, and a record that is nacked after the subscription closes or was dropped. The next start
     /// delivers the latter again, whatever its attempts.
     ///
-    /// So this limit does not stop a record that kills the process: it is redelivered after every restart. Only the
-    /// handler can stop such a record.
+    /// The limit on attempts therefore does not stop a record that kills the process: the record is redelivered after
+    /// every restart. Only the handler can stop such a record.
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.settings.retries.max_attempts = Some(attempts);
         self
@@ -481,7 +483,7 @@ impl KinesisStream {
     /// Closing and handing a shard over wait for a write that is under way, as for any delivery. A record that still
     /// waits to be written stays unsettled; the instance that reads the shard next delivers it again, with its attempts
     /// counted from 1. So a record can have two dead letters: if a write succeeded but its response was lost, or if the
-    /// shard moved before a checkpoint covered the record.
+    /// shard passed to another instance before a checkpoint covered the record.
     pub fn dead_letter(mut self, stream: impl Into<Arc<str>>) -> Self {
         self.settings.retries.dead_letter = Some(stream.into());
         self
@@ -640,12 +642,16 @@ impl KinesisStream {
         self
     }
 
-    /// The most records that one read asks for: 1 to 10,000, 1,000 by default. At five reads a second that is five
-    /// times the thousand records a second that a shard accepts, so a shard that lags catches up.
+    /// The number of records that each read asks for: 1 to 10,000.
+    ///
+    /// By default, a shard that keeps up asks for 1,000. A shard that lags asks for as many as make a page of about
+    /// 1 MiB, up to 10,000, so that it catches up at its quota whatever the size of its records. Such pages shrink
+    /// while many shards wait for a slow sink. A limit that you set turns this off.
+    ///
     /// [`batches`](crate::Subscription::batches) ask for their size instead, unless they [keep this
     /// limit](crate::Batches::keep_read_limit). After a read that timed out, the next one asks for half as many.
     pub fn read_limit(mut self, records: u32) -> Self {
-        self.settings.read_limit = records;
+        self.settings.read_limit = Some(records);
         self
     }
 
@@ -658,8 +664,8 @@ impl KinesisStream {
         self
     }
 
-    /// The most unsettled deliveries of one shard: at least 1, 10,000 by default, ten pages of the default
-    /// [`read_limit`](Self::read_limit). A shard at the bound stops reading; the other shards continue. Settled
+    /// The most unsettled deliveries of one shard: at least 1, 10,000 by default. A shard at the bound
+    /// stops reading; the other shards continue. Settled
     /// deliveries behind an unsettled one are bounded as well: by 100,000 records from the oldest unsettled one.
     ///
     /// A pipeline that collects more deliveries than this before it settles any of them blocks without an end.
@@ -683,13 +689,15 @@ impl KinesisStream {
     /// - For a shard at its tip: as much as its last read brought, plus 1.2 MiB for each second since then, which
     ///   is as much as a shard accepts: 1 MiB, as 1,000 records. It is less if reads of such shards brought less within
     ///   the last five seconds: a 64th part if all are idle.
-    /// - For a shard that lags: as much as its last pages.
+    /// - For a shard that lags: as much as the records that it asks for take, at the size of its last ones.
     /// - For a shard that was not read yet: a third of the bound and at most 10.2 MiB, until the first such reads have
     ///   shown what they bring. Each small one lowers this, down to 1 MiB.
     ///
-    /// Two things exceed the bound: bytes that a read brings beyond that, and reads that take longer than five seconds.
-    /// If there is nothing to hand out, one read is always under way, even if a single page is larger than the bound. A
-    /// small bound makes shards wait for each other.
+    /// The pages of shards that are paused, or wait for the sink, count too. Three things exceed the bound: bytes that
+    /// a read brings beyond its reservation, reads that take longer than five seconds, and pages that have not moved
+    /// for a second. Other shards are then read beyond the bound, so that a stalled shard does not stop them. That
+    /// second doubles with each 8 MiB beyond the bound, up to five minutes. A page that is larger than the bound is
+    /// still read. A small bound makes shards wait for each other.
     ///
     /// Records that wait in a batch, behind their key, for a redelivery or for a dead letter have a separate bound of
     /// the same size. Once they reach it, unfinished batches go out, and a shard that holds its share of them delivers
@@ -816,8 +824,8 @@ impl KinesisStream {
     /// [`KinesisError::Lasting`] per patience, which also a [tolerant](crate::Subscription::tolerant) pipeline gets.
     /// The library keeps trying. Two minutes are longer than a new permission or table takes to be seen everywhere.
     ///
-    /// It also limits how long a [resequencer](crate::DeliveryStreamExt::resequence) waits for one record while the
-    /// shard is at a bound or at its end, though to no less than 10 s. Then the subscription ends with
+    /// The patience also limits how long a [resequencer](crate::DeliveryStreamExt::resequence) waits for one record
+    /// while the shard is at a bound or at its end, though to no less than 10 s. Then the subscription ends with
     /// [`KinesisError::Invalid`].
     pub fn patience(mut self, patience: Duration) -> Self {
         self.settings.patience = patience;
@@ -860,7 +868,7 @@ impl KinesisStream {
         if let Some(fan_out) = &settings.fan_out {
             fan_out.check(&self.name)?;
         }
-        within("read_limit", settings.read_limit, 1, RECORDS_OF_A_READ)?;
+        within("read_limit", settings.read_limit.unwrap_or(1), 1, RECORDS_OF_A_READ)?;
         within("reads_per_second", settings.reads_per_second, 1, u32::MAX)?;
         within("max_in_flight", settings.max_in_flight, 1, usize::MAX)?;
         within("max_buffered_bytes", settings.max_buffered_bytes, 1, usize::MAX)?;

@@ -15,7 +15,7 @@ impl ReadControl {
 
     /// From its next read on, each shard asks for at most this many records.
     pub(crate) fn set_limit(&self, records: u32) {
-        self.0.set_read_limit(records);
+        self.0.set_read_limit(Some(records));
     }
 
     /// Restores the `read_limit` of the descriptor.

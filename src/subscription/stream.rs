@@ -137,7 +137,7 @@ impl Subscription {
         StatsHandle::new(Arc::clone(&self.context), Arc::clone(&self.shards))
     }
 
-    /// A handle that moves the subscription to another position while it runs.
+    /// A handle that repositions the subscription while it runs.
     #[must_use]
     pub fn seeker(&self) -> Seeker {
         self.seeker.clone()

@@ -13,8 +13,8 @@ use crate::{delivery::Delivery, error::KinesisError, status::stats::Subscription
 
 /// A subscription without the errors that the library handles: see [`Subscription::tolerant`].
 ///
-/// It yields the same deliveries as the [`Subscription`] and ends when that ends. The errors that remain are of the
-/// classes [`Record`](crate::ErrorClass::Record), [`Lasting`](crate::ErrorClass::Lasting) and
+/// This stream yields the same deliveries as the [`Subscription`] and ends when that ends. The errors that remain are
+/// of the classes [`Record`](crate::ErrorClass::Record), [`Lasting`](crate::ErrorClass::Lasting) and
 /// [`Fatal`](crate::ErrorClass::Fatal).
 #[must_use = "streams do nothing unless polled"]
 pub struct Tolerant<F = fn(&KinesisError)> {
@@ -93,7 +93,7 @@ impl<F> Tolerant<F> {
     }
 }
 
-/// Nothing in it is pinned.
+/// Nothing in a `Tolerant` is pinned.
 impl<F> Unpin for Tolerant<F> {}
 
 impl<F: FnMut(&KinesisError)> Stream for Tolerant<F> {

@@ -19,7 +19,8 @@ pub struct VerdictHandle {
 }
 
 impl VerdictHandle {
-    /// The verdict so far.
+    /// The outcome of the delivery so far: an ack, a nack, a reject or a drop, or [`Verdict::Open`] if there is none
+    /// yet.
     #[must_use]
     pub fn get(&self) -> Verdict {
         self.context.verdicts.of(&self.place).pop().unwrap_or(Verdict::Open)
@@ -50,13 +51,13 @@ impl Verdicts {
         Self { context, kinesis, places }
     }
 
-    /// The last verdict on each record.
+    /// The last outcome of each record.
     #[must_use]
     pub fn all(&self) -> Vec<Verdict> {
         (0..self.places.len()).map(|index| self.get(index)).collect()
     }
 
-    /// The last verdict on the record at this index. Errors in the list of a subscription do not count.
+    /// The last outcome of the record at this index. Errors in the list of a subscription do not count.
     ///
     /// # Panics
     ///
@@ -66,7 +67,7 @@ impl Verdicts {
         self.attempts(index).pop().unwrap_or(Verdict::Open)
     }
 
-    /// The verdicts on the record at this index, one for each time it was delivered.
+    /// The outcomes of the record at this index, one for each time it was delivered.
     ///
     /// # Panics
     ///

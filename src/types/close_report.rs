@@ -9,7 +9,8 @@ use crate::types::{
 
 /// What a closed subscription left unsettled or unsaved.
 ///
-/// Its text is one line for a log: `stream quakes, consumer archive: closed`, and what was left behind, if anything.
+/// The text of the report is one line for a log: `stream quakes, consumer archive: closed`, and what was left behind,
+/// if anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -17,15 +18,15 @@ pub struct CloseReport {
     /// The stream.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::text"))]
     pub stream: Arc<str>,
-    /// The consumer that read it.
+    /// The consumer that read the stream.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::text"))]
     pub consumer: Arc<str>,
     /// The shards with deliveries that were still in hand when their leases were released: a handler is stuck, or takes
     /// longer than the [`drain_timeout`](crate::KinesisStream::drain_timeout). These records are redelivered. Empty
     /// after a clean close.
     pub open: Vec<OpenShard>,
-    /// The shards with records that were given back, and that waited for their redelivery or their dead letter. The
-    /// next start delivers them. They are no sign of a problem, except in a bounded read.
+    /// The shards with records that were nacked, and that waited for their redelivery or their dead letter. The next
+    /// start delivers them. They are no sign of a problem, except in a bounded read.
     pub given_back: Vec<OpenShard>,
     /// The shards whose last checkpoint or release the lease store did not accept. Their leases expire, and the records
     /// settled since the last stored checkpoint are redelivered. Empty after a clean close.
@@ -91,9 +92,9 @@ pub struct ReadShard {
 pub struct OpenShard {
     /// The shard.
     pub shard: ShardId,
-    /// The number of these deliveries.
+    /// The number of unsettled deliveries.
     pub deliveries: usize,
-    /// The sequence number of the oldest of them.
+    /// The sequence number of the oldest unsettled delivery.
     pub oldest: SequenceNumber,
 }
 

@@ -47,27 +47,27 @@ impl DeadLetter {
         &self.record
     }
 
-    /// The consumer that gave it up.
+    /// The consumer that gave the record up.
     #[must_use]
     pub fn consumer(&self) -> &str {
         &self.consumer
     }
 
-    /// How often that consumer's instance delivered it. 0 if it was [too old](crate::KinesisStream::max_age) from the
-    /// beginning.
+    /// How often the instance that gave the record up had delivered it. 0 if it was [too
+    /// old](crate::KinesisStream::max_age) from the beginning.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.attempts
     }
 
-    /// Whether it was [rejected](crate::Delivery::reject). False if it used up its attempts, or was
-    /// [too old](crate::KinesisStream::max_age).
+    /// Whether the record was [rejected](crate::Delivery::reject). False if it used up its attempts, or was [too
+    /// old](crate::KinesisStream::max_age).
     #[must_use]
     pub fn is_rejected(&self) -> bool {
         self.rejected
     }
 
-    /// Why it was given back the last time: the text of [`nack_because`](crate::Delivery::nack_because) or
+    /// Why the record was nacked the last time: the text of [`nack_because`](crate::Delivery::nack_because) or
     /// [`reject`](crate::Delivery::reject), or `given back`, `dropped`, `dropped by a panic`.
     #[must_use]
     pub fn reason(&self) -> &str {

@@ -71,7 +71,7 @@ impl From<&str> for ExtendedSequenceNumber {
 }
 
 impl From<String> for ExtendedSequenceNumber {
-    /// As from a `&str`.
+    /// Reads the text form, as the conversion from a `&str` does.
     fn from(text: String) -> Self {
         text.as_str().into()
     }
@@ -102,7 +102,7 @@ impl fmt::Debug for ExtendedSequenceNumber {
     }
 }
 
-/// As its text.
+/// Serializes the number as its text form.
 #[cfg(feature = "serde")]
 impl serde::Serialize for ExtendedSequenceNumber {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -46,7 +46,7 @@ macro_rules! name {
             }
         }
 
-        /// As its text.
+        /// Serializes the value as its text form.
         #[cfg(feature = "serde")]
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

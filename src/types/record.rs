@@ -130,10 +130,10 @@ pub struct Record<T = Bytes> {
 /// What a user record has that came in an aggregated record of the Kinesis Producer Library.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Aggregated {
-    /// Its index in the aggregated record.
+    /// The index of the user record in the aggregated record.
     pub(crate) sub_sequence_number: u64,
-    /// The hash that its producer set in place of that of the partition key: a decimal number, if the producer is in
-    /// order.
+    /// The hash that the record's producer set in place of that of the partition key: a decimal number, if the producer
+    /// is in order.
     pub(crate) explicit_hash_key: Option<Box<str>>,
 }
 
@@ -226,7 +226,7 @@ pub(crate) struct Kept {
     pub(crate) partition_key: Option<Bytes>,
     pub(crate) sequence_number: SequenceNumber,
     pub(crate) arrived_at: Option<i64>,
-    /// One empty pointer for a plain record.
+    /// Set for a user record of an aggregated record. Boxed, so that a plain record pays for one empty pointer.
     pub(crate) aggregated: Option<Box<Aggregated>>,
 }
 
@@ -245,7 +245,7 @@ impl Kept {
         str::from_utf8(self.partition_key.as_ref()?).ok()
     }
 
-    /// The bytes of its payload, key and headers.
+    /// The bytes of the record's payload, key and headers.
     pub(crate) fn bytes(&self) -> usize {
         let key = self.partition_key.as_ref().map_or(0, Bytes::len);
         let headers: usize = self.headers.iter().map(|(name, value)| name.len() + value.len()).sum();

@@ -157,7 +157,7 @@ impl FromStr for SinkPosition {
     }
 }
 
-/// As its text.
+/// Serializes the position as its text form.
 #[cfg(feature = "serde")]
 impl serde::Serialize for SinkPosition {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

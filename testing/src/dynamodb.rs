@@ -37,7 +37,7 @@ pub struct DynamoDb {
 }
 
 impl DynamoDb {
-    /// Starts an empty one in this process. It stops with its last clone.
+    /// Starts an empty DynamoDB server in this process. It stops with its last clone.
     ///
     /// # Panics
     /// The system gives no port or no thread.
@@ -56,7 +56,7 @@ impl DynamoDb {
     /// one.
     ///
     /// # Panics
-    /// It does not start.
+    /// The embedded server does not start.
     #[must_use]
     pub fn from_env() -> Self {
         match env::var(DYNAMODB_VARIABLE) {
@@ -65,19 +65,19 @@ impl DynamoDb {
         }
     }
 
-    /// Its address, as a URL.
+    /// The address of the server, as a URL.
     #[must_use]
     pub fn endpoint(&self) -> String {
         self.endpoint.clone()
     }
 
-    /// A client of it: test credentials, us-east-1, no retries.
+    /// A client of the server: test credentials, us-east-1, no retries.
     #[must_use]
     pub fn client(&self) -> Client {
         self.client.clone()
     }
 
-    /// The configuration of such a client, except that the SDK's retries are on.
+    /// The configuration of a [`client`](Self::client), except that the SDK's retries are on.
     #[must_use]
     pub fn config(&self) -> Builder {
         config(&self.endpoint)

@@ -31,7 +31,7 @@ use crate::{
 
 /// An empty Kinesis in this process. It stops when it and every [`Harness`] taken from it are dropped.
 ///
-/// It derefs to its [`Harness`].
+/// An `Emulator` derefs to its [`Harness`].
 #[derive(Clone, Debug)]
 pub struct Emulator {
     harness: Harness,
@@ -39,7 +39,7 @@ pub struct Emulator {
 }
 
 impl Emulator {
-    /// Starts one with the defaults of [`Builder`].
+    /// Starts an emulator with the defaults of [`Builder`].
     ///
     /// # Panics
     /// The system gives no port or no thread.
@@ -48,7 +48,7 @@ impl Emulator {
         Self::builder().start()
     }
 
-    /// Configures one that differs from the defaults.
+    /// Configures an emulator that differs from the defaults.
     pub fn builder() -> Builder {
         Builder::default()
     }
@@ -156,7 +156,7 @@ impl Builder {
         self
     }
 
-    /// Starts it.
+    /// Starts the emulator.
     ///
     /// # Panics
     /// The system gives no port or no thread.

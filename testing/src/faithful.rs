@@ -17,18 +17,7 @@
 //! | all with `StreamARN` | most reject it | finds the stream of any account, and checks where the ARN may be: see `accounts` |
 //! | `SubscribeToShard` | ignores the starting position, has no takeover, and shards never end | as in the service: see `subscription` |
 //!
-//! Not corrected (test these on another server, or with `edit`):
-//!
-//! - `GetRecords` responses above 10 MiB, and records above 1 MiB;
-//! - a `PutRecords` request of 5 to 10 MiB, and a partition key of up to 256 characters but more bytes: both are
-//!   refused;
-//! - the record distribution strategy `AUTO`, which is ignored: each record needs a partition key;
-//! - an on-demand stream that scales by itself, and the limits of `UpdateShardCount` on steps and calls;
-//! - the other shard filters;
-//! - enhanced fan-out on a stream of another account, and a `ResourceARN` of one;
-//! - a last page of a shard that holds records (here the last page is always empty);
-//! - a stream that is deleted and created again within one second: the emulator accepts the old stream's sequence
-//!   numbers for the new one.
+//! The documentation of the crate lists the differences that remain.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -82,7 +82,7 @@ impl Faults {
     /// How many calls of this operation there were.
     ///
     /// # Panics
-    /// As [`calls`](Self::calls).
+    /// This method panics when [`calls`](Self::calls) does.
     #[must_use]
     pub fn count(&self, op: Op) -> usize {
         self.state().log.of(op).count()
@@ -91,7 +91,7 @@ impl Faults {
     /// The highest number of calls of this operation on this shard within any one second.
     ///
     /// # Panics
-    /// As [`calls`](Self::calls).
+    /// This method panics when [`calls`](Self::calls) does.
     #[must_use]
     pub fn busiest_second(&self, op: Op, shard: &str) -> usize {
         log::busiest_second(self.state().log.of(op).filter(|call| call.shard() == Some(shard)))
@@ -100,7 +100,7 @@ impl Faults {
     /// Returns once `n` calls of this operation arrived. Dropping the future is safe.
     ///
     /// # Panics
-    /// As [`calls`](Self::calls).
+    /// This method panics when [`calls`](Self::calls) does.
     pub async fn called(&self, op: Op, n: usize) {
         let mut calls = self.shared.called.subscribe();
         while self.count(op) < n {

@@ -54,14 +54,14 @@ impl Harness {
         Self { client: client(&endpoint, "test"), endpoint, _server: Some(Arc::new(server)) }
     }
 
-    /// Its address, as a URL.
+    /// The address of the server, as a URL.
     #[must_use]
     pub fn endpoint(&self) -> String {
         self.endpoint.clone()
     }
 
-    /// The same server for callers of another account, given by its twelve digits. This harness belongs to the account
-    /// 000000000000. Each account has streams of its own; those of the others are reached by their ARNs.
+    /// A harness on this server for callers of another account, given by its twelve digits. This harness belongs to the
+    /// account 000000000000. Each account has streams of its own; those of the others are reached by their ARNs.
     ///
     /// ```
     /// # #[tokio::main]
@@ -82,7 +82,8 @@ impl Harness {
         Self { client: client(&self.endpoint, account), ..self.clone() }
     }
 
-    /// A client of it: test credentials, us-east-1, and no retries if the server is an emulator in this process.
+    /// A client of the server: test credentials, us-east-1, and no retries if the server is an emulator in this
+    /// process.
     #[must_use]
     pub fn client(&self) -> Client {
         self.client.clone()

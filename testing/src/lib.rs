@@ -47,6 +47,22 @@
 //! layer corrects the responses of Kinesis in which the emulator differs from the service: times in milliseconds, the
 //! children of a shard that ended, the parents of new shards, tokens of listings. The emulators check no signatures and
 //! enforce no throughput limits: inject [`AwsError::THROTTLED`] to test those.
+//!
+//! # Known differences from Kinesis
+//!
+//! The emulator lacks these, or treats them differently. Test them on another server, or edit the responses with a
+//! fault rule:
+//!
+//! - `GetRecords` responses above 10 MiB, and records above 1 MiB;
+//! - a `PutRecords` request of 5 to 10 MiB, and a partition key of up to 256 characters but more bytes: both are
+//!   refused;
+//! - the record distribution strategy `AUTO`, which is ignored: each record needs a partition key;
+//! - an on-demand stream that scales by itself, and the limits of `UpdateShardCount` on steps and calls;
+//! - the other shard filters;
+//! - enhanced fan-out on a stream of another account, and a `ResourceARN` of one;
+//! - a last page of a shard that holds records (here the last page is always empty);
+//! - a stream that is deleted and created again within one second: the emulator accepts the old stream's sequence
+//!   numbers for the new one.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

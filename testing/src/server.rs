@@ -15,8 +15,8 @@ use tokio::{
 
 /// A running server.
 ///
-/// It has a separate thread and a separate runtime: a test may pause its clock, block its thread or end its runtime
-/// without stopping the server. Dropping it closes every connection and joins the thread.
+/// The server has a separate thread and a separate runtime: a test may pause its clock, block its thread or end its
+/// runtime without stopping the server. Dropping it closes every connection and joins the thread.
 pub struct Server {
     address: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
@@ -58,7 +58,7 @@ impl Server {
         Ok(Self { address, stop: Some(stop), thread: Some(thread) })
     }
 
-    /// Its address, as a URL.
+    /// The address of the server, as a URL.
     #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)

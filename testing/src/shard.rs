@@ -5,13 +5,13 @@ use aws_sdk_kinesis::types;
 /// A shard of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shard {
-    /// Its id.
+    /// The id of the shard.
     pub id: String,
-    /// Its parent shards: none, one (after a split) or two (after a merge).
+    /// The parents of the shard: none, one (after a split) or two (after a merge).
     pub parents: Vec<String>,
-    /// Whether it is closed to new records.
+    /// Whether the shard is closed to new records.
     pub closed: bool,
-    /// The first and the last hash key of its range.
+    /// The first and the last hash key of the shard's range.
     pub hash_keys: (u128, u128),
 }
 

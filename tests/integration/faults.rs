@@ -8,6 +8,7 @@ mod bounds;
 mod calls;
 mod connections;
 mod credentials;
+mod dead_connections;
 mod iterators;
 mod leases;
 mod malformed;

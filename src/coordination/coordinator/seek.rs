@@ -33,7 +33,7 @@ pub(crate) struct Beginning {
     /// When the stream was created.
     created: Option<i64>,
     present: Present,
-    /// When that was the present.
+    /// When `present` was noted.
     noted_at: Instant,
 }
 

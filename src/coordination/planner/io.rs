@@ -104,9 +104,9 @@ pub(crate) enum Action {
     StartOver,
     /// A listing has ended, and these shards are closed. Shards whose readers gave up may be taken again.
     Listed(Vec<ShardId>),
-    /// These shards are ready to be read, and have these rows.
+    /// The given shards are ready to be read. Each comes with its row, if it has one.
     Seen(Vec<(ListedShard, Option<Lease>)>),
-    /// These shards are read to their end, and a child of each is ready or done.
+    /// The given shards are read to their end, and a child of each is ready or done.
     Succeeded(BTreeSet<ShardId>),
     /// Stop reading a shard that left the stream.
     Leave(ShardId),
@@ -160,12 +160,12 @@ pub(crate) struct Step {
 /// Why a shard is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// To continue at the checkpoint of its row.
+    /// To continue at the checkpoint of the shard's row.
     Resume,
-    /// Its row has no checkpoint.
+    /// The shard's row has no checkpoint.
     Begin,
-    /// Its row has no checkpoint, and gets one that counts from this start. A sink of the user's may know the shard
-    /// from an earlier one, so the take stores no checkpoint, and the first write a tentative one.
+    /// The shard's row has no checkpoint, and gets one that counts from this start. A sink of the user's may know the
+    /// shard from an earlier one, so the take stores no checkpoint, and the first write a tentative one.
     BeginTentatively,
     /// A seek or a forced start. The step is done once the row holds the place, and has failed at this time.
     Reset(Instant),

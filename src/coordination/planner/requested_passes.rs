@@ -27,7 +27,7 @@ impl RequestedPasses {
     ///
     /// # Errors
     ///
-    /// When it may start, if not now.
+    /// Returns the time at which the pass may start, if it may not start now.
     pub(super) fn admit(&mut self, now: Instant) -> Result<(), Instant> {
         let used_until = self.used_until.max(now);
         let at_once = self.distance * (AT_ONCE - 1);

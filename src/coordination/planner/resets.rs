@@ -57,9 +57,9 @@ struct Change {
     /// The row when the reset was planned.
     before: Option<Lease>,
     is_below_peer: bool,
-    /// It waits for another instance or a person, or is below a row that does.
+    /// The change waits for another instance or a person, or is below a row that does.
     is_awaited: bool,
-    /// Why its last write failed.
+    /// Why the last write of the row failed.
     error: Option<StoreError>,
 }
 

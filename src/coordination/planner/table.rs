@@ -20,10 +20,10 @@ use crate::{
 pub(super) enum Holder {
     /// Nobody, or there is no row.
     Free,
-    /// This instance, or it was released for this instance.
+    /// This instance has the lease, or the lease was released for this instance.
     Mine,
-    /// It was released for another instance, and is left to it for two reads of the table. After that it is free,
-    /// because the one that asked may be dead.
+    /// The lease was released for another instance, and is left to that instance for two reads of the table. After that
+    /// the lease is free, because the instance that asked may be dead.
     Reserved,
     /// Another instance, or a twin (E4), whose lease has not expired.
     Peer,

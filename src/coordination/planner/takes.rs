@@ -39,7 +39,7 @@ struct Candidate {
     step: Step,
     /// The lease is this instance's own already, or was released for it.
     is_preferred: bool,
-    /// Its row is written even if there is no room to read it.
+    /// The shard's row is written even if there is no room to read the shard.
     must_be_stored: bool,
 }
 

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::{SdkService, events::BodyTaker};
 use crate::{
-    aws::classify::incomplete,
+    aws::{classify::incomplete, http_clients::EVENT_SILENCE},
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
         Call,
@@ -37,7 +37,7 @@ impl SdkService {
     /// What a subscription overrides: the HTTP client.
     fn subscription_overrides(&self) -> Builder {
         let mut overrides = Builder::new();
-        overrides.set_http_client(self.own_clients.client());
+        overrides.set_http_client(self.own_clients.pool(EVENT_SILENCE));
         overrides
     }
 }

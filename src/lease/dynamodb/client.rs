@@ -19,6 +19,7 @@ use crate::{
         config::{self, Access},
         credentials::{self, BackgroundCredentials, LoadError},
         dead_connections::DeadConnections,
+        http_clients::{CALL_SILENCE, OwnClients},
         proxy,
     },
     error::{
@@ -161,7 +162,12 @@ impl Connected {
         let endpoint = config::endpoint(&config, config::DYNAMODB);
         let config = proxy::past_for_this_host(config, endpoint.as_deref());
         let (config, credentials) = credentials::in_background(&config);
-        let config = Builder::from(&config::with_call_timeout(config, ATTEMPT_TIMEOUT)).interceptor(DeadConnections);
+        let pool = OwnClients::new(&config).pool(CALL_SILENCE);
+        let mut config =
+            Builder::from(&config::with_call_timeout(config, ATTEMPT_TIMEOUT)).interceptor(DeadConnections);
+        if let Some(pool) = pool {
+            config = config.http_client(pool);
+        }
         Self { client: Client::from_conf(config.build()), credentials }
     }
 

@@ -22,8 +22,8 @@ use super::{
 /// A change that serializes as plain JSON, for an archive. [`TableChange::plain`] makes one, and it derefs to its
 /// change.
 ///
-/// It has the fields of a [`TableChange`]. `changed_at` is in RFC 3339 with microseconds, and attributes have no type
-/// tags:
+/// The JSON has the fields of a [`TableChange`]. `changed_at` is in RFC 3339 with microseconds, and attributes have no
+/// type tags:
 ///
 /// | attribute | JSON | column of Parquet |
 /// |---|---|---|

@@ -6,7 +6,7 @@
 /// The deliveries of one shard and lease for which a position is wanted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchFacts {
-    /// `in_order` has them, so they have waited for all that is [awaited](is_awaited).
+    /// `in_order` has the deliveries, so they have waited for all that is [awaited](is_awaited).
     pub(crate) is_in_order: bool,
     pub(crate) shape: Shape,
     /// The user stores the positions, in whatever order the batches are written.
@@ -26,13 +26,13 @@ pub(crate) enum Shape {
 /// An unsettled record, as seen from a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unsettled {
-    /// It is whole in the batch, and in no set.
+    /// The record is whole in the batch, and in no `AckSet`.
     InHand,
-    /// It went to the sink before the batch, in the order of its shard.
+    /// The record went to the sink before the batch, in the order of its shard.
     Ahead,
-    /// It is in a step above, was given back, or has parts elsewhere.
+    /// The record is in an upstream step, was nacked, or has parts elsewhere.
     Missing,
-    /// It follows the last record of the batch.
+    /// The record follows the last record of the batch.
     Behind,
 }
 
@@ -49,9 +49,9 @@ pub(crate) enum Reached {
 /// The position of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Covers {
-    /// That of its last record.
+    /// The position of the batch's last record.
     Last,
-    /// That of the last record that the walk has passed, if any.
+    /// The position of the last record that the walk has passed, if any.
     Walked,
     Nothing,
 }
@@ -89,12 +89,12 @@ pub(crate) fn is_awaited(record: Unsettled) -> bool {
 /// An unsettled record up to the last one of a sealed fold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BeforeFold {
-    /// It begins a fold of the same adapter.
+    /// The record begins a fold of the same adapter.
     OwnSet,
     OtherSet,
     UnderWay,
     GivenBack,
-    /// It was given back, and this instance will not deliver it again.
+    /// The record was nacked, and this instance will not deliver it again.
     Abandoned,
 }
 
@@ -113,7 +113,7 @@ pub(crate) enum Waited {
 pub(crate) enum FoldFate {
     Complete,
     Waits,
-    /// It is discarded, and its shard is read again.
+    /// The fold is discarded, and its shard is read again.
     Void,
 }
 

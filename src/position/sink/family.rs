@@ -22,13 +22,13 @@ use crate::{
 /// What the listing and the lease row say about a shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Member {
-    /// The stream lists it, so it can be read.
+    /// The stream lists the shard, so it can be read.
     pub(crate) is_listed: bool,
     pub(crate) parents: Vec<ShardId>,
     /// The checkpoint, unless it is [tentative](Marks::is_tentative).
     pub(crate) row: Option<Checkpoint>,
     pub(crate) tentative: Option<Checkpoint>,
-    /// That of the row, or 0.
+    /// The epoch of the lease row, or 0.
     pub(crate) epoch: u64,
     pub(crate) marks: Marks,
 }
@@ -74,9 +74,9 @@ pub(crate) struct Ask(pub(crate) ShardId);
 pub(crate) struct Ancestors {
     /// See [`Setup::line`].
     pub(crate) line: Option<i64>,
-    /// Those that have to be opened first, each with the epoch of its row.
+    /// The ancestors that have to be opened first, each with the epoch of its row.
     pub(crate) unfinished: Vec<(ShardId, u64)>,
-    /// Those whose end the sink lacks, and that the stream no longer has.
+    /// The ancestors whose end the sink lacks, and that the stream no longer has.
     pub(crate) lost: Vec<ShardId>,
 }
 
@@ -191,7 +191,7 @@ impl<'a> Walk<'a> {
         let was_open = family.was_only_claimed(shard, answers)?;
         let lacks_end = match basis {
             _ if above.is_awaited || !place.is_end() => true,
-            // Opening it stores the end, which then outlasts the setting.
+            // Opening the shard stores the end, which then outlasts the setting.
             Basis::Adoption => true,
             _ => was_open && !family.takes_notes,
         };

@@ -28,9 +28,9 @@ pub(crate) struct Resumption {
     pub(crate) place: Option<Checkpoint>,
     /// The row holds a checkpoint that this sink has never reached.
     pub(crate) is_row_foreign: bool,
-    /// That of the sink's position.
+    /// The stamp of the sink's position.
     pub(crate) stamp: Order,
-    /// The move, if it still holds.
+    /// The last repositioning of the shard, if it still holds.
     pub(crate) moved: Option<Move>,
     /// See [`Marks::began`](crate::position::marks::Marks::began).
     pub(crate) began: Option<i64>,

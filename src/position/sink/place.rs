@@ -37,9 +37,9 @@ pub(crate) struct Setup {
 /// What the initial position means for a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InitialKind {
-    /// The same place at every start.
+    /// The shard begins at one fixed place at every start.
     Fixed,
-    /// Another place at every start: `latest` or `ago`.
+    /// The shard begins at another place at every start: `latest` or `ago`.
     Relative,
     /// The oldest record, because the shard is a child under `latest`.
     ChildAtLatest,

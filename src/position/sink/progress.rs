@@ -25,7 +25,7 @@ pub(crate) struct Progress {
 /// The end of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct End {
-    /// It counts only while the position has this [stamp](Progress::stamp).
+    /// The [stamp](Progress::stamp) that the sink's position must have for this end to count.
     stamp: Order,
     /// When the stream was created. One that replaces it has shards with the same ids.
     pub(crate) created: Option<i64>,
@@ -74,7 +74,7 @@ impl Progress {
 /// Progress that no rows carry into the sink.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Note {
-    /// That of the claim, which must still hold.
+    /// The epoch of the claim, which must still hold.
     pub(crate) epoch: u64,
     /// The sink is known to have held this position.
     pub(crate) known: Order,

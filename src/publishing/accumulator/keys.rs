@@ -3,7 +3,7 @@
 //! Only a new record looks its key up by hash. From then on it knows the *place* of its key, so settling a response
 //! probes no table. A key also remembers its MD5, which would otherwise be a tenth of a sink's CPU.
 
-use std::{collections::VecDeque, hash::BuildHasher, hint::black_box, num::NonZeroU64};
+use std::{collections::VecDeque, hash::BuildHasher, num::NonZeroU64};
 
 use foldhash::quality::RandomState;
 use hashbrown::{HashTable, hash_table::OccupiedEntry};
@@ -11,7 +11,7 @@ use md5::{Digest, Md5};
 use slab::Slab;
 
 use crate::publishing::{
-    held::{PendingRecord, preload},
+    held::PendingRecord,
     prepared::Prepared,
     shard_map::{HashKey, Route},
 };
@@ -86,19 +86,6 @@ impl<T> KeyTable<T> {
         }
         key.queue.push_back(item);
         None
-    }
-
-    /// Brings these keys and their next records into the cache.
-    pub(super) fn preload(&self, places: impl Iterator<Item = usize>) {
-        preload(places.filter_map(|place| self.keys[place].queue.front()).map(Box::as_ref));
-    }
-
-    /// The same for the keys of new records, and the ends of their queues.
-    pub(super) fn preload_new<'r>(&self, records: impl Iterator<Item = &'r Prepared>) {
-        let ids: Vec<_> = records.map(|record| self.ids.hash_one(record.partition_key())).collect();
-        for key in ids.into_iter().filter_map(|id| self.get(id)) {
-            black_box((key.room, key.queue.back().map(|last| &raw const **last)));
-        }
     }
 
     /// Takes back the room of settled records. Returns the id of their key, and its next record if it is its turn.

@@ -17,10 +17,7 @@ use super::{
 };
 use crate::{
     kinesis::{BatchWriter, PutBatch},
-    publishing::{
-        held::preload_bytes,
-        shard_map::{ListRequest, ListedMap},
-    },
+    publishing::shard_map::{ListRequest, ListedMap},
 };
 
 /// A request has room for 500 shards. To fill their bundles, it passes over this many entries of further shards for
@@ -59,7 +56,6 @@ impl<T> Accumulator<T> {
         let bytes = bundles.iter().map(Bundle::size).sum();
         let oldest = bundles.iter().flat_map(Bundle::entries).min_by_key(|entry| entry.ticket).map(QueuedEntry::age);
         let mut writer = BatchWriter::new(&self.stream, bundles.len(), bytes, mem::take(&mut self.spare));
-        preload_bytes(bundles.iter().map(|bundle| &*bundle.first.first));
         for bundle in &bundles {
             bundle.write(&mut writer);
         }

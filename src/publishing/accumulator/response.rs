@@ -20,7 +20,6 @@ use crate::{
     kinesis::{Put, PutResults, Stored},
     publishing::{
         error::PublishError,
-        held::preload,
         record::{PublishOrder, Published},
         shard_map::{ListAnswer, ListedMap},
         warning::Warning,
@@ -122,7 +121,6 @@ impl<T> Accumulator<T> {
     /// One result for each bundle. Entries that failed as often back off together, so that they go out together.
     fn settle_or_retry(&mut self, bundles: Vec<Bundle<T>>, results: &PutResults, now: Instant) {
         let mut failed = Vec::new();
-        preload(bundles.iter().map(|bundle| &*bundle.first.first));
         for (bundle, result) in bundles.into_iter().zip(results.iter()) {
             match result {
                 Ok(stored) if self.map.is_none() => self.stored(bundle, stored, now),
@@ -299,7 +297,6 @@ impl<T> Accumulator<T> {
     /// Makes the next record of each freed key ready.
     fn advance_keys(&mut self) {
         let (mut freed, watches) = (mem::take(&mut self.freed), self.rules.order == PublishOrder::ByKey);
-        self.keys.preload(freed.iter().map(|key| key.place));
         let mut ready = Vec::with_capacity(freed.len());
         for key in freed.drain(..) {
             let (id, next) = self.keys.leave(key.place, key.room, key.since.is_some());

@@ -54,8 +54,6 @@ pub(super) enum Room {
 pub(super) struct Shares {
     limit: usize,
     total: usize,
-    /// The most that one key and that one shard have held since the sink was last empty.
-    peaks: [usize; 2],
     /// Each shard that was assumed or has stored a record, with its bytes, by its number.
     shards: Vec<(ShardKey, usize)>,
     numbers: HashMap<ShardKey, u32, RandomState>,
@@ -70,7 +68,6 @@ impl Shares {
         Self {
             limit,
             total: 0,
-            peaks: [0; 2],
             shards: (0..ASSUMED_SHARDS).map(|number| (ShardKey::assumed(number), 0)).collect(),
             numbers: HashMap::default(),
             shard_of: (0..RANGES).map(|range| u32::from(range / (RANGES / ASSUMED_SHARDS))).collect(),
@@ -92,20 +89,11 @@ impl Shares {
         }
     }
 
-    /// Whether records of so many bytes would find room even if all went to the fullest key and the fullest shard.
     #[inline]
-    pub(super) fn has_room_for_any(&self, bytes: usize) -> bool {
-        let [of_key, of_shard] = self.peaks;
-        self.capacities.is_empty() && (of_key + bytes) + (of_shard + bytes) + (self.total + bytes) <= self.limit
-    }
-
-    #[inline]
-    pub(super) fn enter(&mut self, route: Route, of_key: usize, bytes: usize) -> Reservation {
+    pub(super) fn enter(&mut self, route: Route, bytes: usize) -> Reservation {
         let shard = self.shard_of[range_of(route)] as usize;
-        let [key_peak, shard_peak] = if self.total == 0 { [0; 2] } else { self.peaks };
         self.total += bytes;
         self.shards[shard].1 += bytes;
-        self.peaks = [key_peak.max(of_key + bytes), shard_peak.max(self.shards[shard].1)];
         Reservation { shard, bytes }
     }
 
@@ -151,12 +139,12 @@ mod tests {
         let mut shares = Shares::new(1_000);
         let [one, other, far] =
             [1 << 116, 2 << 116, u128::MAX].map(|hash| Route { hash_key: hash.into(), ..Route::default() });
-        let held = shares.enter(one, 0, 600);
+        let held = shares.enter(one, 600);
         assert_eq!(shares.room(other, 0, 10), Room::OverShare, "both are in one assumed shard");
         assert_eq!(shares.room(far, 0, 10), Room::Free);
         shares.learn(one, ShardKey::of("shardId-000000000000"));
         assert_eq!((shares.room(one, 600, 10), shares.room(other, 0, 10)), (Room::OverShare, Room::OverShare));
-        let stored = shares.enter(other, 0, 0);
+        let stored = shares.enter(other, 0);
         shares.learn(other, ShardKey::of("shardId-000000000001"));
         assert_eq!((shares.room(one, 600, 10), shares.room(other, 0, 10)), (Room::OverShare, Room::Free));
         shares.leave(stored);

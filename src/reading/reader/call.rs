@@ -10,7 +10,10 @@ use super::{
     response::{Arrival, behind},
 };
 use crate::{
-    config::limits::RECORDS_OF_A_READ, error::service::FailureKind, kinesis::Fetched, reading::place::Place,
+    config::limits::{RECORDS_OF_A_READ, USUAL_READ},
+    error::service::FailureKind,
+    kinesis::Fetched,
+    reading::{place::Place, read_size::ReadSize},
     state::traces,
 };
 
@@ -20,7 +23,7 @@ const MOST_HALVINGS: u32 = RECORDS_OF_A_READ.ilog2();
 impl Reader {
     /// Makes one GetRecords call.
     pub(super) async fn read(&mut self, mut iterator: String) -> ReadStep {
-        let mut grant = self.context.budget.admit(self.forecast).await;
+        let mut grant = self.context.budget.admit(self.size().forecast()).await;
         if self.shard.try_room(self.opening.generation, Instant::now()) != Ok(true) {
             // The shard reached a bound while the read waited.
             return ReadStep::Again;
@@ -33,8 +36,9 @@ impl Reader {
             let Cursor::At(Place::Iterator(new)) = &self.cursor else { return step };
             iterator.clone_from(new);
         }
-        let limit = (self.shard.read_limit() >> self.shard.halvings.load(Ordering::Relaxed)).max(1);
+        let limit = self.size().records(grant.cut_to());
         let sent_at = Instant::now();
+        self.pace.read_sent(sent_at);
         self.told = self.context.service_clock.told();
         self.shard.count(|counts| counts.asked(sent_at, true));
         let span = traces::receive(&self.shard, self.opening.epoch);
@@ -61,6 +65,18 @@ impl Reader {
         }
     }
 
+    fn size(&self) -> ReadSize {
+        ReadSize {
+            forecast: self.forecast,
+            record_bytes: self.shard.record_bytes(),
+            share: self.context.budget.share(),
+            reads_per_second: self.context.settings.reads_per_second,
+            limit: self.context.read_limit(),
+            fit: self.shard.records_that_fit(),
+            halvings: self.shard.halvings.load(Ordering::Relaxed),
+        }
+    }
+
     /// Changes how many records the next reads ask for. Only the reader of a shard does.
     fn change_halvings(&self, change: impl FnOnce(u32) -> u32) {
         let halvings = &self.shard.halvings;
@@ -71,8 +87,8 @@ impl Reader {
     /// setting allows.
     fn check_slow_reads(&mut self, fetched: &Fetched, limit: u32) {
         let settings = &self.context.settings;
-        let is_full = limit == self.context.read_limit()
-            && limit < settings.read_limit
+        let is_full = Some(limit) == self.context.read_limit()
+            && limit < settings.read_limit.unwrap_or(USUAL_READ)
             && fetched.records.len() >= limit as usize;
         let behind = behind(fetched);
         if self.slow_reads.falls_behind(Instant::now(), behind.filter(|_| is_full), settings.reads_per_second) {

@@ -46,7 +46,7 @@ pub(super) struct LastSubscription {
     pub(super) refusals: Refusals,
     /// Subscriptions in a row that were silent until they were dropped.
     silences: u32,
-    /// Its place in the queue for room, until an event has brought records.
+    /// The reader's place in the queue for room, until an event has brought records.
     turn: Option<Turn>,
 }
 

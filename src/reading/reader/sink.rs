@@ -62,7 +62,7 @@ pub(super) enum Asked {
 }
 
 impl Reader {
-    /// The same reader, which asks the sink before it begins. Its origin is that of the row, or of a new consumer.
+    /// Returns this reader, set to ask the sink before it begins. Its origin is that of the row, or of a new consumer.
     pub(crate) fn after_sink(self, decides: SinkDecides) -> Self {
         Self { question: Some(SinkQuestion { decides, is_forgotten: None, failures: 0 }), ..self }
     }
@@ -218,7 +218,10 @@ impl Reader {
 /// Logs that the sink holds the epoch `held`, which is not below that of the lease.
 fn log_overtaken(epoch: u64, held: u64) {
     if epoch == 1 {
-        tracing::info!(held, "the lease row is newer than the sink's claim, so the lease is taken again");
+        tracing::info!(
+            held,
+            "the sink holds the epoch of an earlier run, so the lease is taken again with a higher one"
+        );
     } else {
         tracing::warn!(held, "the sink knows this epoch or a higher one, so this instance gives the lease up");
     }
@@ -247,7 +250,8 @@ fn warn_of_repeats(opening: &Opening<'_>, elsewhere: &Elsewhere) {
              checkpoint, set `adopt_checkpoints` before the sink writes, or `reset` the shard to it"
         ),
         (Basis::Move, Some(row @ Checkpoint::After(_))) if row != place => tracing::warn!(
-            checkpoint, %place, "the sink is older than a move, after which records were settled: it resumes there"
+            checkpoint, %place,
+            "the sink's position predates the last seek or reset: the shard resumes at the target of that seek or reset"
         ),
         _ if elsewhere.has_migrated && records.sink.position.is_none() => tracing::warn!(
             %place, positions_of,

@@ -13,7 +13,7 @@ use crate::{
     connection::Connection,
     error::{KinesisError, service::FailureKind},
     simulation::model::{
-        harness::{Harness, horizon, latest, millis, name, next, seconds, take},
+        harness::{CapturedLogs, Harness, horizon, latest, millis, name, next, seconds, take},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
         scripted_table::TableOp,
@@ -89,6 +89,24 @@ async fn a_panicking_lease_store_ends_the_subscription_and_wakes_all_waiters() {
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
+}
+
+// L9
+#[test]
+fn a_program_that_ends_before_its_subscription_has_closed_is_warned() {
+    for (waits, warnings) in [(false, 1), (true, 0)] {
+        let logs = CapturedLogs::new();
+        runtime().block_on(async {
+            let harness = Harness::new(&["a"]);
+            harness.kinesis.put("a", 1);
+            let mut subscription = harness.instance("me").subscribe(horizon()).await;
+            next(&mut subscription).await.ack();
+            if waits {
+                subscription.close().await;
+            }
+        });
+        assert_eq!(logs.with("await `shutdown()`").len(), warnings);
+    }
 }
 
 // L9

@@ -69,7 +69,7 @@ async fn a_denial_that_lasts_is_yielded_once_per_patience_also_by_a_tolerant_str
         let times = lasting(&harness, &mut tolerant, 300).await;
         assert_eq!(times.len(), 2, "{what}: {times:?}");
         assert!((120..135).contains(&times[0]) && (240..256).contains(&times[1]), "{what}: {times:?}");
-        let told = logs.with("a failure lasts that only a person can end");
+        let told = logs.with("retries have not ended a failure");
         assert_eq!(told.iter().filter(|line| line.contains("ERROR")).count(), 2, "{what}: {told:?}");
         let failing = tolerant.get_ref().stats().failing;
         assert_eq!(failing.len(), 1, "{what}");

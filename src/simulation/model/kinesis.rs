@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    mem,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicI64, Ordering},
@@ -432,7 +433,7 @@ impl Kinesis {
                 return Ok(Fetched { records: Records::default(), next, behind, children: Vec::new() });
             };
             let index = index.max(*trimmed);
-            let upto = records.len().min(index + usize::try_from(limit).unwrap());
+            let upto = index + on_one_page(records.iter().skip(index).take(usize::try_from(limit).unwrap()));
             let more = upto < records.len();
             let behind =
                 records.get(upto).and_then(|record| record.arrived_at).map_or(0, |at| (self.millis() - at).max(1));
@@ -475,6 +476,12 @@ impl Kinesis {
         let index = index.map_or("nowhere".to_owned(), |index| index.to_string());
         format!("{shard}/{index}/{older}/{}", self.millis())
     }
+}
+
+/// How many of these records one response holds: it ends with the record that reaches 10 MiB.
+fn on_one_page<'a>(records: impl Iterator<Item = &'a RawRecord>) -> usize {
+    let bytes_before = records.scan(0, |bytes, record| Some(mem::replace(bytes, *bytes + record.data.len())));
+    bytes_before.take_while(|bytes| *bytes < 10 << 20).count()
 }
 
 /// The record that a dead letter holds.

@@ -1,14 +1,15 @@
 //! The service as one instance sees it.
 
 use std::sync::{
-    Arc,
+    Arc, OnceLock,
     atomic::{AtomicBool, Ordering},
 };
 
-use futures::{FutureExt, StreamExt, stream};
+use futures::{FutureExt, StreamExt, TryFutureExt, stream};
 
 use super::{
     kinesis::{Kinesis, shard_of},
+    quotas::Quotas,
     script::{Fault, LoggedCall, Rule, Script},
 };
 use crate::{
@@ -29,6 +30,7 @@ pub(crate) struct ScriptedService {
     kinesis: Arc<Kinesis>,
     pub(crate) script: Arc<Script<Action, FailureKind>>,
     loses_connections: AtomicBool,
+    quotas: OnceLock<Quotas>,
 }
 
 impl ScriptedService {
@@ -37,6 +39,7 @@ impl ScriptedService {
             kinesis: Arc::clone(kinesis),
             script: Arc::new(Script::new()),
             loses_connections: AtomicBool::new(false),
+            quotas: OnceLock::new(),
         }
     }
 
@@ -48,6 +51,15 @@ impl ScriptedService {
     /// From now on, `Unreachable` stands for a connection that breaks before the response begins.
     pub(crate) fn lose_connections(&self) {
         self.loses_connections.store(true, Ordering::Relaxed);
+    }
+
+    /// From now on, reads take time and are throttled. The script no longer applies to them, but still logs them.
+    pub(crate) fn apply_quotas(&self) {
+        self.quotas.get_or_init(Quotas::default);
+    }
+
+    pub(crate) fn quotas(&self) -> &Quotas {
+        self.quotas.get().expect("the quotas apply")
     }
 
     /// The positions of the iterators that were requested on a shard.
@@ -147,7 +159,13 @@ impl Service for ScriptedService {
 
     fn read<'a>(&'a self, _stream: &'a str, iterator: &'a str, limit: u32) -> Call<'a, Fetched> {
         let what = format!("{limit} from {iterator}");
-        self.call((ServiceOp::GetRecords, Some(shard_of(iterator)), what), move |kinesis| kinesis.read(iterator, limit))
+        let (op, shard) = (ServiceOp::GetRecords, shard_of(iterator));
+        let Some(quotas) = self.quotas.get() else {
+            return self.call((op, Some(shard), what), move |kinesis| kinesis.read(iterator, limit));
+        };
+        self.script.enter(op, Some(shard.clone()), what);
+        let read = quotas.read(shard, move || self.kinesis.read(iterator, limit));
+        read.map_err(move |kind| ServiceFailure::new(op, kind, format!("{kind:?}"))).boxed()
     }
 
     fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> Call<'a, Put> {

@@ -51,6 +51,7 @@ impl Consumers {
             .deaggregate()
             .lease_ttl(ttl)
             .read_limit(1 + u32::try_from(rng.below(20)).unwrap())
+            .max_buffered_bytes(*rng.pick(&[4 << 10, 64 << 20, 64 << 20]))
             .max_in_flight(*rng.pick(&[2, 12, 100]))
             .checkpoint_interval(*rng.pick(&[millis(100), seconds(1), seconds(20)]));
         if let Some(attempts) = self.max_attempts {

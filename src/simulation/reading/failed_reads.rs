@@ -48,7 +48,7 @@ async fn reads_that_time_out_ask_for_fewer_records_until_one_is_answered() {
     let me = harness.instance("me");
     let late = Fault::FailAfter(seconds(30), FailureKind::Unreachable);
     me.service.script.plan(Rule::on(ServiceOp::GetRecords).times(2), late);
-    let mut subscription = me.subscribe(horizon()).await.tolerant();
+    let mut subscription = me.subscribe(horizon().read_limit(1_000)).await.tolerant();
     for _ in 0..1_000 {
         subscription.next().await.unwrap().unwrap().ack();
     }

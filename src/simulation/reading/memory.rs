@@ -160,8 +160,8 @@ async fn idle_shards_are_read_at_their_interval_regardless_of_number_and_latency
 #[tokio::test(start_paused = true)]
 async fn a_record_that_the_user_keeps_holds_its_page_and_does_not_stop_reading() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put_data("a", LARGE.clone());
     harness.kinesis.put("a", 9);
+    harness.kinesis.put_data("a", LARGE.clone());
     let me = harness.instance("me");
     let mut subscription = me.subscribe(horizon().max_buffered_bytes(MIB)).await;
     let (kept, acker) = next(&mut subscription).await.into_parts();

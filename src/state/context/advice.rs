@@ -15,6 +15,7 @@ pub(super) struct GivenAdvice {
     panicked: AtomicBool,
     no_reason: AtomicBool,
     small_reads: AtomicBool,
+    parked_pages: AtomicBool,
     small_bound: AtomicBool,
     old_records: AtomicBool,
     many_groups: AtomicBool,
@@ -38,6 +39,17 @@ impl SubscriptionContext {
                 stream = %self.stream, consumer = %self.consumer, %shard, ?behind, read_limit = self.read_limit(),
                 "the shard falls behind while every read returns all the records it asked for, which is one batch: use \
                  larger batches, or let reads ask for more than a batch with `keep_read_limit` (logged once)"
+            );
+        }
+    }
+
+    /// Warns, once per subscription, that the pages of paused shards keep the other shards from reading (A5).
+    pub(crate) fn warn_of_parked_pages(&self, waited: Duration) {
+        if is_first(&self.given_advice.parked_pages) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer, ?waited, bytes_held = self.budget.held(),
+                "reads wait for room: the pages of shards that are paused or wait for the sink fill \
+                 `max_buffered_bytes`. Fix what holds those shards up, or raise the setting (logged once)"
             );
         }
     }
@@ -130,7 +142,8 @@ impl SubscriptionContext {
         }
     }
 
-    /// Says, once per subscription, that a record was nacked without a reason. That may be routine, so it is no warning.
+    /// Says, once per subscription, that a record was nacked without a reason. That may be routine, so it is no
+    /// warning.
     pub(crate) fn advise_a_reason(&self, shard: &ShardId) {
         if is_first(&self.given_advice.no_reason) {
             tracing::info!(

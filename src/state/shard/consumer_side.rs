@@ -4,7 +4,7 @@
 //! renewal, checkpoints, the end of a shard and closing never depend on polling, and a commit that nobody polls blocks
 //! nothing.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use tokio::time::Instant;
 
@@ -44,9 +44,9 @@ pub(crate) enum Permit {
 /// The time at which a record is delivered.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClockReading {
-    /// It was just read.
+    /// The clock was just read.
     New(Instant),
-    /// That of the record before it in its page. Nobody sees either of them before their batch is yielded.
+    /// The time of the previous record of the page. Nobody sees either record before their batch is yielded.
     Shared(Instant),
 }
 
@@ -86,14 +86,21 @@ pub(crate) enum PendingCommit {
 }
 
 impl Shard {
-    /// The most records that its next read asks for.
-    pub(crate) fn read_limit(&self) -> u32 {
+    /// The most records that the next read may ask for, so that its page fits a small `max_buffered_bytes`.
+    pub(crate) fn records_that_fit(&self) -> u32 {
         let (records, bytes) = self.write(|inner| inner.counts.last_page);
-        self.context.read_limit().min(records_that_fit(self.context.settings.max_buffered_bytes, records, bytes))
+        records_that_fit(self.context.settings.max_buffered_bytes, records, bytes)
+    }
+
+    /// The mean bytes of a record on the last page of this shard, or else of any shard.
+    pub(crate) fn record_bytes(&self) -> Option<usize> {
+        let own = mean(self.write(|inner| inner.counts.last_page));
+        own.or_else(|| Some(self.context.gauges.record_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0))
     }
 
     /// Notes a page that the stream is about to get.
     pub(crate) fn expect_page(&self, page: &Page) {
+        self.context.gauges.record_bytes.store(mean(page.size()).unwrap_or(0), Ordering::Relaxed);
         self.write(|inner| {
             inner.tracker.expect(page.generation(), page.len(), page.arrived_at());
             inner.counts.last_page = page.size();
@@ -202,8 +209,8 @@ impl Shard {
         });
     }
 
-    /// Whether it counts for the watermarks of the subscription, and its [`Tracker::acked_until`]. A shard that ended
-    /// here stands in for its children until one of them is ready.
+    /// Whether the shard counts for the watermarks of the subscription, and its [`Tracker::acked_until`]. A shard that
+    /// ended here stands in for its children until one of them is ready.
     ///
     /// [`Tracker::acked_until`]: crate::state::tracker::Tracker::acked_until
     pub(crate) fn watermark(&self) -> (bool, Option<i64>) {
@@ -243,6 +250,11 @@ impl Shard {
         }
         result
     }
+}
+
+/// The mean bytes of a record on a page. None for an empty page.
+fn mean((records, bytes): (u64, u64)) -> Option<usize> {
+    usize::try_from(bytes.checked_div(records)?).ok()
 }
 
 impl PendingCommit {

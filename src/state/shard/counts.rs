@@ -20,7 +20,7 @@ pub(crate) struct ShardCounts {
     /// Records and bytes of all pages that were read.
     pub(crate) records: u64,
     pub(crate) bytes: u64,
-    /// Those of the last page.
+    /// Records and bytes of the last page.
     pub(super) last_page: (u64, u64),
     /// Deliveries that the user settled, and that were nacked.
     pub(crate) acked: u64,
@@ -58,11 +58,11 @@ struct ReadingState {
 /// The calls since the service last answered a read or pushed an event.
 #[derive(Debug)]
 struct Silence {
-    /// When the first one was sent.
+    /// When the first call was sent.
     since: Instant,
-    /// One of them was a read.
+    /// One of the calls was a read.
     has_read: bool,
-    /// It was logged.
+    /// The silence was logged.
     is_told: bool,
     /// When the reader gave up.
     gave_up_at: Option<Instant>,

@@ -1,6 +1,6 @@
 //! Failures of the sink for one shard that only a person can end (X2): pure, with the time passed in.
 //!
-//! They count by shard, because the other shards may write to places that are in order.
+//! The failures count by shard, because the other shards may write to places that are in order.
 
 use tokio::time::{Duration, Instant};
 

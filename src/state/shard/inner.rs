@@ -36,18 +36,18 @@ static NEXT_SERIAL: AtomicUsize = AtomicUsize::new(0);
 pub(crate) struct Shard {
     pub(crate) context: Arc<SubscriptionContext>,
     pub(crate) id: ShardId,
-    /// No other shard state of this process has it, whatever subscription it belongs to.
+    /// No other shard state of this process has this number, whatever subscription it belongs to.
     pub(crate) serial: usize,
-    /// The bytes of its pages.
+    /// The bytes of the shard's pages.
     pub(crate) bytes_held: Arc<AtomicUsize>,
-    /// The bytes of its records that wait, in an adapter or after they were nacked.
+    /// The bytes of the shard's records that wait, in an adapter or after they were nacked.
     pub(crate) returned_bytes: ShardReturnedBytes,
     /// How often the number of records that a read asks for is halved: large pages take too long on a slow line. The
     /// next reader continues with it.
     pub(crate) halvings: AtomicU32,
-    /// How many adapters hold its new records back.
+    /// How many adapters hold the shard's new records back.
     pub(crate) backpressure: AtomicUsize,
-    /// How many of its parts were nacked.
+    /// How many of the parts of the shard's records were nacked.
     pub(super) failed_parts: AtomicUsize,
     inner: Mutex<ShardInner>,
     /// Notified whenever a record may become deliverable, and when the lease was renewed or is over.
@@ -102,7 +102,7 @@ pub(super) struct SinkMarks {
 /// What follows a shard that has ended.
 #[derive(Debug, Default)]
 pub(super) struct Succession {
-    /// It is read to its end, and a child is ready or done.
+    /// The shard is read to its end, and a child is ready or done.
     pub(super) is_succeeded: bool,
     /// The children that the last page named.
     pub(super) children: Vec<ListedShard>,

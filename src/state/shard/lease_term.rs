@@ -432,7 +432,7 @@ impl LeaseTerm {
         self.reading != Reading::Running && self.unread == 0
     }
 
-    /// The assignment of its current generation.
+    /// The assignment of the term's current generation.
     #[inline]
     pub(super) fn assignment(&self) -> Assignment {
         if self.is_leaving() {

@@ -25,11 +25,11 @@ use crate::{
 /// Who takes a nacked record out of its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recipient {
-    /// It is redelivered, unless its shard is paused.
+    /// The user gets the record as a redelivery, unless its shard is paused.
     User,
-    /// The stream gives it up.
+    /// The stream gives the record up.
     Stream,
-    /// With `resume_from` or `handle`, it also writes while the shard drains.
+    /// The task that writes dead letters. With `resume_from` or `handle`, it also writes while the shard drains.
     DeadLetterWriter,
 }
 

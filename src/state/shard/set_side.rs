@@ -76,7 +76,7 @@ impl Shard {
         true
     }
 
-    /// Whether it was rewound. Once its lease is released, only the first call says so.
+    /// Whether the shard was rewound. Once its lease is released, only the first call says so.
     pub(crate) fn take_rewind(&self) -> bool {
         self.write(|inner| {
             let generation = inner.tracker.generation();

@@ -81,8 +81,8 @@ impl Shard {
         self.write(|inner| inner.seek.clone())
     }
 
-    /// Waits until the row has a beginning that is no longer tentative. With `in_doubt_until` that is the oldest record,
-    /// and a record from before that time then shows that the initial position would have skipped something.
+    /// Waits until the row has a beginning that is no longer tentative. With `in_doubt_until` that is the oldest
+    /// record, and a record from before that time then shows that the initial position would have skipped something.
     ///
     /// # Cancel safety
     ///

@@ -21,7 +21,7 @@ impl StoreOp {
         }
     }
 
-    /// Whether it stores the end of a shard.
+    /// Whether this call stores the end of a shard.
     pub(crate) fn ends_shard(&self) -> bool {
         matches!(self, Self::Save(Checkpoint::ShardEnd, _))
     }

@@ -43,7 +43,8 @@ pub(crate) struct InFlightOp {
     pub(crate) mark: Option<QuietMark>,
     /// The generation for which the call was due.
     generation: u64,
-    /// Few such calls are under way at once: a renewal, or a write for a lease that is being given up.
+    /// Whether the call is of a kind of which few may be under way at once: a renewal, or a write for a lease that is
+    /// being given up.
     pub(crate) is_bounded: bool,
 }
 
@@ -167,7 +168,7 @@ impl Shard {
         });
     }
 
-    /// Notes whether it is read to its end and a child is ready or done.
+    /// Notes whether the shard is read to its end and a child is ready or done.
     pub(crate) fn set_succeeded(&self, is_succeeded: bool) {
         self.write(|inner| inner.succession.is_succeeded = is_succeeded);
     }
@@ -281,7 +282,7 @@ impl Shard {
         self.write(|inner| inner.tracker.open() > 0)
     }
 
-    /// Adds its unsettled deliveries to the report: those in hand, and those that were nacked.
+    /// Adds the shard's unsettled deliveries to the report: those in hand, and those that were nacked.
     pub(crate) fn report_unsettled(&self, report: &mut CloseReport) {
         self.write(|inner| {
             let tracker = &inner.tracker;
@@ -310,7 +311,7 @@ impl Shard {
         report.read.extend(read);
     }
 
-    /// Warns if its lease was released with deliveries in hand (B7).
+    /// Warns if the shard's lease was released with deliveries in hand (B7).
     pub(crate) fn warn_if_undrained(&self) {
         let (open, is_rewound) =
             self.write(|inner| (inner.tracker.held(), inner.rewound == Some(inner.tracker.generation())));
@@ -331,8 +332,8 @@ impl Shard {
         if let Some(lasted) = lasted {
             tracing::warn!(
                 stream = %self.context.stream, shard = %self.id, ?lasted,
-                "the reads of a shard have had no answer for long: they are throttled, hang or fail, or the sink of \
-                 `resume_from` does not answer; `stats()` shows when one succeeds"
+                "the reads of a shard have had no answer for long: they are throttled, hang or fail, or an \
+                 exactly-once sink has not said where to resume; `stats()` shows when one succeeds"
             );
         }
     }

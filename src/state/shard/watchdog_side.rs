@@ -47,7 +47,7 @@ impl Shard {
                 );
             }
             Reason::Nacked => context.advise_a_reason(&self.id),
-            // The acker logs these.
+            // The acker logs drops and panics.
             Reason::Dropped | Reason::Panicked => {}
         }
     }
@@ -134,7 +134,7 @@ impl Shard {
         }
     }
 
-    /// The gravest judgement of its unsettled records.
+    /// The gravest judgement of the shard's unsettled records.
     pub(super) fn judge(&self, inner: &ShardInner, now: Instant) -> Option<Judgement> {
         let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
         let is_at_end = inner.term.as_ref().is_some_and(|term| term.is_exhausted() && term.view().reading.is_at_end());
@@ -163,7 +163,7 @@ impl Shard {
         (!self.is_within_bounds(&inner.tracker)).then_some(bound)
     }
 
-    /// Set while its sets are given back again and again, or nearly all its records are given up.
+    /// Set while the shard's `AckSet`s are nacked again and again, or nearly all its records are given up.
     pub(crate) fn sink_failure(&self) -> Option<SinkFailure> {
         let now = Instant::now();
         let failure = |what: &str, reason: &Reason, lasted| SinkFailure {

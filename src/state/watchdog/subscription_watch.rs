@@ -15,7 +15,7 @@ pub(crate) struct SubscriptionWatch {
 /// How long adapters hold a record on purpose.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IntendedWaits {
-    /// In batches and chunks, where it stays open.
+    /// The wait in batches and chunks, where the record stays open.
     pub(crate) batches: Duration,
     pub(crate) folds: Duration,
 }

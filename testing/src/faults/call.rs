@@ -42,7 +42,7 @@ impl Call {
         self.shard.as_deref()
     }
 
-    /// When it arrived, by the real clock.
+    /// When the call arrived, by the real clock.
     #[must_use]
     pub fn at(&self) -> Instant {
         self.at

@@ -14,11 +14,11 @@ const BATCH_BYTES: usize = 4 << 20;
 /// A record as its shard stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
-    /// Its partition key.
+    /// The partition key of the record.
     pub key: String,
-    /// Its payload.
+    /// The payload of the record.
     pub data: Vec<u8>,
-    /// Its sequence number.
+    /// The sequence number of the record.
     pub sequence_number: String,
 }
 

@@ -55,6 +55,8 @@ pub struct Canned {
     /// Whether it formats each record of each page, with a key and a time of its own. A response then takes several
     /// times longer than one from a template, so that a fast reader waits for it.
     pub formats_each_record: bool,
+    /// Whether it is a [backlog](Self::backlog).
+    pub is_backlog: bool,
 }
 
 impl Default for Canned {
@@ -68,25 +70,52 @@ impl Default for Canned {
             pages: None,
             latency: Duration::ZERO,
             formats_each_record: false,
+            is_backlog: false,
         }
     }
 }
 
 impl Canned {
+    /// Shards that lag for ever. A read brings as many records as it asks for, up to 10 MiB, after 20 ms and at 50 MB a
+    /// second. No read is throttled. A record is an order in JSON, filled up with spaces.
+    #[must_use]
+    pub fn backlog(shards: usize, record_bytes: usize) -> Self {
+        let latency = Duration::from_millis(20);
+        Self { shards, record_bytes, latency, records_per_page: 1, is_backlog: true, ..Self::default() }
+    }
+
     /// The data of every record.
     fn data(&self) -> Vec<u8> {
+        if self.is_backlog {
+            let mut order = br#"{"id": 1, "customer": 3}"#.to_vec();
+            order.resize(order.len().max(self.record_bytes), b' ');
+            return order;
+        }
         let data = vec![0; self.record_bytes];
         if self.user_records > 1 { aggregate::of(self.user_records, &data) } else { data }
     }
 }
 
-/// Seven numbers: shards, records per page, bytes per record, pages (0 for an endless shard), milliseconds of latency,
-/// user records per record, and 1 to format each record.
+/// Eight numbers: shards, records per page, bytes per record, pages (0 for an endless shard), milliseconds of latency,
+/// user records per record, 1 to format each record, and 1 for a backlog.
 impl fmt::Display for Canned {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { shards, records_per_page, record_bytes, user_records, pages, latency, formats_each_record } = self;
+        let Self {
+            shards,
+            records_per_page,
+            record_bytes,
+            user_records,
+            pages,
+            latency,
+            formats_each_record,
+            is_backlog,
+        } = self;
         let (pages, latency, formats) = (pages.unwrap_or(0), latency.as_millis(), u8::from(*formats_each_record));
-        write!(f, "{shards} {records_per_page} {record_bytes} {pages} {latency} {user_records} {formats}")
+        write!(
+            f,
+            "{shards} {records_per_page} {record_bytes} {pages} {latency} {user_records} {formats} {}",
+            u8::from(*is_backlog)
+        )
     }
 }
 
@@ -106,6 +135,7 @@ impl FromStr for Canned {
             latency: number()?.map_or(default.latency, |millis| Duration::from_millis(millis as u64)),
             user_records: number()?.unwrap_or(default.user_records),
             formats_each_record: number()? == Some(1),
+            is_backlog: number()? == Some(1),
         })
     }
 }
@@ -121,7 +151,7 @@ mod tests {
         let slow = Canned { latency: Duration::from_millis(20), ..endless };
         let aggregated = Canned { user_records: 50, ..endless };
         let formatting = Canned { formats_each_record: true, ..endless };
-        for canned in [endless, ending, slow, aggregated, formatting] {
+        for canned in [endless, ending, slow, aggregated, formatting, Canned::backlog(3, 100)] {
             assert_eq!(canned.to_string().parse(), Ok(canned));
         }
     }

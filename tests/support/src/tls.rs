@@ -2,6 +2,7 @@
 
 use std::{
     env, fs,
+    future::pending,
     net::Ipv4Addr,
     path::{Path, PathBuf},
     sync::{
@@ -23,6 +24,8 @@ use hyper_util::{
 use kinesis_stream_testing::unique;
 use tokio::{
     net::{TcpListener, TcpStream},
+    select,
+    sync::watch,
     task::{JoinHandle, JoinSet},
 };
 use tokio_rustls::{
@@ -84,6 +87,8 @@ impl Drop for Certificate {
 pub struct TlsFront {
     endpoint: String,
     connections: Arc<AtomicUsize>,
+    /// Connections with a lower number are silent.
+    silenced: watch::Sender<usize>,
     task: JoinHandle<()>,
 }
 
@@ -100,20 +105,36 @@ impl TlsFront {
         let endpoint = format!("https://{}", listener.local_addr().expect("it is bound"));
         let connections = Arc::<AtomicUsize>::default();
         let accepted = Arc::clone(&connections);
+        let (silenced, watched) = watch::channel(0);
         let task = tokio::spawn(async move {
             let mut open = JoinSet::new();
             while let Ok((connection, _)) = listener.accept().await {
-                accepted.fetch_add(1, Ordering::Relaxed);
-                open.spawn(serve(connection, acceptor.clone(), protocol, behind.clone()));
+                let (number, mut watched) = (accepted.fetch_add(1, Ordering::Relaxed), watched.clone());
+                let mut serving = Box::pin(serve(connection, acceptor.clone(), protocol, behind.clone()));
+                open.spawn(async move {
+                    let is_silent = select! {
+                        _ = &mut serving => false,
+                        silenced = watched.wait_for(|silenced| number < *silenced) => silenced.is_ok(),
+                    };
+                    if is_silent {
+                        // The connection stays open, and is not polled again.
+                        pending::<()>().await;
+                    }
+                });
             }
         });
-        Self { endpoint, connections, task }
+        Self { endpoint, connections, silenced, task }
     }
 
     /// Its address, as a URL.
     #[must_use]
     pub fn endpoint(&self) -> String {
         self.endpoint.clone()
+    }
+
+    /// Makes the open connections silent without closing them, as a firewall does that has lost their state.
+    pub fn silence(&self) {
+        self.silenced.send_replace(self.connections());
     }
 
     /// How many connections it has accepted.

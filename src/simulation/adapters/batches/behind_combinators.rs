@@ -37,7 +37,7 @@ async fn mapped_deliveries_come_in_batches_and_reads_keep_their_size() {
         assert_eq!((texts(&batch), harness.millis()), (expected, at));
         assert_eq!(batch.commit().await.unwrap(), Commit::Stored);
     }
-    assert_eq!(batches.get_ref().get_ref().context().read_limit(), 1_000);
+    assert_eq!(batches.get_ref().get_ref().context().read_limit(), None);
     assert_eq!(harness.checkpoint("a").await, "after a6");
 }
 

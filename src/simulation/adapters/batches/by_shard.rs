@@ -33,7 +33,8 @@ async fn by_shard_each_batch_holds_one_shard_in_order_and_has_a_separate_deadlin
     }
     let expected = [(range("a", 0..3), 1_000), (range("b", 0..3), 1_030), (range("a", 3..5), 1_051)];
     assert_eq!(all[..3], expected);
-    assert_eq!(all[3], (range("b", 3..4), 1_081));
+    // The slow read of `b` has already taken the pause for its bytes.
+    assert_eq!(all[3], (range("b", 3..4), 1_080));
 }
 
 // R7

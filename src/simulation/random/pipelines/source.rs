@@ -47,6 +47,8 @@ pub(super) fn settings(
         .max_in_flight(source.max_in_flight)
         .retry_backoff(millis(200)..=seconds(4))
         .read_limit(if world.below(3) == 0 { 5 } else { 100 })
+        // The smaller bound holds one page of 100 records, so a shard that pauses keeps the others waiting.
+        .max_buffered_bytes(if world.below(3) == 0 { 32 << 10 } else { 64 << 20 })
         .checkpoint_interval(if world.below(4) == 0 { seconds(20) } else { seconds(1) })
         .drain_timeout(if world.fails(3) { seconds(2) } else { seconds(20) });
     for setting in &source.options {

@@ -28,9 +28,9 @@ impl Format {
     }
 
     /// A response before its records, with the field that tells how to go on, and after them.
-    fn ends(self, next: Option<(&str, String)>) -> (Vec<u8>, Vec<u8>) {
+    fn ends(self, next: Option<(&str, String)>, behind: u32) -> (Vec<u8>, Vec<u8>) {
         let page = match next {
-            Some((name, next)) => json!({ "MillisBehindLatest": 0, name: next, "Records": [] }),
+            Some((name, next)) => json!({ "MillisBehindLatest": behind, name: next, "Records": [] }),
             None => json!({ "MillisBehindLatest": 0, "ChildShards": [], "Records": [] }),
         };
         // The records come last.
@@ -46,9 +46,9 @@ pub(super) fn formatted(
     shard: usize,
     positions: Range<usize>,
     data: &[u8],
-    next: Option<(&str, String)>,
+    (next, millis_behind): (Option<(&str, String)>, u32),
 ) -> Vec<u8> {
-    let (mut answer, tail) = format.ends(next);
+    let (mut answer, tail) = format.ends(next, millis_behind);
     for (i, position) in positions.enumerate() {
         let (key, millis) = (format!("key-{position:06}"), ARRIVED_AT + position as u64);
         answer.extend_from_slice(&match format {
@@ -99,7 +99,7 @@ impl Template {
 
     /// The response with this page of this shard, and the field that tells how to go on.
     pub(super) fn fill(&self, shard: usize, page: usize, next: Option<(&str, String)>) -> Vec<u8> {
-        let (head, tail) = self.format.ends(next);
+        let (head, tail) = self.format.ends(next, 0);
         let mut answer = Vec::with_capacity(head.len() + self.text.len() + 2);
         let start = head.len();
         answer.extend_from_slice(&head);
@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn a_formatted_page_has_the_same_records_in_both_formats() {
-        let page = |format| formatted(format, 3, 1_000..1_002, b"hi", Some(("NextShardIterator", "3/1".to_owned())));
+        let page =
+            |format| formatted(format, 3, 1_000..1_002, b"hi", (Some(("NextShardIterator", "3/1".to_owned())), 0));
         let json: serde_json::Value = serde_json::from_slice(&page(Format::Json)).unwrap();
         let second = json!({
             "ApproximateArrivalTimestamp": 1_517_363_400.651,

@@ -35,6 +35,11 @@ const LISTED_AT_ONCE: usize = 1_000;
 /// The maximum size of a request: above the 10 MiB of the service, with room for base64.
 const BODY_LIMIT: usize = 16 << 20;
 
+/// How far a backlog lags, how long each byte of its responses takes, and the bytes of its largest page.
+const BACKLOG_MILLIS: u32 = 3_600_000;
+const BACKLOG_TIME_PER_BYTE: std::time::Duration = std::time::Duration::from_nanos(20);
+const LARGEST_PAGE: usize = 10 << 20;
+
 /// The field of a response that tells how to go on: of `GetRecords`, and of an event of `SubscribeToShard`.
 const ITERATOR: &str = "NextShardIterator";
 const CONTINUATION: &str = "ContinuationSequenceNumber";
@@ -65,6 +70,9 @@ async fn handle(State(service): State<Arc<Service>>, request: Request) -> Respon
         return ([(CONTENT_TYPE, "application/vnd.amazon.eventstream")], events).into_response();
     }
     let Some(answer) = service.answer(format, op, &body) else { return AwsError::INVALID_ARGUMENT.into_response() };
+    if service.canned.is_backlog {
+        sleep(BACKLOG_TIME_PER_BYTE * u32::try_from(answer.len()).unwrap_or(u32::MAX)).await;
+    }
     let content_type = if format == Format::Json { "application/x-amz-json-1.1" } else { cbor::CONTENT_TYPE };
     ([(CONTENT_TYPE, content_type)], Body::from(answer)).into_response()
 }
@@ -107,7 +115,7 @@ impl Service {
     fn records(&self, format: Format, shard: usize, page: usize, next: Option<(&str, String)>) -> Vec<u8> {
         if self.canned.formats_each_record {
             let records = self.canned.records_per_page;
-            formatted(format, shard, page * records..(page + 1) * records, &self.data, next)
+            formatted(format, shard, page * records..(page + 1) * records, &self.data, (next, 0))
         } else {
             self.template(format).fill(shard, page, next)
         }
@@ -262,6 +270,12 @@ impl Service {
 
     fn read(&self, format: Format, request_json: &Value) -> Option<Vec<u8>> {
         let PagePosition { shard, page } = PagePosition::parse(request_json["ShardIterator"].as_str()?)?;
+        if self.canned.is_backlog {
+            let limit = usize::try_from(request_json["Limit"].as_u64()?).ok()?;
+            let end = page + limit.min((LARGEST_PAGE / self.data.len()).max(1));
+            let next = Some((ITERATOR, PagePosition { shard, page: end }.to_string()));
+            return Some(formatted(format, shard, page..end, &self.data, (next, BACKLOG_MILLIS)));
+        }
         let pages = self.canned.pages.unwrap_or(usize::MAX);
         let next = (page + 1 < pages).then(|| (ITERATOR, PagePosition { shard, page: page + 1 }.to_string()));
         Some(if page < pages { self.records(format, shard, page, next) } else { self.template(format).empty() })
