@@ -343,4 +343,7 @@ mod manual {
 
     #[doc = include_str!("../docs/testing.md")]
     struct Testing;
+
+    #[doc = include_str!("../docs/tutorial.md")]
+    struct Tutorial;
 }

@@ -8,3 +8,4 @@ mod process;
 mod runs;
 mod storms;
 mod text;
+mod tutorial;

@@ -53,11 +53,23 @@ fn imports(example: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_readme_shows_the_quickstart_and_its_dependencies() {
+fn the_readme_shows_the_pager_then_the_quickstart_and_their_dependencies() {
     let readme = include_str!("../../README.md");
-    let (_head, code) = QUICKSTART.split_once("\n\n").unwrap();
-    assert_eq!(block(readme, "rust,no_run"), code.lines().collect::<Vec<_>>());
-    assert_eq!(block(readme, "toml"), [vec!["[dependencies]"], block(QUICKSTART, "toml")].concat());
+    let shown: Vec<_> = readme.match_indices("```rust").map(|(at, _)| block(&readme[at..], "rust,no_run")).collect();
+    let code = |example: &'static str| example.split_once("\n\n").unwrap().1.lines().collect::<Vec<_>>();
+    assert_eq!(shown, [code(PAGER), code(QUICKSTART)]);
+    assert_eq!(block(readme, "toml"), [vec!["[dependencies]"], block(PAGER, "toml")].concat());
+    for needed in block(QUICKSTART, "toml") {
+        // The README may add features to a dependency.
+        let needed = needed.trim_end_matches(" }");
+        assert!(block(readme, "toml").iter().any(|line| line.starts_with(needed)), "the README lacks {needed}");
+    }
+}
+
+#[test]
+fn the_tutorial_lists_the_crates_that_its_programs_import() {
+    let imported: BTreeSet<String> = crate::tutorial::programs().into_iter().flat_map(imports).collect();
+    assert_eq!(imported, crates(block(include_str!("../../docs/tutorial.md"), "toml")));
 }
 
 #[test]

@@ -1,0 +1,32 @@
+use std::time::Duration;
+
+use kinesis_stream::{payload, prelude::*};
+
+#[derive(serde::Deserialize)]
+struct Order {
+    id: u32,
+    customer: String,
+    items: u32,
+}
+
+async fn ship(order: &Delivery<Order>) -> anyhow::Result<()> {
+    let Order { id, customer, items } = order.payload();
+    tokio::time::sleep(Duration::from_millis(100)).await; // Stands for a call to the warehouse.
+    if *items > 100 || (*id == 1 && order.attempt() == 1) {
+        println!("order {id}: attempt {} failed", order.attempt());
+        anyhow::bail!("out of stock");
+    }
+    println!("order {id}: shipped {items} items to {customer}");
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let broker = KinesisBroker::new().consumer("shipping").connect().await?;
+    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon());
+    let orders = orders.max_attempts(3).dead_letter("orders-dead");
+    let orders = broker.subscribe(orders).await?.close_on_signals()?;
+    orders.decode_each(payload::json).handle(32, ship).await?;
+    Ok(())
+}
