@@ -40,7 +40,7 @@ impl SinkDatabase for Postgres {
         let (mut transaction, millis) = (self.0.begin().await?, timeout.as_millis());
         let limits = format!(
             "SET LOCAL statement_timeout = {millis}; SET LOCAL idle_in_transaction_session_timeout = {millis};
-             SET LOCAL synchronous_commit = on"
+             SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
         );
         sqlx::raw_sql(AssertSqlSafe(limits)).execute(&mut *transaction).await?;
         Ok(transaction)
