@@ -9,8 +9,8 @@
 //! tracing-subscriber = "0.3"
 //! ```
 //!
-//! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints. Start it,
-//! and then run `echo '{"place": "Anchorage"}' | kinesis-stream put`: a new consumer skips older records.
+//! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints. Once the log
+//! says "opened the shard", run `echo '{"place": "Anchorage"}' | kinesis-stream put`: older records are skipped.
 
 use std::io::Write;
 

@@ -40,6 +40,7 @@ use crate::{
         page::Page,
         shard::{GenerationOver, Shard, ShardCounts, ShardOpening},
     },
+    types::sink_position::SinkPosition,
 };
 
 mod call;
@@ -87,6 +88,15 @@ enum Cursor {
     End(Vec<ListedShard>),
 }
 
+/// What the line "opened the shard" says.
+#[derive(Debug)]
+struct OpeningLine {
+    origin: Origin,
+    /// Why the shard opens there, if a sink was asked.
+    decided_by: Option<&'static str>,
+    position: Option<SinkPosition>,
+}
+
 /// The reader of one shard under one lease.
 #[derive(Debug)]
 pub(crate) struct Reader {
@@ -102,6 +112,8 @@ pub(crate) struct Reader {
     told: Option<i64>,
     /// What the sink has to answer before anything is read.
     question: Option<SinkQuestion>,
+    /// None until the origin is decided, and after the line is logged.
+    opening_line: Option<OpeningLine>,
     pace: Pace,
     failed_calls: FailedCalls,
     last_subscription: LastSubscription,
@@ -157,6 +169,7 @@ impl Reader {
             shard,
             opening,
             cursor: Cursor::Lost,
+            opening_line: Some(OpeningLine { origin: origin.clone(), decided_by: None, position: None }),
             resume: origin,
             quiet: QuietStretch::default(),
             told: None,
@@ -207,6 +220,15 @@ impl Reader {
     pub(crate) fn pin_tip(&mut self, origin: Origin) {
         if self.resume == Origin::Latest {
             self.resume = origin;
+        }
+    }
+
+    /// Logs once where the shard opens, as soon as that is decided. Call this after [`pin_tip`](Self::pin_tip): whoever
+    /// sees the line may publish a record at once, and a later tip would skip that record (L5).
+    pub(crate) fn log_opening(&mut self) {
+        if let Some(OpeningLine { origin, decided_by, position }) = self.opening_line.take() {
+            let (shard, epoch, position) = (&self.shard.id, self.opening.epoch, position.map(tracing::field::display));
+            tracing::info!(%shard, epoch, ?origin, decided_by, position, "opened the shard");
         }
     }
 

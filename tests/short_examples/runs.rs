@@ -154,7 +154,10 @@ async fn the_pager_repeats_nothing_after_sigterm_and_loses_nothing_to_sigkill_or
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn a_second_signal_ends_the_drain_of_the_pager_and_loses_nothing() {
     let pager = Pager::new().await;
+    // However late the first iterator comes, a record that follows the line in the log is read.
+    let slow = pager.kinesis.faults().on(Op::GetShardIterator).delay(Duration::from_millis(500));
     let example = pager.start().await;
+    slow.lift();
     let hang = pager.kinesis.faults().on(Op::PutRecord).hang();
     pager.kinesis.put_all("quakes", [("stuck", "no JSON"), ("good", r#"{"place": "1"}"#)]).await;
     pager.folder.line(Pager::PAGES, "a quake near 1").await;

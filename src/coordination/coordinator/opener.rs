@@ -35,7 +35,7 @@ use crate::{
         feed::SILENT,
         place,
         read_ahead::{Pages, pages},
-        reader::{Reader, SinkDecides},
+        reader::Reader,
     },
     state::{
         context::SubscriptionContext,
@@ -189,10 +189,6 @@ impl Opener {
         let is_late = place.origin == Origin::Latest && awaited_until.is_none();
         let origin = if is_late { tip.clone() } else { place.origin.clone() };
         let must_ask = self.context.settings.sink_decides() && shard.view().sink_epoch() < opening.epoch;
-        // The reader logs an origin that the sink decides, once it has the answer.
-        if !must_ask || matches!(plan.sink, SinkDecides::Nothing) {
-            tracing::info!(shard = %shard.id, epoch = opening.epoch, ?origin, "opened the shard");
-        }
         let mut reader = Reader::new(Arc::clone(shard), opening, origin);
         reader.quiet_until(plan.quiet_until);
         if must_ask {
@@ -206,6 +202,7 @@ impl Opener {
             tracing::warn!(shard = %shard.id, "the first iterator takes long, so the shard opens later");
         }
         reader.pin_tip(tip);
+        reader.log_opening();
         reader
     }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Cursor, Reader};
+use super::{Cursor, OpeningLine, Reader};
 use crate::{
     budget::Forecast,
     config::timing::SINK_RETRY_PAUSES,
@@ -63,7 +63,8 @@ pub(super) enum Asked {
 
 impl Reader {
     /// Returns this reader, set to ask the sink before it begins. Its origin is that of the row, or of a new consumer.
-    pub(crate) fn after_sink(self, decides: SinkDecides) -> Self {
+    pub(crate) fn after_sink(mut self, decides: SinkDecides) -> Self {
+        self.opening_line.take_if(|_| matches!(decides, SinkDecides::Beginning(..)));
         Self { question: Some(SinkQuestion { decides, is_forgotten: None, failures: 0 }), ..self }
     }
 
@@ -81,6 +82,7 @@ impl Reader {
             if self.ask_sink().await == Asked::Left {
                 return None;
             }
+            self.log_opening();
         }
         Some(())
     }
@@ -193,9 +195,8 @@ impl Reader {
             _ => (self.resume, self.forecast) = (place.origin(), Forecast::Unknown),
         }
         self.quiet_until(records.marks.quiet_until.filter(|_| records.row == Some(place)));
-        let (epoch, position) = (self.opening.epoch, records.sink.position.as_ref().map(tracing::field::display));
-        let (shard, origin, decided_by) = (&self.shard.id, &self.resume, basis.text());
-        tracing::info!(%shard, epoch, ?origin, decided_by, position, "opened the shard");
+        let (origin, position) = (self.resume.clone(), records.sink.position.clone());
+        self.opening_line = Some(OpeningLine { origin, decided_by: Some(basis.text()), position });
     }
 
     /// Ends the subscription if the first record shows that the initial position would have skipped it, and nobody

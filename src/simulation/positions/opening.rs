@@ -1,17 +1,21 @@
 //! Where and when shards are opened (L5, R5).
 
-use tokio::time::sleep;
+use tokio::{join, time::sleep};
+use tracing::Level;
 
 use crate::{
     delivery::Delivery,
     error::{KinesisError, service::FailureKind},
     position::KinesisPosition,
-    simulation::model::{
-        harness::{Harness, error, horizon, latest, millis, names, next, seconds, within},
-        kinesis::EPOCH,
-        script::{Fault, Rule},
-        scripted_service::ServiceOp,
-        scripted_table::TableOp,
+    simulation::{
+        model::{
+            harness::{CapturedLogs, Harness, error, horizon, latest, millis, names, next, seconds, within},
+            kinesis::EPOCH,
+            script::{Fault, Rule},
+            scripted_service::ServiceOp,
+            scripted_table::TableOp,
+        },
+        positions::exactly_once::sink::Sink,
     },
 };
 
@@ -30,6 +34,28 @@ async fn a_record_put_right_after_subscribing_is_read() {
     let mut subscription = harness.instance("me").subscribe(latest()).await;
     harness.kinesis.put("a", 1);
     assert_eq!(names(&within(&mut subscription, seconds(5)).await), ["a5"]);
+}
+
+// L5
+#[tokio::test(start_paused = true)]
+async fn a_record_put_right_after_the_log_says_that_the_shard_opened_is_read() {
+    let mut read = Vec::new();
+    for stream in [latest(), Sink::default().resumes(latest())] {
+        let (harness, logs) = (old().await, CapturedLogs::at(Level::INFO));
+        let me = harness.instance("me");
+        me.service.script.plan(Rule::on(ServiceOp::GetShardIterator), Fault::Delay(millis(100)));
+        let put = async {
+            while logs.with("opened the shard").is_empty() {
+                assert!(harness.millis() < 10_000, "the log does not say that the shard opened");
+                sleep(millis(1)).await;
+            }
+            harness.kinesis.put("a", 1);
+        };
+        let (mut subscription, ()) = join!(me.subscribe(stream), put);
+        read.push(names(&within(&mut subscription, seconds(5)).await).join(" "));
+        assert_eq!(logs.with("opened the shard").len(), 1);
+    }
+    assert_eq!(read, ["a5", "a5"]);
 }
 
 // L5
