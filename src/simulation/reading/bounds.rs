@@ -207,6 +207,33 @@ async fn undeliverable_pages_do_not_stop_reads_of_other_shards() {
 
 // A5
 #[tokio::test(start_paused = true)]
+async fn a_page_that_waits_behind_the_rest_of_another_does_not_stop_reads_of_other_shards() {
+    let harness = Harness::new(&["a", "b"]);
+    let tight = horizon().read_limit(3).max_in_flight(2).max_buffered_bytes(250 << 10);
+    let mut subscription = harness.instance("me").subscribe(tight).await;
+    // After many empty responses, the read of an idle shard reserves little.
+    sleep(seconds(60)).await;
+    harness.kinesis.put("a", 3);
+    (0..3).for_each(|_| harness.kinesis.put_bytes("a", 100 << 10));
+    let mut held = vec![next(&mut subscription).await];
+    sleep(seconds(1)).await;
+    assert!(subscription.stats().bytes_held > 300 << 10, "the second page is not buffered");
+    held.push(next(&mut subscription).await);
+
+    // The third record waits for room, and so does the second page.
+    harness.kinesis.put("b", 1);
+    let free = timeout(seconds(5), next(&mut subscription)).await.expect("the other shard is read");
+    assert_eq!(name(&free), "b0");
+    held.into_iter().chain([free]).for_each(Delivery::ack);
+    for expected in range("a", 2..6) {
+        let record = next(&mut subscription).await;
+        assert_eq!(name(&record), expected);
+        record.ack();
+    }
+}
+
+// A5
+#[tokio::test(start_paused = true)]
 async fn records_that_wait_for_redelivery_hold_back_new_ones_of_their_shard_alone() {
     let harness = Harness::new(&["a", "b"]);
     (0..20).for_each(|_| harness.kinesis.put_bytes("a", MIB));

@@ -81,38 +81,6 @@ async fn while_the_user_pauses_reading_ahead_stops_at_the_byte_budget() {
     }
 }
 
-// A5
-#[tokio::test]
-async fn the_pages_of_a_shard_at_its_bound_do_not_keep_other_shards_from_reading() {
-    let kinesis = kinesis(2).await;
-    let tight = quick(STREAM).read_limit(3).max_in_flight(2).max_buffered_bytes(250 << 10);
-    let mut subscription = reading(&kinesis, &MemoryLeaseStore::new(), tight).await;
-    let stats = subscription.stats_handle();
-    let idle = async || stats.snapshot().shards.iter().all(|stats| stats.reads > 0);
-    eventually("both shards are idle, so that the library expects empty pages", idle).await;
-    let reads = kinesis.faults().on(Op::GetRecords).shard(SHARD).hold();
-    for i in 0..6 {
-        let payload = format!("{i}{}", " ".repeat(if i < 3 { 0 } else { 100 << 10 }));
-        kinesis.put_to_shard(STREAM, SHARD, "key", payload).await;
-    }
-    reads.lift();
-    let mut held = vec![record(&mut subscription).await];
-    eventually("a second page is buffered", async || stats.snapshot().bytes_held > 300 << 10).await;
-    held.push(record(&mut subscription).await);
-
-    // The third record waits for room, and so does the second page.
-    kinesis.put_to_shard(STREAM, OTHER, "key", "free").await;
-    let free = record(&mut subscription).await;
-    assert_eq!(text(&free), "free");
-    free.ack();
-    held.into_iter().for_each(Delivery::ack);
-    for i in 2..6 {
-        let delivery = record(&mut subscription).await;
-        assert!(text(&delivery).starts_with(&i.to_string()));
-        delivery.ack();
-    }
-}
-
 /// Settles a record in one of all possible ways, by its number, including from other tasks.
 async fn work(delivery: Delivery) {
     let number: usize = text(&delivery).parse().unwrap();
