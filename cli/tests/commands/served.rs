@@ -77,7 +77,9 @@ impl Served {
         command: &str,
         is_wanted: impl Fn(&str) -> bool + Sync,
     ) -> String {
-        let line = format!("stty cols {columns} rows 40; exec '{}' {command}", env!("CARGO_BIN_EXE_kinesis-stream"));
+        // Under `nohup` the command ignores the hangup of its terminal, and would outlive the test.
+        let tool = concat!("setpriv --pdeathsig KILL '", env!("CARGO_BIN_EXE_kinesis-stream"), "'");
+        let line = format!("stty cols {columns} rows 40; exec {tool} {command}");
         let mut script = self.in_shell(Command::new("script"));
         script.args(["--quiet", "--command", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut script = script.spawn().expect("util-linux has `script`");
