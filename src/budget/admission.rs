@@ -89,7 +89,7 @@ struct Waiter {
 
 /// The terms on which a read may start.
 #[derive(Clone, Copy, Debug)]
-struct Admission {
+struct AdmittedRead {
     reservation: usize,
     is_cut: bool,
     is_excess: bool,
@@ -184,7 +184,7 @@ impl Budget {
         let admitted = state.admit_waiting();
         // Waking a task may drop it, and dropping its grants takes the lock.
         drop(state);
-        for (waiter, Admission { reservation, is_cut, is_excess }) in admitted {
+        for (waiter, AdmittedRead { reservation, is_cut, is_excess }) in admitted {
             let (read, cut_to) = (GrantState::UnderWay { reservation }, is_cut.then_some(reservation));
             // If the waiter has left meanwhile, the send fails and the drop gives the grant back.
             drop(waiter.admitted.send(Grant { budget: self.clone(), stage: read, is_excess, cut_to }));
@@ -198,7 +198,7 @@ impl Budget {
 }
 
 impl BudgetState {
-    fn admit_waiting(&mut self) -> Vec<(Waiter, Admission)> {
+    fn admit_waiting(&mut self) -> Vec<(Waiter, AdmittedRead)> {
         let mut admitted = Vec::new();
         while let Some(admission) = self.waiting.first_key_value().and_then(|(_, first)| self.judge(first.forecast)) {
             admitted.extend(self.waiting.pop_first().map(|(_, first)| (first, admission)));
@@ -209,19 +209,20 @@ impl BudgetState {
     }
 
     /// None if a read with this forecast has to wait.
-    fn judge(&self, forecast: Forecast) -> Option<Admission> {
+    fn judge(&self, forecast: Forecast) -> Option<AdmittedRead> {
         if self.under_way + self.late >= MOST_READS {
             return None;
         }
         let (whole, taken) = (forecast.bytes(self.experience, Instant::now()), self.held + self.reserved);
         if taken.saturating_add(whole) <= self.limit {
-            return Some(Admission { reservation: whole, is_cut: false, is_excess: false });
+            return Some(AdmittedRead { reservation: whole, is_cut: false, is_excess: false });
         }
         let stalled = self.parked.stalled_bytes();
         let can_be_cut = stalled > 0 && !matches!(forecast, Forecast::Exactly(_));
         let reservation = if can_be_cut { whole.min(self.share()).min(LARGEST_CUT) } else { whole };
         let has_room = (taken - stalled).saturating_add(reservation) <= self.limit / 4;
-        let admission = Admission { reservation, is_cut: reservation < whole, is_excess: !has_room && self.late > 0 };
+        let admission =
+            AdmittedRead { reservation, is_cut: reservation < whole, is_excess: !has_room && self.late > 0 };
         (has_room || !self.can_progress()).then_some(admission)
     }
 

@@ -76,9 +76,9 @@ impl Member {
     }
 
     /// None if a check is under way.
-    pub(super) fn begin_check(self: &Arc<Self>) -> Option<Check> {
+    pub(super) fn begin_check(self: &Arc<Self>) -> Option<SilenceCheck> {
         let was_being_checked = std::mem::replace(&mut lock(&self.activity).is_being_checked, true);
-        (!was_being_checked).then(|| Check(Arc::clone(self)))
+        (!was_being_checked).then(|| SilenceCheck(Arc::clone(self)))
     }
 }
 
@@ -104,9 +104,9 @@ impl Drop for Place {
 
 /// The right to check a member.
 #[derive(Debug)]
-pub(super) struct Check(pub(super) Arc<Member>);
+pub(super) struct SilenceCheck(pub(super) Arc<Member>);
 
-impl Drop for Check {
+impl Drop for SilenceCheck {
     fn drop(&mut self) {
         lock(&self.0.activity).is_being_checked = false;
     }

@@ -38,7 +38,7 @@ use tokio::{
 
 use super::{
     call::WatchedCall,
-    member::{Check, Member},
+    member::{Member, SilenceCheck},
     patience::Patience,
 };
 use crate::{aws::config::without_user, util::mutex::lock};
@@ -87,7 +87,7 @@ impl HttpClient for ClientPool {
     /// The SDK asks for a connector for each attempt.
     fn http_connector(&self, settings: &HttpConnectorSettings, components: &RuntimeComponents) -> SharedHttpConnector {
         let (pool, sdk) = (Arc::clone(&self.shared), Arc::new((settings.clone(), components.clone())));
-        SharedHttpConnector::new(Attempt { pool, sdk })
+        SharedHttpConnector::new(PoolConnector { pool, sdk })
     }
 
     fn validate_base_client_config(
@@ -115,12 +115,12 @@ impl fmt::Debug for ClientPool {
 
 /// The pool, with what the SDK has given for one attempt of a call. The probes of a check use the same settings.
 #[derive(Clone)]
-struct Attempt {
+struct PoolConnector {
     pool: Arc<Shared>,
     sdk: Arc<(HttpConnectorSettings, RuntimeComponents)>,
 }
 
-impl HttpConnector for Attempt {
+impl HttpConnector for PoolConnector {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let is_upload = request.body().content_length() >= Some(LEAST_UPLOAD);
         let place = self.choose(origin(request.uri()), |member| member.enter(is_upload));
@@ -130,7 +130,7 @@ impl HttpConnector for Attempt {
     }
 }
 
-impl Attempt {
+impl PoolConnector {
     fn send(&self, member: &Member, request: HttpRequest) -> HttpConnectorFuture {
         let (settings, components) = &*self.sdk;
         member.client.http_connector(settings, components).call(request)
@@ -178,7 +178,7 @@ impl Attempt {
     }
 
     /// Finds out whether the connection of a silent member is dead, and acts on that.
-    async fn check(self, check: Check, since: Instant) {
+    async fn check(self, check: SilenceCheck, since: Instant) {
         let member = &check.0;
         let heard = member.heard();
         if member.activity().silent_since != Some(since) {
@@ -235,9 +235,9 @@ impl Attempt {
     }
 }
 
-impl fmt::Debug for Attempt {
+impl fmt::Debug for PoolConnector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Attempt").finish_non_exhaustive()
+        f.debug_struct("PoolConnector").finish_non_exhaustive()
     }
 }
 
