@@ -31,6 +31,7 @@ use tokio::time::{sleep, timeout};
 
 pub(crate) mod fixed_stream;
 pub(crate) mod sinks;
+pub(crate) mod split;
 
 /// The releases with a file for each format. Later ones have only what they added.
 const RELEASES: [&str; 2] = ["170130a", "17a39a2"];

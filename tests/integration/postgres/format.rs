@@ -10,8 +10,10 @@ use tokio::time::timeout;
 
 use super::{PATIENCE, Site, key, taken, url};
 use crate::releases::{
-    self, fixed_stream,
+    self,
+    fixed_stream::{self, Shards},
     sinks::{MISSING_BY_THE_MARKS, RecordId, missing_from_the_sink},
+    split,
 };
 
 const VERSION_1: &str = include_str!("../../data/postgres-v1.sql");
@@ -124,7 +126,7 @@ async fn each_kind_of_checkpoint_of_a_release_opens_with_every_column() {
 }
 
 /// What a sink with the positions of this site writes.
-async fn resumed(site: Site, shards: usize) -> Vec<RecordId> {
+async fn resumed(site: Site, shards: Shards) -> Vec<RecordId> {
     let sink = PostgresSink::new(&url(), &format!("{}_positions", site.name)).unwrap();
     let (_server, broker) = fixed_stream::start(shards, site.store).await;
     let records = broker.subscribe(sink.resume(KinesisStream::new("stream").stop_at_tip())).await.unwrap();
@@ -143,7 +145,7 @@ async fn resumed(site: Site, shards: usize) -> Vec<RecordId> {
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn a_sink_resumes_where_the_positions_and_marks_of_a_release_say() {
-    assert_eq!(resumed(of_release().await, 5).await, missing_from_the_sink());
+    assert_eq!(resumed(of_release().await, Shards::Open(5)).await, missing_from_the_sink());
 }
 
 // Z1
@@ -152,7 +154,30 @@ async fn a_sink_resumes_where_the_positions_and_marks_of_a_release_say() {
 async fn the_table_of_a_sink_says_where_its_shards_began_and_ended() {
     let site = Site::new().await;
     restore(&site, "0.1.4", "positions", "{table}_positions").await;
-    assert_eq!(resumed(site, 3).await, MISSING_BY_THE_MARKS);
+    assert_eq!(resumed(site, Shards::Open(3)).await, MISSING_BY_THE_MARKS);
+}
+
+// Z1
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn the_table_of_a_sink_resumes_after_a_split_with_its_leases_and_without() {
+    for has_leases in [true, false] {
+        let site = Site::new().await;
+        restore(&site, split::RELEASE, "positions", "{table}_positions").await;
+        if has_leases {
+            restore(&site, split::RELEASE, "leases", "{table}").await;
+        }
+        assert_eq!(resumed(site, Shards::Split).await, split::missing(), "leases: {has_leases}");
+    }
+}
+
+// Z1
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn the_marks_in_a_lease_table_resume_sinks_of_the_user_after_a_split() {
+    let site = Site::new().await;
+    restore(&site, split::RELEASE, "leases", "{table}").await;
+    split::check_leases(site.store, "postgres-leases.sql").await;
 }
 
 // X3

@@ -1,5 +1,7 @@
-//! A server with the stream that the fixtures of 0.1.3 were written from. The emulator cannot serve it, because it
+//! A server with the stream that the fixtures from 0.1.3 on were written from. The emulator cannot serve it, because it
 //! chooses its own sequence numbers and times.
+
+use std::ops::RangeInclusive;
 
 use axum::{Router, http::HeaderMap, routing::post};
 use kinesis_stream::{ConnectedKinesisBroker, KinesisBroker, LeaseStore, WireFormat};
@@ -17,8 +19,58 @@ const LAST_RECORD: u64 = 7;
 /// The digits of the shard and of the record follow.
 const NUMBER_PREFIX: &str = "495903382714902566085596925383615710959215759891365888";
 
-/// Serves the first `shards` shards. The payload of a record is `[SHARD, RECORD]`.
-pub(crate) async fn start(shards: usize, store: impl LeaseStore) -> (Server, ConnectedKinesisBroker) {
+/// The shard that splits, after this record, and its children.
+const PARENT: usize = 3;
+const LAST_OF_PARENT: u64 = 4;
+const CHILDREN: [usize; 2] = [4, 5];
+
+/// The shards of the stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shards {
+    /// This many, all open.
+    Open(usize),
+    /// Four, of which the last has split.
+    Split,
+}
+
+impl Shards {
+    fn count(self) -> usize {
+        match self {
+            Self::Open(count) => count,
+            Self::Split => PARENT + 1 + CHILDREN.len(),
+        }
+    }
+
+    fn is_closed(self, index: usize) -> bool {
+        self == Self::Split && index == PARENT
+    }
+
+    fn is_child(self, index: usize) -> bool {
+        self == Self::Split && CHILDREN.contains(&index)
+    }
+
+    fn records(self, index: usize) -> RangeInclusive<u64> {
+        let first = if self.is_child(index) { LAST_OF_PARENT + 1 } else { 1 };
+        let last = if self.is_closed(index) { LAST_OF_PARENT } else { LAST_RECORD };
+        first..=last
+    }
+
+    fn hash_keys(self, index: usize) -> Value {
+        // Which of how many equal parts the shard has.
+        let (part, parts) = match self {
+            Self::Open(count) => (index, count),
+            Self::Split if self.is_child(index) => (2 * PARENT + index - CHILDREN[0], 2 * (PARENT + 1)),
+            Self::Split => (index, PARENT + 1),
+        };
+        let width = u128::MAX / parts as u128 + 1;
+        let first = width * part as u128;
+        let last = first.saturating_add(width - 1);
+        json!({ "StartingHashKey": first.to_string(), "EndingHashKey": last.to_string() })
+    }
+}
+
+/// The payload of a record is `[SHARD, RECORD]`.
+pub(crate) async fn start(shards: Shards, store: impl LeaseStore) -> (Server, ConnectedKinesisBroker) {
     let handler = async move |headers: HeaderMap, body: String| {
         let op = Op::named(headers["x-amz-target"].to_str().unwrap());
         ([("date", NOW)], answer(shards, op, &serde_json::from_str(&body).unwrap()).to_string())
@@ -37,7 +89,7 @@ fn arrival(record: u64) -> u64 {
 }
 
 /// An iterator is the digit of its shard and that of its next record.
-fn answer(shards: usize, op: Op, request: &Value) -> Value {
+fn answer(shards: Shards, op: Op, request: &Value) -> Value {
     match op {
         Op::DescribeStreamSummary => json!({ "StreamDescriptionSummary": {
             "StreamName": STREAM,
@@ -46,35 +98,52 @@ fn answer(shards: usize, op: Op, request: &Value) -> Value {
             "RetentionPeriodHours": 24,
             "StreamCreationTimestamp": CREATED,
             "EnhancedMonitoring": [],
-            "OpenShardCount": shards,
+            "OpenShardCount": (0..shards.count()).filter(|index| !shards.is_closed(*index)).count(),
         } }),
-        Op::ListShards => json!({ "Shards": (0..shards).map(|index| listed(index, shards)).collect::<Vec<_>>() }),
+        Op::ListShards => {
+            json!({ "Shards": (0..shards.count()).map(|index| listed(index, shards)).collect::<Vec<_>>() })
+        }
         Op::GetShardIterator => {
-            let index = (0..shards).find(|index| request["ShardId"] == shard(*index)).unwrap();
+            let index = (0..shards.count()).find(|index| request["ShardId"] == shard(*index)).unwrap();
             json!({ "ShardIterator": format!("{index}{}", first_record(request)) })
         }
         Op::GetRecords => {
             let (index, next) = request["ShardIterator"].as_str().unwrap().split_at(1);
-            let records = (next.parse().unwrap()..=LAST_RECORD).map(|number| record(index.parse().unwrap(), number));
-            json!({
-                "Records": records.collect::<Vec<_>>(),
-                "NextShardIterator": format!("{index}{}", LAST_RECORD + 1),
-                "MillisBehindLatest": 0,
-            })
+            page(shards, index.parse().unwrap(), next.parse().unwrap())
         }
         _ => panic!("the fixed stream does not serve {op:?}"),
     }
 }
 
-fn listed(index: usize, shards: usize) -> Value {
-    let width = u128::MAX / shards as u128;
-    let first = width * index as u128;
-    let last = if index + 1 == shards { u128::MAX } else { first + width - 1 };
-    json!({
+fn listed(index: usize, shards: Shards) -> Value {
+    let mut listed = json!({
         "ShardId": shard(index),
-        "HashKeyRange": { "StartingHashKey": first.to_string(), "EndingHashKey": last.to_string() },
+        "HashKeyRange": shards.hash_keys(index),
         "SequenceNumberRange": { "StartingSequenceNumber": sequence_number(index, 0) },
-    })
+    });
+    if shards.is_closed(index) {
+        listed["SequenceNumberRange"]["EndingSequenceNumber"] = sequence_number(index, LAST_OF_PARENT + 1).into();
+    }
+    if shards.is_child(index) {
+        listed["ParentShardId"] = shard(PARENT).into();
+    }
+    listed
+}
+
+/// All records of a shard from `next` on.
+fn page(shards: Shards, index: usize, next: u64) -> Value {
+    let records = shards.records(index).filter(|number| *number >= next).map(|number| record(index, number));
+    let mut page = json!({ "Records": records.collect::<Vec<_>>(), "MillisBehindLatest": 0 });
+    if shards.is_closed(index) {
+        let child = |index| {
+            let hash_keys = shards.hash_keys(index);
+            json!({ "ShardId": shard(index), "ParentShards": [shard(PARENT)], "HashKeyRange": hash_keys })
+        };
+        page["ChildShards"] = CHILDREN.map(child).into();
+    } else {
+        page["NextShardIterator"] = format!("{index}{}", LAST_RECORD + 1).into();
+    }
+    page
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a time in seconds has far fewer than 52 bits")]

@@ -10,7 +10,11 @@ use kinesis_stream::{
 };
 use tokio::time::timeout;
 
-use super::{PATIENCE, STREAM, bucket_with, fixed_stream, items, json, objects, stored, table, unpacked};
+use super::{
+    PATIENCE, STREAM, bucket_with,
+    fixed_stream::{self, Shards},
+    items, json, objects, stored, table, unpacked,
+};
 
 const RELEASE: &str = "61715a1";
 
@@ -29,10 +33,15 @@ pub(crate) const MISSING_BY_THE_MARKS: [RecordId; 5] = [(1, 7), (2, 4), (2, 5), 
 /// What is delivered with these leases, to a sink with the positions that go with `file`.
 async fn resumed(store: impl LeaseStore, release: &str, shards: usize, file: &str) -> Vec<RecordId> {
     let positions = json::<BTreeMap<String, Vec<SinkPosition>>>(release, "sink-positions.json").remove(file).unwrap();
-    let (_server, broker) = fixed_stream::start(shards, store).await;
+    let (_server, broker) = fixed_stream::start(Shards::Open(shards), store).await;
     let stream = KinesisStream::new(STREAM).stop_at_tip().ack_on_drop().resume_from(move |shard, _| {
         ready(Ok::<_, Infallible>(positions.iter().find(|position| *position.shard() == shard).cloned()))
     });
+    delivered(broker, stream).await
+}
+
+/// The records of a bounded read, in ascending order.
+pub(super) async fn delivered(broker: ConnectedKinesisBroker, stream: KinesisStream) -> Vec<RecordId> {
     let records = broker.subscribe(stream).await.unwrap().map_ok(|record| record.json::<RecordId>().unwrap());
     let records = records.map_ok(|record| *record.payload()).try_collect::<Vec<_>>();
     let mut records = timeout(PATIENCE, records).await.unwrap().unwrap();
@@ -68,29 +77,36 @@ async fn a_lease_file_says_where_a_sink_began_and_which_records_had_no_rows() {
     fs::remove_file(copy).unwrap();
 }
 
-// Z1
-#[tokio::test]
-async fn an_archive_says_where_its_shards_began_and_ended() {
-    let old = stored("0.1.4", "archive.json");
+/// The records that are added to an archive with these objects, which must all stay as they are.
+pub(super) async fn archived(old: BTreeMap<String, Vec<u8>>, shards: Shards) -> Vec<RecordId> {
     let bucket = bucket_with(&old).await;
-    let (_server, broker) = fixed_stream::start(3, MemoryLeaseStore::new()).await;
+    let (_server, broker) = fixed_stream::start(shards, MemoryLeaseStore::new()).await;
     let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
     let records = broker.subscribe(archive.resume(KinesisStream::new(STREAM).stop_at_tip())).await.unwrap();
     let writing = archive.write(records.decode_each(payload::json::<RecordId>), Files::new(JsonLines::plain));
     timeout(PATIENCE, writing).await.unwrap().unwrap();
 
     let mut new = objects(&bucket).await;
-    new.retain(|path, _| path.starts_with("archive/data/") && !old.contains_key(path));
+    for (path, content) in old {
+        assert_eq!(new.remove(&path), Some(content), "{path}");
+    }
+    new.retain(|path, _| path.starts_with("archive/data/"));
     let mut added: Vec<RecordId> = new.values().flat_map(|content| payload::json_lines(content).unwrap()).collect();
     added.sort_unstable();
-    assert_eq!(added, MISSING_BY_THE_MARKS);
+    added
+}
+
+// Z1
+#[tokio::test]
+async fn an_archive_says_where_its_shards_began_and_ended() {
+    assert_eq!(archived(stored("0.1.4", "archive.json"), Shards::Open(3)).await, MISSING_BY_THE_MARKS);
 }
 
 #[tokio::test]
 async fn an_interrupted_archive_publishes_its_last_commit_and_keeps_its_hive_names() {
     let old = stored(RELEASE, "archive.json");
     let bucket = bucket_with(&old).await;
-    let (_server, broker) = fixed_stream::start(2, MemoryLeaseStore::new()).await;
+    let (_server, broker) = fixed_stream::start(Shards::Open(2), MemoryLeaseStore::new()).await;
     let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
     let records = broker.subscribe(archive.resume(KinesisStream::new(STREAM).stop_at_tip())).await.unwrap();
     let files = Files::new(JsonLines::plain).partition_by("city", |_| "München".to_owned()).daily("day");

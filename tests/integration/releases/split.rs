@@ -1,0 +1,144 @@
+//! Each kind of sink resumes where 0.1.4 left it, after a split. `postgres/format.rs` has the same for PostgreSQL.
+
+use std::{collections::BTreeMap, convert::Infallible, fs, future::ready, sync::Arc, time::Duration};
+
+use kinesis_stream::{
+    DatabaseFault, DatabaseSink, EmbeddedLeaseStore, LeaseStore, MemoryLeaseStore, SinkClaim, SinkDatabase, SinkKey,
+    SinkPosition, payload, prelude::*,
+};
+use tokio::{
+    sync::{Mutex, OwnedMutexGuard},
+    time::timeout,
+};
+
+use super::{
+    PATIENCE, STREAM,
+    fixed_stream::{self, Shards},
+    items, json,
+    sinks::{RecordId, archived, delivered},
+    table, unpacked,
+};
+
+pub(crate) const RELEASE: &str = "c217853";
+
+/// The epoch and the position of each shard in a sink of the user.
+type Positions = BTreeMap<String, (u64, Option<SinkPosition>)>;
+
+/// The records of the six shards from these on.
+fn from(first: [u64; 6]) -> Vec<RecordId> {
+    let last = [7, 7, 7, 4, 7, 7];
+    (0..6).flat_map(|shard| (first[shard]..=last[shard]).map(move |record| (shard, record))).collect()
+}
+
+/// The records that the sinks of the fixtures lack. The README of the fixtures says why.
+pub(crate) fn missing() -> Vec<RecordId> {
+    from([7, 7, 2, 5, 7, 5])
+}
+
+async fn resumed(store: impl LeaseStore, consumer: &str, positions: Positions) -> Vec<RecordId> {
+    let (_server, broker) = fixed_stream::start(Shards::Split, store).await;
+    let stream = KinesisStream::new(STREAM).consumer(consumer).stop_at_tip().ack_on_drop();
+    let stream = stream.resume_from(move |shard, epoch| {
+        let (stored, position) = positions.get(shard.as_str()).cloned().unwrap_or_default();
+        ready(Ok::<_, Infallible>(SinkClaim::new(epoch.max(stored), position)))
+    });
+    delivered(broker, stream).await
+}
+
+/// Resumes the consumers `own` and `tentative` with the leases from this file.
+pub(crate) async fn check_leases(store: impl LeaseStore + Clone, file: &str) {
+    let positions = json::<BTreeMap<String, Positions>>(RELEASE, "sink-positions.json").remove(file).unwrap();
+    assert_eq!(resumed(store.clone(), "own", positions).await, missing());
+    assert_eq!(resumed(store, "tentative", Positions::new()).await, from([2, 2, 2, 2, 5, 5]));
+}
+
+// Z1
+#[tokio::test]
+async fn the_marks_in_a_lease_file_resume_sinks_of_the_user() {
+    let copy = unpacked(RELEASE, "leases.redb.gz");
+    check_leases(EmbeddedLeaseStore::open(&copy).unwrap(), "leases.redb.gz").await;
+    fs::remove_file(copy).unwrap();
+}
+
+// Z1
+#[tokio::test]
+async fn the_marks_in_a_lease_table_resume_sinks_of_the_user() {
+    let (_server, store) = table(items(RELEASE)).await;
+    check_leases(store, "dynamodb.json").await;
+}
+
+// Z1
+#[tokio::test]
+async fn an_archive_resumes_without_a_lease_store() {
+    let texts: BTreeMap<String, String> = json(RELEASE, "archive.json");
+    let objects = texts.into_iter().map(|(path, text)| (path, text.into_bytes())).collect();
+    assert_eq!(archived(objects, Shards::Split).await, missing());
+}
+
+/// The states by `consumer/stream/shard`, and the records that were written.
+#[derive(Clone, Default)]
+struct Tables {
+    states: BTreeMap<String, String>,
+    rows: Vec<RecordId>,
+}
+
+struct Database(Arc<Mutex<Tables>>);
+
+struct Transaction {
+    committed: OwnedMutexGuard<Tables>,
+    changed: Tables,
+}
+
+fn name(key: &SinkKey) -> String {
+    format!("{}/{}/{}", key.consumer(), key.stream(), key.shard())
+}
+
+impl SinkDatabase for Database {
+    type Transaction = Transaction;
+    type Error = Infallible;
+
+    async fn create(&self, key: &SinkKey) -> Result<(), Infallible> {
+        self.0.lock().await.states.entry(name(key)).or_default();
+        Ok(())
+    }
+
+    async fn begin(&self, _: Duration) -> Result<Transaction, Infallible> {
+        let committed = Arc::clone(&self.0).lock_owned().await;
+        Ok(Transaction { changed: committed.clone(), committed })
+    }
+
+    async fn lock(&self, transaction: &mut Transaction, key: &SinkKey) -> Result<Option<String>, Infallible> {
+        Ok(transaction.changed.states.get(&name(key)).cloned())
+    }
+
+    async fn store(&self, transaction: &mut Transaction, key: &SinkKey, state: &str) -> Result<(), Infallible> {
+        transaction.changed.states.insert(name(key), state.to_owned());
+        Ok(())
+    }
+
+    async fn commit(&self, mut transaction: Transaction) -> Result<(), Infallible> {
+        *transaction.committed = transaction.changed;
+        Ok(())
+    }
+
+    fn fault(&self, error: &Infallible) -> DatabaseFault {
+        match *error {}
+    }
+}
+
+// Z1
+#[tokio::test]
+async fn the_states_of_a_database_resume_without_a_lease_store() {
+    let tables = Arc::new(Mutex::new(Tables { states: json(RELEASE, "sink-states.json"), rows: Vec::new() }));
+    let sink = DatabaseSink::new(Database(Arc::clone(&tables)));
+    let (_server, broker) = fixed_stream::start(Shards::Split, MemoryLeaseStore::new()).await;
+    let records = broker.subscribe(sink.resume(KinesisStream::new(STREAM).stop_at_tip())).await.unwrap();
+    let writing = sink.write(records.decode_each(payload::json::<RecordId>), async |transaction, rows| {
+        transaction.changed.rows.extend(rows.iter().map(|row| *row.payload()));
+        Ok(())
+    });
+    timeout(PATIENCE, writing).await.unwrap().unwrap();
+    let mut rows = tables.lock().await.rows.clone();
+    rows.sort_unstable();
+    assert_eq!(rows, missing());
+}
