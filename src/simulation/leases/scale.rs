@@ -3,6 +3,7 @@
 use std::env;
 
 use futures::StreamExt;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use crate::{
@@ -98,14 +99,15 @@ async fn a_minute_of(shards: usize, instances: usize, stream: KinesisStream) -> 
 #[tokio::test(start_paused = true)]
 async fn idle_shards_cost_one_renewal_and_read_per_interval_and_one_read_of_the_leases_per_round() {
     assert_eq!(a_minute_of(1, 1, latest()).await, Calls::idle(1, 1, 60));
-    let many = shards(1_000);
+    let many = shards(scaled(200, 1_000));
     assert_eq!(a_minute_of(many, 1, latest().poll_interval(seconds(60))).await, Calls::idle(many, 1, 1));
 }
 
 // E1
 #[tokio::test(start_paused = true)]
 async fn sharing_adds_only_listings_and_reads_of_the_leases() {
-    assert_eq!(a_minute_of(1_000, 4, latest().poll_interval(seconds(10))).await, Calls::idle(1_000, 4, 6));
+    let shards = scaled(100, 1_000);
+    assert_eq!(a_minute_of(shards, 4, latest().poll_interval(seconds(10))).await, Calls::idle(shards, 4, 6));
 }
 
 // A4: a checkpoint renews the lease.
@@ -202,7 +204,7 @@ async fn a_slow_store_gets_a_bounded_number_of_renewals_at_once_and_no_lease_is_
         let subscription = me.subscribe(latest().poll_interval(seconds(60))).await;
         sleep(seconds(20)).await;
         me.table.script.plan(Rule::on(TableOp::Renew).always(), Fault::Delay(takes));
-        sleep(seconds(60)).await;
+        sleep(seconds(scaled(20, 60))).await;
         let times: Vec<Duration> = me.table.script.times_of(TableOp::Renew);
         let most = most_within(times.into_iter().filter(|time| *time > seconds(25)).collect(), takes);
         assert_eq!(most <= 128, suffice, "{most} renewals at once");
@@ -221,7 +223,7 @@ async fn a_slow_store_gets_a_bounded_number_of_renewals_at_once_and_no_lease_is_
 async fn closing_sends_a_bounded_number_of_writes_at_once_and_releases_every_lease() {
     const SHARDS: usize = 1_000;
     // How long a write takes, and whether 96 at once are enough before leases are late.
-    for (takes, suffice) in [(millis(50), true), (millis(2_500), false)] {
+    for (takes, suffice) in sampled(2, [(millis(50), true), (millis(2_500), false)]) {
         let harness = harness(SHARDS);
         let me = harness.instance("me");
         let mut subscription = me.subscribe(horizon().poll_interval(seconds(60))).await;
@@ -248,17 +250,18 @@ async fn closing_sends_a_bounded_number_of_writes_at_once_and_releases_every_lea
 // E1
 #[tokio::test(start_paused = true)]
 async fn refused_reads_of_many_shards_at_most_double_the_reads_of_the_leases() {
+    let (shards, time) = scaled((100, 120), (400, 300));
     for kind in [FailureKind::Rejected, FailureKind::NotFound, FailureKind::Denied] {
-        let harness = harness(400);
+        let harness = harness(shards);
         let me = harness.instance("me");
         let subscription = me.subscribe(latest()).await;
         sleep(seconds(20)).await;
         let before = me.table.script.calls(TableOp::Leases).len();
         me.service.script.plan(Rule::on(ServiceOp::GetRecords).always(), Fault::Fail(kind));
         me.service.script.plan(Rule::on(ServiceOp::GetShardIterator).always(), Fault::Fail(kind));
-        sleep(seconds(300)).await;
+        sleep(seconds(time)).await;
         let reads = me.table.script.calls(TableOp::Leases).len() - before;
-        assert!(reads <= 2 * 300 / 3 + 5, "{reads} reads of the leases, {kind:?}");
+        assert!(reads as u64 <= 2 * time / 3 + 5, "{reads} reads of the leases, {kind:?}");
         drop(subscription);
     }
 }

@@ -4,6 +4,7 @@ use std::{cell::Cell, future::ready, sync::Arc};
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::LocalBoxFuture};
+use kinesis_stream_seeds::{sampled, scaled};
 use object_store::{
     memory::InMemory,
     throttle::{ThrottleConfig, ThrottledStore},
@@ -38,6 +39,11 @@ type Pipeline = (StatsHandle, LocalBoxFuture<'static, Result<(), KinesisError>>)
 /// An instance on a stream in which each shard lags by so many records of this size.
 fn backlog(shards: usize, records: usize, bytes: usize) -> Instance {
     backlog_of(shards, &[(records, bytes)])
+}
+
+/// A backlog that takes more than 400 MiB unless a bound holds.
+fn beyond_400_mib() -> Instance {
+    backlog(scaled(50, 100), 1_500, 10_000)
 }
 
 /// A backlog with several runs of records, each with their number and size.
@@ -141,7 +147,7 @@ async fn peak((stats, pipeline): Pipeline, time: Duration) -> Peak {
 #[tokio::test(start_paused = true)]
 async fn an_archive_catches_up_within_400_mib_and_a_lower_bound_takes_less() {
     let run = async |files, delay, time| {
-        let me = backlog(100, 1_500, 10_000);
+        let me = beyond_400_mib();
         peak(archive(&me, horizon(), files, delay).await, seconds(time)).await
     };
     let fast = run(files(), millis(100), 6).await;
@@ -159,8 +165,8 @@ async fn batches_and_transactions_catch_up_within_400_mib_however_slow_their_sin
     let mut peaks = Vec::new();
     for (delay, time) in [(seconds(1), seconds(8)), (seconds(3_600), seconds(600))] {
         // A database on which even one record keeps timing out ends the pipeline with `Lasting`, after two minutes.
-        peaks.push(peak(database(&backlog(100, 1_500, 10_000), delay).await, time.min(seconds(120))).await);
-        peaks.push(peak(batches(&backlog(100, 1_500, 10_000), delay).await, time).await);
+        peaks.push(peak(database(&beyond_400_mib(), delay).await, time.min(seconds(120))).await);
+        peaks.push(peak(batches(&beyond_400_mib(), delay).await, time).await);
     }
     assert!(peaks.iter().all(|peak| peak.all < 400 * MIB), "{peaks:?}");
 }
@@ -175,7 +181,7 @@ async fn the_pages_of_stalled_shards_stay_near_the_bound_and_a_warning_says_why_
         let records = me.subscribe(stream.max_in_flight(1)).await;
         let stats = records.stats_handle();
         let keep_all = records.tolerant().try_collect::<Vec<_>>().map(|kept| kept.map(drop));
-        let peak = peak((stats, keep_all.boxed_local()), seconds(280)).await;
+        let peak = peak((stats, keep_all.boxed_local()), seconds(scaled(100, 280))).await;
         assert!(peak.unread <= 2 * BOUND + 4 * PAGE, "{peak:?}");
         assert_eq!(logs.with("reads wait for room").len(), warnings);
     }
@@ -238,7 +244,7 @@ async fn records_that_become_larger_in_all_shards_at_once_take_at_most_four_time
 #[tokio::test(start_paused = true)]
 async fn small_records_are_read_at_the_quota_of_their_shard_without_a_throttle() {
     let mut shares = Vec::new();
-    for (bytes, records, least) in [(100, 60_000, 85), (300, 20_000, 85), (1_000, 10_000, 95)] {
+    for (bytes, records, least) in sampled(2, [(100, 60_000, 85), (300, 20_000, 85), (1_000, 10_000, 95)]) {
         for sink in ["quickstart", "database", "archive"] {
             // An archive settles nothing for a minute, so its backlog is longer than the bounds on deliveries.
             let me = backlog(1, if sink == "archive" { 2 * records } else { records }, bytes);

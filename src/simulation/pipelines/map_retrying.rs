@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, future::join};
-use kinesis_stream_seeds::Rng;
+use kinesis_stream_seeds::{Rng, scaled};
 use tokio::time::{Duration, sleep};
 
 use super::steps::{EACH_ONCE, Item, Items, Transactions, index, items, parts, run_for, split, tally, to_end};
@@ -159,8 +159,9 @@ async fn items_that_wait_for_a_retry_do_not_stop_the_others() {
 // A14, B2, B3
 #[tokio::test(start_paused = true)]
 async fn an_outage_of_the_lookup_makes_no_dead_letter_and_is_only_probed() {
+    let parts = scaled(2, 20);
     // Whether the outage is declared, the parts of a record, and the pause after ten records.
-    for case @ (declares, each, pause) in [(false, 1, 500), (true, 1, 500), (false, 20, 500), (true, 20, 500)] {
+    for case @ (declares, each, pause) in [(false, 1, 500), (true, 1, 500), (false, parts, 500), (true, parts, 500)] {
         let (harness, sink, lookups) = (Harness::new(&["a"]), Transactions::default(), Lookups::default());
         let stream = if declares { horizon().max_attempts(1).dead_letter("dead") } else { example() };
         let items = items(harness.instance("me").subscribe(sink.resumes(stream)).await);

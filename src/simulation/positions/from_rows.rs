@@ -1,6 +1,7 @@
 //! Whatever happens after a start or a seek, an instance delivers what is owed from the rows alone (A6, R5, R6, R14).
 
 use futures::{StreamExt, future::join};
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
@@ -131,15 +132,15 @@ async fn a_closed_shard_does_not_end_with_an_empty_page_that_is_behind_its_tip()
 // R14, H7
 #[tokio::test(start_paused = true)]
 async fn a_shard_that_was_empty_for_a_day_opens_near_its_tip() {
-    let day = Duration::from_hours(24);
+    let retention = Duration::from_hours(scaled(2, 24));
     let harness = Harness::new(&["a"]);
-    harness.kinesis.keeps(day, OnTrimmed::Reject);
+    harness.kinesis.keeps(retention, OnTrimmed::Reject);
     harness.kinesis.put("a", 1);
     let slow = horizon().poll_interval(seconds(30)).list_interval(seconds(30)).checkpoint_interval(seconds(30));
     let mut subscription =
         harness.instance("me").subscribe(slow.renew_interval(seconds(30)).lease_ttl(seconds(90))).await;
     next(&mut subscription).await.ack();
-    sleep(day).await;
+    sleep(retention).await;
     harness.kinesis.trim("a", 1);
     assert!(subscription.close().await.is_clean());
     let closed_at = harness.kinesis.millis();

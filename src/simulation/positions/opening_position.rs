@@ -1,6 +1,7 @@
 //! The opening position of a shard is durable: from its opening at LATEST (R5), and before its first record is
 //! delivered (R13).
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use crate::{
@@ -114,7 +115,7 @@ async fn latest_of_a_shard_without_records_stays_where_it_was_after_a_restart() 
         sleep(seconds(10)).await;
         let me = harness.instance("me");
         let mut subscription = me.subscribe(latest()).await;
-        assert!(within(&mut subscription, seconds(3_600)).await.is_empty());
+        assert!(within(&mut subscription, seconds(scaled(360, 3_600))).await.is_empty());
         if closes {
             assert!(subscription.close().await.is_clean());
         } else {

@@ -1,6 +1,7 @@
 //! A sink sends at the rate that a shard accepts, and accepts what it can send in time (P4).
 
 use futures::{StreamExt, future::join_all, stream};
+use kinesis_stream_seeds::sampled;
 use tokio::{
     task::JoinHandle,
     time::{Duration, Instant, sleep},
@@ -104,7 +105,7 @@ async fn a_backlog_fills_its_shard_with_fewer_resends_than_records() {
 #[tokio::test(start_paused = true)]
 async fn a_forwarded_backlog_that_outlasts_the_delivery_timeout_is_stored_in_order() {
     let (mut runs, mut results) = (Vec::new(), Vec::new());
-    for (keys, refill) in [(30_000, 1), (30_000, 1_000), (1_000, 1)] {
+    for (keys, refill) in sampled(3, [(30_000, 1), (30_000, 1_000), (1_000, 1)]) {
         let service = Quota::one_shard(200, refill).service();
         results.push(forward(numbered(30_000, keys), &sink(&service, to())).await.unwrap());
         runs.push(Usage::of(&service, 200));

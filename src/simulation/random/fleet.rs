@@ -18,7 +18,7 @@ use std::{
 
 use tokio::task::JoinHandle;
 
-use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, sampled, seeds};
 
 use crate::{
     position::KinesisPosition,
@@ -336,7 +336,7 @@ fn a_fleet_loses_no_record_repeats_only_uncovered_ones_shares_evenly_and_keeps_o
 // A failed seed can be replayed.
 #[test]
 fn the_same_seed_replays_the_same_fleet() {
-    for seed in [7, 8] {
+    for seed in sampled(2, [7, 8]) {
         assert_eq!(play(seed), play(seed));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -265,12 +266,12 @@ async fn shards_take_turns_also_if_each_waits_for_room_for_longer_than_an_iterat
     }
     let me = harness.instance("me");
     let mut subscription = me.subscribe(horizon().read_limit(1).max_buffered_bytes(1 << 20)).await;
-    let mut of_b = 0;
-    for _ in 0..20 {
+    let (turns, mut of_b) = (scaled(6, 20), 0);
+    for _ in 0..turns {
         let record = next(&mut subscription).await;
         of_b += usize::from(record.shard().as_str() == "b");
         sleep(seconds(400)).await;
         record.ack();
     }
-    assert_eq!(of_b, 10);
+    assert_eq!(of_b, turns / 2);
 }

@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use crate::{
@@ -18,7 +19,6 @@ use crate::{
 };
 
 const MIB: usize = 1 << 20;
-const SHARDS: usize = 1_000;
 
 /// The bytes of a page of the largest size, with one record.
 const PAGE: usize = 10 * MIB + RECORD_OVERHEAD;
@@ -26,17 +26,22 @@ const PAGE: usize = 10 * MIB + RECORD_OVERHEAD;
 /// The record of such a page. All pages share it, because a model with many of them would not fit into memory.
 static LARGE: LazyLock<Bytes> = LazyLock::new(|| vec![b'.'; 10 * MIB - 1].into());
 
-fn shards() -> Vec<String> {
-    (0..SHARDS).map(|n| format!("{n:03}")).collect()
+/// Far more shards than pages fit into the bound.
+fn many() -> usize {
+    scaled(250, 1_000)
 }
 
-fn harness() -> Harness {
-    let shards = shards();
+fn names(shards: usize) -> Vec<String> {
+    (0..shards).map(|n| format!("{n:03}")).collect()
+}
+
+fn harness(shards: usize) -> Harness {
+    let shards = names(shards);
     Harness::new(&shards.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 fn put_one_each(harness: &Harness, data: &Bytes) {
-    for shard in shards() {
+    for shard in names(many()) {
         harness.kinesis.put_data(&shard, data.clone());
     }
 }
@@ -65,7 +70,7 @@ async fn most_held(subscription: &Subscription, time: u64) -> usize {
 // A5
 #[tokio::test(start_paused = true)]
 async fn a_thousand_shards_with_the_largest_pages_open_within_the_bound() {
-    let harness = harness();
+    let harness = harness(many());
     (0..2).for_each(|_| put_one_each(&harness, &LARGE));
     let me = with_latency(&harness);
     let mut subscription = me.subscribe(horizon().read_limit(1)).await;
@@ -80,13 +85,13 @@ async fn a_thousand_shards_with_the_largest_pages_open_within_the_bound() {
 // A5
 #[tokio::test(start_paused = true)]
 async fn shards_at_their_tips_recover_from_an_outage_within_the_bound() {
-    let harness = harness();
+    let harness = harness(many());
     let me = with_latency(&harness);
     let subscription = me.subscribe(latest()).await;
     sleep(seconds(2)).await;
     me.service
         .script
-        .plan_first(Rule::on(ServiceOp::GetRecords).times(20 * SHARDS), Fault::Fail(FailureKind::Throttled));
+        .plan_first(Rule::on(ServiceOp::GetRecords).times(20 * many()), Fault::Fail(FailureKind::Throttled));
     sleep(seconds(15)).await;
     put_one_each(&harness, &LARGE);
     assert_eq!(most_held(&subscription, 30).await, 6 * PAGE);
@@ -95,7 +100,7 @@ async fn shards_at_their_tips_recover_from_an_outage_within_the_bound() {
 // A5
 #[tokio::test(start_paused = true)]
 async fn readers_that_waited_for_a_slow_consumer_continue_within_the_bound() {
-    let harness = harness();
+    let harness = harness(many());
     let me = with_latency(&harness);
     let mut subscription = me.subscribe(latest().max_buffered_bytes(8 * MIB)).await;
     sleep(seconds(2)).await;
@@ -124,9 +129,8 @@ async fn hanging_reads_hold_their_reserved_bytes_only_for_a_while() {
 #[tokio::test(start_paused = true)]
 async fn on_a_slow_line_the_bound_is_exceeded_by_one_page_at_most() {
     for (shards, latency) in [(8, 1_000), (8, 28_000), (32, 28_000)] {
-        let names: Vec<String> = (0..shards).map(|n| format!("{n:03}")).collect();
-        let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
-        for shard in &names {
+        let harness = harness(shards);
+        for shard in &names(shards) {
             (0..3).for_each(|_| harness.kinesis.put_data(shard, LARGE.clone()));
         }
         let me = so_far_away(&harness, latency);
@@ -145,14 +149,15 @@ async fn on_a_slow_line_the_bound_is_exceeded_by_one_page_at_most() {
 // A5, R7
 #[tokio::test(start_paused = true)]
 async fn idle_shards_are_read_at_their_interval_regardless_of_number_and_latency() {
-    let harness = harness();
+    const SHARDS: usize = 1_000;
+    let (harness, time) = (harness(SHARDS), scaled(10, 60));
     let me = so_far_away(&harness, 250);
     let subscription = me.subscribe(latest()).await;
     sleep(seconds(15)).await;
     let since = millis(harness.millis().try_into().unwrap());
-    sleep(seconds(60)).await;
+    sleep(seconds(time as u64)).await;
     // One every 1.25 s.
-    assert_eq!(me.service.script.count(ServiceOp::GetRecords, since), SHARDS * 60 * 4 / 5);
+    assert_eq!(me.service.script.count(ServiceOp::GetRecords, since), SHARDS * time * 4 / 5);
     drop(subscription);
 }
 

@@ -1,7 +1,7 @@
 //! How many writes commits cost (A4).
 
 use futures::{StreamExt, TryStreamExt};
-use kinesis_stream_seeds::Rng;
+use kinesis_stream_seeds::{Rng, scaled};
 use tokio::time::{Duration, sleep};
 
 use crate::{
@@ -61,7 +61,8 @@ async fn a_close_does_not_wait_for_the_commit_interval() {
 #[tokio::test(start_paused = true)]
 async fn a_consumer_that_keeps_writing_many_times_a_second_gets_one_warning() {
     let slower = horizon().min_commit_interval(millis(100));
-    for (stream, records, warnings) in [(horizon(), 30_000, 1), (horizon(), 4_000, 0), (slower, 30_000, 0)] {
+    let table = [(horizon(), 30_000, 1), (horizon(), 4_000, 0), (slower, 30_000, 0)];
+    for (stream, records, warnings) in table.into_iter().take(scaled(2, 3)) {
         let logs = CapturedLogs::new();
         writes(stream, records).await;
         assert_eq!(logs.with("use `ack`, or set `min_commit_interval`").len(), warnings, "{records}");

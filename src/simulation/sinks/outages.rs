@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures::{TryStreamExt, future::join};
+use kinesis_stream_seeds::sampled;
 
 use super::database::{Database, Shape, cases, dead, during, produce};
 use crate::{
@@ -63,7 +64,7 @@ async fn a_declared_outage_spends_no_attempt_and_is_only_probed() {
 // B3
 #[tokio::test(start_paused = true)]
 async fn with_pause_on_outage_a_minute_without_the_database_makes_no_dead_letter() {
-    for attempts in [5, 1] {
+    for attempts in sampled(2, [5, 1]) {
         for (shape, stream) in cases(&Shape::ALL) {
             let (harness, database, health) =
                 outage(shape, limited(stream).max_attempts(attempts).pause_on_outage(), false).await;
@@ -91,8 +92,8 @@ async fn by_default_an_outage_spends_attempts_and_log_and_health_say_so() {
 // B3
 #[tokio::test(start_paused = true)]
 async fn a_run_of_poison_among_good_records_reaches_the_dead_letters() {
-    for (shape, stream) in cases(&[Shape::Concurrent, Shape::Halving, Shape::Mapped]) {
-        for (run, pause) in [(100..300, 0), (100..300, 500), (0..200, 0), (199..399, 0), (7..8, 0)] {
+    for (shape, stream) in sampled(2, cases(&[Shape::Concurrent, Shape::Halving, Shape::Mapped])) {
+        for (run, pause) in sampled(2, [(100..300, 0), (100..300, 500), (0..200, 0), (199..399, 0), (7..8, 0)]) {
             let harness = Harness::new(&["a"]);
             let poison = BTreeSet::from_iter(range("a", run.clone()));
             let database = Database { poison, ..Database::taking(5) };

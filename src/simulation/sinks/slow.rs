@@ -1,6 +1,7 @@
 //! A slow sink sets the pace (B1).
 
 use futures::{TryStreamExt, future::join};
+use kinesis_stream_seeds::scaled;
 
 use super::database::{Database, Shape, cases, during, produce};
 use crate::simulation::model::harness::{Harness, horizon, millis, seconds};
@@ -8,15 +9,16 @@ use crate::simulation::model::harness::{Harness, horizon, millis, seconds};
 // B1
 #[tokio::test(start_paused = true)]
 async fn batches_grow_while_the_sink_is_busy() {
+    let (records, end) = scaled((2_400, 130_000), (9_600, 490_000));
     for (shape, stream) in cases(&[Shape::Halving, Shape::Mapped, Shape::InOrder, Shape::Batches, Shape::Chunks]) {
         let harness = Harness::new(&["a"]);
         let database = Database::taking(2_000);
         let subscription = harness.instance("me").subscribe(stream).await;
-        let script = join(produce(&harness, "a", 9_600, millis(500)), harness.until(490_000));
+        let script = join(produce(&harness, "a", records, millis(500)), harness.until(end));
         during(database.fill(&harness, subscription, shape, 500), script).await;
         let delay = database.log().rows.iter().map(|row| row.delay).max().unwrap();
         assert!(delay < 10_000, "{delay} ms");
-        database.log().assert_each_once(9_600);
+        database.log().assert_each_once(records);
     }
 }
 

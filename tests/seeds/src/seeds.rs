@@ -1,6 +1,7 @@
-//! How many runs a randomized test plays, and which. One environment variable decides that for all tests.
+//! How much a slow test plays: which seeds, how many cases, and at which size. One environment variable decides that
+//! for all tests.
 
-use std::{env, ops::Range, thread};
+use std::{env, iter::StepBy, ops::Range, thread};
 
 const VARIABLE: &str = "KINESIS_STREAM_SEEDS";
 
@@ -21,7 +22,20 @@ pub fn seeds(all: u32) -> Range<u64> {
 /// The number of cases for a slow property test: `all` if `KINESIS_STREAM_SEEDS` is set, and otherwise a tenth.
 #[must_use]
 pub fn cases(all: u32) -> u32 {
-    if env::var_os(VARIABLE).is_some() { all } else { all.div_ceil(SAMPLING) }
+    scaled(all.div_ceil(SAMPLING), all)
+}
+
+/// The size of a slow scripted test: `full` if `KINESIS_STREAM_SEEDS` is set, and otherwise `small`. Choose a small
+/// size at which the test can still fail.
+pub fn scaled<T>(small: T, full: T) -> T {
+    if env::var_os(VARIABLE).is_some() { full } else { small }
+}
+
+/// The cases of a slow scripted test: all if `KINESIS_STREAM_SEEDS` is set, and otherwise every `step`th from the
+/// first. Where the cases are combinations, choose a step that shares no factor with the numbers of their values, so
+/// that each value is played.
+pub fn sampled<I: IntoIterator>(step: usize, cases: I) -> StepBy<I::IntoIter> {
+    cases.into_iter().step_by(scaled(step, 1))
 }
 
 fn selected(variable: Option<&str>, all: u32) -> Range<u64> {

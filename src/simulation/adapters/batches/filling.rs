@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{FutureExt, StreamExt};
 
-use kinesis_stream_seeds::{Rng, seeds};
+use kinesis_stream_seeds::{Rng, scaled, seeds};
 use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use super::{LONG, batch_names, batches, next, timed};
@@ -88,12 +88,13 @@ async fn keep_read_limit_keeps_the_limit_of_the_descriptor() {
 // R7
 #[tokio::test(start_paused = true)]
 async fn a_batch_is_yielded_when_it_is_full_or_max_wait_after_its_first_record() {
+    let long = scaled(60_000, 1_800_000);
     // The records are read after 30, 45, 60, 75 and 90 ms.
     let table = [
         (millis(50), vec![(range("a", 0..3), 60), (range("a", 3..5), 125)]),
         (millis(25), vec![(range("a", 0..2), 55), (range("a", 2..4), 85), (range("a", 4..5), 115)]),
         (millis(0), (0..5).zip([30, 45, 60, 75, 90]).map(|(n, at)| (range("a", n..n + 1), at)).collect()),
-        (seconds(1_800), vec![(range("a", 0..3), 60), (range("a", 3..5), 1_800_075)]),
+        (millis(long), vec![(range("a", 0..3), 60), (range("a", 3..5), u128::from(long) + 75)]),
         (Duration::MAX, vec![(range("a", 0..3), 60)]),
     ];
     for (max_wait, expected) in table {

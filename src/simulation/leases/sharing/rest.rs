@@ -1,6 +1,6 @@
 //! A fleet at rest reads the table less often, and eventually consistently (E9).
 
-use kinesis_stream_seeds::Rng;
+use kinesis_stream_seeds::{Rng, sampled, scaled};
 use tokio::time::{Duration, Instant, sleep};
 
 use crate::{
@@ -77,9 +77,11 @@ impl Fleet {
 // E9
 #[tokio::test(start_paused = true)]
 async fn fifty_instances_at_rest_need_less_than_a_fifth_of_the_read_units() {
-    let reads = Fleet::of(50, latest()).await.reads().await;
+    // A smaller fleet saves less, because it has as many watchers.
+    let (instances, factor) = scaled((20, 4), (50, 5));
+    let reads = Fleet::of(instances, latest()).await.reads().await;
     let half_units: usize = reads.iter().map(|[consistent, stale]| 2 * consistent + stale).sum();
-    assert!(5 * half_units <= 2 * 50 * 9, "{reads:?}");
+    assert!(factor * half_units <= 2 * instances * 9, "{reads:?}");
     assert_eq!(reads.iter().filter(|[_, stale]| *stale == 9).count(), 4, "{reads:?}");
 }
 
@@ -95,7 +97,7 @@ async fn under_max_leases_every_instance_keeps_watch() {
 async fn dead_owners_are_replaced_in_time_while_one_watcher_lives() {
     // Whether watchers die, how many instances, and the most seconds until their shards have owners.
     for (watchers, count, most) in [(false, 1, 16), (false, 6, 16), (true, 3, 16), (true, 4, 28)] {
-        for delay in [0, 4_000, 8_000] {
+        for delay in sampled(3, [0, 4_000, 8_000]) {
             let mut fleet = Fleet::of(10, latest()).await;
             let dead = fleet.remove(watchers, count).await;
             sleep(millis(delay)).await;
@@ -142,7 +144,7 @@ async fn a_replica_that_never_catches_up_makes_nobody_take_or_ask() {
 async fn an_outage_between_two_glances_costs_no_lease() {
     let fleet = Fleet::of(10, latest()).await;
     let takes = fleet.harness.takes().await;
-    for outage in 5..15 {
+    for outage in sampled(3, 5..15) {
         sleep(seconds(61)).await;
         for (_, instance, _) in &fleet.members {
             instance.table.script.plan(Rule::everything().lasts(seconds(outage)), Fault::Hang);

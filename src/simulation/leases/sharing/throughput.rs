@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt};
-use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, scaled, seeds};
 use tokio::{
     task::JoinHandle,
     time::{Duration, sleep},
@@ -179,7 +179,7 @@ async fn noise_makes_no_shard_flap() {
     let mut noisy = |shard| rng.index(2 * three_hot(shard) + 1);
     fleet.feed(180, &mut noisy).await;
     let before = fleet.rows().await;
-    fleet.feed(600, &mut noisy).await;
+    fleet.feed(scaled(180, 600), &mut noisy).await;
     // Such noise skews the load for a whole minute now and then, which may move a small shard or two.
     let moves: Vec<u64> = fleet.rows().await.iter().zip(before).map(|(now, before)| now.epoch - before.epoch).collect();
     assert!(moves[..3] == [0; 3] && moves.iter().all(|moves| *moves <= 1), "{moves:?}");
@@ -280,7 +280,7 @@ async fn many_small_streams_come_to_rest_if_only_some_instances_weigh() {
     let (held, heavy) = (Held::new(hot.key, "B", hot.epoch), Renewal::default().with_weight(Some(1 << 20)));
     let mut takes = Vec::new();
     for _ in 0..2 {
-        for _ in 0..2_400 {
+        for _ in 0..scaled(1_200, 2_400) {
             fleet.harness.table().renew_with(&held, &heavy).await.unwrap();
             sleep(millis(100)).await;
         }

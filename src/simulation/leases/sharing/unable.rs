@@ -1,6 +1,7 @@
 //! An instance that reaches the lease store and not Kinesis (R10, E5).
 
 use futures::StreamExt;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{sleep, timeout};
 
 use super::{EIGHT, shares};
@@ -23,7 +24,7 @@ fn pushed() -> KinesisStream {
 // R10
 #[tokio::test(start_paused = true)]
 async fn an_instance_that_cannot_read_asks_once_and_gets_its_share_when_it_can_read_again() {
-    for fault in [Fault::Fail(FailureKind::Denied), Fault::FailAfter(seconds(5), FailureKind::Other)] {
+    for fault in sampled(2, [Fault::Fail(FailureKind::Denied), Fault::FailAfter(seconds(5), FailureKind::Other)]) {
         let harness = Harness::new(&EIGHT);
         let a = harness.instance("A").subscribe(latest()).await;
         let blind = harness.instance("B");
@@ -99,8 +100,9 @@ async fn an_instance_whose_events_fail_does_not_take_shards_again_and_again() {
     // Events fail, and the trial passes.
     blind.service.fail(Rule::on(ServiceOp::GetRecords).always(), FailureKind::Denied);
     let _b = blind.subscribe(pushed()).await;
-    sleep(seconds(7_200)).await;
-    assert!(harness.takes().await < 150, "{}", harness.takes().await);
+    let (time, most) = scaled((1_800, 90), (7_200, 150));
+    sleep(seconds(time)).await;
+    assert!(harness.takes().await < most, "{}", harness.takes().await);
 }
 
 // R10, R11
