@@ -5,9 +5,12 @@ use aws_sdk_kinesis::types::ConsumerStatus;
 use futures::StreamExt;
 use kinesis_stream::{ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore, Outgoing};
 use kinesis_stream_support::{Emulator, Op, chain};
-use tokio::time::{Duration, Instant, sleep, timeout};
+use tokio::time::{Duration, sleep, timeout};
 
-use crate::wire::{eventually, instance, item, quick, reading, record, text};
+use crate::{
+    clock::without_waiting,
+    wire::{PATIENCE, eventually, instance, item, quick, reading, record, text},
+};
 
 fn pushed(stream: &str) -> KinesisStream {
     quick(stream).fan_out(FanOut::registered("alerts"))
@@ -107,19 +110,20 @@ async fn a_shard_that_nobody_takes_records_of_holds_up_neither_others_nor_the_pu
     let store = MemoryLeaseStore::new();
     kinesis.create_stream("t", 3).await;
     let broker = instance(&kinesis, &store).await;
-    let mut stalled = broker.subscribe(pushed("t").max_buffered_bytes(1)).await.unwrap();
+    let mut stalled = broker.subscribe(pushed("t").max_buffered_bytes(1).lease_ttl(PATIENCE)).await.unwrap();
     let payload = vec![b'.'; 300_000];
     for i in 0..12 {
         kinesis.put("t", &format!("key {i}"), payload.clone()).await;
     }
     let _held = record(&mut stalled).await;
-    let mut quick = broker.subscribe(pushed("s")).await.unwrap();
-    let begun = Instant::now();
-    for _ in 0..10 {
-        broker.publisher().publish("s", Outgoing::new("key", "payload")).await.unwrap();
-        record(&mut quick).await.ack();
-    }
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    let mut quick = broker.subscribe(pushed("s").lease_ttl(PATIENCE)).await.unwrap();
+    without_waiting(async {
+        for _ in 0..10 {
+            broker.publisher().publish("s", Outgoing::new("key", "payload")).await.unwrap();
+            record(&mut quick).await.ack();
+        }
+    })
+    .await;
 }
 
 // R11, L4

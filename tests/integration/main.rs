@@ -7,6 +7,7 @@
 mod archive;
 mod async_send_sync;
 mod batches;
+mod clock;
 mod combinators;
 mod custom_store;
 mod dead_letters;

@@ -184,13 +184,15 @@ async fn a_missing_stream_and_an_unreachable_server_are_different_errors() {
     let error = publisher.publish_all("nowhere", numbered(1)).await.pop().unwrap().unwrap_err();
     assert!(matches!(error.cause(), KinesisError::Stream { stream, .. } if &**stream == "nowhere"), "{error}");
     drop(kinesis);
+    // Loopback refuses a connection at once, so nothing waits for real time.
+    tokio::time::pause();
     let hasty = PublishTo::new(STREAM).delivery_timeout(Duration::from_secs(1));
     let begun = Instant::now();
     let error = publisher.publish_all(hasty, numbered(1)).await.pop().unwrap().unwrap_err();
     let KinesisError::GaveUp { attempts, waited, source: Some(source), .. } = error.cause() else { panic!("{error}") };
     assert!(*attempts >= 2 && *waited >= Duration::from_secs(1), "{error}");
     assert_eq!(source.kind(), FailureKind::Unreachable);
-    assert!(begun.elapsed() < Duration::from_secs(10));
+    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
 }
 
 // P3

@@ -14,7 +14,10 @@ use tokio::{
 };
 
 use super::{STREAM, kinesis};
-use crate::wire::{PATIENCE, quick};
+use crate::{
+    clock::tick_by_tick,
+    wire::{PATIENCE, quick},
+};
 
 /// Shorter than the 20 s of silence that end a subscription to a shard, and than the 30 s of `call_timeout`.
 const RECOVERY: Duration = Duration::from_secs(18);
@@ -90,6 +93,7 @@ async fn every_kind_of_call_leaves_a_dead_connection_and_none_leaves_a_slow_one(
     };
     let polled = reads_on(certificate, quick(STREAM));
     let pushed = reads_on(certificate, quick(STREAM).fan_out(FanOut::registered("alerts")));
-    let recovered = Box::pin(join5(with_deadline, awaited, slow, polled, pushed)).await;
+    // Handshakes and new clients keep this thread busy, which must not count as silence.
+    let recovered = tick_by_tick(Box::pin(join5(with_deadline, awaited, slow, polled, pushed))).await;
     assert_eq!(recovered, (true, true, true, true, true));
 }
