@@ -1,7 +1,7 @@
 //! The rows a second of `PostgresSink`, beside a bare loop that reads the same pages and makes the same inserts.
 //!
 //! ```sh
-//! examples/exactly_once/with-postgres cargo bench --workspace --bench postgres
+//! .ci/with-postgres cargo bench --workspace --bench postgres
 //! ```
 //!
 //! - **bare**: a task and a connection for each shard. It calls GetRecords with the SDK and inserts the page in one
@@ -61,7 +61,7 @@ fn main() -> Result<()> {
         options = Options { rounds: 1, pages: 4, record_bytes: vec![100], ..options };
     }
     let Ok(url) = env::var("EXACTLY_ONCE_POSTGRES") else {
-        println!("skipped: this bench needs a server, which examples/exactly_once/with-postgres starts");
+        println!("skipped: this bench needs a server, which .ci/with-postgres starts");
         return Ok(());
     };
     // The bare loop has no TLS.

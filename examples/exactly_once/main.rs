@@ -4,7 +4,7 @@
 //! PostgreSQL:
 //!
 //! ```text
-//! examples/exactly_once/with-postgres cargo run -p store-examples --example exactly_once
+//! .ci/with-postgres cargo run -p store-examples --example exactly_once
 //! ```
 //!
 //! starts a server from Debian's packages. `--postgres URL` uses one that runs already. It has the leases, too.

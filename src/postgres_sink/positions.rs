@@ -260,7 +260,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs PostgreSQL"]
     async fn the_table_keeps_the_contract() {
-        let url = std::env::var("EXACTLY_ONCE_POSTGRES").expect("examples/exactly_once/with-postgres starts a server");
+        let url = std::env::var("EXACTLY_ONCE_POSTGRES").expect(".ci/with-postgres starts a server");
         let table = || PositionTable::new(Address::parse(&url).unwrap(), "contract_positions").unwrap();
         table().check().await.unwrap();
         crate::contract::run_database(table(), table()).await;

@@ -1,5 +1,8 @@
-//! `PostgresLeaseStore` and `PostgresSink`. The tests in this file need no server. `.ci/run postgres` runs the others
-//! on a server of their own, one at a time, and those of `anywhere` once more through PgBouncer.
+//! `PostgresLeaseStore` and `PostgresSink`. The tests in this file need no server. `.ci/run postgres` runs the others,
+//! and those of `anywhere` once more through PgBouncer.
+//!
+//! The tests run in parallel on one server, each with tables of its own. A test that restarts the server, counts its
+//! locks or holds a transaction open starts an [`Exclusive`](servers::Exclusive) one.
 
 use std::{env, net::TcpListener};
 
@@ -34,8 +37,13 @@ struct Site {
 
 impl Site {
     async fn new() -> Self {
+        Self::at(&url()).await
+    }
+
+    async fn at(url: &str) -> Self {
         let name = unique("leases").replace('-', "_").to_lowercase();
-        Self { store: store(&name).create_if_missing(), name, admin: connect().await }
+        let store = PostgresLeaseStore::new(url, &name).unwrap().create_if_missing();
+        Self { store, name, admin: connect_to(url).await }
     }
 
     /// Runs statements, in which `{table}` is the table.
@@ -48,7 +56,7 @@ impl Site {
         self.admin.query_typed_one(&sql, &[]).await.unwrap().get(0)
     }
 
-    /// Waits until this many statements wait for a lock.
+    /// Waits until this many statements wait for a lock, in the whole server.
     async fn blocked(&self, statements: i64) {
         let blocked = async {
             while self.count("pg_locks WHERE NOT granted").await != statements {
@@ -60,15 +68,11 @@ impl Site {
 }
 
 fn url() -> String {
-    env::var("EXACTLY_ONCE_POSTGRES").expect("examples/exactly_once/with-postgres starts a server")
+    env::var("EXACTLY_ONCE_POSTGRES").expect(".ci/with-postgres starts a server")
 }
 
 fn store(table: &str) -> PostgresLeaseStore {
     PostgresLeaseStore::new(&url(), table).unwrap()
-}
-
-async fn connect() -> Client {
-    connect_to(&url()).await
 }
 
 async fn connect_to(url: &str) -> Client {

@@ -41,7 +41,7 @@ pub(crate) struct Watched {
 
 impl Watched {
     pub(crate) async fn start(enter: impl Fn(&Value) + Send + Sync + 'static) -> Self {
-        let url = env::var(SERVER_VARIABLE).expect("examples/exactly_once/with-postgres starts a server");
+        let url = env::var(SERVER_VARIABLE).expect(".ci/with-postgres starts a server");
         let table = unique("leases").replace('-', "_").to_lowercase();
         PostgresLeaseStore::new(&url, &table).unwrap().create_if_missing().leases("", "").await.unwrap();
         let client = connect_postgres(&url).await.unwrap();

@@ -14,7 +14,7 @@ const NEW: &str = "postgres";
 
 // Z1, Z2
 #[tokio::test]
-#[ignore = "needs the example of the last release, and a server from examples/exactly_once/with-postgres"]
+#[ignore = "needs the example of the last release, and a server from .ci/with-postgres"]
 async fn a_rolling_deploy_and_its_rollback_keep_each_row_once() {
     let kinesis = Emulator::start();
     kinesis.create_stream("orders", 4).await;

@@ -212,7 +212,7 @@ async fn each_log_event_is_in_the_files_once_after_a_kill_a_split_and_restarts()
 }
 
 #[tokio::test]
-#[ignore = "needs `cargo build --workspace --examples`, and a server from examples/exactly_once/with-postgres"]
+#[ignore = "needs `cargo build --workspace --examples`, and a server from .ci/with-postgres"]
 async fn each_order_is_a_row_once_after_a_kill_a_split_and_an_outage() {
     let (kinesis, folder) = (kinesis_with("orders").await, Folder::new());
     let url = env::var("EXACTLY_ONCE_POSTGRES").unwrap();

@@ -74,7 +74,7 @@ async fn rusqlite_writes_each_order_once() {
 
 // Z6
 #[tokio::test]
-#[ignore = "needs `.ci/build-copied-example sqlx`, and a server from examples/exactly_once/with-postgres"]
+#[ignore = "needs `.ci/build-copied-example sqlx`, and a server from .ci/with-postgres"]
 async fn sqlx_writes_each_order_once() {
     let (kinesis, folder, url) = (Emulator::start(), Folder::new(), env::var("EXACTLY_ONCE_POSTGRES").unwrap());
     let database = connect_postgres(&url).await.unwrap();

@@ -7,7 +7,7 @@ use kinesis_stream_testing::unique;
 use super::{Site, finish, tool};
 
 fn url() -> String {
-    env::var("EXACTLY_ONCE_POSTGRES").expect("examples/exactly_once/with-postgres starts a server")
+    env::var("EXACTLY_ONCE_POSTGRES").expect(".ci/with-postgres starts a server")
 }
 
 async fn site(shards: u32, options: &str) -> Site {

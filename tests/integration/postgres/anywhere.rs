@@ -1,6 +1,6 @@
 //! What holds on a server, and through PgBouncer in transaction mode.
 
-use std::{env, sync::Arc};
+use std::sync::Arc;
 
 use futures::future::try_join_all;
 use kinesis_stream::{
@@ -8,9 +8,9 @@ use kinesis_stream::{
     prelude::*,
 };
 use kinesis_stream_support::Emulator;
-use tokio::{process::Command, select, time::timeout};
+use tokio::{select, time::timeout};
 
-use super::{PATIENCE, Site, key, store, taken};
+use super::{PATIENCE, Site, key, servers::Exclusive, store, taken};
 
 mod blame;
 mod sink;
@@ -79,9 +79,10 @@ const HOLD_FIRST_UPDATE: &str = "
 
 // A3
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL's programs"]
 async fn an_abandoned_checkpoint_is_not_applied_after_a_later_one() {
-    let site = Site::new().await;
+    let exclusive = Exclusive::start().await;
+    let site = Site::at(&exclusive.url()).await;
     let held = taken(&site.store, Take::new(key("a"), "one")).await;
     site.run(HOLD_FIRST_UPDATE).await;
     let (earlier, later) = (Checkpoint::At("1".into()), Checkpoint::At("2".into()));
@@ -99,9 +100,10 @@ async fn an_abandoned_checkpoint_is_not_applied_after_a_later_one() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL's programs"]
 async fn an_ask_in_the_middle_of_a_checkpoint_costs_neither() {
-    let site = Site::new().await;
+    let exclusive = Exclusive::start().await;
+    let site = Site::at(&exclusive.url()).await;
     let held = taken(&site.store, Take::new(key("a"), "one")).await;
     let seen = site.store.leases("default", "stream").await.unwrap()[0].seen();
     site.run(HOLD_FIRST_UPDATE).await;
@@ -118,9 +120,10 @@ async fn an_ask_in_the_middle_of_a_checkpoint_costs_neither() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL's programs"]
 async fn a_locked_row_fails_its_own_writes_alone_and_leaves_nothing_waiting() {
-    let site = Site::new().await;
+    let exclusive = Exclusive::start().await;
+    let site = Site::at(&exclusive.url()).await;
     let (locked, other) = (Take::new(key("a"), "one"), Take::new(key("b"), "one"));
     let (held, other) = (taken(&site.store, locked.clone()).await, taken(&site.store, other).await);
     site.run("BEGIN; UPDATE {table} SET quiet = NULL WHERE shard = 'a'").await;
@@ -137,11 +140,6 @@ async fn a_locked_row_fails_its_own_writes_alone_and_leaves_nothing_waiting() {
     assert_eq!(site.store.renew(&held).await.unwrap(), Write::Applied(()));
 }
 
-async fn control(action: &str) {
-    let command = format!("{} {action}", env::var("EXACTLY_ONCE_POSTGRES_CTL").unwrap());
-    assert!(Command::new("bash").args(["-c", &command]).status().await.unwrap().success());
-}
-
 /// Commits the next record, and returns its payload.
 async fn next(records: &mut Tolerant) -> String {
     let delivery = timeout(PATIENCE, records.next()).await.expect("a record comes").unwrap().unwrap();
@@ -152,9 +150,10 @@ async fn next(records: &mut Tolerant) -> String {
 
 // A1, E3
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL, and restarts it"]
+#[ignore = "needs PostgreSQL's programs"]
 async fn a_consumer_survives_a_crash_of_the_server() {
-    let (Site { store, .. }, kinesis) = (Site::new().await, Emulator::start());
+    let exclusive = Exclusive::start().await;
+    let (Site { store, .. }, kinesis) = (Site::at(&exclusive.url()).await, Emulator::start());
     kinesis.create_stream("stream", 1).await;
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
     let broker = broker.lease_store(store.clone()).connect().await.unwrap();
@@ -165,10 +164,10 @@ async fn a_consumer_survives_a_crash_of_the_server() {
     kinesis.put("stream", "key", "before").await;
     assert_eq!(next(&mut records).await, "before");
 
-    control("stop --mode=immediate").await;
+    exclusive.server.control("stop --mode=immediate");
     kinesis.put("stream", "key", "during").await;
     let failed = store.leases("default", "stream").await;
-    control("start").await;
+    exclusive.server.control("start");
     assert_eq!(failed.unwrap_err().kind(), StoreErrorKind::Temporary);
 
     let (_, last) = kinesis.put("stream", "key", "after").await;

@@ -2,11 +2,15 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex},
+    sync::{Arc, LazyLock, Mutex},
 };
 
-use tracing::subscriber::DefaultGuard;
+use tracing::{Dispatch, subscriber::DefaultGuard};
 use tracing_subscriber::util::SubscriberInitExt;
+
+/// While only one subscriber exists, `tracing` asks the thread that first reaches a line whether it is enabled, and
+/// caches the answer for all threads. A test without a log would then disable the line for a test beside it.
+static SECOND_SUBSCRIBER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));
 
 #[derive(Clone, Default)]
 struct Text(Arc<Mutex<Vec<u8>>>);
@@ -29,6 +33,7 @@ pub(super) struct Log {
 
 impl Log {
     pub(super) fn capture() -> Self {
+        LazyLock::force(&SECOND_SUBSCRIBER);
         let text = Text::default();
         let writer = text.clone();
         Self { text, _guard: tracing_subscriber::fmt().with_writer(move || writer.clone()).finish().set_default() }

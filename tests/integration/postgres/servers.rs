@@ -5,7 +5,8 @@ use std::{
     net::{TcpListener, TcpStream},
     os::unix::fs::PermissionsExt,
     path::PathBuf,
-    process::{Child, Command, Stdio},
+    process::{self, Child, Command, Stdio},
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
 };
 
 use kinesis_stream_support::unique;
@@ -47,9 +48,19 @@ impl Drop for Home {
     }
 }
 
+/// A port below those that the system assigns, so that no other test takes it while its server starts or is down.
 fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    // Each process begins in another block of ports.
+    let first = process::id() % 100 * 200;
+    let mut ports = (0..20_000).map(|_| 10_000 + (first + TRIED.fetch_add(1, Relaxed)) % 20_000);
+    let port = ports.find(|port| TcpListener::bind(format!("127.0.0.1:{port}")).is_ok());
+    port.expect("a port is free").try_into().unwrap()
 }
+
+/// The command of `openssl` for a certificate without an authority.
+pub(super) const SELF_SIGNED: &str =
+    "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=localhost -keyout server.key -out server.crt";
 
 /// Only the role `guarded` needs a password, and the role `encrypted` needs TLS.
 pub(super) struct Server {
@@ -70,6 +81,10 @@ impl Server {
     /// A server that admits only TLS, as Amazon RDS does. These commands of `openssl` make `server.crt` and
     /// `server.key`.
     pub(super) fn with_only_tls(commands: &[&str]) -> Self {
+        Self::with_tls(commands, "hostssl")
+    }
+
+    fn with_tls(commands: &[&str], rule: &str) -> Self {
         let server = Self::primary();
         for command in commands {
             server.openssl(command);
@@ -77,7 +92,7 @@ impl Server {
         let folder = server.home.0.display();
         let tls = format!("ssl = on\nssl_cert_file = '{folder}/server.crt'\nssl_key_file = '{folder}/server.key'\n");
         fs::write(server.file("data/postgresql.auto.conf"), tls).unwrap();
-        server.admit("hostssl");
+        server.admit(rule);
         server
     }
 
@@ -179,5 +194,30 @@ impl Drop for Bouncer {
     fn drop(&mut self) {
         drop(self.process.kill());
         drop(self.process.wait());
+    }
+}
+
+/// A server for one test, in place of the shared one. Like that one it offers TLS, and is behind a PgBouncer under
+/// `.ci/with-pgbouncer`.
+pub(super) struct Exclusive {
+    bouncer: Option<Bouncer>,
+    pub(super) server: Server,
+}
+
+impl Exclusive {
+    pub(super) async fn start() -> Self {
+        let server = Server::with_tls(&[SELF_SIGNED], "host");
+        let bouncer = match env::var("EXACTLY_ONCE_PGBOUNCER") {
+            Ok(settings) => Some(Bouncer::start(&server, &settings).await),
+            Err(_) => None,
+        };
+        Self { bouncer, server }
+    }
+
+    pub(super) fn url(&self) -> String {
+        match &self.bouncer {
+            Some(bouncer) => format!("postgres://postgres@127.0.0.1:{}/postgres", bouncer.port),
+            None => self.server.url(),
+        }
     }
 }

@@ -9,7 +9,7 @@ use kinesis_stream::{
 };
 use tokio::select;
 
-use super::{Site, key, shown, store, taken, url};
+use super::{Site, key, servers::Exclusive, shown, store, taken, url};
 
 async fn failure(store: PostgresLeaseStore) -> StoreError {
     store.take(&Take::new(key("a"), "one")).await.unwrap_err()
@@ -71,9 +71,10 @@ async fn the_contract_holds_if_transactions_are_serializable_by_default() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL's programs"]
 async fn abandoned_writes_do_not_pile_up_behind_a_locked_table() {
-    let site = Site::new().await;
+    let exclusive = Exclusive::start().await;
+    let site = Site::at(&exclusive.url()).await;
     let store = site.store.clone().max_connections(1).unwrap();
     let held = taken(&store, Take::new(key("a"), "one")).await;
     site.run("BEGIN; LOCK TABLE {table}").await;

@@ -5,7 +5,7 @@ use std::{fs, process::Command};
 use kinesis_stream::{LeaseStore, PostgresLeaseStore, StoreErrorKind};
 use kinesis_stream_support::chain;
 
-use super::servers::Server;
+use super::servers::{SELF_SIGNED, Server};
 
 /// The authority `root.crt`, and a certificate for `localhost` from it.
 pub(super) const OWN_AUTHORITY: [&str; 2] = [
@@ -13,9 +13,6 @@ pub(super) const OWN_AUTHORITY: [&str; 2] = [
     "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=server -keyout server.key -out server.crt -CA root.crt \
      -CAkey root.key -addext subjectAltName=DNS:localhost -addext basicConstraints=critical,CA:FALSE",
 ];
-
-const SELF_SIGNED: &str =
-    "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=localhost -keyout server.key -out server.crt";
 
 /// Connects to a host with these options, in which `{home}` is the folder of the server. Without `refusal` that must
 /// work. Returns whether libpq connects.

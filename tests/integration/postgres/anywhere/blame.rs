@@ -16,6 +16,7 @@ use crate::{
         PATIENCE,
         job::{Job, Number, STREAM, insert, numbers},
         log::Log,
+        servers::Exclusive,
     },
     wire::{eventually, quick},
 };
@@ -142,9 +143,10 @@ async fn a_stray_record_that_fits_no_partition_is_a_dead_letter() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL's programs"]
 async fn a_merge_that_loses_the_race_for_a_key_is_tried_again() {
-    let job = Job::new(1, 0..1).await;
+    let exclusive = Exclusive::start().await;
+    let job = Job::at(exclusive.url(), 1, 0..1).await;
     job.sql("CREATE TABLE {table}_customers (id bigint PRIMARY KEY)").await;
     let merge = format!(
         "MERGE INTO {}_customers USING (SELECT 1 AS new) AS item ON id = new WHEN NOT MATCHED THEN INSERT VALUES (new)",

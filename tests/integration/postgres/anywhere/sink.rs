@@ -12,7 +12,10 @@ use tokio::time::{Duration, sleep};
 use tokio_postgres::{binary_copy::BinaryCopyInWriter, types::Type};
 
 use crate::{
-    postgres::job::{Job, STREAM, insert, numbers},
+    postgres::{
+        job::{Job, STREAM, insert, numbers},
+        servers::Exclusive,
+    },
     wire::{quick, reading, record},
 };
 
@@ -226,9 +229,10 @@ async fn a_schema_that_becomes_wrong_is_waited_for_until_the_patience_ends() {
 
 // Z6, B2
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "needs PostgreSQL's programs"]
 async fn an_outage_spends_no_attempt() {
-    let (job, calls) = (Job::new(1, 0..20).await, AtomicUsize::new(0));
+    let exclusive = Exclusive::start().await;
+    let (job, calls) = (Job::at(exclusive.url(), 1, 0..20).await, AtomicUsize::new(0));
     let sink = job.sink().timeout(Duration::from_secs(1)).unwrap();
     let written = job.backfill(sink, async |transaction, rows| {
         insert(&job.table, transaction, rows).await?;
