@@ -1,4 +1,4 @@
-# Each job calls a step of .ci/run, which runs all of them on one machine.
+# Each job calls some steps of .ci/run. `.ci/run all` runs all of them on one machine.
 name: ci
 
 on:
@@ -20,23 +20,25 @@ env:
 jobs:
   step:
     name: ${{ matrix.steps }}
-    runs-on: ubuntu-latest
+    # Pinned, because the steps use its conda and its version of PostgreSQL. Later images have no conda.
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         # A job with `cache` restores the cache of the job of that name, and saves none. A repository has 10 GB for all.
         include:
-          - steps: format lint
+          - steps: format selection lint frozen
           - steps: published features
           - steps: msrv
-          - { steps: docs, cache: format lint }
+          - { steps: docs, cache: format selection lint frozen }
           - steps: packages
           - steps: api
           - steps: fuzz
           - steps: dependencies
           - steps: tests
-          - { steps: examples, cache: tests }
+          - { steps: pipelines full-scale end-to-end, cache: tests }
+          - { steps: short-examples examples, cache: tests }
           - { steps: benches, cache: tests }
           - steps: peers
           - { steps: kinesis-mock, cache: tests }
@@ -44,11 +46,11 @@ jobs:
           - { steps: postgres, cache: tests }
           - { steps: mixed, cache: tests }
           - { steps: copied, cache: tests }
-          - { steps: seaweedfs readers, cache: tests }
+          - { steps: all-features seaweedfs readers, cache: tests }
           - { steps: kcl, cache: tests }
-          - { steps: ops outage, cache: tests }
+          - { steps: ops outage trial, cache: tests }
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # The steps `api` and `mixed` need the commit of the last release.
           fetch-depth: 0
@@ -59,10 +61,10 @@ jobs:
           shared-key: ${{ matrix.cache || matrix.steps }}
           save-if: ${{ !matrix.cache && github.ref == 'refs/heads/main' }}
       - name: Cache the tools that the steps install
-        uses: actions/cache@v4
+        uses: actions/cache@v5
         with:
           path: ~/.cache/kinesis-stream-ci
-          key: tools-${{ matrix.steps }}-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('.ci/run', '.ci/with-*') }}
+          key: tools-${{ matrix.steps }}-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('.ci/steps', '.ci/with-*') }}
       - run: .ci/run ${{ matrix.steps }}
 
   check:
@@ -74,7 +76,7 @@ jobs:
       matrix:
         os: [macos-latest, windows-latest]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: Rust
         run: rustup toolchain install ${{ env.RUSTUP_TOOLCHAIN }} --profile minimal
       - uses: Swatinem/rust-cache@v2

@@ -12,14 +12,14 @@ permissions:
 jobs:
   step:
     name: ${{ matrix.step }}
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
         step: [newest, advisories, many-seeds, fuzzing]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: Rust
         run: |
           rustup toolchain install stable --profile minimal
@@ -27,7 +27,7 @@ jobs:
       - run: .ci/run ${{ matrix.step }}
       - name: Keep the inputs that crashed a fuzz target
         if: failure() && matrix.step == 'fuzzing'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: fuzz-artifacts
           path: fuzz/artifacts

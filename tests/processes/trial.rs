@@ -1,8 +1,8 @@
 //! The fault trial: it breaks something under running workers on purpose, and notes when the log, `/health` and an
 //! alert say so.
 //!
-//! `cargo test --workspace --all-features --test processes -- --ignored --nocapture trial` takes eight minutes and
-//! needs Prometheus. All faults begin at the same moment, each under a worker with its own stream and table.
+//! `.ci/run trial` runs it with Prometheus, in eight minutes. All faults begin at the same moment, each under a worker
+//! with its own stream and table.
 
 use std::{
     collections::BTreeMap,

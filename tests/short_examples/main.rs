@@ -1,4 +1,4 @@
-//! The examples that users copy: their text, and what they do as processes. `.ci/run examples` runs the latter.
+//! The examples that users copy: their text, and what they do as processes. `.ci/run short-examples` runs the latter.
 
 #![cfg(unix)]
 #![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
