@@ -12,7 +12,10 @@ use kinesis_stream::{
 use kinesis_stream_support::{AwsError, Emulator, Harness, Op, Server, chain};
 use tokio::time::Instant;
 
-use crate::wire::{eventually, instance, item, quick, reading, records, rows, seal, texts, up_to_seals};
+use crate::{
+    clock::tick_by_tick,
+    wire::{eventually, instance, item, quick, reading, records, rows, seal, texts, up_to_seals},
+};
 
 const STREAM: &str = "stream";
 const SHARD: &str = "shardId-000000000000";
@@ -184,15 +187,16 @@ async fn a_missing_stream_and_an_unreachable_server_are_different_errors() {
     let error = publisher.publish_all("nowhere", numbered(1)).await.pop().unwrap().unwrap_err();
     assert!(matches!(error.cause(), KinesisError::Stream { stream, .. } if &**stream == "nowhere"), "{error}");
     drop(kinesis);
-    // Loopback refuses a connection at once, so nothing waits for real time.
-    tokio::time::pause();
     let hasty = PublishTo::new(STREAM).delivery_timeout(Duration::from_secs(1));
-    let begun = Instant::now();
-    let error = publisher.publish_all(hasty, numbered(1)).await.pop().unwrap().unwrap_err();
+    let (error, took) = tick_by_tick(async {
+        let begun = Instant::now();
+        (publisher.publish_all(hasty, numbered(1)).await.pop().unwrap().unwrap_err(), begun.elapsed())
+    })
+    .await;
     let KinesisError::GaveUp { attempts, waited, source: Some(source), .. } = error.cause() else { panic!("{error}") };
     assert!(*attempts >= 2 && *waited >= Duration::from_secs(1), "{error}");
     assert_eq!(source.kind(), FailureKind::Unreachable);
-    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+    assert!(took < Duration::from_secs(2), "{took:?}");
 }
 
 // P3

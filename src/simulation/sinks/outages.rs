@@ -92,8 +92,8 @@ async fn by_default_an_outage_spends_attempts_and_log_and_health_say_so() {
 // B3
 #[tokio::test(start_paused = true)]
 async fn a_run_of_poison_among_good_records_reaches_the_dead_letters() {
-    for (shape, stream) in sampled(2, cases(&[Shape::Concurrent, Shape::Halving, Shape::Mapped])) {
-        for (run, pause) in sampled(2, [(100..300, 0), (100..300, 500), (0..200, 0), (199..399, 0), (7..8, 0)]) {
+    for (shape, stream) in cases(&[Shape::Concurrent, Shape::Halving, Shape::Mapped]) {
+        for (run, pause) in sampled(3, [(100..300, 0), (100..300, 500), (0..200, 0), (199..399, 0), (7..8, 0)]) {
             let harness = Harness::new(&["a"]);
             let poison = BTreeSet::from_iter(range("a", run.clone()));
             let database = Database { poison, ..Database::taking(5) };

@@ -167,7 +167,7 @@ async fn the_table_of_a_sink_resumes_after_a_split_with_its_leases_and_without()
         if has_leases {
             restore(&site, split::RELEASE, "leases", "{table}").await;
         }
-        assert_eq!(resumed(site, Shards::Split).await, split::missing(), "leases: {has_leases}");
+        assert_eq!(resumed(site, Shards::SplitAndDone).await, split::missing(), "leases: {has_leases}");
     }
 }
 
@@ -175,9 +175,11 @@ async fn the_table_of_a_sink_resumes_after_a_split_with_its_leases_and_without()
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn the_marks_in_a_lease_table_resume_sinks_of_the_user_after_a_split() {
-    let site = Site::new().await;
-    restore(&site, split::RELEASE, "leases", "{table}").await;
-    split::check_leases(site.store, "postgres-leases.sql").await;
+    for start in split::Start::ALL {
+        let site = Site::new().await;
+        restore(&site, split::RELEASE, "leases", "{table}").await;
+        start.check(site.store, "postgres-leases.sql").await;
+    }
 }
 
 // X3

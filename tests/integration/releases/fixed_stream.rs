@@ -31,22 +31,24 @@ pub(crate) enum Shards {
     Open(usize),
     /// Four, of which the last has split.
     Split,
+    /// As `Split`, for a sink that has the end of the parent. No iterator is served for that shard.
+    SplitAndDone,
 }
 
 impl Shards {
     fn count(self) -> usize {
         match self {
             Self::Open(count) => count,
-            Self::Split => PARENT + 1 + CHILDREN.len(),
+            Self::Split | Self::SplitAndDone => PARENT + 1 + CHILDREN.len(),
         }
     }
 
     fn is_closed(self, index: usize) -> bool {
-        self == Self::Split && index == PARENT
+        !matches!(self, Self::Open(_)) && index == PARENT
     }
 
     fn is_child(self, index: usize) -> bool {
-        self == Self::Split && CHILDREN.contains(&index)
+        !matches!(self, Self::Open(_)) && CHILDREN.contains(&index)
     }
 
     fn records(self, index: usize) -> RangeInclusive<u64> {
@@ -59,8 +61,8 @@ impl Shards {
         // Which of how many equal parts the shard has.
         let (part, parts) = match self {
             Self::Open(count) => (index, count),
-            Self::Split if self.is_child(index) => (2 * PARENT + index - CHILDREN[0], 2 * (PARENT + 1)),
-            Self::Split => (index, PARENT + 1),
+            _ if self.is_child(index) => (2 * PARENT + index - CHILDREN[0], 2 * (PARENT + 1)),
+            _ => (index, PARENT + 1),
         };
         let width = u128::MAX / parts as u128 + 1;
         let first = width * part as u128;
@@ -105,6 +107,7 @@ fn answer(shards: Shards, op: Op, request: &Value) -> Value {
         }
         Op::GetShardIterator => {
             let index = (0..shards.count()).find(|index| request["ShardId"] == shard(*index)).unwrap();
+            assert!(shards != Shards::SplitAndDone || index != PARENT, "a shard is read again after its end");
             json!({ "ShardIterator": format!("{index}{}", first_record(request)) })
         }
         Op::GetRecords => {

@@ -14,7 +14,7 @@ use tokio::{
 use super::{
     PATIENCE, STREAM,
     fixed_stream::{self, Shards},
-    items, json,
+    items, json, shard,
     sinks::{RecordId, archived, delivered},
     table, unpacked,
 };
@@ -35,36 +35,58 @@ pub(crate) fn missing() -> Vec<RecordId> {
     from([7, 7, 2, 5, 7, 5])
 }
 
-async fn resumed(store: impl LeaseStore, consumer: &str, positions: Positions) -> Vec<RecordId> {
-    let (_server, broker) = fixed_stream::start(Shards::Split, store).await;
-    let stream = KinesisStream::new(STREAM).consumer(consumer).stop_at_tip().ack_on_drop();
-    let stream = stream.resume_from(move |shard, epoch| {
-        let (stored, position) = positions.get(shard.as_str()).cloned().unwrap_or_default();
-        ready(Ok::<_, Infallible>(SinkClaim::new(epoch.max(stored), position)))
-    });
-    delivered(broker, stream).await
+/// A start of a consumer with a `resume_from` of its own.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Start {
+    Own,
+    Tentative,
+    /// A tentative checkpoint yields to this initial position, and any other checkpoint would not.
+    TentativeAtHorizon,
 }
 
-/// Resumes the consumers `own` and `tentative` with the leases from this file.
-pub(crate) async fn check_leases(store: impl LeaseStore + Clone, file: &str) {
-    let positions = json::<BTreeMap<String, Positions>>(RELEASE, "sink-positions.json").remove(file).unwrap();
-    assert_eq!(resumed(store.clone(), "own", positions).await, missing());
-    assert_eq!(resumed(store, "tentative", Positions::new()).await, from([2, 2, 2, 2, 5, 5]));
+impl Start {
+    pub(crate) const ALL: [Self; 3] = [Self::Own, Self::Tentative, Self::TentativeAtHorizon];
+
+    /// Checks what is delivered with the leases from this file.
+    pub(crate) async fn check(self, store: impl LeaseStore, file: &str) {
+        let stream = KinesisStream::new(STREAM).stop_at_tip().ack_on_drop();
+        let (stream, expected) = match self {
+            Self::Own => (stream.consumer("own"), missing()),
+            Self::Tentative => (stream.consumer("tentative"), from([2, 2, 2, 2, 5, 5])),
+            Self::TentativeAtHorizon => {
+                (stream.consumer("tentative").initial_position(KinesisPosition::horizon()), from([1, 1, 1, 1, 5, 5]))
+            }
+        };
+        let positions = match self {
+            Self::Own => json::<BTreeMap<String, Positions>>(RELEASE, "sink-positions.json").remove(file).unwrap(),
+            Self::Tentative | Self::TentativeAtHorizon => Positions::new(),
+        };
+        let stream = stream.resume_from(move |shard, epoch| {
+            let (stored, position) = positions.get(shard.as_str()).cloned().unwrap_or_default();
+            ready(Ok::<_, Infallible>(SinkClaim::new(epoch.max(stored), position)))
+        });
+        let (_server, broker) = fixed_stream::start(Shards::Split, store).await;
+        assert_eq!(delivered(broker, stream).await, expected, "{self:?}");
+    }
 }
 
 // Z1
 #[tokio::test]
 async fn the_marks_in_a_lease_file_resume_sinks_of_the_user() {
-    let copy = unpacked(RELEASE, "leases.redb.gz");
-    check_leases(EmbeddedLeaseStore::open(&copy).unwrap(), "leases.redb.gz").await;
-    fs::remove_file(copy).unwrap();
+    for start in Start::ALL {
+        let copy = unpacked(RELEASE, "leases.redb.gz");
+        start.check(EmbeddedLeaseStore::open(&copy).unwrap(), "leases.redb.gz").await;
+        fs::remove_file(copy).unwrap();
+    }
 }
 
 // Z1
 #[tokio::test]
 async fn the_marks_in_a_lease_table_resume_sinks_of_the_user() {
-    let (_server, store) = table(items(RELEASE)).await;
-    check_leases(store, "dynamodb.json").await;
+    for start in Start::ALL {
+        let (_server, store) = table(items(RELEASE)).await;
+        start.check(store, "dynamodb.json").await;
+    }
 }
 
 // Z1
@@ -72,7 +94,7 @@ async fn the_marks_in_a_lease_table_resume_sinks_of_the_user() {
 async fn an_archive_resumes_without_a_lease_store() {
     let texts: BTreeMap<String, String> = json(RELEASE, "archive.json");
     let objects = texts.into_iter().map(|(path, text)| (path, text.into_bytes())).collect();
-    assert_eq!(archived(objects, Shards::Split).await, missing());
+    assert_eq!(archived(objects, Shards::SplitAndDone).await, missing());
 }
 
 /// The states by `consumer/stream/shard`, and the records that were written.
@@ -126,12 +148,11 @@ impl SinkDatabase for Database {
     }
 }
 
-// Z1
-#[tokio::test]
-async fn the_states_of_a_database_resume_without_a_lease_store() {
-    let tables = Arc::new(Mutex::new(Tables { states: json(RELEASE, "sink-states.json"), rows: Vec::new() }));
+/// The records that are written to a database with these states.
+async fn written(states: BTreeMap<String, String>) -> Vec<RecordId> {
+    let tables = Arc::new(Mutex::new(Tables { states, rows: Vec::new() }));
     let sink = DatabaseSink::new(Database(Arc::clone(&tables)));
-    let (_server, broker) = fixed_stream::start(Shards::Split, MemoryLeaseStore::new()).await;
+    let (_server, broker) = fixed_stream::start(Shards::SplitAndDone, MemoryLeaseStore::new()).await;
     let records = broker.subscribe(sink.resume(KinesisStream::new(STREAM).stop_at_tip())).await.unwrap();
     let writing = sink.write(records.decode_each(payload::json::<RecordId>), async |transaction, rows| {
         transaction.changed.rows.extend(rows.iter().map(|row| *row.payload()));
@@ -140,5 +161,17 @@ async fn the_states_of_a_database_resume_without_a_lease_store() {
     timeout(PATIENCE, writing).await.unwrap().unwrap();
     let mut rows = tables.lock().await.rows.clone();
     rows.sort_unstable();
-    assert_eq!(rows, missing());
+    rows
+}
+
+// Z1
+#[tokio::test]
+async fn the_states_of_a_database_resume_without_a_lease_store() {
+    let mut states: BTreeMap<String, String> = json(RELEASE, "sink-states.json");
+    assert_eq!(written(states.clone()).await, missing());
+    // Before the children have states, only the mark `end/1` says that their parent is done.
+    for child in [4, 5] {
+        states.remove(&format!("default/{STREAM}/{}", shard(child))).unwrap();
+    }
+    assert_eq!(written(states).await, from([7, 7, 2, 5, 5, 5]));
 }
