@@ -229,7 +229,15 @@ fn in_order(mut reader: Shaped) -> Shaped {
     reader
 }
 
-library_benchmark_group!(name = shaped, benchmarks = [in_batches_of_500, in_folds_of_500, in_order]);
+#[library_benchmark]
+#[bench::at_once(Shaped::plain(), false)]
+#[bench::pending_once(Shaped::plain(), true)]
+fn in_handle(mut reader: Shaped, calls_wait: bool) -> Shaped {
+    reader.handle(RECORDS, calls_wait);
+    reader
+}
+
+library_benchmark_group!(name = shaped, benchmarks = [in_batches_of_500, in_folds_of_500, in_order, in_handle]);
 
 main!(
     config = LibraryBenchmarkConfig::default().tool(Callgrind::with_args(["--cache-sim=no"])),

@@ -1,9 +1,10 @@
-//! Reading into batches and folds. The records come in the order of their shard.
+//! Reading into batches, folds and `handle`. The records come in the order of their shard.
 
 use std::{convert::Infallible, hint::black_box, sync::Arc};
 
 use futures::stream::LocalBoxStream;
 use kinesis_stream::{SinkClaim, Tolerant, prelude::*};
+use tokio::task::yield_now;
 
 use crate::work::{
     reading::kinesis,
@@ -12,6 +13,9 @@ use crate::work::{
 
 /// The records of a batch or a fold.
 const GROUP: usize = 500;
+
+/// The concurrent calls of `handle`.
+const CALLS: usize = 32;
 
 /// A subscription to four shards, each of which has read a page ahead.
 #[derive(Debug)]
@@ -52,6 +56,18 @@ impl Shaped {
         };
         let folds = (&mut self.records).fold_by_shard(|_| 0, add).max_weight(GROUP);
         drain(&self.setup, folds.map_ok(|fold| fold.acks.ack()).boxed_local(), records);
+    }
+
+    /// Handles this many records, with calls that end at once, or that are pending once.
+    pub(crate) fn handle(&mut self, records: usize, calls_wait: bool) {
+        let call = async |record: &Delivery| {
+            if calls_wait {
+                yield_now().await;
+            }
+            black_box(record.payload().len());
+            Ok::<_, Infallible>(())
+        };
+        self.setup.run((&mut self.records).take(records).handle(CALLS, call)).expect("no error");
     }
 
     /// Processes this many records in order, and asks each batch for its position.
