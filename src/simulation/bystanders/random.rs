@@ -1,0 +1,113 @@
+//! Drawn scenes, with one or two troubled shards. The oracle compares each run with its control, in which those shards
+//! are idle: each healthy shard keeps 90 % of its rate, and latency grows by a few seconds at most.
+//!
+//! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..2000` a range.
+
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
+
+use super::{
+    run::play,
+    scene::{Calls, Load, Place, Scene, Sink, Step, Trouble},
+};
+
+/// How much later than in the control a healthy record may be written, in milliseconds.
+const MOST_DELAY: u64 = 3_000;
+
+/// The slots of a step. B10 says how many it takes for one troubled shard, and for two.
+fn draw_slots(rng: &mut Rng, troubled: usize) -> usize {
+    *rng.pick(if troubled == 1 { &[2, 4, 8, 32] } else { &[16, 20, 32, 64] })
+}
+
+fn draw_step(rng: &mut Rng, troubled: usize) -> Step {
+    match rng.below(9) {
+        0..3 => Step::MapRetrying(draw_slots(rng, troubled)),
+        3 => Step::BufferByKey(draw_slots(rng, troubled)),
+        4 => Step::BufferUnordered(*rng.pick(&[4, 64])),
+        5 => Step::Split(2),
+        6 => Step::Resequence,
+        7 => Step::SelectAll,
+        _ => Step::Channel(*rng.pick(&[1, 50])),
+    }
+}
+
+fn draw_sink(rng: &mut Rng, troubled: usize) -> Sink {
+    let n = draw_slots(rng, troubled);
+    let size = *rng.pick(&[20, 100]);
+    let sinks = [
+        Sink::Handle(n),
+        Sink::HandleWithTimeout(n),
+        Sink::HandleInKeyOrder(n),
+        Sink::BufferByKey(n),
+        Sink::BufferByShard(n),
+        Sink::Process { n: troubled + 1, size },
+        Sink::InOrder { n: 8, size },
+        Sink::Database(size),
+        Sink::Archive(*rng.pick(&[1 << 20, 512 << 20])),
+    ];
+    *rng.pick(&sinks)
+}
+
+fn draw_trouble(rng: &mut Rng, steps: &[Step]) -> (Load, Trouble) {
+    let backlog = Load { backlog_at: *rng.pick(&[0, 3_000]), ..Load::backlog(*rng.pick(&[300, 1_500])) };
+    let load = *rng.pick(&[backlog, backlog, Load::per_second(20)]);
+    let calls = *rng.pick(&[
+        Calls::Hang,
+        Calls::Hang,
+        Calls::FailAfter(1_000),
+        Calls::FailAfter(4_000),
+        Calls::Take(300),
+        Calls::Take(4_000),
+    ]);
+    let looks_up = steps.iter().any(|step| matches!(step, Step::MapRetrying(_) | Step::BufferByKey(_)));
+    let place = if looks_up && rng.one_in(3) { Place::Lookup } else { Place::Write };
+    (load, Trouble { calls, place, from: *rng.pick(&[0, 0, 3_000]) })
+}
+
+fn draw(rng: &mut Rng) -> Scene {
+    let troubled = 1 + rng.index(2);
+    let steps: Vec<Step> = (0..rng.below(4)).map(|_| draw_step(rng, troubled)).collect();
+    Scene {
+        healthy: (0..2 + rng.below(3)).map(|_| Load::per_second(1 + rng.below(2))).collect(),
+        troubled: (0..troubled).map(|_| draw_trouble(rng, &steps)).collect(),
+        bytes: *rng.pick(&[100, 100, 10_000]),
+        keys: *rng.pick(&[1, 10, 1_000]),
+        lookup_time: 6,
+        write_time: 2,
+        pool: *rng.pick(&[None, None, Some(1), Some(4)]),
+        traffic_ends: 12_000,
+        ends: 17_000,
+        steps,
+        ..Scene::of(draw_sink(rng, troubled))
+    }
+}
+
+/// What the healthy shards of a seed lose, in one line.
+fn failure(seed: u64) -> Option<String> {
+    let _names = ReplayHint(seed);
+    let scene = draw(&mut Rng(seed));
+    let run = play(&scene);
+    let control = play(&scene.control());
+    let is_deprived = |shard: &usize| {
+        let shard = *shard..*shard + 1;
+        run.written(shard.clone()) * 10 < control.written(shard) * 9
+    };
+    let violation = if control.latency(100) > 4_000 {
+        format!("a record of the control takes {} ms", control.latency(100))
+    } else if let Some(shard) = run.healthy().find(is_deprived) {
+        format!("shard {shard} loses more than 10 % of its rate")
+    } else if run.latency(100) > control.latency(100) + MOST_DELAY {
+        format!("a healthy record takes {} ms, and {} ms in the control", run.latency(100), control.latency(100))
+    } else if run.seen.longest_lookup > 2 * scene.lookup_time {
+        format!("a lookup is frozen for {} ms", run.seen.longest_lookup)
+    } else {
+        return None;
+    };
+    Some(format!("seed {seed}: {violation} | {scene:?}"))
+}
+
+// B10, B11
+#[test]
+fn any_trouble_costs_the_bystanders_nothing() {
+    let failures: Vec<String> = seeds(400).filter_map(failure).collect();
+    assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
+}
