@@ -4,7 +4,8 @@
 //! 1. [`batches`]: many records at a time, over [`batch_builder`] and [`batch`] (what the user gets).
 //! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`evidence`],
 //!    [`trials`], [`halving_pace`] and [`part_retries`].
-//! 3. [`buffer_by`]: parallel work in the order of each key, over [`keyed_work`], [`key_queues`] and [`frontiers`].
+//! 3. [`buffer_by`]: parallel work in the order of each key, over [`keyed_work`], [`key_queues`], [`key_room`] and
+//!    [`frontiers`]. The shards share its [`slots`], over [`slot_queue`] and [`lead`].
 //! 4. [`split`]: one delivery into another, many or none. [`fold`]: many into one value, over [`shard_folds`].
 //! 5. [`resequencer`]: whole records in the order of their shard, over [`lane`]. It is part of `batches` and
 //!    `buffer_by`, and a stream in [`resequence`].
@@ -13,6 +14,7 @@
 //! 7. [`delivery_stream_ext`]: these adapters on every stream of deliveries, and `close_on` on a [`closable`] one.
 //! 8. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
 //! 9. [`transactions`]: `process` for a sink that stores rows and position together, over [`blame`] and [`throttle`].
+//! 10. `gate`: the input of the archive while its memory is full.
 
 pub(crate) mod batch;
 mod batch_builder;
@@ -28,12 +30,16 @@ pub(crate) mod delivery_stream_ext;
 mod evidence;
 pub(crate) mod fold;
 mod frontiers;
+#[cfg(feature = "object-store")]
+pub(crate) mod gate;
 mod halving_pace;
 pub(crate) mod handle;
 pub(crate) mod handler_error;
 mod key_queues;
+mod key_room;
 mod keyed_work;
 mod lane;
+mod lead;
 pub(crate) mod map_retrying;
 mod measure;
 mod part_retries;
@@ -42,6 +48,8 @@ pub(crate) mod resequence;
 mod resequencer;
 mod retry_queue;
 pub(crate) mod shard_folds;
+mod slot_queue;
+mod slots;
 pub(crate) mod split;
 mod throttle;
 pub(crate) mod transactions;

@@ -5,6 +5,7 @@
 //! - `estimate`: the [`Forecast`] of how many bytes a read may bring, a pure value.
 //! - `parked`: which of the pages that wait for their shard are stalled.
 //! - `returned`: the [`ReturnedBytes`] of records that wait in an adapter, or were given back.
+//! - `share`: the rule by which shards divide those bytes, and the other bounds that they share.
 //!
 //! `admission` and `estimate` bound the pages that were read and not delivered yet; read `admission` first. `returned`
 //! bounds the delivered records that no handler has.
@@ -18,6 +19,7 @@ mod admission;
 mod estimate;
 mod parked;
 mod returned;
+mod share;
 
 /// What a held record takes besides its data and its partition key, in bytes: its other fields and the names of all in
 /// the response, and its place in the list of records.
@@ -27,4 +29,5 @@ pub(crate) use self::{
     admission::{Budget, Grant, Turn},
     estimate::{Forecast, LARGEST, records_that_fit},
     returned::{CountedBytes, ReturnedBytes, ShardReturnedBytes},
+    share::{CountedShard, ShardCount, Usage},
 };

@@ -5,6 +5,7 @@
 //! promises. The simulation is a test module of the crate, because it replaces private traits.
 
 mod adapters;
+mod bystanders;
 mod connections;
 mod leases;
 mod lifecycle;

@@ -35,7 +35,7 @@ use crate::{
     config::limits::{RECORDS_OF_A_READ, within},
     delivery::{
         Delivery,
-        holder::{Notice, Stage},
+        holder::{Buffered, HoldBack, MOST_WAITING, Notice, Stage},
     },
     error::KinesisError,
     subscription::{Subscription, Tolerant, read_control::ReadControl},
@@ -101,6 +101,7 @@ impl<S, T, E> PinnedDrop for Batches<S, T, E> {
         let filling = self.project().filling;
         filling.builder.nack(|_| true);
         filling.resequencer.clear();
+        filling.after_stop = None;
     }
 }
 
@@ -114,6 +115,8 @@ struct Filling<T, E> {
     timer: Timer,
     /// None behind other combinators.
     reads: Option<ReadControl>,
+    /// What the source has yielded since [`Batches::stop`]. None unless the source is still polled for that.
+    after_stop: Option<Buffered<Vec<Delivery<T>>>>,
 }
 
 impl<T, E> Filling<T, E> {
@@ -155,10 +158,9 @@ impl<S, T, E> Batches<S, T, E> {
     fn new(source: S, size: usize, grouping: Grouping, reads: Option<ReadControl>) -> Self {
         let builder = BatchBuilder::new(size, MAX_WAIT, grouping);
         let resequencer = Resequencer::new(Scope::Resumed);
-        Self {
-            source,
-            filling: Filling { resequencer, builder, error: None, ended: false, timer: Timer::default(), reads },
-        }
+        let timer = Timer::default();
+        let filling = Filling { resequencer, builder, error: None, ended: false, timer, reads, after_stop: None };
+        Self { source, filling }
     }
 
     /// How long a batch waits for more records after its first one: 50 ms by default, a quarter of the time between two
@@ -256,9 +258,14 @@ impl<S, T, E> Batches<S, T, E> {
         }
     }
 
-    /// Polls the source no more. The records that are ready still go out.
-    pub(super) fn stop(self: Pin<&mut Self>) {
-        self.project().filling.resequencer.stop();
+    /// Takes no more records into batches. Those that are ready still go out. If the source `can_hold_back`, then
+    /// [`keep_moving`](Self::keep_moving) goes on polling it. Any other source could yield errors, which nobody takes.
+    pub(super) fn stop(self: Pin<&mut Self>, can_hold_back: bool) {
+        let filling = self.project().filling;
+        if can_hold_back && filling.resequencer.has_source() {
+            filling.after_stop = Some(Buffered::default());
+        }
+        filling.resequencer.stop();
     }
 
     /// See [`BatchBuilder::lift_backpressure`].
@@ -283,6 +290,19 @@ impl<S, T, E> Batches<S, T, E>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
 {
+    /// Lets the steps before the batches finish their calls after a [`stop`](Self::stop): they may hold what the last
+    /// batches need. What they yield is nacked.
+    pub(super) fn keep_moving(self: Pin<&mut Self>, hold_back: &mut HoldBack, cx: &mut Context<'_>) {
+        let mut this = self.project();
+        while let Some(left) = this.filling.after_stop.as_mut().filter(|left| left.records.len() < MOST_WAITING) {
+            match hold_back.poll(true, cx, |cx| this.source.as_mut().poll_next(cx)) {
+                Poll::Ready(Some(Ok(delivery))) => left.push(delivery),
+                Poll::Ready(Some(Err(_)) | None) => this.filling.after_stop = None,
+                Poll::Pending => return,
+            }
+        }
+    }
+
     /// The next batch for whose first record `is_free` holds. The others continue to fill; the caller polls again once
     /// one of them is free.
     pub(super) fn poll_free(

@@ -42,8 +42,9 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     }
 
     /// How many deliveries may wait for their key: 1,000 by default, a page of the default
-    /// [`read_limit`](crate::KinesisStream::read_limit); 0 counts as 1. At this bound the source is not polled.
-    /// Deliveries that wait behind a record that was nacked do not count.
+    /// [`read_limit`](crate::KinesisStream::read_limit); 0 counts as 1. A shard that has its share of this
+    /// bound delivers no new records, and the others continue. Several shards together may have twice as many
+    /// waiting, besides what earlier steps held. Deliveries that wait behind a record that was nacked do not count.
     ///
     /// Raise it if some keys are much more frequent than others: more waiting deliveries mean that more other keys are
     /// found. Each one counts against [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
@@ -68,7 +69,8 @@ where
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.project();
-        let Some((result, queue)) = ready!(this.work.poll_finished(this.source, this.f, cx)?) else {
+        let mut first_call = |delivery, _| (this.f)(delivery);
+        let Some((result, queue)) = ready!(this.work.poll_finished(this.source, &mut first_call, cx)?) else {
             return Poll::Ready(None);
         };
         this.work.release(queue);

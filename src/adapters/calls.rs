@@ -25,7 +25,7 @@ use crate::{
     config::redelivery::Reason,
     delivery::{
         Delivery,
-        holder::{BeforeRetries, Nack, OpenRead, RetryPlace, StepId},
+        holder::{BeforeRetries, Nack, RetryPlace, StepId},
     },
 };
 
@@ -36,6 +36,13 @@ struct Attempt<T> {
     delivery: Option<Delivery<T>>,
     /// None in the first call.
     before: Option<Box<BeforeRetries>>,
+}
+
+impl<T> Attempt<T> {
+    #[inline]
+    fn new(delivery: Delivery<T>, before: Option<Box<BeforeRetries>>) -> Self {
+        Self { delivery: Some(delivery), before }
+    }
 }
 
 impl<T> Drop for Attempt<T> {
@@ -101,7 +108,7 @@ pub(super) struct Calls<T, F, Fut> {
     f: F,
     /// [`call`], whose future has no name.
     call: fn(F, Attempt<T>, Option<Duration>) -> Fut,
-    pub(super) timeout: Option<Duration>,
+    timeout: Option<Duration>,
     in_place: InPlace,
     id: StepId,
 }
@@ -115,11 +122,19 @@ where
     F: AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     X: FunctionError<Kind>,
 {
-    let (work, retries) = (KeyedWork::new(QueueBy::Nothing, n), RetryQueue::new());
-    Calls { work, retries, f, call, timeout: None, in_place, id: StepId::unique() }
+    let mut work = KeyedWork::new(QueueBy::Nothing, n);
+    if in_place == InPlace::Parts {
+        work.keep_resequenced_order();
+    }
+    Calls { work, retries: RetryQueue::new(), f, call, timeout: None, in_place, id: StepId::unique() }
 }
 
 impl<T, F, Fut> Calls<T, F, Fut> {
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = Some(timeout);
+        self.work.has_timeout();
+    }
+
     /// How many deliveries wait for a retry.
     pub(super) fn retries(&self) -> usize {
         self.retries.len()
@@ -140,13 +155,9 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
             if !self.retries.is_empty() {
                 self.restart_due();
             }
-            let is_full = self.retries.is_full();
-            let mut source = poll_fn(|cx| if is_full { Poll::Pending } else { poll_source(cx) });
-            let mut first_call = |delivery| {
-                let attempt = Attempt { delivery: Some(delivery), before: None };
-                (self.call)(self.f.clone(), attempt, self.timeout)
-            };
-            match self.work.poll_finished(Pin::new(&mut source), &mut first_call, cx)? {
+            let mut source = poll_fn(&mut poll_source);
+            let mut call = |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.timeout);
+            match self.work.poll_finished(Pin::new(&mut source), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     let Some((result, mut delivery)) =
                         result.and_then(|result| Some((result, attempt.delivery.take()?)))
@@ -211,13 +222,10 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
 
     fn restart_due(&mut self) {
         let now = Instant::now();
+        let mut call = |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.timeout);
         while let Some(due) = self.retries.next(self.work.has_slot(), now) {
             match due {
-                Due::Again(delivery, before, queue) => {
-                    let work = OpenRead::of(delivery.handle());
-                    let attempt = Attempt { delivery: Some(delivery), before: Some(Box::new(before)) };
-                    self.work.restart((self.call)(self.f.clone(), attempt, self.timeout), queue, work);
-                }
+                Due::Again(delivery, before, queue) => self.work.retry(delivery, before, queue, &mut call),
                 Due::GivenBack(queue) => self.work.release(queue),
             }
         }

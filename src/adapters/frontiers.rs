@@ -1,4 +1,4 @@
-//! Which waiting records `buffer_by` still starts while their shard is leaving (B1).
+//! Which waiting records a step with slots still starts while their shard is leaving (B1).
 //!
 //! Keys advance at different speeds, and a checkpoint stops at the first gap. A nack of a record from before one that
 //! has begun makes the next holder repeat finished work. So gaps are filled, for half of the drain time; all later
@@ -24,6 +24,14 @@ struct Frontier {
 }
 
 impl Frontiers {
+    /// Treats this record as begun, so that it and the earlier ones of its shard count as gaps.
+    pub(super) fn advance_to(&mut self, record: RecordKey) {
+        let frontier = self.0.entry(record.shard).or_insert(Frontier { last_begun: record, fills_until: None });
+        if frontier.last_begun.precedes(&record) {
+            *frontier = Frontier { last_begun: record, fills_until: None };
+        }
+    }
+
     /// Whether work on this record begins.
     pub(super) fn begins<T>(&mut self, delivery: &Delivery<T>) -> bool {
         let record = delivery.handle().key();

@@ -5,12 +5,13 @@
 //!
 //! **Records behind a redelivery have no separate bound.** The record can be redelivered only if the stream is polled,
 //! and the other keys have to make progress meanwhile. `max_in_flight` and `max_buffered_bytes` bound them. Records
-//! behind work in progress are bounded, and need no poll to become fewer.
+//! behind work in progress count in the [`KeyRoom`], and need no poll to become fewer.
 
 use std::collections::{HashMap, VecDeque, hash_map::Entry};
 
 use foldhash::fast::RandomState;
 
+use super::key_room::KeyRoom;
 use crate::delivery::holder::RecordKey;
 
 /// All queues. `I` is what they hold.
@@ -21,17 +22,24 @@ pub(super) struct KeyQueues<I> {
     ready: VecDeque<u64>,
     /// How many queues wait for a redelivery.
     awaiting: usize,
-    /// How many records are in the queues, and how many of those do not wait behind a redelivery.
+    /// How many records are in the queues.
     len: usize,
-    behind_work: usize,
+    /// Counts those that do not wait behind a redelivery.
+    pub(super) room: KeyRoom,
 }
 
 #[derive(Debug)]
 struct KeyQueue<I> {
     state: QueueState,
-    records: VecDeque<(RecordKey, I)>,
-    /// How many of the records were queued behind a redelivery.
-    behind_redelivery: usize,
+    records: VecDeque<QueuedRecord<I>>,
+}
+
+#[derive(Debug)]
+struct QueuedRecord<I> {
+    key: RecordKey,
+    item: I,
+    /// False once the record has waited behind a redelivery.
+    is_behind_work: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,13 +62,13 @@ pub(super) enum WorkEnd {
 
 impl<I> KeyQueues<I> {
     pub(super) fn new() -> Self {
-        Self { by_id: HashMap::default(), ready: VecDeque::new(), awaiting: 0, len: 0, behind_work: 0 }
+        Self { by_id: HashMap::default(), ready: VecDeque::new(), awaiting: 0, len: 0, room: KeyRoom::default() }
     }
 
     /// A record arrives, for the first time or `again`. If its queue is free for it, this returns it and the queue is
     /// busy; else the record is queued.
     pub(super) fn arrive(&mut self, id: u64, record: RecordKey, again: bool, item: I) -> Option<I> {
-        let new = || KeyQueue { state: QueueState::Ready, records: VecDeque::new(), behind_redelivery: 0 };
+        let new = || KeyQueue { state: QueueState::Ready, records: VecDeque::new() };
         let queue = self.by_id.entry(id).or_insert_with(new);
         let waits = match queue.state {
             QueueState::Ready if queue.records.is_empty() => {
@@ -75,12 +83,10 @@ impl<I> KeyQueues<I> {
             QueueState::Waits(_) => true,
             QueueState::Ready | QueueState::Busy => false,
         };
-        queue.insert(record, again, item);
+        queue.insert(QueuedRecord { key: record, item, is_behind_work: !waits }, again);
         self.len += 1;
-        if waits {
-            queue.behind_redelivery += 1;
-        } else {
-            self.behind_work += 1;
+        if !waits {
+            self.room.add(record.shard);
         }
         None
     }
@@ -89,13 +95,11 @@ impl<I> KeyQueues<I> {
     pub(super) fn next(&mut self) -> Option<(u64, I)> {
         let id = self.ready.pop_front()?;
         let queue = self.by_id.get_mut(&id)?;
-        let (_, item) = queue.records.pop_front()?;
+        let QueuedRecord { key, item, is_behind_work } = queue.records.pop_front()?;
         queue.state = QueueState::Busy;
         self.len -= 1;
-        if queue.behind_redelivery > 0 {
-            queue.behind_redelivery -= 1;
-        } else {
-            self.behind_work -= 1;
+        if is_behind_work {
+            self.room.remove(key.shard);
         }
         Some((id, item))
     }
@@ -129,12 +133,11 @@ impl<I> KeyQueues<I> {
         }
         let Some(queue) = self.by_id.get_mut(&id) else { return Vec::new() };
         let (lost, rest) =
-            queue.records.drain(..).partition::<Vec<_>, _>(|(behind, _)| behind.shares_generation(&record));
+            queue.records.drain(..).partition::<Vec<_>, _>(|behind| behind.key.shares_generation(&record));
         queue.records = rest.into();
-        queue.behind_redelivery = queue.records.len();
         self.len -= lost.len();
         self.release(id);
-        lost.into_iter().map(|(_, item)| item).collect()
+        lost.into_iter().map(|record| record.item).collect()
     }
 
     /// Nothing arrives any more, so no record is redelivered. Returns the records that were behind a redelivery.
@@ -150,17 +153,17 @@ impl<I> KeyQueues<I> {
     /// All records, in the order of each queue.
     pub(super) fn clear(&mut self) -> impl Iterator<Item = I> {
         let cleared = std::mem::replace(self, Self::new());
-        cleared.by_id.into_values().flat_map(|queue| queue.records).map(|(_, item)| item)
+        cleared.by_id.into_values().flat_map(|queue| queue.records).map(|record| record.item)
     }
 
     /// What the queues hold, each with its queue.
     pub(super) fn items_mut(&mut self) -> impl Iterator<Item = (u64, &mut I)> {
-        self.by_id.iter_mut().flat_map(|(id, queue)| queue.records.iter_mut().map(|(_, item)| (*id, item)))
+        self.by_id.iter_mut().flat_map(|(id, queue)| queue.records.iter_mut().map(|record| (*id, &mut record.item)))
     }
 
     /// How many records wait for work to end, of their own queue or of any.
     pub(super) fn behind_work(&self) -> usize {
-        self.behind_work
+        self.room.total()
     }
 
     /// How many records are in the queues.
@@ -187,12 +190,14 @@ impl<I> KeyQueues<I> {
     /// The queue waits for the redelivery of this record, unless it is already in the queue.
     fn wait(&mut self, id: u64, record: RecordKey) {
         let Some(queue) = self.by_id.get_mut(&id) else { return };
-        if queue.records.iter().any(|(queued, _)| *queued == record) {
+        if queue.records.iter().any(|queued| queued.key == record) {
             return self.release(id);
         }
-        self.behind_work -= queue.records.len() - queue.behind_redelivery;
+        for queued in queue.records.iter_mut().filter(|queued| queued.is_behind_work) {
+            queued.is_behind_work = false;
+            self.room.remove(queued.key.shard);
+        }
         self.awaiting += 1;
-        queue.behind_redelivery = queue.records.len();
         queue.state = QueueState::Waits(record);
     }
 
@@ -205,10 +210,10 @@ impl<I> KeyQueues<I> {
 
 impl<I> KeyQueue<I> {
     /// At the end; a redelivery goes before the records that follow it in its shard.
-    fn insert(&mut self, record: RecordKey, again: bool, item: I) {
-        let followed = || self.records.iter().position(|(queued, _)| record.precedes(queued));
+    fn insert(&mut self, record: QueuedRecord<I>, again: bool) {
+        let followed = || self.records.iter().position(|queued| record.key.precedes(&queued.key));
         let at = if again { followed() } else { None };
-        self.records.insert(at.unwrap_or(self.records.len()), (record, item));
+        self.records.insert(at.unwrap_or(self.records.len()), record);
     }
 }
 
@@ -447,7 +452,8 @@ mod tests {
         /// The counts agree, and no record is missing.
         fn check(&self) {
             let queued: usize = self.queues.by_id.values().map(|queue| queue.records.len()).sum();
-            let behind_redelivery: usize = self.queues.by_id.values().map(|queue| queue.behind_redelivery).sum();
+            let records = self.queues.by_id.values().flat_map(|queue| &queue.records);
+            let behind_redelivery = records.filter(|record| !record.is_behind_work).count();
             let there = queued + self.working.len() + self.back.len() + self.settled.len() + self.lost.len();
             assert_eq!(u64::try_from(there).unwrap(), self.arrived);
             assert_eq!(counts(&self.queues), (queued, queued - behind_redelivery, !self.back.is_empty()));

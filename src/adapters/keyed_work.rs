@@ -1,14 +1,17 @@
 //! Runs a future for each delivery: up to `n` at once, and one at a time for each key.
 //!
 //! [`KeyedWork`] polls a source, runs the futures and tells `key_queues` how each one ended. `key_queues` decides
-//! which delivery may start next. What becomes of a record after its future ended arrives through its
-//! [`TrackedOutcome`]: see `state/settlement.rs`.
+//! whose turn it is within a key, and [`Slots`] decides which shard may start a future. What becomes of a record after
+//! its future ended arrives through its [`TrackedOutcome`]: see `state/settlement.rs`.
+//!
+//! **Finished futures go before an item that would have to wait.** So a step whose futures end at once queues nothing,
+//! and gets long runs of one shard. Once its futures are pending, it polls its source however full it is (B11).
 //!
 //! **A split record is redelivered only once all its parts are settled.** So the waiting parts of a record that has
 //! failed are nacked at once, and each leaves a placeholder that keeps the order of its key.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::HashMap,
     hash::BuildHasher,
     pin::Pin,
     sync::Arc,
@@ -24,10 +27,12 @@ use super::{
     key_queues::{KeyQueues, WorkEnd},
     measure::{KeyHash, Measure},
     resequencer::{Resequencer, Scope},
+    slot_queue::Arrival,
+    slots::{Demand, ShardIndex, Slots},
 };
 use crate::delivery::{
     Delivery,
-    holder::{Buffered, OpenRead, Outcome, OutcomeWatch, TrackedOutcome},
+    holder::{BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, Stage, TrackedOutcome, hold_back},
 };
 
 /// How many deliveries may wait behind others by default: a page of the default `read_limit`, so that the other keys of
@@ -38,6 +43,8 @@ const MAX_WAITING: usize = 1_000;
 pub(super) enum QueueBy<T> {
     /// No delivery waits for another.
     Nothing,
+    /// Only the deliveries that a resequencer has put in order wait for each other, by their shard.
+    ResequencedShard,
     PartitionKey,
     Shard,
     Key(Measure<T, KeyHash>),
@@ -63,6 +70,34 @@ impl<T> Queued<T> {
     }
 }
 
+/// What a delivery has to do with the queues, when its future starts.
+enum Start {
+    Keyless,
+    /// The first future of the delivery, which has made this queue busy.
+    InQueue(u64),
+    /// A retry, for which the queue has stayed busy.
+    Retry(Box<BeforeRetries>, BusyQueue),
+}
+
+/// A delivery that waits only for a slot. Dropping it nacks the delivery.
+struct Ready<T> {
+    buffered: Buffered<Option<Delivery<T>>>,
+    start: Start,
+    /// See [`Queued::Delivery`].
+    is_orphan: bool,
+}
+
+impl<T> Ready<T> {
+    fn new(delivery: Delivery<T>, start: Start) -> Self {
+        Self { is_orphan: !delivery.handle().can_settle(), buffered: Buffered::one(delivery), start }
+    }
+}
+
+/// Makes the future of a delivery. A retry also gets what the delivery was before its first failure.
+pub(super) trait MakeFuture<T, Fut>: FnMut(Delivery<T>, Option<Box<BeforeRetries>>) -> Fut {}
+
+impl<T, Fut, F: FnMut(Delivery<T>, Option<Box<BeforeRetries>>) -> Fut> MakeFuture<T, Fut> for F {}
+
 /// See the module.
 pub(super) struct KeyedWork<T, Fut> {
     /// Used with [`QueueBy::Shard`]: only the order of a whole shard lets a sink store positions.
@@ -71,11 +106,10 @@ pub(super) struct KeyedWork<T, Fut> {
     running: FuturesUnordered<TrackedWork<Fut>>,
     queues: KeyQueues<Queued<T>>,
     frontiers: Frontiers,
-    /// The entries that found their queue free. They wait here until a future can start.
-    admitted: VecDeque<(u64, Queued<T>)>,
-    /// A delivery without a key, which waits here until a future can start. It came while the parts of a redelivery
-    /// were being taken.
-    keyless: Buffered<Option<Delivery<T>>>,
+    slots: Slots<Ready<T>>,
+    hold_back: HoldBack,
+    /// The last delivery has used up the share of `max_waiting` of its shard, and no future has finished since.
+    is_key_room_full: bool,
     /// What each queue waits for. A settlement of a part lasts only as long as somebody holds it.
     awaited: HashMap<u64, Arc<TrackedOutcome>>,
     /// Some once a part has arrived: whether the last one was redelivered. Its siblings go before waiting records.
@@ -85,7 +119,6 @@ pub(super) struct KeyedWork<T, Fut> {
     watch: OutcomeWatch,
     queue_by: QueueBy<T>,
     hasher: RandomState,
-    n: usize,
     pub(super) max_waiting: usize,
 }
 
@@ -101,17 +134,18 @@ struct TrackedWork<Fut> {
     #[pin]
     future: Fut,
     settlement: BusyQueue,
+    shard: ShardIndex,
     // The last field: the future may nack the record when it is dropped.
     _work: Option<OpenRead>,
 }
 
 impl<Fut: Future> Future for TrackedWork<Fut> {
-    type Output = Finished<Fut>;
+    type Output = (Finished<Fut>, ShardIndex);
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
         let result = ready!(this.future.poll(cx));
-        Poll::Ready((result, this.settlement.take()))
+        Poll::Ready(((result, this.settlement.take()), *this.shard))
     }
 }
 
@@ -123,15 +157,15 @@ impl<T, Fut> KeyedWork<T, Fut> {
             running: FuturesUnordered::new(),
             queues: KeyQueues::new(),
             frontiers: Frontiers::default(),
-            admitted: VecDeque::new(),
-            keyless: Buffered::default(),
+            slots: Slots::new(n.max(1)),
+            hold_back: HoldBack::default(),
+            is_key_room_full: false,
             awaited: HashMap::new(),
             amid_redelivery: None,
             has_new_wait: false,
             watch: OutcomeWatch::default(),
             queue_by,
             hasher: RandomState::default(),
-            n: n.max(1),
             max_waiting: MAX_WAITING,
         }
     }
@@ -141,10 +175,21 @@ impl<T, Fut> KeyedWork<T, Fut> {
         self.queue_by = QueueBy::PartitionKey;
     }
 
+    /// With a single slot, keeps the order of a resequencer although deliveries wait here while one of them fails.
+    pub(super) fn keep_resequenced_order(&mut self) {
+        if self.slots.n() == 1 {
+            self.queue_by = QueueBy::ResequencedShard;
+        }
+    }
+
+    /// Notes that the futures have a timeout.
+    pub(super) fn has_timeout(&mut self) {
+        self.slots.has_timeout = true;
+    }
+
     /// Nacks the deliveries whose futures have not started. Call it while the source lives.
     pub(super) fn nack_waiting(&mut self) {
-        self.admitted.clear();
-        self.keyless = Buffered::default();
+        self.slots.clear();
         self.queues.clear().for_each(drop);
         self.resequencer.clear();
     }
@@ -153,64 +198,100 @@ impl<T, Fut> KeyedWork<T, Fut> {
         self.running.len()
     }
 
-    /// How many deliveries wait for their key.
+    /// How many deliveries wait for their key or for a slot.
     pub(super) fn waiting(&self) -> usize {
-        self.queues.len()
+        self.queues.len() + self.slots.waiting()
     }
 
-    /// Whether another future may start.
+    /// Whether another future of some shard may start. None does while a later step is full.
+    #[inline]
     pub(super) fn has_slot(&self) -> bool {
-        self.running.len() < self.n
+        self.slots.has_free() && !hold_back::is_asked()
     }
 
     /// Whether the source has ended and all futures have finished.
     pub(super) fn is_done(&self) -> bool {
-        self.ended && self.running.is_empty()
+        self.ended && self.running.is_empty() && self.waiting() == 0
     }
 
     /// The most futures that may still finish.
     pub(super) fn most(&self, source: &impl Stream) -> Option<usize> {
-        let waiting = self.queues.len() + self.admitted.len() + usize::from(self.keyless.records.is_some());
-        let here = self.running.len() + waiting + self.resequencer.len();
+        let here = self.running.len() + self.waiting() + self.resequencer.len();
         let (_, most) = if self.resequencer.has_source() && !self.ended { source.size_hint() } else { (0, Some(0)) };
         most?.checked_add(here)
     }
 
-    /// Starts another future for a delivery whose queue was not released.
-    pub(super) fn restart(&mut self, future: Fut, queue: BusyQueue, work: Option<OpenRead>) {
-        self.running.push(TrackedWork { future, settlement: queue, _work: work });
+    /// Starts another future for a delivery whose queue was not released, once its shard may have a slot.
+    pub(super) fn retry(
+        &mut self,
+        delivery: Delivery<T>,
+        before: BeforeRetries,
+        queue: BusyQueue,
+        f: &mut impl MakeFuture<T, Fut>,
+    ) {
+        let shard = self.slots.enter(delivery.handle());
+        let start = Start::Retry(Box::new(before), queue);
+        if self.slots.allows(shard) {
+            self.start(shard, delivery, start, f);
+        } else {
+            self.wait_for_slot(shard, Ready::new(delivery, start));
+        }
     }
 
-    /// The next future that finishes, or the next error of the source. `f` makes the future of a delivery.
+    /// The next future that finishes, or the next error of the source.
     #[inline]
     pub(super) fn poll_finished<E>(
         &mut self,
         mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
-        f: &mut impl FnMut(Delivery<T>) -> Fut,
+        f: &mut impl MakeFuture<T, Fut>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Finished<Fut>, E>>>
     where
         Fut: Future,
     {
+        let is_held_back = hold_back::poll_is_asked(cx);
         let has_queues = !matches!(self.queue_by, QueueBy::Nothing);
         if has_queues {
             self.apply_settlements(cx);
         }
+        // How many futures ran when they were last found pending.
+        let mut pending = None;
         loop {
-            if has_queues {
+            if has_queues || self.slots.waiting() > 0 {
                 self.start_ready(f);
             }
-            if !self.has_room() {
+            if self.ended {
                 break;
             }
-            let next = match self.queue_by {
+            let mut demand = Demand::NewRecords;
+            if !self.starts_next_at_once() {
+                if pending.is_none() {
+                    if let Some(finished) = self.take_finished(cx) {
+                        return Poll::Ready(Some(Ok(finished)));
+                    }
+                    pending = Some(self.running.len());
+                }
+                demand = self.demand();
+            }
+            if demand == Demand::Nothing {
+                break;
+            }
+            let is_full = demand == Demand::WhatStepsHold;
+            let next = self.hold_back.poll(is_full, cx, |cx| match self.queue_by {
                 QueueBy::Shard => self.resequencer.poll_delivery(source.as_mut(), cx),
                 _ => source.as_mut().poll_next(cx),
-            };
+            });
             match next {
-                Poll::Ready(Some(Ok(delivery))) if has_queues => self.accept(delivery, f),
-                Poll::Ready(Some(Ok(delivery))) => self.start(None, delivery, f),
-                Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
+                Poll::Ready(Some(Ok(delivery))) => {
+                    if !delivery.is_redelivery() {
+                        self.slots.arrived(delivery.handle(), is_full);
+                    }
+                    if has_queues { self.accept(delivery, f) } else { self.accept_keyless(delivery, f) }
+                }
+                Poll::Ready(Some(Err(error))) => {
+                    self.keep_what_precedes_an_error();
+                    return Poll::Ready(Some(Err(error)));
+                }
                 Poll::Ready(None) => {
                     self.ended = true;
                     // The source may just have settled a record that others wait behind.
@@ -226,10 +307,52 @@ impl<T, Fut> KeyedWork<T, Fut> {
                 }
             }
         }
-        match self.running.poll_next_unpin(cx) {
-            Poll::Ready(Some(finished)) => Poll::Ready(Some(Ok(finished))),
-            Poll::Ready(None) if self.ended => Poll::Ready(None),
-            Poll::Ready(None) | Poll::Pending => Poll::Pending,
+        if pending != Some(self.running.len())
+            && let Some(finished) = self.take_finished(cx)
+        {
+            return Poll::Ready(Some(Ok(finished)));
+        }
+        let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
+        if self.ended && !has_work { Poll::Ready(None) } else { Poll::Pending }
+    }
+
+    /// Polls the futures, and frees the slot of the first one that has finished.
+    #[inline]
+    fn take_finished(&mut self, cx: &mut Context<'_>) -> Option<Finished<Fut>>
+    where
+        Fut: Future,
+    {
+        let Poll::Ready(Some((finished, shard))) = hold_back::exempt(|| self.running.poll_next_unpin(cx)) else {
+            return None;
+        };
+        self.slots.release(shard);
+        self.is_key_room_full = false;
+        Some(finished)
+    }
+
+    /// Whether the next delivery is likely to find room. Most deliveries are of the same shard as the one before.
+    #[inline]
+    fn starts_next_at_once(&self) -> bool {
+        if self.amid_redelivery == Some(true) {
+            return true;
+        }
+        self.has_slot() && self.slots.waiting() == 0 && !self.is_key_room_full && self.slots.allows_the_last_shard()
+    }
+
+    fn demand(&mut self) -> Demand {
+        let behind_keys = self.queues.behind_work();
+        // With their even parts, the shards may have twice the bound.
+        self.slots.demand(behind_keys, behind_keys.saturating_sub(self.max_waiting.saturating_mul(2)))
+    }
+
+    /// An error may close the subscription. What has come before it still gets its future then, or else the next start
+    /// would meet the same error.
+    #[cold]
+    fn keep_what_precedes_an_error(&mut self) {
+        for ready in self.slots.items().filter(|ready| !matches!(ready.start, Start::InQueue(_))) {
+            if let Some(delivery) = &ready.buffered.records {
+                self.frontiers.advance_to(delivery.handle().key());
+            }
         }
     }
 
@@ -262,70 +385,121 @@ impl<T, Fut> KeyedWork<T, Fut> {
         !ended.is_empty()
     }
 
-    fn start_ready(&mut self, f: &mut impl FnMut(Delivery<T>) -> Fut) {
-        if self.keyless.records.is_some() && self.has_slot() {
-            self.keyless.take().into_iter().for_each(|delivery| self.start(None, delivery, f));
-        }
-        while self.has_slot()
-            && let Some((queue, queued)) = self.admitted.pop_front().or_else(|| self.queues.next())
-        {
-            match queued {
-                Queued::Placeholder(settlement) => self.finish(&settlement),
-                Queued::Delivery { mut buffered, is_orphan } => match buffered.take() {
-                    // The record comes again, here or at the next owner of its shard, and blocks its queue until then.
-                    Some(delivery)
-                        if !is_orphan && (delivery.handle().is_suspended() || !self.frontiers.begins(&delivery)) =>
-                    {
-                        self.nack_unseen(queue, delivery);
-                    }
-                    Some(delivery) => self.start(Some(queue), delivery, f),
-                    None => {}
-                },
+    /// Starts what waits and may start.
+    fn start_ready(&mut self, f: &mut impl MakeFuture<T, Fut>) {
+        while self.has_slot() {
+            if let Some((queue, queued)) = self.queues.next() {
+                self.leave_queue(queue, queued, f);
+            } else if let Some((shard, ready)) = self.slots.pop() {
+                self.start_or_nack(shard, ready, f);
+            } else {
+                break;
             }
         }
         // Otherwise two queues could each hold a part of the record that the other one waits for.
         if self.has_new_wait {
             self.release_failed_parts();
         }
+        self.queues.room.resume(self.max_waiting, || self.slots.shard_count());
     }
 
-    fn nack_unseen(&mut self, queue: u64, mut delivery: Delivery<T>) {
-        let settlement = delivery.settlement(&self.watch, queue);
-        delivery.nack_unseen();
-        self.finish(&settlement);
+    /// Goes on with an entry whose turn it is in its queue.
+    fn leave_queue(&mut self, queue: u64, queued: Queued<T>, f: &mut impl MakeFuture<T, Fut>) {
+        let (buffered, is_orphan) = match queued {
+            Queued::Placeholder(settlement) => return self.finish(&settlement),
+            Queued::Delivery { buffered, is_orphan } => (buffered, is_orphan),
+        };
+        let Some(delivery) = &buffered.records else { return };
+        let shard = self.slots.enter(delivery.handle());
+        let ready = Ready { buffered, start: Start::InQueue(queue), is_orphan };
+        if self.may_start_at_once(shard) {
+            self.start_or_nack(shard, ready, f);
+        } else {
+            self.wait_for_slot(shard, ready);
+        }
     }
 
     #[inline]
-    fn start(&mut self, queue: Option<u64>, mut delivery: Delivery<T>, f: &mut impl FnMut(Delivery<T>) -> Fut) {
-        let settlement = queue.map(|queue| delivery.settlement(&self.watch, queue));
+    fn may_start_at_once(&self, shard: ShardIndex) -> bool {
+        self.slots.waiting() == 0 && !hold_back::is_asked() && self.slots.allows(shard)
+    }
+
+    fn wait_for_slot(&mut self, shard: ShardIndex, mut ready: Ready<T>) {
+        let Some(delivery) = &ready.buffered.records else { return };
+        let arrival = if delivery.is_redelivery() { Arrival::Again } else { Arrival::New };
+        ready.buffered.hold.keep_read_open(delivery.handle());
+        self.slots.push(shard, ready, arrival);
+    }
+
+    /// Starts a delivery that may have waited, unless its record comes again anyway: here, or at the next owner of its
+    /// shard. The record then blocks its queue until it does.
+    fn start_or_nack(&mut self, shard: ShardIndex, ready: Ready<T>, f: &mut impl MakeFuture<T, Fut>) {
+        let Ready { mut buffered, start, is_orphan } = ready;
+        let Some(mut delivery) = buffered.take() else { return };
+        if !matches!(start, Start::InQueue(_))
+            && let Some(record) = self.slots.last_begun(shard)
+        {
+            self.frontiers.advance_to(record);
+        }
+        let is_wanted = is_orphan || !delivery.handle().is_suspended() && self.frontiers.begins(&delivery);
+        if is_wanted && !delivery.has_failed_sibling() {
+            return self.start(shard, delivery, start, f);
+        }
+        let queue = match start {
+            Start::Keyless => None,
+            Start::InQueue(queue) => Some(delivery.settlement(&self.watch, queue)),
+            Start::Retry(_, queue) => queue,
+        };
+        delivery.nack_unseen();
+        if let Some(settlement) = queue {
+            self.finish(&settlement);
+        }
+    }
+
+    #[inline]
+    fn start(&mut self, shard: ShardIndex, mut delivery: Delivery<T>, start: Start, f: &mut impl MakeFuture<T, Fut>) {
+        let (settlement, before) = match start {
+            Start::Keyless => (None, None),
+            Start::InQueue(queue) => (Some(delivery.settlement(&self.watch, queue)), None),
+            Start::Retry(before, queue) => (queue, Some(before)),
+        };
         let work = OpenRead::of(delivery.handle());
-        self.running.push(TrackedWork { future: f(delivery), settlement, _work: work });
+        self.slots.take(shard, delivery.handle().key());
+        self.running.push(TrackedWork { future: f(delivery, before), settlement, shard, _work: work });
     }
 
-    /// Whether another delivery may come.
-    fn has_room(&self) -> bool {
-        let is_free = self.has_slot() && self.queues.behind_work() < self.max_waiting;
-        !self.ended && (is_free || self.amid_redelivery == Some(true))
+    #[inline]
+    fn accept_keyless(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
+        let shard = self.slots.enter(delivery.handle());
+        if self.may_start_at_once(shard) {
+            self.start(shard, delivery, Start::Keyless, f);
+        } else {
+            self.wait_for_slot(shard, Ready::new(delivery, Start::Keyless));
+        }
     }
 
-    /// Admits a delivery if its queue is free, else queues it.
-    fn accept(&mut self, delivery: Delivery<T>, f: &mut impl FnMut(Delivery<T>) -> Fut) {
+    /// Lets a delivery go on if its queue is free, else queues it.
+    fn accept(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
+        let of_shard = || self.hasher.hash_one((delivery.stream(), delivery.shard()));
         let queue = match &self.queue_by {
             QueueBy::Nothing => None,
+            QueueBy::ResequencedShard => (delivery.stage() > Stage::DELIVERED).then(of_shard),
             QueueBy::Key(key) => Some(key.of(&delivery)[0]),
             QueueBy::PartitionKey => delivery.partition_key_bytes().map(|key| self.hasher.hash_one(key)),
-            QueueBy::Shard => Some(self.hasher.hash_one((delivery.stream(), delivery.shard()))),
+            QueueBy::Shard => Some(of_shard()),
         };
         let Some(queue) = queue else {
             self.amid_redelivery = self.amid_redelivery.and(Some(false));
-            return if self.has_slot() { self.start(None, delivery, f) } else { self.keyless.records = Some(delivery) };
+            return self.accept_keyless(delivery, f);
         };
-        let (record, again) = (delivery.handle().key(), delivery.is_redelivery());
+        let (shard, again) = (delivery.handle().clone(), delivery.is_redelivery());
         self.amid_redelivery = if delivery.is_part() { Some(again) } else { self.amid_redelivery.and(Some(false)) };
-        let is_orphan = !delivery.handle().can_settle();
-        let mut queued = Queued::Delivery { buffered: Buffered::one(delivery), is_orphan };
+        let mut queued = Queued::Delivery { buffered: Buffered::one(delivery), is_orphan: !shard.can_settle() };
         queued.release_if_failed(&self.watch, queue);
-        self.admitted.extend(self.queues.arrive(queue, record, again, queued).map(|queued| (queue, queued)));
+        if let Some(queued) = self.queues.arrive(queue, shard.key(), again, queued) {
+            return self.leave_queue(queue, queued, f);
+        }
+        self.is_key_room_full = self.queues.room.stop_if_full(&shard, self.max_waiting, self.slots.shard_count());
     }
 
     /// The future of a delivery has finished and was dropped.

@@ -45,7 +45,7 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     /// }
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.calls.timeout = Some(timeout);
+        self.calls.set_timeout(timeout);
         self
     }
 }

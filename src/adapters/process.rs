@@ -1,7 +1,8 @@
 //! Batches that a handler processes: the handler answers which records failed, and the library settles.
 //!
 //! [`Process`] polls the batches and runs the calls. `batch_failures` decides what an answer means, and `batch_parts`
-//! keeps the parts of a batch and settles them. It takes a batch only once its shard is free (B1).
+//! keeps the parts of a batch and settles them. It takes a batch only once its shard is free (B1). While `n` calls
+//! run, the subscription holds back, and what the steps in between still yield goes into the next batches (B11).
 //!
 //! **One batch of a shard at a time,** so that the order of the shard is kept also where a batch is halved.
 //!
@@ -37,7 +38,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId},
+        holder::{Buffered, HoldBack, Notice, RecordKey, ShardHandle, SinkId, WatchedCalls, hold_back},
     },
     util::{mutex::lock, timer::Timer},
 };
@@ -138,7 +139,8 @@ where
             recheck_at: None,
             timer: Timer::default(),
         };
-        Process { batches: self.grouped(Grouping::ByShard), calls, error: None }
+        let batches = self.grouped(Grouping::ByShard);
+        Process { batches, calls, hold_back: HoldBack::default(), polls_subscription: false, error: None }
     }
 }
 
@@ -149,6 +151,9 @@ pub struct Process<S, T, E, F, Fut> {
     #[pin]
     batches: Batches<S, T, E>,
     calls: Calls<T, F, Fut>,
+    hold_back: HoldBack,
+    /// A poll of the batches has reached a subscription, so no channel stands before them.
+    polls_subscription: bool,
     /// The first error of the source, and when it came.
     error: Option<(E, Instant)>,
 }
@@ -248,6 +253,7 @@ struct HandlerCall<T, Fut> {
     of: Option<(usize, BatchParts<T>)>,
     has_succeeded: bool,
     timer: Timer,
+    _watch: Option<WatchedCalls>,
 }
 
 impl<T, Fut, R, X> Future for HandlerCall<T, Fut>
@@ -348,8 +354,10 @@ where
         let items = self.limits().items;
         match parts.next(items) {
             NextStep::Call(part) => {
+                let watch = part.deliveries().first().map(|first| WatchedCalls::of(first.handle()));
                 let (future, of) = (Some((self.handler)(part)), Some((shard, parts)));
-                self.running.push(HandlerCall { future, of, has_succeeded: false, timer: Timer::default() });
+                let timer = Timer::default();
+                self.running.push(HandlerCall { future, of, has_succeeded: false, timer, _watch: watch });
             }
             NextStep::Pause(pause) => {
                 if parts.wants_later_records(items) {
@@ -438,20 +446,25 @@ where
                 calls.advance(shard, parts);
                 continue;
             }
-            if calls.has_room() {
-                match this.batches.as_mut().poll_free(cx, |first| !calls.busy.contains(&first.handle().key().shard)) {
-                    Poll::Ready(Some(Ok(batch))) => {
-                        calls.start(batch);
-                        continue;
-                    }
-                    Poll::Ready(Some(Err(error))) => {
-                        this.error.get_or_insert((error, now));
-                        this.batches.as_mut().stop();
-                        continue;
-                    }
-                    Poll::Ready(None) if calls.is_idle() && this.error.is_none() => return Poll::Ready(Ok(())),
-                    Poll::Ready(None) | Poll::Pending => {}
+            let (has_room, polls) = (calls.has_room(), hold_back::subscription_polls());
+            let is_free = |first: &Delivery<T>| has_room && !calls.busy.contains(&first.handle().key().shard);
+            let next = this.hold_back.poll(!has_room, cx, |cx| this.batches.as_mut().poll_free(cx, is_free));
+            *this.polls_subscription |= polls != hold_back::subscription_polls();
+            match next {
+                Poll::Ready(Some(Ok(batch))) => {
+                    calls.start(batch);
+                    continue;
                 }
+                Poll::Ready(Some(Err(error))) => {
+                    this.error.get_or_insert((error, now));
+                    this.batches.as_mut().stop(*this.polls_subscription);
+                    continue;
+                }
+                Poll::Ready(None) if calls.is_idle() && this.error.is_none() => return Poll::Ready(Ok(())),
+                Poll::Ready(None) | Poll::Pending => {}
+            }
+            if !calls.running.is_empty() {
+                this.batches.as_mut().keep_moving(this.hold_back, cx);
             }
             let deadline = this.error.as_ref().map(|(_, at)| calls.deadline(*at));
             if let Some((error, _)) = this.error.take_if(|_| calls.running.is_empty() || deadline <= Some(now)) {

@@ -2,6 +2,8 @@
 //!
 //! **During an outage, retries are probes** (B2). Otherwise each delivery that waits here would call a service that is
 //! down every few seconds.
+//!
+//! The queue has no bound of its own: its deliveries count against their shard's share of `max_buffered_bytes` (A5).
 
 use std::{
     collections::BTreeMap,
@@ -19,9 +21,6 @@ use crate::{
     },
     util::timer::Timer,
 };
-
-/// At this many, the step takes no new deliveries. `max_in_flight` bounds only records, and not their parts.
-const MOST_RETRIES: usize = 10_000;
 
 /// Whether a call would be in vain or is not allowed: the record comes again or is given up anyway, or is paused.
 pub(super) fn is_void<T>(delivery: &Delivery<T>) -> bool {
@@ -92,10 +91,6 @@ impl<T> RetryQueue<T> {
 
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
-    }
-
-    pub(super) fn is_full(&self) -> bool {
-        self.len() >= MOST_RETRIES
     }
 
     pub(super) fn add(&mut self, retry: Retry<T>, pause: Duration) {

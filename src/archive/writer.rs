@@ -5,7 +5,6 @@ use std::{
     future::ready,
     pin::pin,
     sync::{Arc, OnceLock},
-    task,
 };
 
 use futures::{Stream, StreamExt, stream};
@@ -21,7 +20,7 @@ use super::{
     open_files::OpenFiles,
 };
 use crate::{
-    adapters::{delivery_stream_ext::DeliveryStreamExt, resequence::Resequence},
+    adapters::{delivery_stream_ext::DeliveryStreamExt, gate::Gate, resequence::Resequence},
     config::position_sink::{OwnSink, PositionSink},
     delivery::{Delivery, holder::ShardHandle},
     error::{KinesisError, chain::Chain},
@@ -115,10 +114,8 @@ impl Archive {
         });
         {
             let mut items = pin!(Resequence::new(items, true));
-            let items = stream::poll_fn(|cx| {
-                task::ready!(memory.poll_room(cx));
-                items.poll_next_unpin(cx)
-            });
+            let mut gate = Gate::new();
+            let items = stream::poll_fn(|cx| gate.poll_next(items.as_mut(), memory.poll_room(cx).is_pending(), cx));
             let open = |first: &Delivery<T>| OpenFiles::new(self.logs.names(first.handle().id()), &memory);
             let folds = items
                 .fold_by_shard(open, |open, item| open.add(&files, item).map_err(|error| Chain(&*error).to_string()));

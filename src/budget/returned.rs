@@ -1,27 +1,26 @@
 //! Counts the bytes of delivered records that wait in the library: in an adapter, for their next delivery, or for their
 //! dead letter (A5).
 //!
-//! Such a record may wait for hours. While the records of all shards together reach the limit, a shard that has its
-//! share of them delivers no new ones. Redeliveries and dead letters continue, and so do the other shards.
-//!
-//! **The share is the limit divided by the number of shards that have such records.** So one small record that waits
-//! does not stop its shard because another shard fills the limit. At twice the limit, every shard that has such records
-//! waits.
+//! Such a record may wait for hours. A shard that has its [share](super::share) of the limit delivers no new ones.
+//! Redeliveries and dead letters continue, and so do the other shards. The even parts change with the number of shards,
+//! so at twice the limit, every shard that has such records waits.
 
-use std::{
-    cmp,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::SeqCst},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::SeqCst},
 };
 
 use tokio::sync::{Notify, futures::Notified};
 
+use super::share::{ShardCount, Usage};
 use crate::types::record::Kept;
 
 /// What a record that waits takes besides its payload, key and headers, in bytes (bench `memory`).
 const OVERHEAD: usize = 700;
+
+/// The shards that wait are woken whenever another of so many parts of the limit is free. A shard that gets room in
+/// between notices that at the next renewal of its lease.
+const WAKE_STEPS: usize = 64;
 
 /// The records that wait in one subscription. Clones share the count.
 #[derive(Clone, Debug)]
@@ -31,8 +30,7 @@ pub(crate) struct ReturnedBytes(Arc<Total>);
 struct Total {
     limit: usize,
     bytes: AtomicUsize,
-    /// How many shards have such records.
-    shards: AtomicUsize,
+    shards: ShardCount,
     /// Notified when any shard may have room again.
     any_room: Notify,
 }
@@ -50,9 +48,8 @@ struct ShardTotal {
 }
 
 impl ReturnedBytes {
-    pub(crate) fn new(limit: usize) -> Self {
-        let (bytes, shards) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Self(Arc::new(Total { limit, bytes, shards, any_room: Notify::new() }))
+    pub(crate) fn new(limit: usize, shards: ShardCount) -> Self {
+        Self(Arc::new(Total { limit, bytes: AtomicUsize::new(0), shards, any_room: Notify::new() }))
     }
 
     /// The count of one shard, which notifies `room`.
@@ -85,8 +82,8 @@ impl ShardReturnedBytes {
         let own = self.0.bytes.load(SeqCst);
         own > 0 && {
             let all = &*self.0.all.0;
-            let share = || all.limit / cmp::max(1, all.shards.load(SeqCst));
-            all.bytes.load(SeqCst) >= all.limit && (own >= share() || self.is_overfull())
+            let usage = Usage { own, total: all.bytes.load(SeqCst), bound: all.limit };
+            !usage.allows_more(|| all.shards.get()) || usage.total / 2 >= all.limit
         }
     }
 
@@ -109,11 +106,8 @@ impl CountedBytes {
     #[inline]
     pub(crate) fn add(&mut self, bytes: usize) {
         let bytes = bytes + OVERHEAD;
-        let all = &*self.shard.0.all.0;
-        if self.shard.0.bytes.fetch_add(bytes, SeqCst) == 0 {
-            all.shards.fetch_add(1, SeqCst);
-        }
-        all.bytes.fetch_add(bytes, SeqCst);
+        self.shard.0.bytes.fetch_add(bytes, SeqCst);
+        self.shard.0.all.0.bytes.fetch_add(bytes, SeqCst);
         self.bytes += bytes;
     }
 
@@ -131,17 +125,15 @@ impl CountedBytes {
 impl Drop for CountedBytes {
     fn drop(&mut self) {
         let ShardTotal { all, bytes, room } = &*self.shard.0;
-        let Total { limit, bytes: all_bytes, shards, any_room } = &*all.0;
-        let is_last = bytes.fetch_sub(self.bytes, SeqCst) == self.bytes;
-        if is_last {
-            shards.fetch_sub(1, SeqCst);
-        }
+        let Total { limit, bytes: all_bytes, any_room, .. } = &*all.0;
+        bytes.fetch_sub(self.bytes, SeqCst);
         let before = all_bytes.fetch_sub(self.bytes, SeqCst);
-        let falls_below = |bound| before >= bound && before - self.bytes < bound;
-        if before < *limit {
+        // No shard was full if even one with all the bytes would not have been.
+        if (Usage { own: before, total: before, bound: *limit }).allows_more(|| usize::MAX) {
             return;
         }
-        if is_last || falls_below(*limit) || falls_below(limit.saturating_mul(2)) {
+        let step = (limit / WAKE_STEPS).max(1);
+        if before / step != (before - self.bytes) / step {
             any_room.notify_waiters();
         } else {
             room.notify_waiters();
@@ -169,15 +161,17 @@ mod tests {
     }
 
     fn shards<const N: usize>(limit: usize) -> (ReturnedBytes, [ShardReturnedBytes; N]) {
-        let all = ReturnedBytes::new(limit);
+        let count = ShardCount::default();
+        (0..N).for_each(|_| std::mem::forget(count.add()));
+        let all = ReturnedBytes::new(limit, count);
         (all.clone(), std::array::from_fn(|_| all.of_shard(Arc::default())))
     }
 
     // A5
     #[test]
     fn at_the_limit_only_shards_that_hold_their_share_are_full() {
-        let (_, [a, b, c]) = shards(3_000);
-        let large = a.count(&record(2_000, Headers::default()));
+        let (_, [a, b, c]) = shards(4_500);
+        let large = a.count(&record(3_500, Headers::default()));
         assert!(!a.is_full());
         let small = b.count(&record(1_000, Headers::default()));
         assert_eq!([&a, &b, &c].map(ShardReturnedBytes::is_full), [true, false, false]);
@@ -186,7 +180,7 @@ mod tests {
         drop(large);
         assert_eq!([&a, &b, &c].map(ShardReturnedBytes::is_full), [false; 3]);
         drop((small, other));
-        assert_eq!([&a.0.all.0.bytes, &a.0.all.0.shards].map(|count| count.load(SeqCst)), [0, 0]);
+        assert_eq!(a.0.all.0.bytes.load(SeqCst), 0);
     }
 
     // A5
@@ -199,7 +193,7 @@ mod tests {
 
     // A5
     #[test]
-    fn all_shards_together_hold_twice_the_limit_at_most() {
+    fn each_shard_gets_its_even_part_and_all_together_less_than_twice_the_limit() {
         let (all, shards) = shards::<10>(100_000);
         let mut waiting = Vec::new();
         for shard in &shards {
@@ -207,8 +201,8 @@ mod tests {
                 waiting.push(shard.count(&record(1_000, Headers::default())));
             }
         }
-        // Each of the last shards has one record beyond it.
-        assert_eq!(all.0.bytes.load(SeqCst), 206_000);
+        let held = shards.map(|shard| shard.0.bytes.load(SeqCst) / 1_000);
+        assert_eq!((held, all.0.bytes.load(SeqCst)), ([88, 11, 10, 10, 10, 10, 10, 10, 10, 10], 179_000));
     }
 
     // A5
@@ -222,9 +216,10 @@ mod tests {
     // A5
     #[test]
     fn each_change_that_may_end_a_wait_is_notified() {
-        let (all, [a, b]) = shards(4_000);
-        let mut of_a: Vec<_> = (0..3).map(|_| a.count(&record(1_000, Headers::default()))).collect();
-        let mut of_b: Vec<_> = (0..3).map(|_| b.count(&record(1_000, Headers::default()))).collect();
+        let (all, [a, b]) = shards(640_000);
+        let mut of_a =
+            Vec::from([1_000, 639_000, 4_000, 1_000].map(|bytes| a.count(&record(bytes, Headers::default()))));
+        let mut of_b = Vec::from([1_000, 1_000].map(|bytes| b.count(&record(bytes, Headers::default()))));
         let seen = |change: &mut dyn FnMut()| {
             let (any, own) = (all.any_room(), a.0.room.notified());
             tokio::pin!(any, own);
@@ -235,7 +230,7 @@ mod tests {
         };
         assert_eq!(seen(&mut || drop(of_a.pop())), (false, true), "a has fewer");
         assert_eq!(seen(&mut || drop(of_b.pop())), (false, false), "b has fewer");
-        assert_eq!(seen(&mut || drop(of_b.pop())), (true, false), "all have fewer than the limit");
-        assert_eq!(seen(&mut || drop(of_b.pop())), (false, false), "nobody waited");
+        assert_eq!(seen(&mut || drop(of_a.drain(1..))), (true, false), "a part of the limit is free");
+        assert_eq!(seen(&mut || drop(of_a.pop())), (false, false), "nobody waited");
     }
 }

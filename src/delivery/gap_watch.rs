@@ -9,7 +9,7 @@ use crate::{
     config::timing::{
         FIRST_GAP_PROBE, GAP_PROBE_INTERVAL, LARGEST_PROBE, LONGEST_RECHECK, SHORTEST_RECHECK, STRAGGLER_WAIT,
     },
-    delivery::shard_handle::ShardHandle,
+    delivery::{hold_back, shard_handle::ShardHandle},
     state::{
         tracker::{Obstacle, Ticket},
         watchdog::waits::Waiter,
@@ -42,6 +42,10 @@ struct GapProbes {
 impl GapWatch {
     /// Tells the watchdog that the gap is still there, and probes if it is time.
     pub(crate) fn awaits(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
+        // While a later step is full, the missing record is held back on purpose.
+        if hold_back::is_asked() {
+            return;
+        }
         shard.awaits(gap, Waiter::Resequencer, now);
         self.0.take_if(|probes| probes.gap != gap.ticket);
         let next_at = now + FIRST_GAP_PROBE;

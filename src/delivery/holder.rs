@@ -1,7 +1,7 @@
 //! The interface between the engine and whatever holds a record: the adapters and the sinks. They import nothing else
 //! of the engine, which `tests/integration/layers.rs` checks.
 //!
-//! A holder follows five rules:
+//! A holder follows six rules:
 //!
 //! 1. **It keeps what no handler has seen in a [`Buffered`].** That counts the bytes of what is pushed into it, and
 //!    nacks the records without an attempt when it is dropped, whatever `on_drop` says. The holder drops it before its
@@ -14,18 +14,23 @@
 //! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryPlace`], and learns whether the record stays with it.
 //! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::awaits`], and
 //!    how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
+//! 6. **It polls its source also while it is full,** through a [`HoldBack`]. If shards share one of its bounds, it stops
+//!    a shard by the rule of [`Usage`], and lets the others go on.
 
 pub(crate) use crate::{
+    budget::{ShardCount, Usage},
     delivery::{
         acker::StageArrival,
         buffered::{Buffered, Hold, OpenRead},
         commit_all::ack_all,
         delivered_record::RetryPlace,
         gap_watch::{GapWatch, next_recheck, wait_at_the_end},
+        hold_back::{self, HoldBack, MOST_WAITING},
         positions::{awaited, sink_positions},
         shard_handle::{Notice, ShardHandle},
         sources::Sources,
         step_retries::BeforeRetries,
+        watched_calls::WatchedCalls,
     },
     state::{
         assignment::Assignment,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::time::{Duration, Instant};
 
 use crate::{
+    budget::ShardCount,
     config::{position_sink::PositionSink, redelivery::Reason, settings::Settings},
     error::KinesisError,
     state::{
@@ -174,6 +175,11 @@ impl ShardHandle {
     #[inline]
     pub(crate) fn settings(&self) -> &Settings {
         &self.state.context.settings
+    }
+
+    /// How many shards the subscription reads.
+    pub(crate) fn shard_count(&self) -> &ShardCount {
+        &self.state.context.shard_count
     }
 
     /// Tells the subscription that its deliveries reach a resequencer with this intake.

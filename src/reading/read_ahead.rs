@@ -15,6 +15,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
+    budget::CountedShard,
     reading::reader::Reader,
     state::{
         page::Page,
@@ -33,7 +34,8 @@ pub(crate) type Pages = Pin<Box<dyn Stream<Item = (Arc<Shard>, Page)> + Send + S
 /// earlier.
 pub(crate) fn pages(reader: Reader) -> Pages {
     let retry_at = reader.shard().take_retry_at().filter(|at| Instant::now() < *at);
-    Box::pin(unfold(ReadAhead::start(reader, retry_at, Handle::current()), step))
+    let counted = reader.shard().context.shard_count.add();
+    Box::pin(unfold(ReadAhead::start(reader, retry_at, Handle::current(), counted), step))
 }
 
 /// The read that runs while the user works through a page. Dropping this aborts the read.
@@ -42,6 +44,7 @@ struct ReadAhead {
     generation: u64,
     next: NextPage,
     runtime: Handle,
+    counted: CountedShard,
 }
 
 /// The page after the one that the user works through.
@@ -53,12 +56,13 @@ enum NextPage {
 }
 
 impl ReadAhead {
-    fn start(reader: Reader, not_before: Option<Instant>, runtime: Handle) -> Self {
+    fn start(reader: Reader, not_before: Option<Instant>, runtime: Handle, counted: CountedShard) -> Self {
         Self {
             shard: Arc::clone(reader.shard()),
             generation: reader.opening().generation,
             next: NextPage::Reading(AbortOnDropHandle::new(runtime.spawn(read(reader, not_before)))),
             runtime,
+            counted,
         }
     }
 
@@ -117,5 +121,5 @@ async fn step(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
         shard.room(ahead.generation).await.ok()?;
     }
     page.unpark();
-    Some(((shard, page), ReadAhead::start(reader, None, ahead.runtime)))
+    Some(((shard, page), ReadAhead::start(reader, None, ahead.runtime, ahead.counted)))
 }

@@ -13,7 +13,7 @@ use futures::FutureExt;
 use tokio::{sync::OnceCell, time::Instant};
 
 use crate::{
-    budget::{Budget, ReturnedBytes},
+    budget::{Budget, ReturnedBytes, ShardCount},
     config::{
         max_age::TooOld,
         position_sink::PositionSink,
@@ -66,6 +66,8 @@ pub(crate) struct SubscriptionContext {
     pub(crate) siblings: OnceLock<Arc<Siblings>>,
     pub(crate) budget: Budget,
     pub(crate) returned_bytes: ReturnedBytes,
+    /// The shards that are being read, among which the bounds are shared.
+    pub(crate) shard_count: ShardCount,
     /// From all tasks to the subscription's stream.
     pub(crate) events: Events,
     /// From the deliveries to the dead-letter writer.
@@ -161,6 +163,7 @@ impl SubscriptionContext {
             };
             sink.attach([&consumer, &stream].map(Arc::clone), settings.must_reach_stop.then(|| Box::new(report) as _));
         }
+        let shard_count = ShardCount::default();
         Arc::new(Self {
             meter: Meter::new(&stream, &consumer),
             sink: SinkWatch::new(&settings, &owner, &stream),
@@ -171,7 +174,8 @@ impl SubscriptionContext {
             stream,
             owner,
             budget: Budget::new(settings.max_buffered_bytes),
-            returned_bytes: ReturnedBytes::new(settings.max_buffered_bytes),
+            returned_bytes: ReturnedBytes::new(settings.max_buffered_bytes, shard_count.clone()),
+            shard_count,
             read_health: ReadHealth::new(2 * settings.renew_interval),
             read_limit: AtomicU32::new(settings.read_limit.unwrap_or(0)),
             lease_read_limit: LeaseReadLimit::new(settings.renew_interval),

@@ -224,6 +224,11 @@ impl Tracker {
         }
     }
 
+    /// Whether a record was read and is not delivered yet.
+    pub(crate) fn has_undelivered(&self) -> bool {
+        !self.pages.is_empty()
+    }
+
     /// Whether every record that was read is settled.
     pub(crate) fn is_drained(&self) -> bool {
         self.open() == 0 && self.pages.is_empty()

@@ -4,7 +4,8 @@
 //! - [`waits`]: how long the first unsettled records of a shard have made no progress,
 //! - [`failed_records`]: which of them have failed, and since when,
 //! - [`rejections`]: whether nearly all records of a shard are given up,
-//! - [`watch`]: these three for one shard, and the facts that they give,
+//! - [`calls`]: whether the calls for a shard still end,
+//! - [`watch`]: these four for one shard, and the facts that they give,
 //! - [`subscription_watch`]: what holds for all shards.
 //!
 //! **The watchdog samples, so an ack costs it next to nothing.** Only failures and waits are reported to it.
@@ -28,6 +29,7 @@ use crate::{
     util::mutex::lock,
 };
 
+pub(crate) mod calls;
 pub(crate) mod failed_records;
 pub(crate) mod rejections;
 pub(crate) mod subscription_watch;
@@ -52,6 +54,8 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
 fn check(context: &SubscriptionContext, shards: &Shards) {
     let (shards, now) = (shards.all(), Instant::now());
     let progress = shards.iter().map(|shard| shard.sample(now)).fold(Advanced::default(), Advanced::merge);
+    let is_held_up = shards.iter().any(|shard| shard.is_held_up(now));
+    context.watchdog.is_held_up.store(is_held_up, Ordering::Relaxed);
     for shard in &shards {
         shard.act_on_waits(progress, now);
     }

@@ -17,6 +17,8 @@ use crate::{
 pub(crate) enum HeldBy {
     /// A step or a handler, of a pipeline that shows no stages.
     Program,
+    /// As `Program`, while no call for the shard ends and other records wait for that.
+    Call,
     /// A step above a resequencer, a fold or an exactly-once sink.
     Step,
     /// An exactly-once sink.
@@ -39,6 +41,10 @@ impl fmt::Display for HeldBy {
                              call a timeout";
         match self {
             Self::Program => write!(f, "a handler or a step holds the record. {STEPS}"),
+            Self::Call => f.write_str(
+                "no call has ended for this shard lately, and other records wait for that. Give each call a `timeout`: \
+                 with that setting of `handle`, or with `tokio::time::timeout` inside of your function",
+            ),
             Self::Step => write!(f, "the record has not reached the sink, so a step before it holds it. {STEPS}"),
             Self::Sink => f.write_str("the sink has the record and has not answered. Give its calls a timeout"),
             Self::Retry | Self::NextLease => f.write_str("the record waits for its next attempt"),
@@ -83,6 +89,8 @@ pub(crate) struct Circumstances {
     pub(crate) is_stopped: bool,
     /// The circuit breaker is open, so a failure says nothing about its record.
     pub(crate) is_outage: bool,
+    /// Calls without a timeout run for the shard, none has ended lately, and some shard cannot deliver its records.
+    pub(crate) calls_hang: bool,
     /// How long batches and chunks, and folds, hold a record on purpose.
     pub(crate) batch_wait: Duration,
     pub(crate) fold_wait: Duration,
@@ -124,11 +132,12 @@ pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement 
     let stalled_for = held_up.max(failing).max(record.awaited.saturating_sub(intended));
     // A set gets no more records until `in_order` has moved, so it is not awaited for as long.
     let patience = if record.holder == HeldBy::Set { SET_WAIT_LIMIT } else { around.patience.max(SET_WAIT_LIMIT) };
+    let is_old = record.age >= UNSETTLED_LIMIT.max(intended + STALL_LIMIT);
     let alarm = if record.awaited >= patience {
         Alarm::EndSubscription
     } else if stalled_for >= STALL_LIMIT || around.is_stopped && late >= SILENCE_LIMIT {
         Alarm::WarnOfStall
-    } else if record.age >= UNSETTLED_LIMIT.max(intended + STALL_LIMIT) {
+    } else if is_old || record.holder == HeldBy::Call && late >= STALL_LIMIT {
         Alarm::WarnOfAge
     } else {
         Alarm::None
@@ -196,7 +205,7 @@ impl fmt::Display for Judgement {
 mod tests {
     use super::{
         Alarm::{EndSubscription, WarnOfAge, WarnOfStall},
-        HeldBy::{DeadLetter, Fold, NextLease, Program, Retry, Set, Sink, Step},
+        HeldBy::{Call, DeadLetter, Fold, NextLease, Program, Retry, Set, Sink, Step},
         *,
     };
 
@@ -204,6 +213,7 @@ mod tests {
         is_exactly_once: false,
         is_stopped: false,
         is_outage: false,
+        calls_hang: false,
         batch_wait: Duration::ZERO,
         fold_wait: Duration::ZERO,
         patience: Duration::from_mins(2),
@@ -233,6 +243,7 @@ mod tests {
         // alarm is raised, and whether health is stalled from then on.
         let table = [
             (Program, PLAIN, IDLE, 300, WarnOfAge, false),
+            (Call, PLAIN, IDLE, 25, WarnOfAge, false),
             (Program, STOPPED, IDLE, 30, WarnOfStall, false),
             (Program, PLAIN, FAILING, 25, WarnOfStall, true),
             (NextLease, PLAIN, FAILING, 25, WarnOfStall, true),

@@ -1,15 +1,20 @@
-//! The merge of all shards: the `unfold` of each shard in one `SelectAll`, and the page that is being delivered.
+//! The merge of all shards: the `unfold` of each shard, and the page that is being delivered.
 //!
-//! **Shards are merged page by page.** All records of one read come one after another, unless their shard reaches a
-//! bound. The rest of the page is then set aside, and comes back through the `unfold` of its shard.
+//! **Shards take turns** (B10). A turn lasts for one page, so a fast pipeline gets long runs of one shard. It ends
+//! earlier if the shard reaches a bound, or after [`TURN`] if another shard has a page. The rest of the page is then set
+//! aside, and comes back through the `unfold` of its shard.
 
 use std::{
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
+    time::Duration,
 };
 
-use futures::{StreamExt, stream::SelectAll};
-use tokio::sync::mpsc;
+use futures::{
+    StreamExt,
+    stream::{FuturesUnordered, StreamFuture},
+};
+use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::carried::CarriedRecords;
@@ -27,19 +32,34 @@ use crate::{
 /// What a subscription yields.
 pub(super) type Item = Result<Delivery, KinesisError>;
 
+/// How long a shard keeps others waiting, from the first record of its turn. With ten shards that lag, a record of a
+/// quiet one then waits about as long as it does for the next poll.
+const TURN: Duration = Duration::from_millis(100);
+
+/// The page whose records are being delivered.
+struct Turn {
+    shard: Arc<Shard>,
+    page: Page,
+    /// The later pages of the shard. They are not polled meanwhile, and then queue behind the shards that wait.
+    later: Pages,
+    /// None before the first record.
+    ends_at: Option<Instant>,
+}
+
 /// See the module.
 pub(super) struct Merge {
     /// New shards, from the coordinator.
     opened: UnboundedReceiverStream<Pages>,
-    pages: SelectAll<Pages>,
-    /// The page whose records are being delivered.
-    current: Option<(Arc<Shard>, Page)>,
+    /// The shards that do not have the turn.
+    waiting: FuturesUnordered<StreamFuture<Pages>>,
+    current: Option<Turn>,
     pub(super) carried: CarriedRecords,
 }
 
 impl Merge {
     pub(super) fn new(opened: mpsc::UnboundedReceiver<Pages>) -> Self {
-        Self { opened: opened.into(), pages: SelectAll::new(), current: None, carried: CarriedRecords::default() }
+        let waiting = FuturesUnordered::new();
+        Self { opened: opened.into(), waiting, current: None, carried: CarriedRecords::default() }
     }
 
     #[inline]
@@ -49,40 +69,62 @@ impl Merge {
 
     /// Whether every shard that was opened has ended, and is delivered.
     pub(super) fn is_empty(&self) -> bool {
-        self.current.is_none() && self.pages.is_empty() && self.carried.is_empty()
+        self.current.is_none() && self.waiting.is_empty() && self.carried.is_empty()
     }
 
-    /// Takes the next page of any shard that has one. Call it only without a current page.
+    /// Gives the turn to the next shard that has a page. Without such a shard, the current turn goes on.
     pub(super) fn poll_page(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(pages)) = self.opened.poll_next_unpin(cx) {
-            self.pages.push(pages);
+            self.waiting.push(pages.into_future());
         }
-        let Poll::Ready(Some(page)) = self.pages.poll_next_unpin(cx) else { return Poll::Pending };
-        self.current = Some(page);
-        Poll::Ready(())
+        while let Some((next, later)) = ready!(self.waiting.poll_next_unpin(cx)) {
+            if let Some((shard, page)) = next {
+                self.set_aside();
+                self.current = Some(Turn { shard, page, later, ends_at: None });
+                return Poll::Ready(());
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Ends a turn whose time is over, if another shard waits. Call it before each record.
+    #[inline]
+    pub(super) fn take_turns(&mut self, now: Instant, cx: &mut Context<'_>) {
+        if self.current.as_ref().is_some_and(|turn| turn.ends_at.is_none_or(|at| at <= now)) {
+            self.begin_turn(now, cx);
+        }
+    }
+
+    fn begin_turn(&mut self, now: Instant, cx: &mut Context<'_>) {
+        if self.current.as_ref().is_some_and(|turn| turn.ends_at.is_some()) {
+            _ = self.poll_page(cx);
+        }
+        if let Some(turn) = &mut self.current {
+            turn.ends_at = Some(now + TURN);
+        }
     }
 
     /// The next record of the current page. Pending if there is none, if none may be delivered now, or if it is too
     /// old.
     // Not inline: its caller is generic, so it would be compiled in the user's crate, without its callees.
     pub(super) fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
-        let Some((shard, page)) = &mut self.current else { return Poll::Pending };
+        let Some(Turn { shard, page, .. }) = &mut self.current else { return Poll::Pending };
         let position = page.peek();
         let permit = position
             .as_ref()
             .map_or(Permit::Stale, |position| shard.deliver(page.generation(), position, page.arrived_at(), reading));
         let Permit::Granted(ticket, epoch) = permit else {
-            if let Some((shard, page)) = self.current.take()
-                && permit == Permit::NotNow
-            {
-                shard.set_aside(page);
+            if permit == Permit::NotNow {
+                self.set_aside();
+            } else {
+                self.end_turn();
             }
             return Poll::Pending;
         };
         let Some(entry) = position.and_then(|position| page.take(position)) else { return Poll::Pending };
         let shard = Arc::clone(shard);
         if page.is_empty() {
-            self.current = None;
+            self.end_turn();
         }
         match entry {
             PageEntry::Plain(record) => match shard.context.too_old(record.arrived_at, reading.time()) {
@@ -127,14 +169,23 @@ impl Merge {
 
     /// Sets the rest of the current page aside, so that another shard has its turn.
     pub(super) fn set_aside(&mut self) {
-        if let Some((shard, page)) = self.current.take() {
+        if let Some(Turn { shard, page, later, .. }) = self.current.take() {
             shard.set_aside(page);
+            self.waiting.push(later.into_future());
+        }
+    }
+
+    /// Drops the current page, which is empty or stale.
+    #[cold]
+    fn end_turn(&mut self) {
+        if let Some(Turn { later, .. }) = self.current.take() {
+            self.waiting.push(later.into_future());
         }
     }
 
     /// Discards all pages, and aborts the reads.
     pub(super) fn clear(&mut self) {
         self.current = None;
-        self.pages.clear();
+        self.waiting.clear();
     }
 }

@@ -16,7 +16,7 @@ use futures::{Stream, stream::FusedStream};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
-    delivery::{Delivery, sources::Introduction},
+    delivery::{Delivery, hold_back, sources::Introduction},
     error::{ErrorClass, KinesisError},
     reading::read_ahead::Pages,
     state::{
@@ -44,8 +44,8 @@ use crate::{
 /// The records of all shards that this instance reads, merged into one stream. Made by
 /// [`ConnectedKinesisBroker::subscribe`](crate::ConnectedKinesisBroker::subscribe).
 ///
-/// - **It yields** a [`Delivery`] or an error. Deliveries keep the order of their shard. Shards are merged page by
-///   page: all records of one read come one after another, then the records of another shard that has a page ready.
+/// - **It yields** a [`Delivery`] or an error. Deliveries keep the order of their shard. Shards take turns: the
+///   records of one read come one after another, for at most 100 ms if another shard has records ready.
 /// - **An error does not end the stream.** [`KinesisError::class`] says whether the library already handles it.
 ///   [`tolerant`](Self::tolerant) hides the errors that it handles.
 /// - **It ends** once the subscription was closed, once the broker was shut down, after an error of class
@@ -185,6 +185,10 @@ impl Subscription {
         if self.ended {
             return Poll::Ready(None);
         }
+        hold_back::count_subscription_poll();
+        if hold_back::poll_is_asked(cx) {
+            return Poll::Pending;
+        }
         if self.last_error.take_if(|class| *class != ErrorClass::Fatal).is_some() {
             self.merge.carried.note_drop();
             cx.waker().wake_by_ref();
@@ -216,6 +220,7 @@ impl Subscription {
                 continue;
             }
             if self.merge.has_page() && admitted.new {
+                self.merge.take_turns(now, cx);
                 if let record @ Poll::Ready(_) = self.merge.poll_record(reading) {
                     self.has_redelivered = false;
                     self.note(&record, admitted);

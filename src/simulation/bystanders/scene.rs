@@ -131,8 +131,14 @@ pub(super) enum Sink {
     HandleInKeyOrder(usize),
     BufferByKey(usize),
     BufferByShard(usize),
-    Process { n: usize, size: usize },
-    InOrder { n: usize, size: usize },
+    Process {
+        n: usize,
+        size: usize,
+    },
+    InOrder {
+        n: usize,
+        size: usize,
+    },
     /// A `DatabaseSink` with batches of this size.
     Database(usize),
     /// An archive with this `max_total_bytes`.

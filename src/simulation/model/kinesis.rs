@@ -156,6 +156,11 @@ impl Kinesis {
         self.put_as(shard, Some("k"), 1, |_| data.into());
     }
 
+    /// Puts one record with this key and this data.
+    pub(crate) fn put_keyed(&self, shard: &str, key: &str, data: Bytes) {
+        self.put_as(shard, Some(key), 1, |_| data);
+    }
+
     /// Puts an aggregated record with this many user records. Its name counts them, so that no other record has the
     /// name that one of them would have: `a3` with two user records comes before `a5`.
     pub(crate) fn put_aggregate(&self, shard: &str, user_records: usize) {

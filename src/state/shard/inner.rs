@@ -21,7 +21,7 @@ use crate::{
         },
         stage::SinkId,
         tracker::{Ticket, Tracker},
-        watchdog::watch::ShardWatch,
+        watchdog::{calls::CallCounts, watch::ShardWatch},
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
     util::{clock::BothClocks, mutex::lock},
@@ -47,6 +47,7 @@ pub(crate) struct Shard {
     pub(crate) halvings: AtomicU32,
     /// How many adapters hold the shard's new records back.
     pub(crate) backpressure: AtomicUsize,
+    pub(crate) calls: CallCounts,
     /// How many of the parts of the shard's records were nacked.
     pub(super) failed_parts: AtomicUsize,
     inner: Mutex<ShardInner>,
@@ -62,7 +63,7 @@ pub(super) struct ShardInner {
     pub(super) elsewhere: Option<(Arc<str>, u64)>,
     pub(super) service: ServiceStatus,
     pub(super) tracker: Tracker,
-    /// The rest of a page: the shard reached its bound while the page was being delivered.
+    /// The rest of a page: the shard reached its bound or the end of its turn while the page was being delivered.
     pub(super) aside: Option<Page>,
     pub(super) watch: ShardWatch,
     /// This subscription has begun to read the shard.
@@ -165,6 +166,7 @@ impl Shard {
             returned_bytes,
             halvings: AtomicU32::new(0),
             backpressure: AtomicUsize::new(0),
+            calls: CallCounts::default(),
             failed_parts: AtomicUsize::new(0),
             inner: Mutex::new(inner),
             room,

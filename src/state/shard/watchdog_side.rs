@@ -1,5 +1,7 @@
 //! The steps of the [`watchdog`]: what is reported to it, its check, and what it logs (L10).
 
+use std::sync::atomic::Ordering;
+
 use tokio::time::Instant;
 
 use crate::{
@@ -14,6 +16,7 @@ use crate::{
         tracker::{Obstacle, Ticket},
         watchdog::{
             self,
+            calls::CALLS_SILENCE,
             failed_records::Setback,
             rejections::RejectionRun,
             waits::{Advanced, Waiter},
@@ -90,8 +93,16 @@ impl Shard {
     pub(crate) fn sample(&self, now: Instant) -> Advanced {
         self.write(|inner| {
             debug_assert_eq!(inner.tracker.inconsistency(), None, "{:?}", inner.tracker);
+            inner.watch.sample_calls(self.calls.progress(), now);
             inner.watch.sample(&inner.tracker, inner.term.is_some(), now)
         })
+    }
+
+    /// Whether the shard has read records, and has long delivered none although the user has not paused it.
+    pub(crate) fn is_held_up(&self, now: Instant) -> bool {
+        let is_silent =
+            self.write(|inner| inner.tracker.has_undelivered() && inner.watch.silence(now) >= CALLS_SILENCE);
+        is_silent && !self.is_paused()
     }
 
     /// The second step of a check, with the progress of all shards.
@@ -142,6 +153,8 @@ impl Shard {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_stopped: inner.watch.silence(now) >= SILENCE_LIMIT && (is_at_end || self.reached_bound(inner).is_some()),
             is_outage: context.sink.is_open(),
+            calls_hang: inner.watch.calls_silence(now) >= CALLS_SILENCE
+                && context.watchdog.is_held_up.load(Ordering::Relaxed),
             batch_wait: intended.batches,
             fold_wait: intended.folds,
             patience: context.settings.patience,

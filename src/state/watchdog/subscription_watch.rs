@@ -1,6 +1,9 @@
 //! What the watchdog keeps for the whole subscription.
 
-use std::{sync::Mutex, time::Duration};
+use std::{
+    sync::{Mutex, atomic::AtomicBool},
+    time::Duration,
+};
 
 use crate::{error::KinesisError, util::mutex::lock};
 
@@ -8,6 +11,8 @@ use crate::{error::KinesisError, util::mutex::lock};
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionWatch {
     intended: Mutex<IntendedWaits>,
+    /// At the last check, some shard had long been unable to deliver records that it has read.
+    pub(crate) is_held_up: AtomicBool,
     /// The error with which the subscription ends once its dead letters are written.
     pub(super) deferred_stop: Mutex<Option<KinesisError>>,
 }

@@ -30,6 +30,8 @@ pub(crate) struct ShardWatch {
     rejections: Rejections,
     /// How many records the generation had delivered at the last check, and since when.
     delivered: Option<(u64, Instant)>,
+    /// The [progress](super::calls::CallCounts::progress) of the calls at the last check, and since when.
+    calls: Option<(usize, Instant)>,
     /// The explanations that were logged for the current stall. None stands for a record that keeps failing.
     explained: Vec<Option<HeldBy>>,
     /// The last check that found the current stall.
@@ -55,6 +57,18 @@ impl ShardWatch {
             of_open: self.first_open.sample(tracker.first_open(), tracker.generation()),
             of_sets: self.first_in_set.sample(tracker.first_pinned(), tracker.generation()),
         }
+    }
+
+    /// Notes the progress of the calls, in the first step of a check.
+    pub(crate) fn sample_calls(&mut self, progress: Option<usize>, now: Instant) {
+        if self.calls.map(|(before, _)| before) != progress {
+            self.calls = progress.map(|progress| (progress, now));
+        }
+    }
+
+    /// For how long calls have run while none has ended.
+    pub(crate) fn calls_silence(&self, now: Instant) -> Duration {
+        self.calls.map_or(Duration::ZERO, |(_, since)| now - since)
     }
 
     /// The second step of a check, with the progress of all shards.
@@ -124,6 +138,7 @@ impl ShardWatch {
                 Some(stage) if stage < last_stage => HeldBy::Step,
                 // Behind a mere resequencer there may be more steps, of which no record has told yet.
                 Some(Stage::SINK) if around.is_exactly_once => HeldBy::Sink,
+                Some(_) if around.calls_hang => HeldBy::Call,
                 Some(_) => HeldBy::Program,
             };
             Some(WatchedRecord {

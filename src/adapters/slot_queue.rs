@@ -1,0 +1,72 @@
+//! What one shard has waiting for the slots of a step (B10, B11).
+
+use std::collections::VecDeque;
+
+use crate::delivery::holder::{Hold, ShardHandle};
+
+/// Whether an item comes for the first time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Arrival {
+    New,
+    /// A redelivery or a retry. Backpressure does not stop these, and they are bounded where they come from.
+    Again,
+}
+
+/// See the module. New items and repeated ones alternate, so that records which keep failing do not stop the others.
+#[derive(Debug)]
+pub(super) struct SlotQueue<I> {
+    new: VecDeque<I>,
+    again: VecDeque<I>,
+    last: Arrival,
+    hold: Hold,
+    has_backpressure: bool,
+}
+
+impl<I> SlotQueue<I> {
+    pub(super) fn new() -> Self {
+        let hold = Hold::default();
+        Self { new: VecDeque::new(), again: VecDeque::new(), last: Arrival::New, hold, has_backpressure: false }
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.new.is_empty() && self.again.is_empty()
+    }
+
+    pub(super) fn has_backpressure(&self) -> bool {
+        self.has_backpressure
+    }
+
+    pub(super) fn push(&mut self, item: I, arrival: Arrival) {
+        match arrival {
+            Arrival::New => self.new.push_back(item),
+            Arrival::Again => self.again.push_back(item),
+        }
+    }
+
+    pub(super) fn pop(&mut self) -> Option<(I, Arrival)> {
+        let is_turn_of_again = self.last == Arrival::New || self.new.is_empty();
+        if is_turn_of_again && !self.again.is_empty() {
+            self.last = Arrival::Again;
+            return Some((self.again.pop_front()?, Arrival::Again));
+        }
+        self.last = Arrival::New;
+        Some((self.new.pop_front()?, Arrival::New))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &I> {
+        self.again.iter().chain(&self.new)
+    }
+
+    /// Stops the shard once more than `high` new items wait, and lets it go on at `low`. Each stop sets a page aside,
+    /// so the two differ.
+    pub(super) fn regulate(&mut self, shard: &ShardHandle, low: usize, high: usize) {
+        if self.new.len() > high {
+            self.hold.apply_backpressure(shard);
+            self.has_backpressure = true;
+        } else if self.new.len() <= low {
+            self.hold.lift_backpressure();
+            self.has_backpressure = false;
+        }
+    }
+}
