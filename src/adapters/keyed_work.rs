@@ -231,7 +231,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     ) {
         let shard = self.slots.enter(delivery.handle());
         let start = Start::Retry(Box::new(before), queue);
-        if self.slots.allows(shard) {
+        if self.slots.allows(shard) && !self.slots.is_awaited_by_others(shard) {
             self.start(shard, delivery, start, f);
         } else {
             self.wait_for_slot(shard, Ready::new(delivery, start));

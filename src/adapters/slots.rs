@@ -182,6 +182,11 @@ impl<I> Slots<I> {
         self.holders == 1 && self.has_ended_a_call && self.switched_at.is_none_or(|at| at.elapsed() >= IDLE_AFTER)
     }
 
+    /// Whether an item of any other shard waits.
+    pub(super) fn is_awaited_by_others(&self, index: ShardIndex) -> bool {
+        self.turns.iter().any(|waiting| *waiting != index)
+    }
+
     /// Whether the next item of the shard that entered last would not have to wait.
     #[inline]
     pub(super) fn allows_the_last_shard(&self) -> bool {
@@ -302,6 +307,10 @@ impl<I> Slots<I> {
             return Demand::WhatStepsHold;
         }
         if self.has_free() || self.waiting + behind_keys < self.lead.items(Instant::now) {
+            return Demand::NewRecords;
+        }
+        // One shard has all slots. Its own items may always be ready for the next one, so another shard has to queue.
+        if self.holders == 1 && self.shard_count() > 1 && self.turns.iter().all(|index| self.held_by(*index) > 0) {
             return Demand::NewRecords;
         }
         Demand::WhatStepsHold

@@ -3,10 +3,13 @@
 //! **Shards take turns** (B10). A turn lasts for one page, so a fast pipeline gets long runs of one shard. It ends
 //! earlier if the shard reaches a bound, or after [`TURN`] if another shard has a page. The rest of the page is then set
 //! aside, and comes back through the `unfold` of its shard.
+//!
+//! **Shards that finish their pages go first,** as sparse flows do in FQ-CoDel. A quiet shard then waits for one turn,
+//! however many shards lag. They go first only for the time of one turn, so those that lag get at least half the time.
 
 use std::{
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -32,8 +35,7 @@ use crate::{
 /// What a subscription yields.
 pub(super) type Item = Result<Delivery, KinesisError>;
 
-/// How long a shard keeps others waiting, from the first record of its turn. With ten shards that lag, a record of a
-/// quiet one then waits about as long as it does for the next poll.
+/// How long a shard keeps others waiting, from the first record of its turn.
 const TURN: Duration = Duration::from_millis(100);
 
 /// The page whose records are being delivered.
@@ -46,20 +48,49 @@ struct Turn {
     ends_at: Option<Instant>,
 }
 
+/// Shards that do not have the turn, in the order in which they get a page.
+#[derive(Default)]
+struct Waiting(FuturesUnordered<StreamFuture<Pages>>);
+
+impl Waiting {
+    fn push(&mut self, pages: Pages) {
+        self.0.push(pages.into_future());
+    }
+
+    /// The turn of the next shard that has a page. Shards without further pages are dropped.
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Option<Turn> {
+        while let Poll::Ready(Some((next, later))) = self.0.poll_next_unpin(cx) {
+            if let Some((shard, page)) = next {
+                return Some(Turn { shard, page, later, ends_at: None });
+            }
+        }
+        None
+    }
+}
+
 /// See the module.
 pub(super) struct Merge {
     /// New shards, from the coordinator.
     opened: UnboundedReceiverStream<Pages>,
-    /// The shards that do not have the turn.
-    waiting: FuturesUnordered<StreamFuture<Pages>>,
+    /// The shards whose last turn has ended with their page, and those that have the rest of a page set aside.
+    finished: Waiting,
+    unfinished: Waiting,
+    /// Until when the `finished` shards go first. None while the last turn was that of an `unfinished` one.
+    finished_first_until: Option<Instant>,
     current: Option<Turn>,
     pub(super) carried: CarriedRecords,
 }
 
 impl Merge {
     pub(super) fn new(opened: mpsc::UnboundedReceiver<Pages>) -> Self {
-        let waiting = FuturesUnordered::new();
-        Self { opened: opened.into(), waiting, current: None, carried: CarriedRecords::default() }
+        Self {
+            opened: opened.into(),
+            finished: Waiting::default(),
+            unfinished: Waiting::default(),
+            finished_first_until: None,
+            current: None,
+            carried: CarriedRecords::default(),
+        }
     }
 
     #[inline]
@@ -69,22 +100,35 @@ impl Merge {
 
     /// Whether every shard that was opened has ended, and is delivered.
     pub(super) fn is_empty(&self) -> bool {
-        self.current.is_none() && self.waiting.is_empty() && self.carried.is_empty()
+        self.current.is_none() && self.finished.0.is_empty() && self.unfinished.0.is_empty() && self.carried.is_empty()
     }
 
     /// Gives the turn to the next shard that has a page. Without such a shard, the current turn goes on.
-    pub(super) fn poll_page(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_page(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(pages)) = self.opened.poll_next_unpin(cx) {
-            self.waiting.push(pages.into_future());
+            self.finished.push(pages);
         }
-        while let Some((next, later)) = ready!(self.waiting.poll_next_unpin(cx)) {
-            if let Some((shard, page)) = next {
-                self.set_aside();
-                self.current = Some(Turn { shard, page, later, ends_at: None });
-                return Poll::Ready(());
-            }
-        }
-        Poll::Pending
+        let next = if self.finished_first_until.is_none_or(|until| now < until) {
+            self.poll_finished(now, cx).or_else(|| self.poll_unfinished(cx))
+        } else {
+            self.poll_unfinished(cx).or_else(|| self.poll_finished(now, cx))
+        };
+        let Some(next) = next else { return Poll::Pending };
+        self.set_aside();
+        self.current = Some(next);
+        Poll::Ready(())
+    }
+
+    fn poll_finished(&mut self, now: Instant, cx: &mut Context<'_>) -> Option<Turn> {
+        let turn = self.finished.poll_turn(cx)?;
+        self.finished_first_until.get_or_insert(now + TURN);
+        Some(turn)
+    }
+
+    fn poll_unfinished(&mut self, cx: &mut Context<'_>) -> Option<Turn> {
+        let turn = self.unfinished.poll_turn(cx)?;
+        self.finished_first_until = None;
+        Some(turn)
     }
 
     /// Ends a turn whose time is over, if another shard waits. Call it before each record.
@@ -97,7 +141,7 @@ impl Merge {
 
     fn begin_turn(&mut self, now: Instant, cx: &mut Context<'_>) {
         if self.current.as_ref().is_some_and(|turn| turn.ends_at.is_some()) {
-            _ = self.poll_page(cx);
+            _ = self.poll_page(now, cx);
         }
         if let Some(turn) = &mut self.current {
             turn.ends_at = Some(now + TURN);
@@ -171,7 +215,7 @@ impl Merge {
     pub(super) fn set_aside(&mut self) {
         if let Some(Turn { shard, page, later, .. }) = self.current.take() {
             shard.set_aside(page);
-            self.waiting.push(later.into_future());
+            self.unfinished.push(later);
         }
     }
 
@@ -179,13 +223,14 @@ impl Merge {
     #[cold]
     fn end_turn(&mut self) {
         if let Some(Turn { later, .. }) = self.current.take() {
-            self.waiting.push(later.into_future());
+            self.finished.push(later);
         }
     }
 
     /// Discards all pages, and aborts the reads.
     pub(super) fn clear(&mut self) {
         self.current = None;
-        self.waiting.clear();
+        self.finished.0.clear();
+        self.unfinished.0.clear();
     }
 }

@@ -203,7 +203,7 @@ impl Subscription {
                 return Poll::Pending;
             }
             if self.has_redelivered && !self.merge.has_page() {
-                _ = self.merge.poll_page(cx);
+                _ = self.merge.poll_page(now, cx);
             }
             let admitted = self.context.sink.admitted(now);
             let mut has_called_the_user = false;
@@ -229,7 +229,7 @@ impl Subscription {
                 }
                 continue;
             }
-            if !self.merge.has_page() && self.merge.poll_page(cx).is_ready() {
+            if !self.merge.has_page() && self.merge.poll_page(now, cx).is_ready() {
                 continue;
             }
             ready!(self.poll_idle(cx, admitted, now));

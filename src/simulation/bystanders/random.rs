@@ -18,11 +18,13 @@ fn draw_slots(rng: &mut Rng, troubled: usize) -> usize {
     *rng.pick(if troubled == 1 { &[2, 4, 8, 32] } else { &[16, 20, 32, 64] })
 }
 
-fn draw_step(rng: &mut Rng, troubled: usize) -> Step {
+/// A `buffer_unordered` follows no other lookup: when it is full, it freezes the steps before it (B11).
+fn draw_step(rng: &mut Rng, troubled: usize, before: &[Step]) -> Step {
+    let is_lookup = |step: &Step| matches!(step, Step::MapRetrying(_) | Step::BufferByKey(_) | Step::BufferUnordered(_));
     match rng.below(9) {
-        0..3 => Step::MapRetrying(draw_slots(rng, troubled)),
-        3 => Step::BufferByKey(draw_slots(rng, troubled)),
-        4 => Step::BufferUnordered(*rng.pick(&[4, 64])),
+        0..2 if !before.iter().any(is_lookup) => Step::BufferUnordered(*rng.pick(&[4, 64])),
+        0..4 => Step::MapRetrying(draw_slots(rng, troubled)),
+        4 => Step::BufferByKey(draw_slots(rng, troubled)),
         5 => Step::Split(2),
         6 => Step::Resequence,
         7 => Step::SelectAll,
@@ -42,7 +44,7 @@ fn draw_sink(rng: &mut Rng, troubled: usize) -> Sink {
         Sink::Process { n: troubled + 1, size },
         Sink::InOrder { n: 8, size },
         Sink::Database(size),
-        Sink::Archive(*rng.pick(&[1 << 20, 512 << 20])),
+        Sink::Archive(*rng.pick(&[8 << 20, 512 << 20])),
     ];
     *rng.pick(&sinks)
 }
@@ -65,7 +67,10 @@ fn draw_trouble(rng: &mut Rng, steps: &[Step]) -> (Load, Trouble) {
 
 fn draw(rng: &mut Rng) -> Scene {
     let troubled = 1 + rng.index(2);
-    let steps: Vec<Step> = (0..rng.below(4)).map(|_| draw_step(rng, troubled)).collect();
+    let mut steps = Vec::new();
+    for _ in 0..rng.below(4) {
+        steps.push(draw_step(rng, troubled, &steps));
+    }
     Scene {
         healthy: (0..2 + rng.below(3)).map(|_| Load::per_second(1 + rng.below(2))).collect(),
         troubled: (0..troubled).map(|_| draw_trouble(rng, &steps)).collect(),
@@ -85,7 +90,9 @@ fn draw(rng: &mut Rng) -> Scene {
 fn failure(seed: u64) -> Option<String> {
     let _names = ReplayHint(seed);
     let scene = draw(&mut Rng(seed));
+    let logs = crate::simulation::model::harness::CapturedLogs::new();
     let run = play(&scene);
+    if std::env::var_os("DBG").is_some() { println!("{}", logs.with("").join("\n")); for (row, at) in &run.seen.written { print!("{}:{}>{} ", row.shard, row.arrived_at, at); } println!(); }
     let control = play(&scene.control());
     let is_deprived = |shard: &usize| {
         let shard = *shard..*shard + 1;

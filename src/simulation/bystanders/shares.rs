@@ -66,6 +66,13 @@ fn ten_shards_that_lag_take_turns_with_each_other_and_with_the_quiet_ones() {
 }
 
 // B10
+#[test]
+fn quiet_shards_wait_for_one_turn_however_many_others_lag() {
+    let troubled = vec![(Load::backlog(1_000), Trouble::NONE); 50];
+    assert_bystanders_are_served(&Scene { troubled, ..quiet_beside_backlogs(0, Sink::Handle(32)) });
+}
+
+// B10
 #[tokio::test(start_paused = true)]
 async fn a_slow_loop_gets_short_turns_and_a_fast_one_whole_pages() {
     for (pause, expected) in [(0, 1_000), (10, 10), (500, 1)] {
@@ -124,6 +131,18 @@ fn the_retries_of_one_shard_leave_room_for_other_shards() {
     });
 }
 
+// B10, A14
+#[test]
+fn retries_that_are_always_due_do_not_keep_the_only_slot() {
+    let fails = Trouble { place: Place::Lookup, ..Trouble::of(Calls::FailAfter(100)) };
+    assert_bystanders_are_served(&Scene {
+        healthy: vec![Load::per_second(1); 4],
+        troubled: vec![(Load::backlog(300), fails)],
+        steps: vec![Step::MapRetrying(1)],
+        ..Scene::of(Sink::Handle(32))
+    });
+}
+
 // B10, A5
 #[test]
 fn the_batches_of_twenty_hung_shards_leave_memory_for_the_healthy_ones() {
@@ -162,8 +181,9 @@ fn one_shard_gets_all_slots_and_a_busy_one_among_idle_ones_nearly_all() {
 #[tokio::test(start_paused = true)]
 async fn a_warning_names_the_timeout_once_calls_that_hang_have_taken_all_slots() {
     const WORDS: &str = "no call has ended";
+    let logs = CapturedLogs::new();
     for (way, warnings) in [("handle", 1), ("process", 1), ("buffer_by_shard", 1), ("timeout", 0), ("slow", 0)] {
-        let (harness, logs, calls) = (Harness::new(&["a"]), CapturedLogs::new(), Cell::new(0));
+        let (harness, calls, earlier) = (Harness::new(&["a"]), Cell::new(0), logs.with(WORDS).len());
         harness.kinesis.put("a", 5_000);
         let records = harness.instance("me").subscribe(horizon()).await;
         let stats = records.stats_handle();
@@ -190,7 +210,7 @@ async fn a_warning_names_the_timeout_once_calls_that_hang_have_taken_all_slots()
         let script = async {
             harness.until(60_000).await;
             let lines = logs.with(WORDS);
-            assert_eq!(lines.len(), warnings, "{way}: {:?}", logs.with(""));
+            assert_eq!(lines.len() - earlier, warnings, "{way}: {:?}", logs.with(""));
             assert!(lines.iter().all(|line| line.contains("`timeout`") && line.contains("a0")), "{lines:?}");
             assert!(logs.with("chunks_timeout").is_empty(), "{way}");
             assert!(stats.snapshot().health().is_ok(), "{way}: {}", stats.snapshot().health());
