@@ -22,6 +22,11 @@ impl KeyRoom {
         self.total
     }
 
+    #[inline]
+    pub(super) fn has_stopped_a_shard(&self) -> bool {
+        !self.stopped.is_empty()
+    }
+
     pub(super) fn add(&mut self, shard: usize) {
         *self.shards.entry(shard).or_default() += 1;
         self.total += 1;
@@ -39,14 +44,12 @@ impl KeyRoom {
         }
     }
 
-    /// Stops a shard if it has its share of the `bound`, which so many `shards` share. Returns whether it has.
-    pub(super) fn stop_if_full(&mut self, shard: &ShardHandle, bound: usize, shards: usize) -> bool {
+    /// Stops a shard if it has its share of the `bound`, which so many `shards` share.
+    pub(super) fn stop_if_full(&mut self, shard: &ShardHandle, bound: usize, shards: usize) {
         let serial = shard.key().shard;
-        let is_full = !self.allows_more(serial, bound, shards);
-        if is_full {
+        if !self.allows_more(serial, bound, shards) {
             self.stopped.entry(serial).or_default().apply_backpressure(shard);
         }
-        is_full
     }
 
     /// Lets the shards go on that have room again because fewer of their own records wait.

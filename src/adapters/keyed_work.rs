@@ -32,7 +32,10 @@ use super::{
 };
 use crate::delivery::{
     Delivery,
-    holder::{BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, Stage, TrackedOutcome, hold_back},
+    holder::{
+        Assignment, BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, ShardHandle, Stage,
+        TrackedOutcome, hold_back,
+    },
 };
 
 /// How many deliveries may wait behind others by default: a page of the default `read_limit`, so that the other keys of
@@ -50,10 +53,15 @@ pub(super) enum QueueBy<T> {
     Key(Measure<T, KeyHash>),
 }
 
+/// Whether a delivery comes after the end of its subscription, for example out of a `collect`. No next owner waits for
+/// such an *orphan*, so its future runs however long it has to wait.
+fn is_orphan(shard: &ShardHandle) -> bool {
+    !shard.is_running() && (!shard.can_settle() || shard.assignment() == Assignment::Finishing)
+}
+
 /// What waits for its key. Dropping it nacks its delivery.
 enum Queued<T> {
-    /// A waiting delivery, which counts against `max_buffered_bytes` meanwhile. An orphan came after the end of its
-    /// subscription, for example out of a `collect`: no next owner waits for it, so its handler runs.
+    /// A waiting delivery, which counts against `max_buffered_bytes` meanwhile.
     Delivery { buffered: Buffered<Option<Delivery<T>>>, is_orphan: bool },
     /// The place of a part that was nacked.
     Placeholder(Arc<TrackedOutcome>),
@@ -83,13 +91,12 @@ enum Start {
 struct Ready<T> {
     buffered: Buffered<Option<Delivery<T>>>,
     start: Start,
-    /// See [`Queued::Delivery`].
     is_orphan: bool,
 }
 
 impl<T> Ready<T> {
     fn new(delivery: Delivery<T>, start: Start) -> Self {
-        Self { is_orphan: !delivery.handle().can_settle(), buffered: Buffered::one(delivery), start }
+        Self { is_orphan: is_orphan(delivery.handle()), buffered: Buffered::one(delivery), start }
     }
 }
 
@@ -108,8 +115,6 @@ pub(super) struct KeyedWork<T, Fut> {
     frontiers: Frontiers,
     slots: Slots<Ready<T>>,
     hold_back: HoldBack,
-    /// The last delivery has used up the share of `max_waiting` of its shard, and no future has finished since.
-    is_key_room_full: bool,
     /// What each queue waits for. A settlement of a part lasts only as long as somebody holds it.
     awaited: HashMap<u64, Arc<TrackedOutcome>>,
     /// Some once a part has arrived: whether the last one was redelivered. Its siblings go before waiting records.
@@ -159,7 +164,6 @@ impl<T, Fut> KeyedWork<T, Fut> {
             frontiers: Frontiers::default(),
             slots: Slots::new(n.max(1)),
             hold_back: HoldBack::default(),
-            is_key_room_full: false,
             awaited: HashMap::new(),
             amid_redelivery: None,
             has_new_wait: false,
@@ -326,7 +330,6 @@ impl<T, Fut> KeyedWork<T, Fut> {
             return None;
         };
         self.slots.release(shard);
-        self.is_key_room_full = false;
         Some(finished)
     }
 
@@ -336,7 +339,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
         if self.amid_redelivery == Some(true) {
             return true;
         }
-        self.has_slot() && self.slots.waiting() == 0 && !self.is_key_room_full && self.slots.allows_the_last_shard()
+        let is_crowded = self.slots.waiting() > 0 || self.queues.room.has_stopped_a_shard();
+        !is_crowded && self.has_slot() && self.slots.allows_the_last_shard()
     }
 
     fn demand(&mut self) -> Demand {
@@ -494,12 +498,12 @@ impl<T, Fut> KeyedWork<T, Fut> {
         };
         let (shard, again) = (delivery.handle().clone(), delivery.is_redelivery());
         self.amid_redelivery = if delivery.is_part() { Some(again) } else { self.amid_redelivery.and(Some(false)) };
-        let mut queued = Queued::Delivery { buffered: Buffered::one(delivery), is_orphan: !shard.can_settle() };
+        let mut queued = Queued::Delivery { buffered: Buffered::one(delivery), is_orphan: is_orphan(&shard) };
         queued.release_if_failed(&self.watch, queue);
         if let Some(queued) = self.queues.arrive(queue, shard.key(), again, queued) {
             return self.leave_queue(queue, queued, f);
         }
-        self.is_key_room_full = self.queues.room.stop_if_full(&shard, self.max_waiting, self.slots.shard_count());
+        self.queues.room.stop_if_full(&shard, self.max_waiting, self.slots.shard_count());
     }
 
     /// The future of a delivery has finished and was dropped.

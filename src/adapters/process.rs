@@ -354,7 +354,7 @@ where
         let items = self.limits().items;
         match parts.next(items) {
             NextStep::Call(part) => {
-                let watch = part.deliveries().first().map(|first| WatchedCalls::of(first.handle()));
+                let watch = part.deliveries.first().map(|first| WatchedCalls::of(first.handle()));
                 let (future, of) = (Some((self.handler)(part)), Some((shard, parts)));
                 let timer = Timer::default();
                 self.running.push(HandlerCall { future, of, has_succeeded: false, timer, _watch: watch });
@@ -448,7 +448,8 @@ where
             }
             let (has_room, polls) = (calls.has_room(), hold_back::subscription_polls());
             let is_free = |first: &Delivery<T>| has_room && !calls.busy.contains(&first.handle().key().shard);
-            let next = this.hold_back.poll(!has_room, cx, |cx| this.batches.as_mut().poll_free(cx, is_free));
+            let takes_none = !has_room || this.error.is_some();
+            let next = this.hold_back.poll(takes_none, cx, |cx| this.batches.as_mut().poll_free(cx, is_free));
             *this.polls_subscription |= polls != hold_back::subscription_polls();
             match next {
                 Poll::Ready(Some(Ok(batch))) => {

@@ -20,7 +20,8 @@ fn draw_slots(rng: &mut Rng, troubled: usize) -> usize {
 
 /// A `buffer_unordered` follows no other lookup: when it is full, it freezes the steps before it (B11).
 fn draw_step(rng: &mut Rng, troubled: usize, before: &[Step]) -> Step {
-    let is_lookup = |step: &Step| matches!(step, Step::MapRetrying(_) | Step::BufferByKey(_) | Step::BufferUnordered(_));
+    let is_lookup =
+        |step: &Step| matches!(step, Step::MapRetrying(_) | Step::BufferByKey(_) | Step::BufferUnordered(_));
     match rng.below(9) {
         0..2 if !before.iter().any(is_lookup) => Step::BufferUnordered(*rng.pick(&[4, 64])),
         0..4 => Step::MapRetrying(draw_slots(rng, troubled)),
@@ -90,9 +91,7 @@ fn draw(rng: &mut Rng) -> Scene {
 fn failure(seed: u64) -> Option<String> {
     let _names = ReplayHint(seed);
     let scene = draw(&mut Rng(seed));
-    let logs = crate::simulation::model::harness::CapturedLogs::new();
     let run = play(&scene);
-    if std::env::var_os("DBG").is_some() { println!("{}", logs.with("").join("\n")); for (row, at) in &run.seen.written { print!("{}:{}>{} ", row.shard, row.arrived_at, at); } println!(); }
     let control = play(&scene.control());
     let is_deprived = |shard: &usize| {
         let shard = *shard..*shard + 1;

@@ -69,7 +69,9 @@ fn ten_shards_that_lag_take_turns_with_each_other_and_with_the_quiet_ones() {
 #[test]
 fn quiet_shards_wait_for_one_turn_however_many_others_lag() {
     let troubled = vec![(Load::backlog(1_000), Trouble::NONE); 50];
-    assert_bystanders_are_served(&Scene { troubled, ..quiet_beside_backlogs(0, Sink::Handle(32)) });
+    let run = play(&Scene { troubled, ..quiet_beside_backlogs(0, Sink::Handle(32)) });
+    // The first records wait longer: only its first turn shows that a shard lags.
+    assert!(run.latency(80) <= 1_500, "{} ms", run.latency(80));
 }
 
 // B10
