@@ -62,6 +62,10 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// Calls run in any order unless you add [`in_key_order`](Handle::in_key_order), and for any time unless you add a
     /// [`timeout`](Handle::timeout).
     ///
+    /// The shards share the `n` calls. Among several shards, one gets about seven eighths of them at most, so a shard
+    /// whose calls hang leaves some to the others. While `n` calls run, those of earlier steps run on, so they may use
+    /// the same pool or lock as `f`.
+    ///
     /// # The end
     ///
     /// When the stream ends or fails, this [closes](crate::Closer::close) the subscriptions that it reads. It returns
@@ -109,12 +113,13 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// retried, so the other [parts](Delivery::split) of its record are not looked up again.
     ///
     /// - The first pause is 20 ms. It grows fivefold until it meets that of
-    ///   [`retry_backoff`](crate::KinesisStream::retry_backoff). Other items continue meanwhile, until 10,000 wait.
+    ///   [`retry_backoff`](crate::KinesisStream::retry_backoff). Other items continue meanwhile.
     /// - Each item has [`max_attempts`](crate::KinesisStream::max_attempts). After the last one its whole record is
     ///   given up, with that error as the reason. Once a call succeeds, its failures do not count against later steps.
     /// - `f` and its errors are those of [`handle`](Self::handle), so it can reject a record or report an outage.
     /// - A pause of the shard, a close, a hand-over or a lost lease ends the retries, and nacks the record.
     /// - A bounded read waits for the calls and retries.
+    /// - The shards share the `n` calls, as in [`handle`](Self::handle).
     ///
     /// # Cancel safety
     ///
@@ -189,7 +194,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// - **It yields** the result of each future as soon as it finishes, so results of different keys come in any
     ///   order. It also yields each error of the source, at once. Neither kind of error ends the stream.
     /// - **It ends** once the source has ended and all futures have finished.
-    /// - **Its futures run only while it is polled,** like those of every buffered stream. If the code behind it
+    /// - **Its futures run only while it is polled,** like those of every buffered stream. If your code behind it
     ///   pauses, a time limit inside of `f` runs on and may end although the work was done. Keep the code behind it
     ///   short, or spawn the work as a task.
     ///
@@ -218,12 +223,11 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # How many may wait
     ///
-    /// - The source is polled only while fewer than `n` futures run and fewer than
-    ///   [`max_waiting`](BufferBy::max_waiting) deliveries wait behind them, 1,000 by default. At that bound reading
-    ///   slows down and running futures continue.
-    /// - Deliveries that wait behind one that was nacked do not count, for two reasons: that one can be redelivered
-    ///   only if the source is polled, and other keys have to make progress. They are unsettled, so the `max_in_flight`
-    ///   of their shard bounds them: choose it with this in mind.
+    /// - The shards share the `n` futures, and the [`max_waiting`](BufferBy::max_waiting) deliveries that may wait for
+    ///   their key, 1,000 by default. A shard that has its share of either delivers no new records, and the others
+    ///   continue. The source is still polled, so that the futures of earlier steps run on.
+    /// - Deliveries that wait behind one that was nacked do not count, because other keys have to make progress
+    ///   meanwhile. They are unsettled, so the `max_in_flight` of their shard bounds them: choose it with this in mind.
     ///
     /// # When a shard is lost
     ///

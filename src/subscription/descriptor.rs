@@ -699,9 +699,9 @@ impl KinesisStream {
     /// second doubles with each 8 MiB beyond the bound, up to five minutes. A page that is larger than the bound is
     /// still read. A small bound makes shards wait for each other.
     ///
-    /// Records that wait in a batch, behind their key, for a redelivery or for a dead letter have a separate bound of
-    /// the same size. Once they reach it, unfinished batches go out, and a shard that holds its share of them delivers
-    /// no new records until fewer wait. The other shards continue.
+    /// Records that wait in a batch, behind their key, for a call, for a redelivery or for a dead letter have a
+    /// separate bound of the same size. A shard that holds its share of that delivers no new records until fewer wait,
+    /// and its unfinished batches go out. The other shards continue, so several together may reach twice the bound.
     ///
     /// The process needs more memory than this, for example to parse pages: see `docs/performance.md`.
     pub fn max_buffered_bytes(mut self, bytes: usize) -> Self {
