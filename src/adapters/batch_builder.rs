@@ -253,6 +253,11 @@ impl<T> BatchBuilder<T> {
         self.waiting.iter().any(|waiting| waiting.is_closed && is_free(waiting.first()))
     }
 
+    /// How many closed batches can be taken.
+    pub(super) fn closed(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> usize {
+        self.waiting.iter().filter(|waiting| waiting.is_closed && is_free(waiting.first())).count()
+    }
+
     /// The first free batch that is to go out now.
     pub(super) fn take(&mut self, supply: Supply, is_free: impl Fn(&Delivery<T>) -> bool) -> Option<Batch<T>> {
         let now = Instant::now();

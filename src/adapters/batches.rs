@@ -105,6 +105,14 @@ impl<S, T, E> PinnedDrop for Batches<S, T, E> {
     }
 }
 
+/// Whether whoever polls the batches takes one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Taker {
+    HasRoom,
+    /// All of so many slots are taken.
+    Full(usize),
+}
+
 /// All of the batches except their source.
 struct Filling<T, E> {
     resequencer: Resequencer<T>,
@@ -115,6 +123,9 @@ struct Filling<T, E> {
     timer: Timer,
     /// None behind other combinators.
     reads: Option<ReadControl>,
+    hold_back: HoldBack,
+    /// A record has come although the subscription held back, so there are steps before the batches that hold records.
+    has_steps_before: bool,
     /// What the source has yielded since [`Batches::stop`]. None unless the source is still polled for that.
     after_stop: Option<Buffered<Vec<Delivery<T>>>>,
 }
@@ -129,6 +140,16 @@ impl<T, E> Filling<T, E> {
         // A handler has kept it and nacked it. Later batches wait for it, so it can have no place before them.
         if first.stage() == Stage::SINK && first.repeats() {
             first.handle().rewind();
+        }
+    }
+
+    /// Whether to ask the subscription to hold back (B11). Steps in between would run dry then, and leave batches that
+    /// are due although they are nearly empty. So behind such steps, a full batch is made for each slot first.
+    fn holds_back(&self, taker: Taker, is_free: impl Fn(&Delivery<T>) -> bool) -> bool {
+        match taker {
+            _ if !self.resequencer.has_source() => true,
+            Taker::HasRoom => false,
+            Taker::Full(slots) => !self.has_steps_before || self.builder.closed(is_free) >= slots,
         }
     }
 
@@ -158,8 +179,17 @@ impl<S, T, E> Batches<S, T, E> {
     fn new(source: S, size: usize, grouping: Grouping, reads: Option<ReadControl>) -> Self {
         let builder = BatchBuilder::new(size, MAX_WAIT, grouping);
         let resequencer = Resequencer::new(Scope::Resumed);
-        let timer = Timer::default();
-        let filling = Filling { resequencer, builder, error: None, ended: false, timer, reads, after_stop: None };
+        let filling = Filling {
+            resequencer,
+            builder,
+            error: None,
+            ended: false,
+            timer: Timer::default(),
+            reads,
+            hold_back: HoldBack::default(),
+            has_steps_before: false,
+            after_stop: None,
+        };
         Self { source, filling }
     }
 
@@ -292,10 +322,10 @@ where
 {
     /// Lets the steps before the batches finish their calls after a [`stop`](Self::stop): they may hold what the last
     /// batches need. What they yield is nacked.
-    pub(super) fn keep_moving(self: Pin<&mut Self>, hold_back: &mut HoldBack, cx: &mut Context<'_>) {
+    pub(super) fn keep_moving(self: Pin<&mut Self>, cx: &mut Context<'_>) {
         let mut this = self.project();
         while let Some(left) = this.filling.after_stop.as_mut().filter(|left| left.records.len() < MOST_WAITING) {
-            match hold_back.poll(true, cx, |cx| this.source.as_mut().poll_next(cx)) {
+            match this.filling.hold_back.poll(true, cx, |cx| this.source.as_mut().poll_next(cx)) {
                 Poll::Ready(Some(Ok(delivery))) => left.push(delivery),
                 Poll::Ready(Some(Err(_)) | None) => this.filling.after_stop = None,
                 Poll::Pending => return,
@@ -304,22 +334,26 @@ where
     }
 
     /// The next batch for whose first record `is_free` holds. The others continue to fill; the caller polls again once
-    /// one of them is free.
+    /// one of them is free. A `taker` that is full gets only errors and the end.
     pub(super) fn poll_free(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        is_free: impl Fn(&Delivery<T>) -> bool,
+        taker: Taker,
+        is_shard_free: impl Fn(&Delivery<T>) -> bool,
     ) -> Poll<Option<Result<Batch<T>, E>>> {
         let mut this = self.project();
         let (filling, flush) = (this.filling, FlushRequests::from_now());
         let _lingering = Lingering::up_to(filling.builder.max_wait);
-        let mut has_closed = filling.builder.has_closed(&is_free);
+        let is_free = |first: &Delivery<T>| taker == Taker::HasRoom && is_shard_free(first);
+        let mut holds_back = filling.holds_back(taker, &is_shard_free);
+        let mut has_closed = filling.builder.has_closed(is_free);
         filling.set_filling(false);
         let supply = loop {
             if filling.ended || has_closed {
                 break if filling.ended { Supply::Ended } else { Supply::Flowing };
             }
-            match filling.resequencer.poll_record(this.source.as_mut(), cx) {
+            match filling.hold_back.poll(holds_back, cx, |cx| filling.resequencer.poll_record(this.source.as_mut(), cx))
+            {
                 Poll::Ready(Some(Ok(record))) => {
                     let closes = match record {
                         Passed::One(delivery) => {
@@ -331,7 +365,11 @@ where
                             filling.builder.add_parts(parts)
                         }
                     };
-                    has_closed = closes && filling.builder.has_closed(&is_free);
+                    has_closed = closes && filling.builder.has_closed(is_free);
+                    if closes || holds_back {
+                        filling.has_steps_before |= holds_back;
+                        holds_back = filling.holds_back(taker, &is_shard_free);
+                    }
                     filling.set_filling(!filling.builder.calls_the_user());
                 }
                 Poll::Ready(Some(Err(error))) => {
@@ -346,13 +384,13 @@ where
             }
         };
         loop {
-            if let Some(batch) = filling.builder.take(supply, &is_free) {
+            if let Some(batch) = filling.builder.take(supply, is_free) {
                 return Poll::Ready(Some(Ok(batch)));
             }
             if filling.ended && filling.builder.len() == 0 {
                 return Poll::Ready(filling.error.take().map(Err));
             }
-            let Some(due) = filling.builder.due(&is_free) else { return Poll::Pending };
+            let Some(due) = filling.builder.due(is_free) else { return Poll::Pending };
             ready!(filling.timer.poll(due, cx));
         }
     }
@@ -458,7 +496,7 @@ where
     type Item = Result<Batch<T>, E>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_free(cx, |_| true)
+        self.poll_free(cx, Taker::HasRoom, |_| true)
     }
 }
 

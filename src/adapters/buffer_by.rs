@@ -9,7 +9,10 @@ use std::{
 use futures::{Stream, stream::FusedStream};
 use pin_project::{pin_project, pinned_drop};
 
-use super::keyed_work::{KeyedWork, QueueBy};
+use super::{
+    keyed_work::{KeyedWork, QueueBy},
+    resequencer::Resequencer,
+};
 use crate::delivery::Delivery;
 
 /// The results of parallel work on deliveries, made by
@@ -68,9 +71,13 @@ where
     type Item = Result<R, E>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = self.project();
+        let mut this = self.project();
+        let poll_source = |resequencer: Option<&mut Resequencer<T>>, cx: &mut Context<'_>| match resequencer {
+            Some(resequencer) => resequencer.poll_delivery(this.source.as_mut(), cx),
+            None => this.source.as_mut().poll_next(cx),
+        };
         let mut first_call = |delivery, _| (this.f)(delivery);
-        let Some((result, queue)) = ready!(this.work.poll_finished(this.source, &mut first_call, cx)?) else {
+        let Some((result, queue)) = ready!(this.work.poll_finished(poll_source, &mut first_call, cx)?) else {
             return Poll::Ready(None);
         };
         this.work.release(queue);

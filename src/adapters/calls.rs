@@ -8,12 +8,12 @@
 //! keeps its key busy.
 
 use std::{
-    pin::{Pin, pin},
+    pin::pin,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use futures::{Stream, stream::poll_fn};
+use futures::Stream;
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -155,9 +155,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
             if !self.retries.is_empty() {
                 self.restart_due();
             }
-            let mut source = poll_fn(&mut poll_source);
             let mut call = |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.timeout);
-            match self.work.poll_finished(Pin::new(&mut source), &mut call, cx)? {
+            match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     let Some((result, mut delivery)) =
                         result.and_then(|result| Some((result, attempt.delivery.take()?)))

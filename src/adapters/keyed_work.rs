@@ -21,6 +21,7 @@ use std::{
 use foldhash::quality::RandomState;
 use futures::{Stream, StreamExt, stream::FuturesUnordered};
 use pin_project::pin_project;
+use tokio::time::Instant;
 
 use super::{
     frontiers::Frontiers,
@@ -30,12 +31,16 @@ use super::{
     slot_queue::Arrival,
     slots::{Demand, ShardIndex, Slots},
 };
-use crate::delivery::{
-    Delivery,
-    holder::{
-        Assignment, BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, ShardHandle, Stage,
-        TrackedOutcome, hold_back,
+use crate::{
+    config::timing::LONGEST_RECHECK,
+    delivery::{
+        Delivery,
+        holder::{
+            Assignment, BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, ShardHandle, Stage,
+            TrackedOutcome, hold_back,
+        },
     },
+    util::timer::Timer,
 };
 
 /// How many deliveries may wait behind others by default: a page of the default `read_limit`, so that the other keys of
@@ -98,6 +103,16 @@ impl<T> Ready<T> {
     fn new(delivery: Delivery<T>, start: Start) -> Self {
         Self { is_orphan: is_orphan(delivery.handle()), buffered: Buffered::one(delivery), start }
     }
+
+    /// Whether the delivery keeps its place while its shard is paused or its lease is in doubt. Without a key, nothing
+    /// else would keep the later records of its shard behind it.
+    fn stays(&self) -> bool {
+        let Some(shard) = self.buffered.records.as_ref().map(Delivery::handle) else { return false };
+        matches!(self.start, Start::Keyless)
+            && !self.is_orphan
+            && shard.is_suspended()
+            && shard.assignment().starts_work()
+    }
 }
 
 /// Makes the future of a delivery. A retry also gets what the delivery was before its first failure.
@@ -115,6 +130,9 @@ pub(super) struct KeyedWork<T, Fut> {
     frontiers: Frontiers,
     slots: Slots<Ready<T>>,
     hold_back: HoldBack,
+    /// When to check the shards whose waiting deliveries [stay](Ready::stays).
+    recheck_at: Option<Instant>,
+    timer: Timer,
     /// What each queue waits for. A settlement of a part lasts only as long as somebody holds it.
     awaited: HashMap<u64, Arc<TrackedOutcome>>,
     /// Some once a part has arrived: whether the last one was redelivered. Its siblings go before waiting records.
@@ -164,6 +182,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
             frontiers: Frontiers::default(),
             slots: Slots::new(n.max(1)),
             hold_back: HoldBack::default(),
+            recheck_at: None,
+            timer: Timer::default(),
             awaited: HashMap::new(),
             amid_redelivery: None,
             has_new_wait: false,
@@ -242,11 +262,12 @@ impl<T, Fut> KeyedWork<T, Fut> {
         }
     }
 
-    /// The next future that finishes, or the next error of the source.
+    /// The next future that finishes, or the next error of the source. `poll_source` may get a resequencer to poll
+    /// the source through.
     #[inline]
     pub(super) fn poll_finished<E>(
         &mut self,
-        mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
+        mut poll_source: impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> Poll<Option<Result<Delivery<T>, E>>>,
         f: &mut impl MakeFuture<T, Fut>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Finished<Fut>, E>>>
@@ -260,37 +281,52 @@ impl<T, Fut> KeyedWork<T, Fut> {
         }
         // How many futures ran when they were last found pending.
         let mut pending = None;
+        let mut has_input = !self.ended;
         loop {
             if has_queues || self.slots.waiting() > 0 {
                 self.start_ready(f);
             }
-            if self.ended {
-                break;
-            }
-            let mut demand = Demand::NewRecords;
-            if !self.starts_next_at_once() {
-                if pending.is_none() {
-                    if let Some(finished) = self.take_finished(cx) {
-                        return Poll::Ready(Some(Ok(finished)));
-                    }
-                    pending = Some(self.running.len());
+            let has_room = has_input && !is_held_back && self.has_room_for_the_next();
+            let takes_siblings = self.amid_redelivery == Some(true);
+            let polls_futures =
+                if has_input { pending.is_none() && !takes_siblings } else { pending != Some(self.running.len()) };
+            if !has_room && polls_futures {
+                let _exempt = is_held_back.then(hold_back::exempt);
+                if let Poll::Ready(Some((finished, shard))) = self.running.poll_next_unpin(cx) {
+                    self.slots.release(shard);
+                    return Poll::Ready(Some(Ok(finished)));
                 }
-                demand = self.demand();
+                pending = Some(self.running.len());
             }
+            if !has_input && self.slots.has_suspended() {
+                ready!(self.poll_recheck(cx));
+                self.slots.resume();
+                has_input = !self.ended;
+                continue;
+            }
+            if !has_input {
+                let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
+                return if self.ended && !has_work { Poll::Ready(None) } else { Poll::Pending };
+            }
+            let demand = if has_room || takes_siblings {
+                Demand::NewRecords
+            } else {
+                self.slots.demand(self.queues.behind_work())
+            };
             if demand == Demand::Nothing {
-                break;
+                has_input = false;
+                continue;
             }
             let is_full = demand == Demand::WhatStepsHold;
-            let next = self.hold_back.poll(is_full, cx, |cx| match self.queue_by {
-                QueueBy::Shard => self.resequencer.poll_delivery(source.as_mut(), cx),
-                _ => source.as_mut().poll_next(cx),
-            });
+            let resequencer = matches!(self.queue_by, QueueBy::Shard).then_some(&mut self.resequencer);
+            let next = self.hold_back.poll(is_full, cx, |cx| poll_source(resequencer, cx));
             match next {
                 Poll::Ready(Some(Ok(delivery))) => {
-                    if !delivery.is_redelivery() {
-                        self.slots.arrived(delivery.handle(), is_full);
+                    let known = self.slots.last_index(delivery.handle()).filter(|_| has_room && !has_queues);
+                    match known {
+                        Some(shard) => self.start(shard, delivery, Start::Keyless, f),
+                        None => self.accept(delivery, is_full, f),
                     }
-                    if has_queues { self.accept(delivery, f) } else { self.accept_keyless(delivery, f) }
                 }
                 Poll::Ready(Some(Err(error))) => {
                     self.keep_what_precedes_an_error();
@@ -298,55 +334,31 @@ impl<T, Fut> KeyedWork<T, Fut> {
                 }
                 Poll::Ready(None) => {
                     self.ended = true;
+                    has_input = false;
                     // The source may just have settled a record that others wait behind.
                     self.apply_settlements(cx);
                     drop(self.queues.end());
                 }
-                Poll::Pending => {
-                    // A queue may have begun to wait since the last check.
-                    if self.apply_settlements(cx) {
-                        continue;
-                    }
-                    break;
-                }
+                // A queue may have begun to wait since the last check.
+                Poll::Pending => has_input = self.apply_settlements(cx),
             }
         }
-        if pending != Some(self.running.len())
-            && let Some(finished) = self.take_finished(cx)
-        {
-            return Poll::Ready(Some(Ok(finished)));
-        }
-        let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
-        if self.ended && !has_work { Poll::Ready(None) } else { Poll::Pending }
-    }
-
-    /// Polls the futures, and frees the slot of the first one that has finished.
-    #[inline]
-    fn take_finished(&mut self, cx: &mut Context<'_>) -> Option<Finished<Fut>>
-    where
-        Fut: Future,
-    {
-        let Poll::Ready(Some((finished, shard))) = hold_back::exempt(|| self.running.poll_next_unpin(cx)) else {
-            return None;
-        };
-        self.slots.release(shard);
-        Some(finished)
     }
 
     /// Whether the next delivery is likely to find room. Most deliveries are of the same shard as the one before.
     #[inline]
-    fn starts_next_at_once(&self) -> bool {
-        if self.amid_redelivery == Some(true) {
-            return true;
-        }
+    fn has_room_for_the_next(&self) -> bool {
         let is_crowded = self.slots.waiting() > 0 || self.queues.room.has_stopped_a_shard();
-        !is_crowded && self.has_slot() && self.slots.allows_the_last_shard()
+        !is_crowded && self.slots.surely_allows_the_last_shard()
     }
 
-    fn demand(&mut self) -> Demand {
-        let behind_keys = self.queues.behind_work();
-        // With their even parts, the shards may have twice the bound.
-        self.slots.demand(behind_keys, behind_keys.saturating_sub(self.max_waiting.saturating_mul(2)))
+    /// Ready once it is time to check whether the suspended shards may go on.
+    #[cold]
+    fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + LONGEST_RECHECK);
+        ready!(self.timer.poll(at, cx));
+        self.recheck_at = None;
+        Poll::Ready(())
     }
 
     /// An error may close the subscription. What has come before it still gets its future then, or else the next start
@@ -390,11 +402,12 @@ impl<T, Fut> KeyedWork<T, Fut> {
     }
 
     /// Starts what waits and may start.
+    #[inline(never)]
     fn start_ready(&mut self, f: &mut impl MakeFuture<T, Fut>) {
         while self.has_slot() {
             if let Some((queue, queued)) = self.queues.next() {
                 self.leave_queue(queue, queued, f);
-            } else if let Some((shard, ready)) = self.slots.pop() {
+            } else if let Some((shard, ready)) = self.slots.pop(Ready::stays) {
                 self.start_or_nack(shard, ready, f);
             } else {
                 break;
@@ -423,7 +436,6 @@ impl<T, Fut> KeyedWork<T, Fut> {
         }
     }
 
-    #[inline]
     fn may_start_at_once(&self, shard: ShardIndex) -> bool {
         self.slots.waiting() == 0 && !hold_back::is_asked() && self.slots.allows(shard)
     }
@@ -455,12 +467,14 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Start::Retry(_, queue) => queue,
         };
         delivery.nack_unseen();
+        self.slots.remove_if_idle(shard);
         if let Some(settlement) = queue {
             self.finish(&settlement);
         }
     }
 
-    #[inline]
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call would copy each delivery, and branch on a known `Start`")]
     fn start(&mut self, shard: ShardIndex, mut delivery: Delivery<T>, start: Start, f: &mut impl MakeFuture<T, Fut>) {
         let (settlement, before) = match start {
             Start::Keyless => (None, None),
@@ -468,11 +482,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Start::Retry(before, queue) => (queue, Some(before)),
         };
         let work = OpenRead::of(delivery.handle());
-        self.slots.take(shard, delivery.handle().key());
+        self.slots.take(shard, delivery.handle().key().ticket);
         self.running.push(TrackedWork { future: f(delivery, before), settlement, shard, _work: work });
     }
 
-    #[inline]
     fn accept_keyless(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
         let shard = self.slots.enter(delivery.handle());
         if self.may_start_at_once(shard) {
@@ -482,8 +495,12 @@ impl<T, Fut> KeyedWork<T, Fut> {
         }
     }
 
-    /// Lets a delivery go on if its queue is free, else queues it.
-    fn accept(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
+    /// Lets a delivery go on if its queue is free, else queues it. The step may have asked for none, as it `is_full`.
+    #[inline(never)]
+    fn accept(&mut self, delivery: Delivery<T>, is_full: bool, f: &mut impl MakeFuture<T, Fut>) {
+        if !delivery.is_redelivery() {
+            self.slots.arrived(delivery.handle(), is_full);
+        }
         let of_shard = || self.hasher.hash_one((delivery.stream(), delivery.shard()));
         let queue = match &self.queue_by {
             QueueBy::Nothing => None,

@@ -26,14 +26,23 @@ pub(super) struct Lead {
 
 impl Lead {
     /// Notes an item, and whether its supply was stopped when it came.
-    #[inline]
     pub(super) fn arrived(&mut self, is_late: bool) {
         if is_late {
             self.late += 1;
             self.most_late = self.most_late.max(self.late);
         } else {
-            self.late = 0;
+            self.end_run();
         }
+    }
+
+    /// How many items in a row have come although their supply was stopped.
+    pub(super) fn late(&self) -> usize {
+        self.late
+    }
+
+    /// Notes that the supply is no longer stopped.
+    pub(super) fn end_run(&mut self) {
+        self.late = 0;
     }
 
     #[inline]

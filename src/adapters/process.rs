@@ -2,7 +2,7 @@
 //!
 //! [`Process`] polls the batches and runs the calls. `batch_failures` decides what an answer means, and `batch_parts`
 //! keeps the parts of a batch and settles them. It takes a batch only once its shard is free (B1). While `n` calls
-//! run, the subscription holds back, and what the steps in between still yield goes into the next batches (B11).
+//! run, it goes on polling, and what the steps before it yield goes into the next batches (B11).
 //!
 //! **One batch of a shard at a time,** so that the order of the shard is kept also where a batch is halved.
 //!
@@ -27,7 +27,7 @@ use super::{
     batch_builder::Grouping,
     batch_failures::BatchFailures,
     batch_parts::{BatchParts, NextStep, WriteLimits},
-    batches::Batches,
+    batches::{Batches, Taker},
     halving_pace::HalvingPace,
     part_retries::PartRetries,
 };
@@ -38,7 +38,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        holder::{Buffered, HoldBack, Notice, RecordKey, ShardHandle, SinkId, WatchedCalls, hold_back},
+        holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId, WatchedCalls, hold_back},
     },
     util::{mutex::lock, timer::Timer},
 };
@@ -140,7 +140,7 @@ where
             timer: Timer::default(),
         };
         let batches = self.grouped(Grouping::ByShard);
-        Process { batches, calls, hold_back: HoldBack::default(), polls_subscription: false, error: None }
+        Process { batches, calls, polls_subscription: false, error: None }
     }
 }
 
@@ -151,7 +151,6 @@ pub struct Process<S, T, E, F, Fut> {
     #[pin]
     batches: Batches<S, T, E>,
     calls: Calls<T, F, Fut>,
-    hold_back: HoldBack,
     /// A poll of the batches has reached a subscription, so no channel stands before them.
     polls_subscription: bool,
     /// The first error of the source, and when it came.
@@ -446,10 +445,10 @@ where
                 calls.advance(shard, parts);
                 continue;
             }
-            let (has_room, polls) = (calls.has_room(), hold_back::subscription_polls());
-            let is_free = |first: &Delivery<T>| has_room && !calls.busy.contains(&first.handle().key().shard);
-            let takes_none = !has_room || this.error.is_some();
-            let next = this.hold_back.poll(takes_none, cx, |cx| this.batches.as_mut().poll_free(cx, is_free));
+            let taker = if calls.has_room() { Taker::HasRoom } else { Taker::Full(calls.limits().shards) };
+            let is_free = |first: &Delivery<T>| !calls.busy.contains(&first.handle().key().shard);
+            let polls = hold_back::subscription_polls();
+            let next = this.batches.as_mut().poll_free(cx, taker, is_free);
             *this.polls_subscription |= polls != hold_back::subscription_polls();
             match next {
                 Poll::Ready(Some(Ok(batch))) => {
@@ -465,7 +464,7 @@ where
                 Poll::Ready(None) | Poll::Pending => {}
             }
             if !calls.running.is_empty() {
-                this.batches.as_mut().keep_moving(this.hold_back, cx);
+                this.batches.as_mut().keep_moving(cx);
             }
             let deadline = this.error.as_ref().map(|(_, at)| calls.deadline(*at));
             if let Some((error, _)) = this.error.take_if(|_| calls.running.is_empty() || deadline <= Some(now)) {

@@ -44,29 +44,42 @@ impl<I> SlotQueue<I> {
         }
     }
 
-    pub(super) fn pop(&mut self) -> Option<(I, Arrival)> {
-        let is_turn_of_again = self.last == Arrival::New || self.new.is_empty();
-        if is_turn_of_again && !self.again.is_empty() {
-            self.last = Arrival::Again;
-            return Some((self.again.pop_front()?, Arrival::Again));
+    pub(super) fn peek(&self) -> Option<&I> {
+        match self.next() {
+            Arrival::New => self.new.front(),
+            Arrival::Again => self.again.front(),
         }
-        self.last = Arrival::New;
-        Some((self.new.pop_front()?, Arrival::New))
+    }
+
+    pub(super) fn pop(&mut self) -> Option<I> {
+        self.last = self.next();
+        match self.last {
+            Arrival::New => self.new.pop_front(),
+            Arrival::Again => self.again.pop_front(),
+        }
+    }
+
+    fn next(&self) -> Arrival {
+        let is_turn_of_again = self.last == Arrival::New || self.new.is_empty();
+        if is_turn_of_again && !self.again.is_empty() { Arrival::Again } else { Arrival::New }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &I> {
         self.again.iter().chain(&self.new)
     }
 
-    /// Stops the shard once more than `high` new items wait, and lets it go on at `low`. Each stop sets a page aside,
-    /// so the two differ.
-    pub(super) fn regulate(&mut self, shard: &ShardHandle, low: usize, high: usize) {
-        if self.new.len() > high {
+    /// Stops the shard once more new items wait than its `lead` and its `held` slots together, and lets it go on at its
+    /// lead. Each stop sets a page aside, so the two differ.
+    pub(super) fn regulate(&mut self, shard: &ShardHandle, held: usize, lead: impl FnOnce() -> usize) {
+        let waiting = self.new.len();
+        if self.has_backpressure {
+            if waiting <= lead() {
+                self.hold.lift_backpressure();
+                self.has_backpressure = false;
+            }
+        } else if waiting > held && waiting > held + lead() {
             self.hold.apply_backpressure(shard);
             self.has_backpressure = true;
-        } else if self.new.len() <= low {
-            self.hold.lift_backpressure();
-            self.has_backpressure = false;
         }
     }
 }

@@ -16,7 +16,7 @@ use super::{
     lead::Lead,
     slot_queue::{Arrival, SlotQueue},
 };
-use crate::delivery::holder::{MOST_WAITING, RecordKey, ShardCount, ShardHandle, Usage, WatchedCalls};
+use crate::delivery::holder::{MOST_WAITING, RecordKey, ShardCount, ShardHandle, Ticket, Usage, WatchedCalls};
 
 /// A shard counts as idle once the step has had no item of it for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
@@ -28,8 +28,8 @@ pub(super) struct ShardIndex(usize);
 struct ShardSlots<I> {
     shard: ShardHandle,
     held: usize,
-    /// The latest record that has had a slot.
-    last_begun: Option<RecordKey>,
+    /// The latest record that has had a slot. Generations begin at 1, so the first value precedes every record.
+    last_begun: Ticket,
     queue: SlotQueue<I>,
     lead: Lead,
     watch: Option<WatchedCalls>,
@@ -50,9 +50,10 @@ pub(super) struct Slots<I> {
     has_ended_a_call: bool,
     /// The shards that have items waiting, in the order of their turns.
     turns: VecDeque<ShardIndex>,
-    /// How many items wait, and how many of those are new.
+    /// The other shards that have items waiting: their next item may not start for now.
+    suspended: Vec<ShardIndex>,
+    /// How many items wait.
     waiting: usize,
-    waiting_new: usize,
     lead: Lead,
     /// Of each subscription from which an item has come.
     shard_counts: Vec<ShardCount>,
@@ -73,8 +74,8 @@ impl<I> Slots<I> {
             switched_at: None,
             has_ended_a_call: false,
             turns: VecDeque::new(),
+            suspended: Vec::new(),
             waiting: 0,
-            waiting_new: 0,
             lead: Lead::default(),
             shard_counts: Vec::new(),
             has_timeout: false,
@@ -110,10 +111,13 @@ impl<I> Slots<I> {
     /// Notes an item of this shard.
     #[inline]
     pub(super) fn enter(&mut self, shard: &ShardHandle) -> ShardIndex {
-        match self.last {
-            Some((serial, index)) if serial == shard.key().shard => index,
-            _ => self.switch_to(shard),
-        }
+        self.last_index(shard).unwrap_or_else(|| self.switch_to(shard))
+    }
+
+    /// The index of this shard, if it is the one that entered last.
+    #[inline]
+    pub(super) fn last_index(&self, shard: &ShardHandle) -> Option<ShardIndex> {
+        self.last.filter(|(serial, _)| *serial == shard.key().shard).map(|(_, index)| index)
     }
 
     fn switch_to(&mut self, shard: &ShardHandle) -> ShardIndex {
@@ -139,7 +143,7 @@ impl<I> Slots<I> {
         self.shards[index.0] = Some(ShardSlots {
             shard: shard.clone(),
             held: 0,
-            last_begun: None,
+            last_begun: Ticket::first_of(0),
             queue,
             lead: Lead::default(),
             watch: None,
@@ -148,7 +152,8 @@ impl<I> Slots<I> {
         index
     }
 
-    fn remove_if_idle(&mut self, index: ShardIndex) {
+    /// Forgets a shard that holds no slot and has nothing waiting.
+    pub(super) fn remove_if_idle(&mut self, index: ShardIndex) {
         if self.last.is_some_and(|(_, last)| last == index) {
             return;
         }
@@ -164,12 +169,11 @@ impl<I> Slots<I> {
     }
 
     /// Whether the shard may take a slot now, whatever waits.
-    #[inline]
     pub(super) fn allows(&self, index: ShardIndex) -> bool {
-        let own = self.held_by(index);
         if !self.has_free() {
             return false;
         }
+        let own = self.held_by(index);
         if !(Usage { own, total: self.taken, bound: self.n }).allows_more(|| self.shard_count()) {
             return false;
         }
@@ -187,21 +191,24 @@ impl<I> Slots<I> {
         self.turns.iter().any(|waiting| *waiting != index)
     }
 
-    /// Whether the next item of the shard that entered last would not have to wait.
+    /// A quick part of [`allows`](Self::allows), for the shard that entered last. False if it depends on other shards.
     #[inline]
-    pub(super) fn allows_the_last_shard(&self) -> bool {
-        self.last.is_none_or(|(_, index)| self.allows(index))
+    pub(super) fn surely_allows_the_last_shard(&self) -> bool {
+        let own = self.last.map_or(0, |(_, index)| self.held_by(index));
+        if self.taken + 1 < self.n {
+            Usage { own, total: self.taken, bound: self.n }.leaves_enough()
+        } else {
+            own == 0 && self.has_free()
+        }
     }
 
     /// Takes a slot for a record of this shard.
     #[inline]
-    pub(super) fn take(&mut self, index: ShardIndex, record: RecordKey) {
+    pub(super) fn take(&mut self, index: ShardIndex, record: Ticket) {
         let Some(shard) = &mut self.shards[index.0] else { return };
         self.taken += 1;
         shard.held += 1;
-        if shard.last_begun.is_none_or(|last| last.ticket < record.ticket) {
-            shard.last_begun = Some(record);
-        }
+        shard.last_begun = shard.last_begun.max(record);
         if shard.held == 1 {
             self.holders += 1;
             if !self.has_timeout {
@@ -230,11 +237,11 @@ impl<I> Slots<I> {
 
     /// The latest record of this shard that has had a slot since the shard was last idle.
     pub(super) fn last_begun(&self, index: ShardIndex) -> Option<RecordKey> {
-        self.shards[index.0].as_ref()?.last_begun
+        let shard = self.shards[index.0].as_ref()?;
+        Some(RecordKey { ticket: shard.last_begun, ..shard.shard.key() })
     }
 
     /// Notes a new item of the source, and whether the subscription was asked to hold back.
-    #[inline]
     pub(super) fn arrived(&mut self, shard: &ShardHandle, is_held_back: bool) {
         let index = self.enter(shard);
         self.lead.arrived(is_held_back);
@@ -249,30 +256,35 @@ impl<I> Slots<I> {
         if shard.queue.is_empty() {
             self.turns.push_back(index);
         }
-        self.waiting_new += usize::from(arrival == Arrival::New);
         self.waiting += 1;
         shard.queue.push(item, arrival);
         self.regulate(index);
     }
 
-    /// The next waiting item that may take a slot. Its shard counts as the last one that has entered.
-    pub(super) fn pop(&mut self) -> Option<(ShardIndex, I)> {
-        let turn = self.turn_of_fewest()?;
-        let index = self.turns[turn];
-        if !self.allows(index) {
-            return None;
-        }
-        self.turns.remove(turn);
+    /// The next waiting item that may take a slot. A shard whose next item `is_suspended` has no turn until
+    /// [`resume`](Self::resume).
+    pub(super) fn pop(&mut self, is_suspended: impl Fn(&I) -> bool) -> Option<(ShardIndex, I)> {
+        let index = loop {
+            let turn = self.turn_of_fewest().filter(|turn| self.allows(self.turns[*turn]))?;
+            let index = self.turns.remove(turn)?;
+            if !self.shards[index.0].as_ref()?.queue.peek().is_some_and(&is_suspended) {
+                break index;
+            }
+            self.suspended.push(index);
+        };
         let shard = self.shards[index.0].as_mut()?;
-        let (item, arrival) = shard.queue.pop()?;
-        if !shard.queue.is_empty() {
+        let item = shard.queue.pop()?;
+        if shard.queue.is_empty() {
+            shard.lead.end_run();
+        } else {
             self.turns.push_back(index);
         }
-        let handle = shard.shard.clone();
         self.waiting -= 1;
-        self.waiting_new -= usize::from(arrival == Arrival::New);
+        if self.waiting == 0 {
+            self.lead.end_run();
+        }
         self.regulate(index);
-        Some((self.enter(&handle), item))
+        Some((index, item))
     }
 
     /// The first turn among those of the shards that hold the fewest slots. At most `n` shards hold any.
@@ -292,20 +304,21 @@ impl<I> Slots<I> {
 
     fn regulate(&mut self, index: ShardIndex) {
         let Some(shard) = &mut self.shards[index.0] else { return };
-        let lead = shard.lead.items(Instant::now);
-        shard.queue.regulate(&shard.shard, lead, lead + shard.held);
+        shard.queue.regulate(&shard.shard, shard.held, || shard.lead.items(Instant::now));
     }
 
-    /// What the step does with its source while its calls are pending. So many items wait `behind_keys`, of which
-    /// `beyond_bound` exceed the bound for those.
-    pub(super) fn demand(&mut self, behind_keys: usize, beyond_bound: usize) -> Demand {
-        let unbounded = self.waiting_new + beyond_bound;
-        if unbounded >= MOST_WAITING {
-            return Demand::Nothing;
-        }
-        if unbounded >= MOST_WAITING / 2 {
-            return Demand::WhatStepsHold;
-        }
+    pub(super) fn has_suspended(&self) -> bool {
+        !self.suspended.is_empty()
+    }
+
+    /// Gives the suspended shards another turn.
+    pub(super) fn resume(&mut self) {
+        self.turns.extend(self.suspended.drain(..));
+    }
+
+    /// What the step does with its source while its calls are pending, and so many items wait `behind_keys`. While a
+    /// slot is free, backpressure on each shard bounds what waits, so that one shard cannot stop the others.
+    pub(super) fn demand(&mut self, behind_keys: usize) -> Demand {
         if self.has_free() || self.waiting + behind_keys < self.lead.items(Instant::now) {
             return Demand::NewRecords;
         }
@@ -313,14 +326,18 @@ impl<I> Slots<I> {
         if self.holders == 1 && self.shard_count() > 1 && self.turns.iter().all(|index| self.held_by(*index) > 0) {
             return Demand::NewRecords;
         }
-        Demand::WhatStepsHold
+        if self.lead.late().min(self.waiting + behind_keys) < MOST_WAITING {
+            Demand::WhatStepsHold
+        } else {
+            Demand::Nothing
+        }
     }
 
     /// Drops all items that wait.
     pub(super) fn clear(&mut self) {
         self.turns.clear();
         self.waiting = 0;
-        self.waiting_new = 0;
+        self.suspended.clear();
         for shard in self.shards.iter_mut().flatten() {
             shard.queue = SlotQueue::new();
         }

@@ -1,6 +1,8 @@
 //! The pages that cannot be delivered now, and which of them have waited so long that they are stalled (A5): pure, with
 //! the time passed in.
 //!
+//! The rest of a page counts as parked from the end of its first turn on.
+//!
 //! **A parked page counts against the bound.** Most wait for a slow sink, which will take them. But a page behind a
 //! poison record or a pause may wait for ever, and a few of those must not stop all shards. Nothing tells the two
 //! apart but time. So reads go beyond the bound only for pages that are stalled, and a page stalls later the more is

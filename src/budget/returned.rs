@@ -80,11 +80,15 @@ impl ShardReturnedBytes {
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         let own = self.0.bytes.load(SeqCst);
-        own > 0 && {
-            let all = &*self.0.all.0;
-            let usage = Usage { own, total: all.bytes.load(SeqCst), bound: all.limit };
-            !usage.allows_more(|| all.shards.get()) || usage.total / 2 >= all.limit
-        }
+        own > 0 && self.is_full_with(own)
+    }
+
+    // Not inline: most shards have no such bytes, and every delivery and every ack asks.
+    #[inline(never)]
+    fn is_full_with(&self, own: usize) -> bool {
+        let all = &*self.0.all.0;
+        let usage = Usage { own, total: all.bytes.load(SeqCst), bound: all.limit };
+        !usage.allows_more(|| all.shards.get()) || usage.total / 2 >= all.limit
     }
 
     /// Whether the records of all shards have reached twice the limit.
@@ -129,7 +133,7 @@ impl Drop for CountedBytes {
         bytes.fetch_sub(self.bytes, SeqCst);
         let before = all_bytes.fetch_sub(self.bytes, SeqCst);
         // No shard was full if even one with all the bytes would not have been.
-        if (Usage { own: before, total: before, bound: *limit }).allows_more(|| usize::MAX) {
+        if (Usage { own: before, total: before, bound: *limit }).leaves_enough() {
             return;
         }
         let step = (limit / WAKE_STEPS).max(1);

@@ -30,8 +30,13 @@ impl Usage {
     /// Whether the shard may take more, if `shards` says how many share the bound.
     #[inline]
     pub(crate) fn allows_more(self, shards: impl FnOnce() -> usize) -> bool {
-        let free = self.bound.saturating_sub(self.total);
-        self.own == 0 || self.own < free.saturating_mul(HELD_PER_FREE) || self.own < self.bound / shards().max(1)
+        self.own == 0 || self.leaves_enough() || self.own < self.bound / shards().max(1)
+    }
+
+    /// Whether so much is free that the shard may take more, however many shards there are.
+    #[inline]
+    pub(crate) fn leaves_enough(self) -> bool {
+        self.own < self.bound.saturating_sub(self.total).saturating_mul(HELD_PER_FREE)
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
     task::{Context, Waker},
 };
 
-/// How many items a full step takes from the steps before it, at most. Then it stops polling them.
+/// How many items a step takes from the steps before it while it is full, at most. Then it stops polling them.
 pub(crate) const MOST_WAITING: usize = 10_000;
 
 thread_local! {
@@ -53,14 +53,13 @@ pub(crate) fn subscription_polls() -> usize {
     SUBSCRIPTION_POLLS.get()
 }
 
-/// Polls the user's calls, which may read streams of their own, as if no step were full.
-#[inline]
-pub(crate) fn exempt<R>(poll: impl FnOnce() -> R) -> R {
-    let _restores = Restores(IS_ASKED.replace(false));
-    poll()
+/// Suspends the request until the result is dropped: the user's calls may read streams of their own.
+pub(crate) fn exempt() -> Restores {
+    Restores(IS_ASKED.replace(false))
 }
 
-struct Restores(bool);
+/// Restores the earlier request when it is dropped.
+pub(crate) struct Restores(bool);
 
 impl Drop for Restores {
     #[inline]

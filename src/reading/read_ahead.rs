@@ -84,16 +84,16 @@ impl ReadAhead {
     /// Waits until the rest of the previous page can be delivered. A page that is read meanwhile has to wait behind it,
     /// so it is parked; otherwise it would keep other shards from reading.
     async fn room_for_the_rest(&mut self) -> Result<(), GenerationOver> {
-        let shard = Arc::clone(&self.shard);
+        let (shard, generation) = (Arc::clone(&self.shard), self.generation);
         select! {
             biased;
-            room = shard.room(self.generation) => return room,
             () = self.arrival() => {}
+            room = shard.room(generation) => return room,
         }
         if let NextPage::Ready(read) = &mut self.next {
             read.1.park();
         }
-        shard.room(self.generation).await
+        shard.room(generation).await
     }
 }
 

@@ -4,8 +4,8 @@
 //! earlier if the shard reaches a bound, or after [`TURN`] if another shard has a page. The rest of the page is then set
 //! aside, and comes back through the `unfold` of its shard.
 //!
-//! **Shards that finish their pages go first,** as sparse flows do in FQ-CoDel. A quiet shard then waits for one turn,
-//! however many shards lag. They go first only for the time of one turn, so those that lag get at least half the time.
+//! **Shards that finish their pages go first,** as sparse flows do in FQ-CoDel. A quiet shard then does not wait for
+//! the turns of all that lag. They go first only for the time of one turn, so those that lag get about half the time.
 
 use std::{
     sync::Arc,
@@ -139,6 +139,7 @@ impl Merge {
         }
     }
 
+    #[cold]
     fn begin_turn(&mut self, now: Instant, cx: &mut Context<'_>) {
         if self.current.as_ref().is_some_and(|turn| turn.ends_at.is_some()) {
             _ = self.poll_page(now, cx);
@@ -212,6 +213,7 @@ impl Merge {
     }
 
     /// Sets the rest of the current page aside, so that another shard has its turn.
+    #[cold]
     pub(super) fn set_aside(&mut self) {
         if let Some(Turn { shard, page, later, .. }) = self.current.take() {
             shard.set_aside(page);

@@ -94,6 +94,50 @@ fn a_full_step_does_not_run_dry_while_slow_lookups_start_again() {
     }
 }
 
+// B11, B1
+#[test]
+fn batches_fill_behind_a_lookup_while_all_slots_are_taken() {
+    for (shards, sink) in
+        [(1, Sink::Process { n: 1, size: 100 }), (8, Sink::Process { n: 4, size: 100 }), (12, Sink::Database(100))]
+    {
+        let healthy = vec![Load::backlog(2_500); shards];
+        let scene = Scene { healthy, lookup_time: 4, write_time: 300, ends: 4_000, ..backlog(0, &[], sink) };
+        let rates = [vec![Step::MapRetrying(16)], Vec::new()]
+            .map(|steps| play(&Scene { steps, ..scene.clone() }).rate(0..shards, 1_000..4_000));
+        assert!(rates[0] * 10 >= rates[1] * 8, "{sink:?}: {rates:?} a second with and without the lookup");
+    }
+}
+
+// B11, B4
+#[tokio::test(start_paused = true)]
+async fn what_waits_for_a_slot_keeps_its_order_through_a_pause_and_does_not_delay_a_close() {
+    for closes in [false, true] {
+        let (harness, handled) = (Harness::new(&["a", "b"]), RefCell::new(Vec::new()));
+        harness.kinesis.put("a", 30);
+        let records = harness.instance("me").subscribe(horizon()).await;
+        let (pauser, closer) = (records.pauser(), records.closer());
+        let write = async |item: &Delivery| {
+            handled.borrow_mut().push(name(item).to_owned());
+            sleep(millis(100)).await;
+            Ok::<_, Infallible>(())
+        };
+        let script = async {
+            harness.until(550).await;
+            pauser.pause();
+            harness.until(10_000).await;
+            assert_eq!(*handled.borrow(), range("a", 0..6));
+            if !closes {
+                pauser.resume();
+                harness.until(20_000).await;
+            }
+            let began = harness.millis();
+            assert!(closer.close().await.is_clean() && harness.millis() <= began + 200, "{}", harness.millis());
+        };
+        join(records.handle(1, write), script).await.0.unwrap();
+        assert_eq!(handled.take(), range("a", 0..if closes { 6 } else { 30 }));
+    }
+}
+
 // B11, A5
 #[tokio::test(start_paused = true)]
 async fn a_full_step_takes_only_what_the_steps_before_it_hold() {

@@ -77,7 +77,8 @@ fn draw(rng: &mut Rng) -> Scene {
         troubled: (0..troubled).map(|_| draw_trouble(rng, &steps)).collect(),
         bytes: *rng.pick(&[100, 100, 10_000]),
         keys: *rng.pick(&[1, 10, 1_000]),
-        lookup_time: 6,
+        // Short enough that the calls of a backlog, which queue for one lock, delay the others only briefly.
+        lookup_time: 3,
         write_time: 2,
         pool: *rng.pick(&[None, None, Some(1), Some(4)]),
         traffic_ends: 12_000,

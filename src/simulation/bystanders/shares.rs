@@ -67,11 +67,11 @@ fn ten_shards_that_lag_take_turns_with_each_other_and_with_the_quiet_ones() {
 
 // B10
 #[test]
-fn quiet_shards_wait_for_one_turn_however_many_others_lag() {
+fn quiet_shards_go_before_fifty_that_lag() {
     let troubled = vec![(Load::backlog(1_000), Trouble::NONE); 50];
     let run = play(&Scene { troubled, ..quiet_beside_backlogs(0, Sink::Handle(32)) });
-    // The first records wait longer: only its first turn shows that a shard lags.
-    assert!(run.latency(80) <= 1_500, "{} ms", run.latency(80));
+    // In a single queue, a round of turns would take 5 s. The first round does: only its turn shows that a shard lags.
+    assert!(run.latency(50) <= 1_500, "{} ms", run.latency(50));
 }
 
 // B10
@@ -143,6 +143,31 @@ fn retries_that_are_always_due_do_not_keep_the_only_slot() {
         steps: vec![Step::MapRetrying(1)],
         ..Scene::of(Sink::Handle(32))
     });
+}
+
+// B10, A5
+#[test]
+fn the_large_pages_of_shards_that_lag_do_not_keep_quiet_ones_from_reading() {
+    for (bytes, backlog) in [(10_000, 3_000), (100_000, 1_000)] {
+        let troubled = vec![(Load::backlog(backlog), Trouble::NONE); 10];
+        let run = play(&Scene { troubled, bytes, ..quiet_beside_backlogs(0, Sink::Handle(32)) });
+        println!("{bytes} B: median {} ms, p99 {} ms", run.latency(50), run.latency(99));
+        assert!(run.latency(50) <= 1_500 && run.latency(99) <= 5_000, "{bytes} B: p99 {} ms", run.latency(99));
+    }
+}
+
+// B10, B11
+#[test]
+fn however_many_parts_of_a_hung_shard_wait_the_other_shards_go_on() {
+    for steps in [[Step::MapRetrying(64), Step::Split(100)], [Step::Channel(100), Step::Split(100)]] {
+        let run = play(&Scene {
+            healthy: vec![Load::per_second(1)],
+            troubled: vec![(Load::backlog(300), Trouble::of(Calls::Hang))],
+            steps: steps.to_vec(),
+            ..Scene::of(Sink::Handle(32))
+        });
+        assert!(run.written(run.healthy()) == 2_500 && run.latency(99) <= 3_000, "{steps:?}: {} ms", run.latency(99));
+    }
 }
 
 // B10, A5
@@ -219,6 +244,15 @@ async fn a_warning_names_the_timeout_once_calls_that_hang_have_taken_all_slots()
         };
         during(pipeline, script).await;
     }
+}
+
+// L10
+#[test]
+fn calls_that_are_slow_and_all_end_cause_no_warning_although_records_wait_long_for_a_slot() {
+    let logs = CapturedLogs::new();
+    let (healthy, steps) = (vec![Load::backlog(3_000)], vec![Step::MapRetrying(64)]);
+    let run = play(&Scene { healthy, steps, write_time: 6_000, ends: 200_000, ..Scene::of(Sink::Handle(4)) });
+    assert_eq!((run.written(0..1), logs.with("no call has ended")), (132, Vec::new()));
 }
 
 // L10

@@ -135,11 +135,10 @@ impl Shard {
         self.write(|inner| inner.aside.is_some())
     }
 
-    /// Takes the page that was set aside.
+    /// Takes the page that was set aside. The page stays parked: one that needs many turns keeps other shards from
+    /// reading just as one that cannot be delivered does (B10).
     pub(crate) fn take_aside(&self) -> Option<Page> {
-        let mut page = self.write(|inner| inner.aside.take())?;
-        page.unpark();
-        Some(page)
+        self.write(|inner| inner.aside.take())
     }
 
     /// Changes the counters.

@@ -153,8 +153,7 @@ impl Shard {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_stopped: inner.watch.silence(now) >= SILENCE_LIMIT && (is_at_end || self.reached_bound(inner).is_some()),
             is_outage: context.sink.is_open(),
-            calls_hang: inner.watch.calls_silence(now) >= CALLS_SILENCE
-                && context.watchdog.is_held_up.load(Ordering::Relaxed),
+            calls_hang: inner.watch.are_calls_silent(now) && context.watchdog.is_held_up.load(Ordering::Relaxed),
             batch_wait: intended.batches,
             fold_wait: intended.folds,
             patience: context.settings.patience,

@@ -3,6 +3,7 @@
 use tokio::time::{Duration, Instant};
 
 use super::{
+    calls::CallSilences,
     failed_records::FailedRecords,
     rejections::{RejectionRun, Rejections},
     waits::{Advanced, AwaitedRecord, FirstRecord, Waiter},
@@ -30,8 +31,7 @@ pub(crate) struct ShardWatch {
     rejections: Rejections,
     /// How many records the generation had delivered at the last check, and since when.
     delivered: Option<(u64, Instant)>,
-    /// The [progress](super::calls::CallCounts::progress) of the calls at the last check, and since when.
-    calls: Option<(usize, Instant)>,
+    calls: CallSilences,
     /// The explanations that were logged for the current stall. None stands for a record that keeps failing.
     explained: Vec<Option<HeldBy>>,
     /// The last check that found the current stall.
@@ -61,14 +61,12 @@ impl ShardWatch {
 
     /// Notes the progress of the calls, in the first step of a check.
     pub(crate) fn sample_calls(&mut self, progress: Option<usize>, now: Instant) {
-        if self.calls.map(|(before, _)| before) != progress {
-            self.calls = progress.map(|progress| (progress, now));
-        }
+        self.calls.sample(progress, now);
     }
 
-    /// For how long calls have run while none has ended.
-    pub(crate) fn calls_silence(&self, now: Instant) -> Duration {
-        self.calls.map_or(Duration::ZERO, |(_, since)| now - since)
+    /// Whether calls run, and none has ended for unusually long.
+    pub(crate) fn are_calls_silent(&self, now: Instant) -> bool {
+        self.calls.is_unusual(now)
     }
 
     /// The second step of a check, with the progress of all shards.
