@@ -4,8 +4,8 @@
 //! 1. [`batches`]: many records at a time, over [`batch_builder`] and [`batch`] (what the user gets).
 //! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`evidence`],
 //!    [`trials`], [`halving_pace`] and [`part_retries`].
-//! 3. [`buffer_by`]: parallel work in the order of each key, over [`keyed_work`], [`key_queues`], [`key_room`] and
-//!    [`frontiers`]. The shards share its [`slots`], over [`slot_queue`] and [`lead`].
+//! 3. [`buffer_by`]: parallel work in the order of each key, over [`keyed_work`], [`key_queues`], [`key_room`],
+//!    [`waiting`] and [`frontiers`]. The shards share its [`slots`], over [`slot_queue`] and [`lead`].
 //! 4. [`split`]: one delivery into another, many or none. [`fold`]: many into one value, over [`shard_folds`].
 //! 5. [`resequencer`]: whole records in the order of their shard, over [`lane`]. It is part of `batches` and
 //!    `buffer_by`, and a stream in [`resequence`].
@@ -54,3 +54,4 @@ pub(crate) mod split;
 mod throttle;
 pub(crate) mod transactions;
 mod trials;
+mod waiting;

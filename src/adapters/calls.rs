@@ -18,8 +18,9 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     handler_error::{FunctionError, nack_for},
-    keyed_work::{BusyQueue, KeyedWork, QueueBy},
+    keyed_work::{KeyedWork, QueueBy},
     retry_queue::{Due, Retry, RetryQueue, is_void},
+    waiting::BusyQueue,
 };
 use crate::{
     config::redelivery::Reason,

@@ -30,14 +30,14 @@ use super::{
     resequencer::{Resequencer, Scope},
     slot_queue::Arrival,
     slots::{Demand, ShardIndex, Slots},
+    waiting::{BusyQueue, Queued, Ready, Start, is_orphan},
 };
 use crate::{
     config::timing::LONGEST_RECHECK,
     delivery::{
         Delivery,
         holder::{
-            Assignment, BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, ShardHandle, Stage,
-            TrackedOutcome, hold_back,
+            BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, Stage, TrackedOutcome, hold_back,
         },
     },
     util::timer::Timer,
@@ -56,63 +56,6 @@ pub(super) enum QueueBy<T> {
     PartitionKey,
     Shard,
     Key(Measure<T, KeyHash>),
-}
-
-/// Whether a delivery comes after the end of its subscription, for example out of a `collect`. No next owner waits for
-/// such an *orphan*, so its future runs however long it has to wait.
-fn is_orphan(shard: &ShardHandle) -> bool {
-    !shard.is_running() && (!shard.can_settle() || shard.assignment() == Assignment::Finishing)
-}
-
-/// What waits for its key. Dropping it nacks its delivery.
-enum Queued<T> {
-    /// A waiting delivery, which counts against `max_buffered_bytes` meanwhile.
-    Delivery { buffered: Buffered<Option<Delivery<T>>>, is_orphan: bool },
-    /// The place of a part that was nacked.
-    Placeholder(Arc<TrackedOutcome>),
-}
-
-impl<T> Queued<T> {
-    fn release_if_failed(&mut self, watch: &OutcomeWatch, queue: u64) {
-        if let Self::Delivery { buffered, .. } = self
-            && let Some(delivery) = &mut buffered.records
-            && delivery.has_failed_sibling()
-        {
-            *self = Self::Placeholder(delivery.settlement(watch, queue));
-        }
-    }
-}
-
-/// What a delivery has to do with the queues, when its future starts.
-enum Start {
-    Keyless,
-    /// The first future of the delivery, which has made this queue busy.
-    InQueue(u64),
-    /// A retry, for which the queue has stayed busy.
-    Retry(Box<BeforeRetries>, BusyQueue),
-}
-
-/// A delivery that waits only for a slot. Dropping it nacks the delivery.
-struct Ready<T> {
-    buffered: Buffered<Option<Delivery<T>>>,
-    start: Start,
-    is_orphan: bool,
-}
-
-impl<T> Ready<T> {
-    fn new(delivery: Delivery<T>, start: Start) -> Self {
-        Self { is_orphan: is_orphan(delivery.handle()), buffered: Buffered::one(delivery), start }
-    }
-
-    /// Whether the delivery keeps its place while its shard is paused or its lease is in doubt. Without a key, nothing
-    /// else would keep the later records of its shard behind it.
-    fn stays(&self) -> bool {
-        let Some(shard) = self.buffered.records.as_ref().map(Delivery::handle) else { return false };
-        matches!(self.start, Start::Keyless)
-            && !self.is_orphan
-            && shard.is_suspended()
-            && shard.assignment().starts_work()
-    }
 }
 
 /// Makes the future of a delivery. A retry also gets what the delivery was before its first failure.
@@ -144,9 +87,6 @@ pub(super) struct KeyedWork<T, Fut> {
     hasher: RandomState,
     pub(super) max_waiting: usize,
 }
-
-/// The queue that a delivery keeps busy until it is [released](KeyedWork::release). None without a key.
-pub(super) type BusyQueue = Option<Arc<TrackedOutcome>>;
 
 /// The output of a future, with the queue of its delivery.
 type Finished<Fut> = (<Fut as Future>::Output, BusyQueue);

@@ -12,7 +12,7 @@ use std::{
 
 use tokio::time::{Duration, Instant};
 
-use super::keyed_work::BusyQueue;
+use super::waiting::BusyQueue;
 use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{

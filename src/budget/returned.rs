@@ -137,10 +137,10 @@ impl Drop for CountedBytes {
             return;
         }
         let step = (limit / WAKE_STEPS).max(1);
-        if before / step != (before - self.bytes) / step {
-            any_room.notify_waiters();
-        } else {
+        if before / step == (before - self.bytes) / step {
             room.notify_waiters();
+        } else {
+            any_room.notify_waiters();
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::{
 pub(crate) enum HeldBy {
     /// A step or a handler, of a pipeline that shows no stages.
     Program,
-    /// As `Program`, while no call for the shard ends and other records wait for that.
+    /// As `Program`, while calls without a timeout run for the shard, none ends, and some shard cannot deliver.
     Call,
     /// A step above a resequencer, a fold or an exactly-once sink.
     Step,
@@ -89,8 +89,8 @@ pub(crate) struct Circumstances {
     pub(crate) is_stopped: bool,
     /// The circuit breaker is open, so a failure says nothing about its record.
     pub(crate) is_outage: bool,
-    /// Calls without a timeout run for the shard, none has ended lately, and some shard cannot deliver its records.
-    pub(crate) calls_hang: bool,
+    /// Who has a record that is with the program: [`HeldBy::Program`], or [`HeldBy::Call`] if the calls seem to hang.
+    pub(crate) in_program: HeldBy,
     /// How long batches and chunks, and folds, hold a record on purpose.
     pub(crate) batch_wait: Duration,
     pub(crate) fold_wait: Duration,
@@ -213,7 +213,7 @@ mod tests {
         is_exactly_once: false,
         is_stopped: false,
         is_outage: false,
-        calls_hang: false,
+        in_program: Program,
         batch_wait: Duration::ZERO,
         fold_wait: Duration::ZERO,
         patience: Duration::from_mins(2),

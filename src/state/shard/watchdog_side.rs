@@ -149,11 +149,12 @@ impl Shard {
     pub(super) fn judge(&self, inner: &ShardInner, now: Instant) -> Option<Judgement> {
         let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
         let is_at_end = inner.term.as_ref().is_some_and(|term| term.is_exhausted() && term.view().reading.is_at_end());
+        let calls_hang = inner.watch.are_calls_silent(now) && context.watchdog.is_held_up.load(Ordering::Relaxed);
         let around = Circumstances {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_stopped: inner.watch.silence(now) >= SILENCE_LIMIT && (is_at_end || self.reached_bound(inner).is_some()),
             is_outage: context.sink.is_open(),
-            calls_hang: inner.watch.are_calls_silent(now) && context.watchdog.is_held_up.load(Ordering::Relaxed),
+            in_program: if calls_hang { HeldBy::Call } else { HeldBy::Program },
             batch_wait: intended.batches,
             fold_wait: intended.folds,
             patience: context.settings.patience,

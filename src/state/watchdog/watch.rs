@@ -136,8 +136,7 @@ impl ShardWatch {
                 Some(stage) if stage < last_stage => HeldBy::Step,
                 // Behind a mere resequencer there may be more steps, of which no record has told yet.
                 Some(Stage::SINK) if around.is_exactly_once => HeldBy::Sink,
-                Some(_) if around.calls_hang => HeldBy::Call,
-                Some(_) => HeldBy::Program,
+                Some(_) => around.in_program,
             };
             Some(WatchedRecord {
                 number: tracker.number_of(ticket)?.clone(),
