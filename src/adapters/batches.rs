@@ -105,7 +105,7 @@ impl<S, T, E> PinnedDrop for Batches<S, T, E> {
     }
 }
 
-/// Whether whoever polls the batches takes one.
+/// Whether the step that polls the batches takes one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Taker {
     HasRoom,

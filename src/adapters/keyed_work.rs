@@ -88,6 +88,9 @@ pub(super) struct KeyedWork<T, Fut> {
     pub(super) max_waiting: usize,
 }
 
+/// What a poll of the source returns.
+type Polled<T, E> = Poll<Option<Result<Delivery<T>, E>>>;
+
 /// The output of a future, with the queue of its delivery.
 type Finished<Fut> = (<Fut as Future>::Output, BusyQueue);
 
@@ -207,7 +210,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     #[inline]
     pub(super) fn poll_finished<E>(
         &mut self,
-        mut poll_source: impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> Poll<Option<Result<Delivery<T>, E>>>,
+        mut poll_source: impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> Polled<T, E>,
         f: &mut impl MakeFuture<T, Fut>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Finished<Fut>, E>>>

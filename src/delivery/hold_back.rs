@@ -1,7 +1,7 @@
 //! How a step that is full keeps the steps before it moving, and still gets no new records (B11).
 //!
 //! A future that is not polled keeps what it holds, such as a connection that the full step needs, while its timeout
-//! runs. So the full step goes on polling, and asks whoever would begin new work to hold back: the subscription, and
+//! runs. So the full step goes on polling, and asks those that would begin new work to hold back: the subscription, and
 //! the library's steps with slots. The user's combinators stand in between, so the request travels in a thread-local,
 //! as a [request to flush](crate::util::flush) does. Behind a channel it does not arrive.
 
@@ -109,7 +109,7 @@ fn wake_all(held: &mut Vec<Waker>) {
 /// The request of one poll. Dropping it collects the wakers of those who have held back.
 struct Request<'a> {
     held: &'a mut Vec<Waker>,
-    /// Whoever has the step's own waker is polled whenever the step polls, and needs no wake.
+    /// A stream that has the step's own waker is polled whenever the step polls, and needs no wake.
     own: &'a Waker,
     /// How many wakers belong to the requests of steps further down.
     earlier: usize,

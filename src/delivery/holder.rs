@@ -14,8 +14,8 @@
 //! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryPlace`], and learns whether the record stays with it.
 //! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::awaits`], and
 //!    how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
-//! 6. **It polls its source also while it is full,** through a [`HoldBack`]. If shards share one of its bounds, it stops
-//!    a shard by the rule of [`Usage`], and lets the others go on.
+//! 6. **It polls its source also while it is full,** through a [`HoldBack`]. If shards share one of its bounds, it
+//!    stops a shard by the rule of [`Usage`], and lets the others go on.
 
 pub(crate) use crate::{
     budget::{ShardCount, Usage},

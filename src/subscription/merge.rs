@@ -1,8 +1,8 @@
 //! The merge of all shards: the `unfold` of each shard, and the page that is being delivered.
 //!
 //! **Shards take turns** (B10). A turn lasts for one page, so a fast pipeline gets long runs of one shard. It ends
-//! earlier if the shard reaches a bound, or after [`TURN`] if another shard has a page. The rest of the page is then set
-//! aside, and comes back through the `unfold` of its shard.
+//! earlier if the shard reaches a bound, or after [`TURN`] if another shard has a page. The rest of the page is then
+//! set aside, and comes back through the `unfold` of its shard.
 //!
 //! **Shards that finish their pages go first,** as sparse flows do in FQ-CoDel. A quiet shard then does not wait for
 //! the turns of all that lag. They go first only for the time of one turn, so those that lag get about half the time.

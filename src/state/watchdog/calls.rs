@@ -1,4 +1,5 @@
-//! Whether the calls for a shard still end. Only calls without a timeout count: a timeout says how long a call may take.
+//! Whether the calls for a shard still end. Only calls without a timeout count, because a timeout says how long a call
+//! may take.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
