@@ -14,7 +14,7 @@
 //! 7. [`delivery_stream_ext`]: these adapters on every stream of deliveries, and `close_on` on a [`closable`] one.
 //! 8. [`chunks`]: chunks of any stream, for what a pipeline made of deliveries.
 //! 9. [`transactions`]: `process` for a sink that stores rows and position together, over [`blame`] and [`throttle`].
-//! 10. `gate`: the input of the archive while its memory is full.
+//! 10. `gate`: what waits before the archive, while its memory is full or a shard has a commit queued.
 
 pub(crate) mod batch;
 mod batch_builder;

@@ -32,6 +32,7 @@ mod memory;
 mod open_files;
 #[cfg(feature = "parquet")]
 mod parquet;
+mod queued_commits;
 #[cfg(feature = "object-store-aws")]
 pub(crate) mod s3;
 mod shard_log;

@@ -1,7 +1,7 @@
-//! The input of a sink that has no queue of its own for what comes while it is full (B11).
+//! The input of a sink that has no queue of its own for what comes while it is full, or has stopped a shard (B10, B11).
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -15,36 +15,50 @@ use crate::delivery::{
 
 /// See the module. Drop it before its source.
 pub(crate) struct Gate<T> {
-    /// Each applies backpressure to its shard, which also works behind a channel.
-    waiting: VecDeque<Buffered<Option<Delivery<T>>>>,
+    /// By the serial number of the shard. No queue is empty. Each item applies backpressure to its shard, which also
+    /// works behind a channel.
+    waiting: BTreeMap<usize, VecDeque<Buffered<Option<Delivery<T>>>>>,
+    /// How many of them have come while the sink was full, at most.
+    late: usize,
     hold_back: HoldBack,
     has_ended: bool,
 }
 
 impl<T> Gate<T> {
     pub(crate) fn new() -> Self {
-        Self { waiting: VecDeque::new(), hold_back: HoldBack::default(), has_ended: false }
+        Self { waiting: BTreeMap::new(), late: 0, hold_back: HoldBack::default(), has_ended: false }
     }
 
-    /// The next item. While the sink `is_full`, only errors pass, and the sink has to poll again once it has room.
+    /// The next item of a shard that is not stopped. While the sink `is_full`, only errors pass. The sink has to poll
+    /// again once either of these ends.
     #[inline]
     pub(crate) fn poll_next<E>(
         &mut self,
         mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
         is_full: bool,
+        is_stopped: impl Fn(usize) -> bool,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Delivery<T>, E>>> {
-        if !is_full && let Some(mut first) = self.waiting.pop_front() {
-            return Poll::Ready(first.take().map(Ok));
+        if !is_full
+            && !self.waiting.is_empty()
+            && let Some(delivery) = self.take(&is_stopped)
+        {
+            return Poll::Ready(Some(Ok(delivery)));
         }
-        while !self.has_ended && self.waiting.len() < MOST_WAITING {
-            match ready!(self.hold_back.poll(is_full, cx, |cx| source.as_mut().poll_next(cx))) {
-                Some(Ok(delivery)) if is_full => self.keep(delivery),
+        if !is_full {
+            self.late = 0;
+        }
+        while !self.has_ended && self.late < MOST_WAITING {
+            match ready!(self.hold_back.poll(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
+                Some(delivery) if is_full || is_stopped(delivery.handle().key().shard) => {
+                    self.late += usize::from(is_full);
+                    self.keep(delivery);
+                }
+                Some(delivery) => return Poll::Ready(Some(Ok(delivery))),
                 None => self.has_ended = true,
-                item => return Poll::Ready(item),
             }
         }
-        if is_full { Poll::Pending } else { Poll::Ready(None) }
+        if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }
     }
 
     fn keep(&mut self, delivery: Delivery<T>) {
@@ -52,6 +66,15 @@ impl<T> Gate<T> {
         let mut kept = Buffered::one(delivery);
         kept.hold.keep_read_open(&shard);
         kept.hold.apply_backpressure(&shard);
-        self.waiting.push_back(kept);
+        self.waiting.entry(shard.key().shard).or_default().push_back(kept);
+    }
+
+    fn take(&mut self, is_stopped: impl Fn(usize) -> bool) -> Option<Delivery<T>> {
+        let (&shard, queue) = self.waiting.iter_mut().find(|(shard, _)| !is_stopped(**shard))?;
+        let first = queue.pop_front();
+        if queue.is_empty() {
+            self.waiting.remove(&shard);
+        }
+        first?.take()
     }
 }

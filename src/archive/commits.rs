@@ -13,7 +13,10 @@ use std::{
 use futures::{Stream, TryStreamExt, channel::oneshot};
 use tokio::sync::Semaphore;
 
-use super::{encoder::Encoder, error::ArchiveError, files::Files, logs::Logs, open_files::OpenFiles};
+use super::{
+    encoder::Encoder, error::ArchiveError, files::Files, logs::Logs, open_files::OpenFiles,
+    queued_commits::QueuedCommits,
+};
 use crate::{
     adapters::shard_folds::Folded,
     delivery::holder::{Hold, ShardHandle},
@@ -52,6 +55,7 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
     pub(super) async fn commit_all(
         &self,
         folds: Pin<&mut (impl Stream<Item = Result<Folded<OpenFiles<C>>, KinesisError>> + Send)>,
+        queued: &QueuedCommits,
     ) -> Result<(), KinesisError> {
         let mut latest = HashMap::new();
         let commit_in_order = |mut fold: Folded<OpenFiles<C>>| {
@@ -61,13 +65,14 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             let shard = fold.acks.handle().map(|shard| {
                 let mut work = Hold::of_work(&shard);
                 work.apply_backpressure(&shard);
-                (shard, work)
+                (queued.add(shard.key().shard), shard, work)
             });
             async move {
                 if let Some(previous) = previous {
                     _ = previous.await;
                 }
-                let Some((shard, mut work)) = shard else { return Ok(()) };
+                let Some((queued, shard, mut work)) = shard else { return Ok(()) };
+                drop(queued);
                 work.lift_backpressure();
                 self.commit(&shard, fold).await?;
                 drop((running, work));

@@ -18,6 +18,7 @@ use super::{
     logs::{Logs, NOT_CLAIMED, StreamLogs},
     memory::Memory,
     open_files::OpenFiles,
+    queued_commits::QueuedCommits,
 };
 use crate::{
     adapters::{delivery_stream_ext::DeliveryStreamExt, gate::Gate, resequence::Resequence},
@@ -115,12 +116,17 @@ impl Archive {
         {
             let mut items = pin!(Resequence::new(items, true));
             let mut gate = Gate::new();
-            let items = stream::poll_fn(|cx| gate.poll_next(items.as_mut(), memory.poll_room(cx).is_pending(), cx));
+            let queued = QueuedCommits::default();
+            let items = stream::poll_fn(|cx| {
+                queued.register(cx);
+                let is_full = memory.poll_room(cx).is_pending();
+                gate.poll_next(items.as_mut(), is_full, |shard| queued.contains(shard), cx)
+            });
             let open = |first: &Delivery<T>| OpenFiles::new(self.logs.names(first.handle().id()), &memory);
             let folds = items
                 .fold_by_shard(open, |open, item| open.add(&files, item).map_err(|error| Chain(&*error).to_string()));
             let folds = pin!(folds.of_own_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
-            Commits::new(&self.logs, &files).commit_all(folds).await?;
+            Commits::new(&self.logs, &files).commit_all(folds, &queued).await?;
         }
         // The items are dropped by now, so a bounded read that the user has cut off has ended.
         let read = source.and_then(|source| {

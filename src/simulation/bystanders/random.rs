@@ -45,7 +45,7 @@ fn draw_sink(rng: &mut Rng, troubled: usize) -> Sink {
         Sink::Process { n: troubled + 1, size },
         Sink::InOrder { n: 8, size },
         Sink::Database(size),
-        Sink::Archive(*rng.pick(&[8 << 20, 512 << 20])),
+        Sink::Archive(*rng.pick(&[1 << 20, 192 << 20])),
     ];
     *rng.pick(&sinks)
 }

@@ -156,6 +156,17 @@ fn the_large_pages_of_shards_that_lag_do_not_keep_quiet_ones_from_reading() {
     }
 }
 
+// B10
+#[test]
+fn what_steps_hold_of_a_shard_whose_commit_hangs_does_not_fill_the_archive() {
+    assert_bystanders_are_served(&Scene {
+        troubled: vec![(Load::backlog(1_000), Trouble::of(Calls::Hang))],
+        bytes: 10_000,
+        steps: vec![Step::Channel(500)],
+        ..beside_hung_shards(0, Sink::Archive(2 << 20))
+    });
+}
+
 // B10, B11
 #[test]
 fn however_many_parts_of_a_hung_shard_wait_the_other_shards_go_on() {
