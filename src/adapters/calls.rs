@@ -133,7 +133,7 @@ where
 impl<T, F, Fut> Calls<T, F, Fut> {
     pub(super) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = Some(timeout);
-        self.work.has_timeout();
+        self.work.note_timeout();
     }
 
     /// How many deliveries wait for a retry.

@@ -18,7 +18,7 @@ pub(crate) struct Gate<T> {
     /// By the serial number of the shard. No queue is empty. Each item applies backpressure to its shard, which also
     /// works behind a channel.
     waiting: BTreeMap<usize, VecDeque<Buffered<Option<Delivery<T>>>>>,
-    /// How many of them have come while the sink was full, at most.
+    /// How many items have come since the sink last had room.
     late: usize,
     hold_back: HoldBack,
     has_ended: bool,

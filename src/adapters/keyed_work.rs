@@ -28,7 +28,7 @@ use super::{
     key_queues::{KeyQueues, WorkEnd},
     measure::{KeyHash, Measure},
     resequencer::{Resequencer, Scope},
-    slot_queue::Arrival,
+    slot_queue::ItemKind,
     slots::{Demand, ShardIndex, Slots},
     waiting::{BusyQueue, Queued, Ready, Start, is_orphan},
 };
@@ -150,7 +150,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     }
 
     /// Notes that the futures have a timeout.
-    pub(super) fn has_timeout(&mut self) {
+    pub(super) fn note_timeout(&mut self) {
         self.slots.has_timeout = true;
     }
 
@@ -265,10 +265,13 @@ impl<T, Fut> KeyedWork<T, Fut> {
             let next = self.hold_back.poll(is_full, cx, |cx| poll_source(resequencer, cx));
             match next {
                 Poll::Ready(Some(Ok(delivery))) => {
-                    let known = self.slots.last_index(delivery.handle()).filter(|_| has_room && !has_queues);
-                    match known {
-                        Some(shard) => self.start(shard, delivery, Start::Keyless, f),
-                        None => self.accept(delivery, is_full, f),
+                    if has_room
+                        && !has_queues
+                        && let Some(shard) = self.slots.last_index(delivery.handle())
+                    {
+                        self.start(shard, delivery, Start::Keyless, f);
+                    } else {
+                        self.accept(delivery, is_full, f);
                     }
                 }
                 Poll::Ready(Some(Err(error))) => {
@@ -385,9 +388,9 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     fn wait_for_slot(&mut self, shard: ShardIndex, mut ready: Ready<T>) {
         let Some(delivery) = &ready.buffered.records else { return };
-        let arrival = if delivery.is_redelivery() { Arrival::Again } else { Arrival::New };
+        let kind = if delivery.is_redelivery() { ItemKind::Again } else { ItemKind::New };
         ready.buffered.hold.keep_read_open(delivery.handle());
-        self.slots.push(shard, ready, arrival);
+        self.slots.push(shard, ready, kind);
     }
 
     /// Starts a delivery that may have waited, unless its record comes again anyway: here, or at the next owner of its

@@ -6,7 +6,7 @@ use crate::delivery::holder::{Hold, ShardHandle};
 
 /// Whether an item comes for the first time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Arrival {
+pub(super) enum ItemKind {
     New,
     /// A redelivery or a retry. Backpressure does not stop these, and they are bounded where they come from.
     Again,
@@ -17,7 +17,7 @@ pub(super) enum Arrival {
 pub(super) struct SlotQueue<I> {
     new: VecDeque<I>,
     again: VecDeque<I>,
-    last: Arrival,
+    last: ItemKind,
     hold: Hold,
     has_backpressure: bool,
 }
@@ -25,7 +25,7 @@ pub(super) struct SlotQueue<I> {
 impl<I> SlotQueue<I> {
     pub(super) fn new() -> Self {
         let hold = Hold::default();
-        Self { new: VecDeque::new(), again: VecDeque::new(), last: Arrival::New, hold, has_backpressure: false }
+        Self { new: VecDeque::new(), again: VecDeque::new(), last: ItemKind::New, hold, has_backpressure: false }
     }
 
     #[inline]
@@ -37,31 +37,31 @@ impl<I> SlotQueue<I> {
         self.has_backpressure
     }
 
-    pub(super) fn push(&mut self, item: I, arrival: Arrival) {
-        match arrival {
-            Arrival::New => self.new.push_back(item),
-            Arrival::Again => self.again.push_back(item),
+    pub(super) fn push(&mut self, item: I, kind: ItemKind) {
+        match kind {
+            ItemKind::New => self.new.push_back(item),
+            ItemKind::Again => self.again.push_back(item),
         }
     }
 
     pub(super) fn peek(&self) -> Option<&I> {
         match self.next() {
-            Arrival::New => self.new.front(),
-            Arrival::Again => self.again.front(),
+            ItemKind::New => self.new.front(),
+            ItemKind::Again => self.again.front(),
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<I> {
         self.last = self.next();
         match self.last {
-            Arrival::New => self.new.pop_front(),
-            Arrival::Again => self.again.pop_front(),
+            ItemKind::New => self.new.pop_front(),
+            ItemKind::Again => self.again.pop_front(),
         }
     }
 
-    fn next(&self) -> Arrival {
-        let is_turn_of_again = self.last == Arrival::New || self.new.is_empty();
-        if is_turn_of_again && !self.again.is_empty() { Arrival::Again } else { Arrival::New }
+    fn next(&self) -> ItemKind {
+        let is_turn_of_again = self.last == ItemKind::New || self.new.is_empty();
+        if is_turn_of_again && !self.again.is_empty() { ItemKind::Again } else { ItemKind::New }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &I> {

@@ -14,7 +14,7 @@ use tokio::time::{Duration, Instant};
 
 use super::{
     lead::Lead,
-    slot_queue::{Arrival, SlotQueue},
+    slot_queue::{ItemKind, SlotQueue},
 };
 use crate::delivery::holder::{MOST_WAITING, RecordKey, ShardCount, ShardHandle, Ticket, Usage, WatchedCalls};
 
@@ -55,7 +55,7 @@ pub(super) struct Slots<I> {
     /// How many items wait.
     waiting: usize,
     lead: Lead,
-    /// Of each subscription from which an item has come.
+    /// The shard count of each subscription from which an item has come.
     shard_counts: Vec<ShardCount>,
     /// The calls have a timeout, so the watchdog need not know of them.
     pub(super) has_timeout: bool,
@@ -251,13 +251,13 @@ impl<I> Slots<I> {
     }
 
     /// Lets an item wait for a slot.
-    pub(super) fn push(&mut self, index: ShardIndex, item: I, arrival: Arrival) {
+    pub(super) fn push(&mut self, index: ShardIndex, item: I, kind: ItemKind) {
         let Some(shard) = &mut self.shards[index.0] else { return };
         if shard.queue.is_empty() {
             self.turns.push_back(index);
         }
         self.waiting += 1;
-        shard.queue.push(item, arrival);
+        shard.queue.push(item, kind);
         self.regulate(index);
     }
 

@@ -39,7 +39,7 @@ pub(super) type Item = Result<Delivery, KinesisError>;
 const TURN: Duration = Duration::from_millis(100);
 
 /// The page whose records are being delivered.
-struct Turn {
+struct ShardTurn {
     shard: Arc<Shard>,
     page: Page,
     /// The later pages of the shard. They are not polled meanwhile, and then queue behind the shards that wait.
@@ -58,10 +58,10 @@ impl Waiting {
     }
 
     /// The turn of the next shard that has a page. Shards without further pages are dropped.
-    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Option<Turn> {
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
         while let Poll::Ready(Some((next, later))) = self.0.poll_next_unpin(cx) {
             if let Some((shard, page)) = next {
-                return Some(Turn { shard, page, later, ends_at: None });
+                return Some(ShardTurn { shard, page, later, ends_at: None });
             }
         }
         None
@@ -77,7 +77,7 @@ pub(super) struct Merge {
     unfinished: Waiting,
     /// Until when the `finished` shards go first. None while the last turn was that of an `unfinished` one.
     finished_first_until: Option<Instant>,
-    current: Option<Turn>,
+    current: Option<ShardTurn>,
     pub(super) carried: CarriedRecords,
 }
 
@@ -119,13 +119,13 @@ impl Merge {
         Poll::Ready(())
     }
 
-    fn poll_finished(&mut self, now: Instant, cx: &mut Context<'_>) -> Option<Turn> {
+    fn poll_finished(&mut self, now: Instant, cx: &mut Context<'_>) -> Option<ShardTurn> {
         let turn = self.finished.poll_turn(cx)?;
         self.finished_first_until.get_or_insert(now + TURN);
         Some(turn)
     }
 
-    fn poll_unfinished(&mut self, cx: &mut Context<'_>) -> Option<Turn> {
+    fn poll_unfinished(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
         let turn = self.unfinished.poll_turn(cx)?;
         self.finished_first_until = None;
         Some(turn)
@@ -153,7 +153,7 @@ impl Merge {
     /// old.
     // Not inline: its caller is generic, so it would be compiled in the user's crate, without its callees.
     pub(super) fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
-        let Some(Turn { shard, page, .. }) = &mut self.current else { return Poll::Pending };
+        let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return Poll::Pending };
         let position = page.peek();
         let permit = position
             .as_ref()
@@ -215,7 +215,7 @@ impl Merge {
     /// Sets the rest of the current page aside, so that another shard has its turn.
     #[cold]
     pub(super) fn set_aside(&mut self) {
-        if let Some(Turn { shard, page, later, .. }) = self.current.take() {
+        if let Some(ShardTurn { shard, page, later, .. }) = self.current.take() {
             shard.set_aside(page);
             self.unfinished.push(later);
         }
@@ -224,7 +224,7 @@ impl Merge {
     /// Drops the current page, which is empty or stale.
     #[cold]
     fn end_turn(&mut self) {
-        if let Some(Turn { later, .. }) = self.current.take() {
+        if let Some(ShardTurn { later, .. }) = self.current.take() {
             self.finished.push(later);
         }
     }
