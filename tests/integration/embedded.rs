@@ -343,14 +343,13 @@ async fn stored_rows_survive_a_kill_in_the_middle_of_a_write() {
     assert!(stored.is_some());
 }
 
+/// The lease keeps its default times: `renew_interval` also limits each write, and a busy disk may sync for seconds.
 fn quick() -> KinesisStream {
     KinesisStream::new(STREAM)
         .initial_position(KinesisPosition::horizon())
         .poll_interval(Duration::from_millis(20))
         .reads_per_second(1_000)
         .checkpoint_interval(Duration::from_millis(50))
-        .renew_interval(Duration::from_millis(200))
-        .lease_ttl(Duration::from_secs(1))
         .list_interval(Duration::from_millis(500))
 }
 
