@@ -5,8 +5,9 @@
 //! 2. [`process`]: settles batches as a handler answers, over [`batch_parts`], [`batch_failures`], [`evidence`],
 //!    [`trials`], [`halving_pace`] and [`part_retries`].
 //! 3. [`buffer_by`]: parallel work in the order of each key, over [`keyed_work`], [`key_queues`], [`key_room`],
-//!    [`waiting`] and [`frontiers`]. The shards share its [`slots`], over [`slot_queue`] and [`lead`].
-//! 4. [`split`]: one delivery into another, many or none. [`fold`]: many into one value, over [`shard_folds`].
+//!    [`waiting`], [`frontiers`] and [`overtaking`]. The shards share its [`slots`], over [`slot_queue`] and [`lead`].
+//! 4. [`split`]: one delivery into another, many or none. [`fold`]: many into one value, over [`shard_folds`]
+//!    and [`fold_panics`].
 //! 5. [`resequencer`]: whole records in the order of their shard, over [`lane`]. It is part of `batches` and
 //!    `buffer_by`, and a stream in [`resequence`].
 //! 6. [`map_retrying`] and [`handle`]: a function for each delivery, over [`calls`], [`retry_queue`] and
@@ -29,6 +30,7 @@ mod closable;
 pub(crate) mod delivery_stream_ext;
 mod evidence;
 pub(crate) mod fold;
+mod fold_panics;
 mod frontiers;
 #[cfg(feature = "object-store")]
 pub(crate) mod gate;
@@ -42,6 +44,7 @@ mod lane;
 mod lead;
 pub(crate) mod map_retrying;
 mod measure;
+mod overtaking;
 mod part_retries;
 pub(crate) mod process;
 pub(crate) mod resequence;

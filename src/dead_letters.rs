@@ -67,7 +67,8 @@ mod tests {
             arrived_at: Some(1_796_109_083_045),
             aggregated: None,
         };
-        DeadLetter { record, consumer: "billing".into(), attempts: 5, rejected: true, reason: "no \"customer\"".into() }
+        let (consumer, reason) = ("billing".into(), "no \"customer\"".into());
+        DeadLetter { record, consumer, attempts: 5, rejected: true, reason, has_payload: true }
     }
 
     /// The same with these headers and this payload.

@@ -9,7 +9,7 @@
 //! - `record`: [`Delivery`], the record with its payload,
 //! - `acker`: [`Acker`], which settles one record, or one part of it; `delivered_record`: the way of a nack,
 //! - [`holder`]: the interface for adapters, over `buffered`, `shard_handle`, `gap_watch`, `step_retries`,
-//!   `watched_calls`, [`hold_back`] and [`sources`],
+//!   `watched_calls`, `guarded`, [`hold_back`] and [`sources`],
 //! - `split_record`: what the parts share: their outcomes (`part_verdicts`), and where they are (`part_stages`),
 //! - `ack_set`: [`AckSet`], many ackers without their records,
 //! - `positions`: what a sink may store with some deliveries,
@@ -26,6 +26,7 @@ mod buffered;
 mod commit_all;
 mod delivered_record;
 mod gap_watch;
+mod guarded;
 pub(crate) mod hold_back;
 pub(crate) mod holder;
 #[cfg(feature = "json")]

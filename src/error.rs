@@ -282,10 +282,11 @@ pub enum KinesisError {
     /// Such a record becomes a [dead letter](crate::KinesisStream::dead_letter) instead if the subscription has them.
     #[error(
         "stream {stream}, shard {shard}, sequence number {sequence_number}: a record aggregated by the Kinesis Producer \
-         Library ({} bytes) {}",
+         Library ({} bytes) {}. {}",
         data.len(),
-        if *lacks_keys { "lacks the keys of its user records; correct its producer" }
-        else { "is not split into its user records; set `deaggregate()` to read them" }
+        if *lacks_keys { "lacks the keys of its user records; correct its producer, and set `dead_letter`" }
+        else { "is not split into its user records; set `deaggregate()` to read them" },
+        after_restart(*is_skipped)
     )]
     #[non_exhaustive]
     AggregatedRecord {
@@ -301,21 +302,27 @@ pub enum KinesisError {
         data: Bytes,
         /// A user record refers to a key that the record lacks, so the record cannot be split.
         lacks_keys: bool,
+        /// Only for the text of the error.
+        #[doc(hidden)]
+        is_skipped: bool,
     },
 
     /// A record used up its [`max_attempts`](crate::KinesisStream::max_attempts) or was
     /// [rejected](crate::Delivery::reject), and it cannot become a dead letter.
-    /// The library does not redeliver it. This error takes its place and carries the record, which counts as settled.
+    /// The library does not redeliver it. This error takes its place and carries the record.
     ///
-    /// Before a sink that stores positions, the record is settled only once your program has handled the error and
-    /// polls the stream again. If the error ends the program instead, nothing behind the record is written, and the
-    /// next start delivers it again.
+    /// Before [`handle`](crate::DeliveryStreamExt::handle) or a sink that stores positions, the record is settled only
+    /// once your program has handled the error and polls the stream again. If the error ends the program instead, the
+    /// next start delivers the record again. In any other pipeline, yielding the error settles the record, so a restart
+    /// does not deliver it again. The text of the error says which is the case.
     #[error(
-        "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}{}",
+        "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}; {}. {}",
         record.stream(), record.shard(), record.sequence_number(),
         if *rejected { "rejected in" } else { "given up after" },
         crate::util::redacted::without_values(reason),
-        if source.is_some() { "; it cannot be a dead letter either" } else { "" }
+        if source.is_some() { "it cannot be a dead letter either" }
+        else { "set `dead_letter` to keep such records and continue" },
+        after_restart(*is_skipped)
     )]
     #[non_exhaustive]
     AttemptsSpent {
@@ -328,11 +335,15 @@ pub enum KinesisError {
         rejected: bool,
         /// The reason of the last attempt: the text given to [`nack_because`](crate::Delivery::nack_because) or
         /// [`reject`](crate::Delivery::reject), or `given back`, `dropped`, `dropped by a panic`,
-        /// or `older than ..`. Unlike the text of the error, it keeps the values that serde and PostgreSQL quote.
+        /// `panicked: ..` or `older than ..`. Unlike the text of the error, it keeps the values that serde and
+        /// PostgreSQL quote.
         reason: Arc<str>,
-        /// Why the record could not become a dead letter: the service refused it, or it is too large together with the
-        /// added headers. None if no [`dead_letter`](crate::KinesisStream::dead_letter) stream is set.
+        /// Why the record could not become a dead letter: the service refused it. None if no
+        /// [`dead_letter`](crate::KinesisStream::dead_letter) stream is set.
         source: Option<ServiceFailure>,
+        /// Only for the text of the error.
+        #[doc(hidden)]
+        is_skipped: bool,
     },
 
     /// A record that used up its attempts could not be written to the dead-letter stream. The library retries. Until
@@ -547,6 +558,15 @@ impl fmt::Debug for KinesisError {
     }
 }
 
+/// What becomes of a record that an error carries (A7, Z7).
+fn after_restart(is_skipped: bool) -> &'static str {
+    if is_skipped {
+        "The record is skipped: a restart will not deliver it again"
+    } else {
+        "If this error ends the program, the next start delivers the record again"
+    }
+}
+
 impl KinesisError {
     /// The class of the error, which tells what to do.
     ///
@@ -640,6 +660,7 @@ mod tests {
             partition_key: Some("secret".into()),
             data: vec![b'x'; 1 << 20].into(),
             lacks_keys: false,
+            is_skipped: true,
         };
         let debug = format!("{aggregated:?}");
         assert!(debug.starts_with("KinesisError::Record(stream s, shard a, sequence number 5"), "{debug}");

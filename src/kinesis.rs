@@ -51,7 +51,7 @@ pub(crate) use self::{
     put_result::{PutResults, Stored},
     records::{RawRecord, RecordView, Records},
     sdk::SdkService,
-    service::{Listing, PutEntry, Service},
+    service::{Listing, PutEntry, Service, StreamSize},
 };
 #[cfg(fuzzing)]
 pub(crate) use self::{

@@ -67,7 +67,7 @@ pub use futures::{FutureExt, SinkExt, Stream, StreamExt, TryFutureExt, TryStream
 pub use crate::ChunkStreamExt as StreamTimeoutExt;
 pub use crate::{
     Acker, Batch, BatchFailures, Batches, ChunkStreamExt, CloseReport, Closer, Commit, ConnectedKinesisBroker,
-    Delivery, DeliveryStreamExt, ErrorClass, FanOut, KinesisBroker, KinesisError, KinesisPosition, KinesisStream,
-    OnDrop, Outgoing, PublishError, PublishOrder, PublishSink, PublishTo, Publisher, Seeker, SequenceNumber, ShardId,
-    StatsHandle, Subscription, TryChunkStreamExt, TryMapError, commit_all,
+    Delivery, DeliveryStreamExt, ErrorClass, FanOut, HandlerError, KinesisBroker, KinesisError, KinesisPosition,
+    KinesisStream, OnDrop, Outgoing, PublishError, PublishOrder, PublishSink, PublishTo, Publisher, Seeker,
+    SequenceNumber, ShardId, StatsHandle, Subscription, TryChunkStreamExt, TryMapError, commit_all,
 };

@@ -11,7 +11,8 @@
 //! - [`page`]: the records of one read, with `open_aggregate`, the user records of an aggregated one,
 //! - [`events`] and [`dead_letter_queue`]: what goes back to the stream and to the dead-letter writer,
 //! - [`shard_queue`]: the queue of both, from which one shard's records can be dropped,
-//! - [`breaker`], [`sink_watch`] and [`pauses`]: whether the user's sink takes records,
+//! - [`evidence`]: what shows that a function of the user's works; [`panics`]: what follows if one panics,
+//! - [`breaker`], over [`streak`] and [`probes`], [`sink_watch`] and [`pauses`]: whether the sink takes records,
 //! - [`watchdog`]: whether a shard waits, and why,
 //! - [`siblings`]: what it shares with the other subscriptions of its consumer,
 //! - [`read_health`]: whether this instance can read,
@@ -28,6 +29,7 @@ pub(crate) mod context;
 pub(crate) mod dead_letter_queue;
 pub(crate) mod distribution;
 pub(crate) mod events;
+pub(crate) mod evidence;
 pub(crate) mod intake;
 #[cfg(test)]
 mod interleavings;
@@ -37,7 +39,9 @@ pub(crate) mod nack;
 mod open_aggregate;
 pub(crate) mod page;
 pub(crate) mod page_entry;
+pub(crate) mod panics;
 pub(crate) mod pauses;
+pub(crate) mod probes;
 pub(crate) mod push_consumer;
 pub(crate) mod read_health;
 pub(crate) mod retention;
@@ -50,6 +54,7 @@ pub(crate) mod sink_calls;
 pub(crate) mod sink_watch;
 pub(crate) mod snapshot;
 pub(crate) mod stage;
+pub(crate) mod streak;
 pub(crate) mod traces;
 pub(crate) mod tracker;
 pub(crate) mod verdicts;

@@ -7,9 +7,10 @@ use clap::{Args, parser::ValueSource};
 use kinesis_stream::{DeadLetter, MemoryLeaseStore, prelude::*};
 use tokio::{select, signal};
 
-use self::{journal::Journal, outlet::Outlet, run::Run};
+use self::{fetch::Fetcher, journal::Journal, outlet::Outlet, run::Run};
 use crate::{access::Access, ending::Ending, log, output, position::Position, rejects::Rejects};
 
+mod fetch;
 mod journal;
 mod outlet;
 mod run;
@@ -19,6 +20,7 @@ pub(crate) const ABOUT: &str = "\
 STREAM is the stream of the dead letters, in any of their formats. Each record returns to the stream that it came from,
 with its key and its headers, and in the order of the letters of its key. It arrives after newer records, and reaches
 all consumers of that stream. To keep their order, the letters of one key go one at a time, with a round trip for each.
+If a record was too large for its letter, it is read from the stream that it came from, until it expires there.
 
 A file on this host notes each record that is published. So no later run publishes it to the same stream again, whatever
 its filters, and a record with two dead letters is published once. Runs on other hosts or by other users need the same
@@ -131,7 +133,8 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     let broker = access.broker().await?.lease_store(MemoryLeaseStore::new()).connect().await?;
     let letters = KinesisStream::new(name).consumer("redrive").ack_on_drop().deaggregate();
     let letters = letters.start_at(options.from.place.clone()).stop_at(options.until.place.clone());
-    let run = Run::new(options, description, journal, options.apply.then(|| Outlet::new(broker.publisher())));
+    let outlet = options.apply.then(|| Outlet::new(broker.publisher()));
+    let run = Run::new(options, description, journal, outlet, Fetcher::new(access));
     let read = pass(broker.subscribe(letters).await?, &run).await;
     let (tally, ended) = run.finish();
     broker.shutdown().await;

@@ -21,7 +21,7 @@ use crate::{
 };
 
 mod content;
-mod selection;
+pub(crate) mod selection;
 
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]

@@ -18,7 +18,7 @@ enum Passed {
         reason: String,
     },
     NotSelected,
-    /// It has the mark of a dead letter, but is damaged or in an unknown format.
+    /// It has the mark of a dead letter, but is damaged, lacks its payload or is in an unknown format.
     Unreadable,
     NoDeadLetter,
 }
@@ -57,7 +57,13 @@ pub(crate) async fn pass(
 }
 
 async fn pass_one(delivery: Delivery, filter: &Filter, publisher: Option<&Publisher>) -> Result<Passed, Failure> {
-    let passed = match DeadLetter::try_from(&delivery) {
+    let letter = match DeadLetter::try_from(&delivery) {
+        Ok(letter) if !letter.has_payload() && filter.selects(&letter) => {
+            Err("the letter lacks its payload, which `kinesis-stream redrive` can fetch".to_owned())
+        }
+        parsed => parsed.map_err(|error| error.to_string()),
+    };
+    let passed = match letter {
         Ok(letter) if filter.selects(&letter) => {
             let stream = letter.record().stream().to_owned();
             if let Some(publisher) = publisher {

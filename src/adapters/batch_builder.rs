@@ -23,7 +23,7 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        holder::{Assignment, Buffered, Notice, ShardHandle, Stage},
+        holder::{Assignment, Buffered, Notice, Panicked, ShardHandle, Stage},
     },
     util::flush::FlushRequests,
 };
@@ -137,7 +137,13 @@ impl<T> BatchBuilder<T> {
     }
 
     fn add_measured(&mut self, mut delivery: Delivery<T>) -> bool {
-        let (key, weight) = self.measure(&delivery);
+        let (key, weight) = match self.measure(&delivery) {
+            Ok(measures) => measures,
+            Err(panicked) => {
+                panicked.nack(delivery);
+                return false;
+            }
+        };
         if key.is_some() && delivery.stage() != Stage::SINK {
             delivery.regroup();
         }
@@ -147,13 +153,21 @@ impl<T> BatchBuilder<T> {
     }
 
     /// Adds the parts of a record. For a sink that stores positions, they stay together as far as their keys allow.
-    pub(super) fn add_parts(&mut self, parts: Vec<Delivery<T>>) -> bool {
+    pub(super) fn add_parts(&mut self, mut parts: Vec<Delivery<T>>) -> bool {
         if parts.first().is_none_or(|first| first.stage() != Stage::SINK) {
             return parts.into_iter().map(|part| self.add(part)).filter(|closes| *closes).count() > 0;
         }
         let mut groups = Vec::<(Option<KeyHash>, usize, Vec<_>)>::new();
-        for part in parts {
-            let (key, weight) = self.measure(&part);
+        let measure = |(at, part)| self.measure(part).map_err(|panicked| (at, panicked));
+        let measures = match parts.iter().enumerate().map(measure).collect::<Result<Vec<_>, _>>() {
+            Ok(measures) => measures,
+            Err((at, panicked)) => {
+                panicked.nack(parts.remove(at));
+                drop(Buffered::new(Batch::of(parts)));
+                return false;
+            }
+        };
+        for (part, (key, weight)) in parts.into_iter().zip(measures) {
             match groups.iter_mut().rfind(|(own, ..)| *own == key) {
                 Some((_, sum, group)) => {
                     *sum = sum.saturating_add(weight);
@@ -174,9 +188,10 @@ impl<T> BatchBuilder<T> {
         closes
     }
 
-    fn measure(&self, delivery: &Delivery<T>) -> (Option<KeyHash>, usize) {
-        let weight = self.weights.as_ref().map_or(0, |(_, weigh)| weigh.of(delivery));
-        (self.keys.as_ref().map(|(_, key)| key.of(delivery)), weight)
+    fn measure(&self, delivery: &Delivery<T>) -> Result<(Option<KeyHash>, usize), Panicked> {
+        let weight = self.weights.as_ref().map_or(Ok(0), |(_, weigh)| weigh.of(delivery))?;
+        let key = self.keys.as_ref().map(|(_, key)| key.of(delivery)).transpose()?;
+        Ok((key, weight))
     }
 
     fn most_weight(&self) -> usize {

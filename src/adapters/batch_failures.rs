@@ -39,6 +39,8 @@ pub struct BatchFailures {
     pub(super) is_again: bool,
     /// Only from a sink of the library: the trials that precede the retry.
     pub(super) trial: Option<Trial>,
+    /// The handler has panicked for this reason, which halves the batch as an error does.
+    panic: Option<Reason>,
 }
 
 /// A failure for which the handler gave no reason.
@@ -119,6 +121,11 @@ impl BatchFailures {
         self.by_index.insert(index, RecordEnd::because(Nack::Reject, reason));
     }
 
+    /// The answer of a handler that has panicked.
+    pub(super) fn panicked(reason: Reason) -> Self {
+        Self { panic: Some(reason), ..Self::none() }
+    }
+
     /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then all
     /// records are nacked.
     fn ends(self, len: usize) -> Vec<RecordEnd> {
@@ -144,16 +151,16 @@ pub(super) fn after_call(
     answer: Result<BatchFailures, impl Display>,
     may_cut: impl Fn(usize) -> bool,
 ) -> AfterCall {
-    let error = match answer {
+    let (nack, reason) = match answer {
+        Ok(BatchFailures { panic: Some(reason), .. }) => (Nack::Panicked, reason),
         Ok(failures) if failures.is_again => return AfterCall::Again,
         Ok(failures) => return AfterCall::Settle(failures.ends(len)),
-        Err(error) => error,
+        Err(error) => (Nack::Retry(None), Reason::because(error)),
     };
     let cut = (1..len).filter(|at| may_cut(*at)).min_by_key(|at| at.abs_diff(len.div_ceil(2)));
-    let reason = Reason::because(error);
     match cut {
         Some(first) => AfterCall::Halve(first, reason),
-        None => AfterCall::Settle(vec![RecordEnd::Failed(Nack::Retry(None), reason); len]),
+        None => AfterCall::Settle(vec![RecordEnd::Failed(nack, reason); len]),
     }
 }
 

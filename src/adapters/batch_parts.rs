@@ -8,7 +8,7 @@
 //! **In order, no later record can succeed while one fails,** so `pause_on_outage` would wait out its grace for each
 //! poison record (B3). [`Evidence`] and [`Trials`] find other signs that the sink works.
 
-use std::{fmt::Display, mem, sync::Arc, thread, time::Duration};
+use std::{convert::Infallible, fmt::Display, mem, panic::resume_unwind, sync::Arc, thread, time::Duration};
 
 use tokio::time::Instant;
 
@@ -23,8 +23,8 @@ use crate::{
     delivery::{
         Delivery,
         holder::{
-            Assignment, Buffered, Hold, Nack, Notice, RecordKey, RetryPlace, SinkId, Stage, Waiter, ack_all, awaited,
-            next_recheck,
+            Assignment, Buffered, Call, Hold, Nack, Notice, Panic, RecordKey, RetryPlace, SinkId, Stage, StepId, Tick,
+            Waiter, ack_all, awaited, next_recheck, reason_of_panic,
         },
     },
 };
@@ -41,6 +41,8 @@ pub(super) struct WriteLimits {
 pub(super) struct BatchParts<T> {
     /// The part that the handler has.
     called: Arc<Batch<T>>,
+    /// The call for that part.
+    call: Call,
     /// What follows for that part, and until when to wait for its last clone.
     answered: Option<(AfterCall, Instant)>,
     /// The records that failed, and the pause before their next attempt, until that was begun.
@@ -74,10 +76,11 @@ pub(super) enum NextStep<T> {
 
 impl<T> BatchParts<T> {
     /// The whole batch is one part.
-    pub(super) fn new(batch: Batch<T>, sink: Option<SinkId>, takes_trials: bool) -> Self {
+    pub(super) fn new(batch: Batch<T>, step: StepId, sink: Option<SinkId>, takes_trials: bool) -> Self {
         let work = batch.deliveries.first().map(|first| Hold::of_work(first.handle()));
         Self {
             called: Arc::default(),
+            call: Call { step, began: Tick::default() },
             answered: None,
             retry: None,
             rest: vec![Buffered::new(batch)],
@@ -97,8 +100,7 @@ impl<T> BatchParts<T> {
             return NextStep::Pause(ASSIGNMENT_RECHECK);
         }
         if let Some(trial) = self.trials.as_mut().and_then(|trials| trials.take(&mut self.rest)) {
-            self.called = Arc::new(trial);
-            return NextStep::Call(Arc::clone(&self.called));
+            return self.begin_call(trial);
         }
         let mut part = match self.retry.take() {
             Some((failed, _)) if failed.assignment() == Assignment::Revoked => failed,
@@ -131,6 +133,13 @@ impl<T> BatchParts<T> {
             self.rest.push(Buffered::new(part));
             return NextStep::Await(until);
         }
+        self.begin_call(part)
+    }
+
+    fn begin_call(&mut self, part: Batch<T>) -> NextStep<T> {
+        if let Some(first) = part.deliveries.first() {
+            self.call = first.handle().begin_call(self.call.step);
+        }
         self.called = Arc::new(part);
         NextStep::Call(Arc::clone(&self.called))
     }
@@ -139,7 +148,7 @@ impl<T> BatchParts<T> {
     fn end_trial(&mut self, trial: Batch<T>, end: TrialEnd) {
         let retry = self.retry.as_mut().filter(|_| end == TrialEnd::Succeeded);
         if let Some((first, (_, pause))) = trial.deliveries.first().zip(retry) {
-            first.handle().report(Notice::SinkWorks);
+            first.handle().call_succeeded(self.call);
             *pause = None;
         }
         if let Some(trials) = &mut self.trials {
@@ -214,6 +223,14 @@ impl<T> BatchParts<T> {
         self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
     }
 
+    /// The handler has panicked with the part that it has. Resumes a panic that goes on (A15).
+    pub(super) fn panicked(&mut self, panic: Panic) {
+        // A sink of the library catches the panics of the user's function itself: no record is to blame for others.
+        let (Some(first), None) = (self.called.deliveries.first(), &self.trials) else { resume_unwind(panic) };
+        let reason = reason_of_panic(first, self.called.deliveries.last(), panic);
+        self.called(Ok::<_, Infallible>(BatchFailures::panicked(reason)));
+    }
+
     /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
     /// again. The records of a part that the handler keeps are settled by their drop.
     ///
@@ -229,8 +246,12 @@ impl<T> BatchParts<T> {
                     (self.called, self.answered) = (shared, Some((then, until)));
                     return Some(if is_soon { CLONE_RECHECK } else { LATE_CLONE_RECHECK });
                 }
-                if let Some(last) = shared.deliveries.last().filter(|_| is_for_position(&shared)) {
-                    last.handle().report(Notice::KeptBySink);
+                let last = shared.deliveries.last()?.handle();
+                if then.has_succeeded() {
+                    last.call_succeeded(self.call);
+                }
+                if is_for_position(&shared) {
+                    last.report(Notice::KeptBySink);
                 }
                 return None;
             }
@@ -268,8 +289,6 @@ impl<T> BatchParts<T> {
     /// Settles a part. There is an end for each record.
     fn settle(&mut self, part: Batch<T>, ends: Vec<RecordEnd>) {
         let Ok(part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
-        // A record counts for the breaker once it is whole, which takes one of many parts several attempts.
-        let is_struggling = self.is_halved || ends.iter().any(|end| *end != RecordEnd::Done);
         let (mut done, mut failed, mut pause) = (Vec::with_capacity(part.len()), Batch::default(), Duration::ZERO);
         let is_poison = self.evidence.called(ends.iter().all(|end| *end == RecordEnd::Done)) && self.sink.is_some();
         for (mut delivery, end) in part.into_iter().zip(ends) {
@@ -282,11 +301,11 @@ impl<T> BatchParts<T> {
                 None if delivery.is_part() => RetryPlace::Holder,
                 None => RetryPlace::Stream,
             };
-            let (attempt, may_be_poison) = (delivery.attempt(), nack == Nack::Retry(None));
+            let (attempt, may_be_poison) = (delivery.attempt(), matches!(nack, Nack::Retry(None) | Nack::Panicked));
             if is_poison && may_be_poison {
-                delivery.suspect();
+                delivery.suspect(self.call.step);
             }
-            if let Some((delivery, own)) = delivery.nack_in_place(nack, reason, place) {
+            if let Some((delivery, own)) = delivery.nack_in_place(self.call.step, nack, reason, place) {
                 // The failure has spent no attempt, because the sink may be down.
                 if let Some(trials) = self.trials.as_mut().filter(|_| may_be_poison && delivery.attempt() < attempt) {
                     trials.ask(Some(Trial::Last));
@@ -296,8 +315,8 @@ impl<T> BatchParts<T> {
             }
         }
         // After the failures, so that these do not count towards an outage.
-        if let Some(part) = done.iter().find(|done| done.is_part() && (is_struggling || done.is_redelivery())) {
-            part.handle().report(Notice::SinkWorks);
+        if let Some(first) = done.first() {
+            first.handle().call_succeeded(self.call);
         }
         if let Some(last) = failed.deliveries.last().filter(|_| !done.is_empty() && is_for_position(&failed)) {
             last.handle().report(Notice::FailedInSink);

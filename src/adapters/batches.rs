@@ -314,6 +314,11 @@ impl<S, T, E> Batches<S, T, E> {
     pub fn get_ref(&self) -> &S {
         &self.source
     }
+
+    /// Whether [`group_by`](Self::group_by) is set.
+    pub(super) fn has_keys(&self) -> bool {
+        self.filling.builder.keys.is_some()
+    }
 }
 
 impl<S, T, E> Batches<S, T, E>

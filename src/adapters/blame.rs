@@ -37,6 +37,8 @@ pub(crate) enum Fault {
     RowOrSetup,
     /// The user's function failed, for a reason that may lie in a row.
     Unknown,
+    /// The user's function has panicked (A15).
+    Panicked,
     /// The server refuses the login, or all writes.
     Denied,
     /// The schema or a permission does not fit the statements.
@@ -78,8 +80,8 @@ impl Fault {
 
     /// Whether a record may have caused it.
     pub(crate) fn may_be_of_row(self) -> bool {
-        use Fault::{Dangling, KeyTaken, KeyTwice, Row, RowOrSetup, Unknown, Unplaced};
-        matches!(self, Row | KeyTwice | KeyTaken | Dangling | Unplaced | RowOrSetup | Unknown)
+        use Fault::{Dangling, KeyTaken, KeyTwice, Panicked, Row, RowOrSetup, Unknown, Unplaced};
+        matches!(self, Row | KeyTwice | KeyTaken | Dangling | Unplaced | RowOrSetup | Unknown | Panicked)
     }
 }
 
@@ -131,7 +133,7 @@ pub(super) fn remedy(fault: Fault, signs: Signs) -> Remedy {
         Fault::Outage | Fault::Conflict => Remedy::Wait(None),
         Fault::Row | Fault::KeyTwice | Fault::KeyTaken => Remedy::Reject,
         Fault::Dangling if !has_max_attempts && failures >= TRIES_OF_DANGLING => Remedy::Reject,
-        Fault::Dangling | Fault::Unknown => Remedy::Halve,
+        Fault::Dangling | Fault::Unknown | Fault::Panicked => Remedy::Halve,
         // Earlier records and other shards may still fit the last partition, so they prove nothing.
         Fault::Unplaced if witness == Witness::Later => Remedy::Reject,
         Fault::Unplaced => Remedy::Escalate((failures >= TRIES).then_some(Trial::Newest)),
@@ -218,6 +220,7 @@ mod tests {
             (Fault::Unplaced, [Halve, Escalate(None), Escalate(newest), Escalate(newest), Escalate(None), Reject]),
             (Fault::RowOrSetup, [Halve, Wait(each), Escalate(each), End, Reject, Reject]),
             (Fault::Unknown, [Halve; 6]),
+            (Fault::Panicked, [Halve; 6]),
             (Fault::Denied, [Escalate(None); 6]),
             (Fault::Setup, [Escalate(None), Escalate(None), Escalate(None), End, Escalate(None), Escalate(None)]),
             (Fault::Broken, [End; 6]),

@@ -4,6 +4,7 @@ use std::{
     fmt,
     pin::Pin,
     task::{Context, Poll, ready},
+    thread,
 };
 
 use futures::{Stream, stream::FusedStream};
@@ -13,7 +14,10 @@ use super::{
     keyed_work::{KeyedWork, QueueBy},
     resequencer::Resequencer,
 };
-use crate::delivery::Delivery;
+use crate::delivery::{
+    Delivery,
+    holder::{OwningCall, StepId},
+};
 
 /// The results of parallel work on deliveries, made by
 /// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) and
@@ -28,8 +32,42 @@ pub struct BufferBy<S, T, F, Fut> {
     // lives.
     #[pin]
     source: S,
-    work: KeyedWork<T, Fut>,
+    work: KeyedWork<T, KeyedCall<Fut>>,
     f: F,
+    id: StepId,
+}
+
+/// One call of the function. It has no output if it has panicked (A15).
+#[pin_project]
+struct KeyedCall<Fut> {
+    /// None after a panic.
+    #[pin]
+    future: Option<Fut>,
+    call: OwningCall,
+}
+
+/// Drops a future while its panic unwinds, so that a delivery in one of its closures counts as dropped by the panic.
+struct DropsAtPanic<'a, Fut>(Pin<&'a mut Option<Fut>>);
+
+impl<Fut> Drop for DropsAtPanic<'_, Fut> {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            self.0.set(None);
+        }
+    }
+}
+
+impl<Fut: Future> Future for KeyedCall<Fut> {
+    type Output = Option<Fut::Output>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        let polled = this.call.run(|| {
+            let mut future = DropsAtPanic(this.future);
+            future.0.as_mut().as_pin_mut().map(|future| future.poll(cx))
+        });
+        polled.flatten().map_or(Poll::Ready(None), |polled| polled.map(Some))
+    }
 }
 
 #[pinned_drop]
@@ -41,7 +79,7 @@ impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
 
 impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     pub(super) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self {
-        Self { source, f, work: KeyedWork::new(queue_by, n) }
+        Self { source, f, work: KeyedWork::new(queue_by, n), id: StepId::unique() }
     }
 
     /// How many deliveries may wait for their key: 1,000 by default, a page of the default
@@ -72,21 +110,26 @@ where
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
-        let poll_source = |resequencer: Option<&mut Resequencer<T>>, cx: &mut Context<'_>| match resequencer {
+        let mut poll_source = |resequencer: Option<&mut Resequencer<T>>, cx: &mut Context<'_>| match resequencer {
             Some(resequencer) => resequencer.poll_delivery(this.source.as_mut(), cx),
             None => this.source.as_mut().poll_next(cx),
         };
-        let mut first_call = |delivery, _| (this.f)(delivery);
-        let Some((result, queue)) = ready!(this.work.poll_finished(poll_source, &mut first_call, cx)?) else {
-            return Poll::Ready(None);
+        let mut first_call = |mut delivery, _| {
+            let call = OwningCall::begin(*this.id, &mut delivery);
+            KeyedCall { future: call.run(|| (this.f)(delivery)), call }
         };
-        this.work.release(queue);
-        Poll::Ready(Some(result))
+        while let Some((result, queue)) = ready!(this.work.poll_finished(&mut poll_source, &mut first_call, cx)?) {
+            this.work.release(queue);
+            if result.is_some() {
+                return Poll::Ready(result);
+            }
+        }
+        Poll::Ready(None)
     }
 
     /// At least the running futures. Waiting deliveries may still be dropped without a result.
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.work.running(), self.work.most(&self.source))
+        (0, self.work.most(&self.source))
     }
 }
 

@@ -8,12 +8,13 @@
 //! keeps its key busy.
 
 use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use futures::Stream;
+use futures::{FutureExt, Stream};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -26,7 +27,7 @@ use crate::{
     config::redelivery::Reason,
     delivery::{
         Delivery,
-        holder::{BeforeRetries, Nack, RetryPlace, StepId},
+        holder::{BeforeRetries, Call, Nack, Panic, RetryPlace, StepId, reason_of_panic},
     },
 };
 
@@ -63,13 +64,14 @@ type Failure = Box<(Nack, Reason)>;
 pub struct Called<T, U> {
     attempt: Attempt<T>,
     /// None if the call was left out.
-    result: Option<Result<U, Failure>>,
+    result: Option<Result<(U, Call), Failure>>,
 }
 
 #[expect(clippy::manual_async_fn, reason = "the future of an `async fn` would hold its arguments twice")]
 fn call<T, U, X: FunctionError<Kind>, Kind>(
     f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     attempt: Attempt<T>,
+    step: StepId,
     limit: Option<Duration>,
 ) -> impl Future<Output = Called<T, U>> {
     async move {
@@ -78,21 +80,37 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         let Some(delivery) = attempt.delivery.as_ref().filter(is_wanted) else {
             return Called { attempt, result: None };
         };
-        let result = {
-            let future = pin!(f(delivery));
-            let answer = match limit {
+        let call = delivery.handle().begin_call(step);
+        // No reference to the delivery is kept across the await: the future would be `Send` only if `T` is `Sync`.
+        let answer = 'called: {
+            let future = match catch_unwind(AssertUnwindSafe(move || f(delivery))) {
+                Ok(future) => future,
+                Err(panic) => break 'called Ok(Err(panic)),
+            };
+            let future = pin!(future);
+            let future = AssertUnwindSafe(future).catch_unwind();
+            match limit {
                 Some(limit) => Box::pin(timeout(limit, future)).await.map_err(|_| Box::new(too_slow(limit))),
                 None => Ok(future.await),
-            };
-            answer.and_then(|answer| answer.map_err(|error| Box::new(nack_for(&*error.into_error()))))
+            }
         };
-        Called { attempt, result: Some(result) }
+        let result = match answer {
+            Ok(Ok(Ok(value))) => Some(Ok((value, call))),
+            Ok(Ok(Err(error))) => Some(Err(Box::new(nack_for(&*error.into_error())))),
+            Ok(Err(panic)) => attempt.delivery.as_ref().map(|delivery| Err(Box::new(panicked(delivery, panic)))),
+            Err(timed_out) => Some(Err(timed_out)),
+        };
+        Called { attempt, result }
     }
+}
+
+fn panicked<T>(delivery: &Delivery<T>, panic: Panic) -> (Nack, Reason) {
+    (Nack::Panicked, reason_of_panic(delivery, None, panic))
 }
 
 fn too_slow(limit: Duration) -> (Nack, Reason) {
     let reason = Reason::because(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
-    (Nack::Retry(None), reason)
+    (Nack::TimedOut, reason)
 }
 
 /// Which deliveries are retried in place. The others are redelivered.
@@ -108,7 +126,7 @@ pub(super) struct Calls<T, F, Fut> {
     retries: RetryQueue<T>,
     f: F,
     /// [`call`], whose future has no name.
-    call: fn(F, Attempt<T>, Option<Duration>) -> Fut,
+    call: fn(F, Attempt<T>, StepId, Option<Duration>) -> Fut,
     timeout: Option<Duration>,
     in_place: InPlace,
     id: StepId,
@@ -125,7 +143,7 @@ where
 {
     let mut work = KeyedWork::new(QueueBy::Nothing, n);
     if in_place == InPlace::Parts {
-        work.keep_resequenced_order();
+        work.be_last_step();
     }
     Calls { work, retries: RetryQueue::new(), f, call, timeout: None, in_place, id: StepId::unique() }
 }
@@ -156,7 +174,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
             if !self.retries.is_empty() {
                 self.restart_due();
             }
-            let mut call = |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.timeout);
+            let mut call =
+                |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.id, self.timeout);
             match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     let Some((result, mut delivery)) =
@@ -167,7 +186,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
                         continue;
                     };
                     match result {
-                        Ok(value) => {
+                        Ok((value, call)) => {
+                            delivery.handle().call_succeeded(call);
                             self.succeeded(&mut delivery, attempt.before.as_deref());
                             let finished = finish(delivery, value);
                             self.work.release(queue);
@@ -195,7 +215,6 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
 
     #[inline]
     fn succeeded(&mut self, delivery: &mut Delivery<T>, before: Option<&BeforeRetries>) {
-        delivery.passed(self.id);
         self.retries.succeeded();
         if let Some(before) = before {
             before.restore(delivery);
@@ -210,11 +229,11 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         queue: BusyQueue,
     ) {
         if self.in_place == InPlace::Parts && !delivery.is_part() {
-            drop(delivery.nack_in_place(nack, reason, RetryPlace::Stream));
+            drop(delivery.nack_in_place(self.id, nack, reason, RetryPlace::Stream));
             return self.work.release(queue);
         }
         let before = before.unwrap_or_else(|| BeforeRetries::take(&mut delivery));
-        match delivery.nack_in_place(nack, reason, RetryPlace::Step(self.id)) {
+        match delivery.nack_in_place(self.id, nack, reason, RetryPlace::Step) {
             Some((delivery, pause)) => self.retries.add(Retry::new(delivery, before, queue), pause),
             None => self.work.release(queue),
         }
@@ -222,7 +241,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
 
     fn restart_due(&mut self) {
         let now = Instant::now();
-        let mut call = |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.timeout);
+        let mut call =
+            |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.id, self.timeout);
         while let Some(due) = self.retries.next(self.work.has_slot(), now) {
             match due {
                 Due::Again(delivery, before, queue) => self.work.retry(delivery, before, queue, &mut call),

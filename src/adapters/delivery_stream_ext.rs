@@ -19,7 +19,10 @@ use super::{
     resequence::Resequence,
     split::{DecodeEach, FilterAcking, SplitEach},
 };
-use crate::{delivery::Delivery, error::KinesisError};
+use crate::{
+    delivery::{Delivery, holder::StepId},
+    error::KinesisError,
+};
 
 /// Adds to streams of deliveries what the combinators of [`futures`] lack: work on many deliveries at once, on those of
 /// one partition key one after another, and batches. In the [`prelude`](crate::prelude).
@@ -76,7 +79,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # Errors
     ///
     /// - The first error of the stream, except for those that [`tolerant`](crate::Subscription::tolerant) hides.
-    ///   Without [dead letters](crate::KinesisStream::dead_letter), a record that is given up is one.
+    ///   Without [dead letters](crate::KinesisStream::dead_letter), a record that is given up is one. The next start
+    ///   delivers that record again.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     /// - [`KinesisError::Store`] if the lease store did not accept the last checkpoint or the release.
     ///
@@ -86,8 +90,12 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Panics
     ///
-    /// If `f` or a step before it panics, the future nacks the unfinished items, closes the subscriptions as when the
-    /// stream ends, and then panics too.
+    /// With [`max_attempts`](crate::KinesisStream::max_attempts) and dead letters, a panic of `f` is a failed attempt,
+    /// as is one in the function of any other step of this library. The panic goes on without those settings, and once
+    /// ten records in a row have panicked and no later call succeeds for 15 s, as after a poisoned lock.
+    ///
+    /// If a panic goes on, also one of a step before it, the future nacks the unfinished items, closes the
+    /// subscriptions as when the stream ends, and then panics too.
     fn handle<F, X, Kind>(self, n: usize, f: F) -> Handle<Self, T, F, impl Future<Output = Called<T, ()>>>
     where
         F: AsyncFn(&Delivery<T>) -> Result<(), X> + Clone,
@@ -128,7 +136,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Panics
     ///
-    /// If `f` panics, polling panics too, and the item is nacked. Do not poll the stream after that.
+    /// A panic of `f` is a failed attempt, or goes on, as in [`handle`](Self::handle). If it goes on, polling panics
+    /// and the item is nacked. Do not poll the stream after that.
     fn map_retrying<U, F, X, Kind>(self, n: usize, f: F) -> MapRetrying<Self, T, F, impl Future<Output = Called<T, U>>>
     where
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
@@ -249,7 +258,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Panics
     ///
-    /// If `f` or a future panics, polling panics too. Do not poll the stream after that.
+    /// A panic of `f` or of its future nacks the delivery and yields nothing, or goes on, as in
+    /// [`handle`](Self::handle). If it goes on, polling panics. Do not poll the stream after that.
     fn buffer_by_key<R, F, Fut>(self, n: usize, f: F) -> BufferBy<Self, T, F, Fut>
     where
         F: FnMut(Delivery<T>) -> Fut,
@@ -335,7 +345,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: FnMut(&T) -> Result<U, X>,
         X: Display,
     {
-        DecodeEach { source: self, decode }
+        DecodeEach { source: self, decode, id: StepId::unique() }
     }
 
     /// [Splits](Delivery::split) each delivery into the items that `split` decodes from its payload: the `flat_map` of
@@ -373,7 +383,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// }
     /// ```
     fn filter_acking<F: FnMut(&Delivery<T>) -> bool>(self, keeps: F) -> FilterAcking<Self, F> {
-        FilterAcking { source: self, keeps }
+        FilterAcking { source: self, keeps, id: StepId::unique() }
     }
 
     /// Puts the deliveries of each shard back into their order, in whole records, whatever the steps before it did.

@@ -15,7 +15,10 @@ use futures::Stream;
 use pin_project::pin_project;
 use tokio::time::{Duration, Instant};
 
-use super::shard_folds::{FoldLimits, Folded, ShardFolds};
+use super::{
+    fold_panics::{FoldPanics, Precaution},
+    shard_folds::{FoldLimits, Folded, ShardFolds},
+};
 use crate::{
     config::{
         position_sink::PositionSink,
@@ -23,7 +26,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        holder::{Assignment, Notice, SinkId},
+        holder::{Assignment, Notice, SinkId, Stage, StepId, guarded, nack_untaken},
     },
     util::{flush::FlushRequests, timer::Timer},
 };
@@ -46,6 +49,8 @@ type FoldKey = (usize, u64);
 
 struct Folds<A> {
     limits: FoldLimits,
+    step: StepId,
+    panics: FoldPanics,
     sink: SinkId,
     /// The folds belong to a sink of the library.
     is_own_sink: bool,
@@ -63,8 +68,8 @@ impl<A> Folds<A> {
     fn add<T, X: fmt::Display>(
         &mut self,
         delivery: Delivery<T>,
-        init: impl FnOnce(&Delivery<T>) -> A,
-        add: impl FnOnce(&mut A, &Delivery<T>) -> Result<usize, X>,
+        mut init: impl FnMut(&Delivery<T>) -> A,
+        mut add: impl FnMut(&mut A, &Delivery<T>) -> Result<usize, X>,
     ) {
         let record = delivery.handle().key();
         let folds = self.shards.entry((record.shard, record.ticket.generation())).or_insert_with(|| {
@@ -80,8 +85,42 @@ impl<A> Folds<A> {
                 return delivery.nack_unseen();
             }
         }
+        // The record may have passed the resequencer of the archive before an earlier one was nacked here.
+        if folds.has_nacked
+            && delivery.stage() == Stage::SINK
+            && folds.shard.gap(Stage::SINK).is_ok_and(|gap| gap.is_some_and(|gap| gap.ticket < record.ticket))
+        {
+            return nack_untaken(delivery, Delivery::nack_unseen);
+        }
+        match self.panics.precaution(&delivery) {
+            None => {}
+            Some(Precaution::Reject(reason)) => return delivery.reject(reason),
+            Some(Precaution::TryAlone) => {
+                // The records before it are written first, so that the next panic does not repeat this one.
+                if !delivery.is_redelivery() {
+                    folds.seal();
+                }
+                if let Err(panicked) = guarded(self.step, &delivery, || drop(add(&mut init(&delivery), &delivery))) {
+                    folds.has_nacked = true;
+                    return panicked.nack(delivery);
+                }
+            }
+        }
         let Some(is_whole) = delivery.enter_fold(folds.stores_positions()) else { return delivery.nack_unseen() };
-        if folds.add(delivery, &self.limits, init, add) {
+        let has_changed = match folds.add(delivery, (self.step, &self.limits), init, add) {
+            Ok(has_changed) => has_changed,
+            Err((delivery, panicked)) if !delivery.is_part() && folds.discard_empty(record.ticket) => {
+                folds.has_nacked = true;
+                return panicked.nack(delivery);
+            }
+            Err((delivery, panicked)) => {
+                self.panics.spoilt(&delivery, panicked.reason);
+                folds.shard.rewind();
+                delivery.nack_unseen();
+                true
+            }
+        };
+        if has_changed {
             if is_whole && folds.has_sealed() {
                 folds.close(&mut self.closed, &self.limits, None);
             }
@@ -123,6 +162,8 @@ impl<S, A, I, F> FoldByShard<S, A, I, F> {
     pub(super) fn new(source: S, init: I, add: F) -> Self {
         let folds = Folds {
             limits: FoldLimits { max_weight: 64 << 20, max_wait: Duration::from_mins(1) },
+            step: StepId::unique(),
+            panics: FoldPanics::default(),
             sink: SinkId::unique(),
             is_own_sink: false,
             shards: BTreeMap::new(),

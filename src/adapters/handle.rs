@@ -69,7 +69,8 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     }
 
     /// How long one call may take. There is no limit by default. A call that exceeds it is cancelled, and its attempt
-    /// has failed.
+    /// has failed. The service may hang for all records, so the last attempt counts only as under
+    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage): once a later call has succeeded.
     ///
     /// ```
     /// use std::time::Duration;

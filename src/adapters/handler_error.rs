@@ -16,7 +16,7 @@ type AnyError = Box<dyn Error + Send + Sync>;
 /// ```
 /// use std::io::ErrorKind::ConnectionRefused;
 ///
-/// use kinesis_stream::{HandlerError, prelude::*};
+/// use kinesis_stream::prelude::*;
 /// # async fn send(page: &[u8]) -> std::io::Result<()> { Ok(()) }
 ///
 /// async fn notify(page: &Delivery) -> anyhow::Result<()> {
@@ -51,11 +51,42 @@ impl HandlerError {
     pub fn unavailable(reason: impl Into<AnyError>) -> Self {
         Self(Marked { nack: Nack::Unavailable, reason: reason.into() })
     }
+
+    /// Whether [`reject`](Self::reject) has made this error. A unit test can check its function with this:
+    ///
+    /// ```
+    /// use kinesis_stream::prelude::*;
+    ///
+    /// fn check(page: &str) -> anyhow::Result<()> {
+    ///     if page.is_empty() {
+    ///         return Err(HandlerError::reject("the page has no text").into());
+    ///     }
+    ///     Ok(())
+    /// }
+    ///
+    /// let error = check("").unwrap_err().downcast::<HandlerError>()?;
+    /// assert!(error.is_reject() && !error.is_unavailable());
+    /// # anyhow::Ok(())
+    /// ```
+    #[must_use]
+    pub fn is_reject(&self) -> bool {
+        self.0.nack == Nack::Reject
+    }
+
+    /// Whether [`unavailable`](Self::unavailable) has made this error.
+    ///
+    /// ```
+    /// assert!(kinesis_stream::HandlerError::unavailable("connection refused").is_unavailable());
+    /// ```
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        self.0.nack == Nack::Unavailable
+    }
 }
 
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.nack == Nack::Reject { "rejected" } else { "unavailable" })
+        f.write_str(if self.is_reject() { "rejected" } else { "unavailable" })
     }
 }
 

@@ -27,6 +27,7 @@ use super::{
     frontiers::Frontiers,
     key_queues::{KeyQueues, WorkEnd},
     measure::{KeyHash, Measure},
+    overtaking::Overtaking,
     resequencer::{Resequencer, Scope},
     slot_queue::ItemKind,
     slots::{Demand, ShardIndex, Slots},
@@ -71,6 +72,7 @@ pub(super) struct KeyedWork<T, Fut> {
     running: FuturesUnordered<TrackedWork<Fut>>,
     queues: KeyQueues<Queued<T>>,
     frontiers: Frontiers,
+    overtaking: Overtaking,
     slots: Slots<Ready<T>>,
     hold_back: HoldBack,
     /// When to check the shards whose waiting deliveries [stay](Ready::stays).
@@ -123,6 +125,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             running: FuturesUnordered::new(),
             queues: KeyQueues::new(),
             frontiers: Frontiers::default(),
+            overtaking: Overtaking::default(),
             slots: Slots::new(n.max(1)),
             hold_back: HoldBack::default(),
             recheck_at: None,
@@ -142,8 +145,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
         self.queue_by = QueueBy::PartitionKey;
     }
 
-    /// With a single slot, keeps the order of a resequencer although deliveries wait here while one of them fails.
-    pub(super) fn keep_resequenced_order(&mut self) {
+    /// Notes that no step follows. With a single slot, it then keeps the order of a resequencer although deliveries
+    /// wait here while one of them fails.
+    pub(super) fn be_last_step(&mut self) {
+        self.overtaking.is_last_step = true;
         if self.slots.n() == 1 {
             self.queue_by = QueueBy::ResequencedShard;
         }
@@ -241,9 +246,12 @@ impl<T, Fut> KeyedWork<T, Fut> {
                 }
                 pending = Some(self.running.len());
             }
-            if !has_input && self.slots.has_suspended() {
+            // Nothing says that a sibling of a part has failed in another step, which may wait for their record.
+            let has_blocked_parts = self.amid_redelivery.is_some() && self.queues.is_awaiting();
+            if !has_input && (self.slots.has_suspended() || has_blocked_parts) {
                 ready!(self.poll_recheck(cx));
                 self.slots.resume();
+                self.release_failed_parts();
                 has_input = !self.ended;
                 continue;
             }
@@ -298,7 +306,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         !is_crowded && self.slots.surely_allows_the_last_shard()
     }
 
-    /// Ready once it is time to check whether the suspended shards may go on.
+    /// Ready once it is time to check whether the suspended shards may go on, and the blocked parts are wanted.
     #[cold]
     fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + LONGEST_RECHECK);
@@ -424,7 +432,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
     fn start(&mut self, shard: ShardIndex, mut delivery: Delivery<T>, start: Start, f: &mut impl MakeFuture<T, Fut>) {
         let (settlement, before) = match start {
             Start::Keyless => (None, None),
-            Start::InQueue(queue) => (Some(delivery.settlement(&self.watch, queue)), None),
+            Start::InQueue(queue) => {
+                self.overtaking.begins(queue, &delivery);
+                (Some(delivery.settlement(&self.watch, queue)), None)
+            }
             Start::Retry(before, queue) => (queue, Some(before)),
         };
         let work = OpenRead::of(delivery.handle());
@@ -451,7 +462,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
         let queue = match &self.queue_by {
             QueueBy::Nothing => None,
             QueueBy::ResequencedShard => (delivery.stage() > Stage::DELIVERED).then(of_shard),
-            QueueBy::Key(key) => Some(key.of(&delivery)[0]),
+            QueueBy::Key(key) => match key.of(&delivery) {
+                Ok(hash) => Some(hash[0]),
+                Err(panicked) => return panicked.nack(delivery),
+            },
             QueueBy::PartitionKey => delivery.partition_key_bytes().map(|key| self.hasher.hash_one(key)),
             QueueBy::Shard => Some(of_shard()),
         };

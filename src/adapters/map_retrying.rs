@@ -13,7 +13,7 @@ use pin_project::pin_project;
 use super::calls::{Called, Calls};
 use crate::delivery::Delivery;
 
-/// Five calls that hang then hold an exactly-once sink up for less than half a minute.
+/// While other calls succeed, five that hang then hold an exactly-once sink up for less than half a minute.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The stream of [`map_retrying`](crate::DeliveryStreamExt::map_retrying). It is `Unpin` if the source is, and `Send`
@@ -33,6 +33,8 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     }
 
     /// How long one call may take; 5 s by default. A call that exceeds it is cancelled, and its attempt has failed.
+    /// The service may hang for all records, so the last attempt counts only as under
+    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage): once a later call has succeeded.
     ///
     /// ```
     /// use std::time::Duration;

@@ -5,23 +5,26 @@ use std::{
     hash::{BuildHasher, Hash, RandomState},
 };
 
-use crate::delivery::Delivery;
+use crate::delivery::{
+    Delivery,
+    holder::{Panicked, StepId, guarded},
+};
 
 type Function<T, R> = dyn Fn(&Delivery<T>) -> R + Send + Sync;
 
 /// See the module.
-pub(super) struct Measure<T, R>(Box<Function<T, R>>);
+pub(super) struct Measure<T, R>(Box<Function<T, R>>, StepId);
 
 /// Stands for a key of the user's: 128 bits of a randomly keyed hash, so two keys never share one in practice.
 pub(super) type KeyHash = [u64; 2];
 
 impl<T, R> Measure<T, R> {
     pub(super) fn new(function: impl Fn(&Delivery<T>) -> R + Send + Sync + 'static) -> Self {
-        Self(Box::new(function))
+        Self(Box::new(function), StepId::unique())
     }
 
-    pub(super) fn of(&self, delivery: &Delivery<T>) -> R {
-        (self.0)(delivery)
+    pub(super) fn of(&self, delivery: &Delivery<T>) -> Result<R, Panicked> {
+        guarded(self.1, delivery, || (self.0)(delivery))
     }
 }
 

@@ -12,6 +12,7 @@
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     fmt::{self, Display},
+    panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Poll, ready},
@@ -29,6 +30,7 @@ use super::{
     batch_parts::{BatchParts, NextStep, WriteLimits},
     batches::{Batches, Taker},
     halving_pace::HalvingPace,
+    overtaking::Overtaking,
     part_retries::PartRetries,
 };
 use crate::{
@@ -38,7 +40,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId, WatchedCalls, hold_back},
+        holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId, Stage, StepId, WatchedCalls, hold_back},
     },
     util::{mutex::lock, timer::Timer},
 };
@@ -115,7 +117,9 @@ where
     ///
     /// # Panics
     ///
-    /// If the handler panics, this panics too, and nacks the records.
+    /// With [`max_attempts`](crate::KinesisStream::max_attempts) and dead letters, a panic of the handler halves its
+    /// batch as an error does. Without them, or once ten records in a row have panicked, this panics too, and nacks the
+    /// records.
     pub fn process<R, X, F, Fut>(self, n: usize, handler: F) -> Process<S, T, E, F, Fut>
     where
         F: FnMut(Arc<Batch<T>>) -> Fut,
@@ -125,6 +129,7 @@ where
     {
         let calls = Calls {
             handler,
+            id: StepId::unique(),
             n: n.max(1),
             busy: HashSet::new(),
             running: FuturesUnordered::new(),
@@ -134,6 +139,7 @@ where
             retries: PartRetries::new(),
             awaiting: Vec::new(),
             sink: None,
+            overtaking: None,
             own_limits: None,
             last_shard: None,
             recheck_at: None,
@@ -171,6 +177,7 @@ impl<S, T, E, F, Fut> PinnedDrop for Process<S, T, E, F, Fut> {
 /// The calls of the handler.
 struct Calls<T, F, Fut> {
     handler: F,
+    id: StepId,
     n: usize,
     /// The limits of a sink of the library, which changes them after a conflict. Such a sink also accepts a batch that
     /// [is a trial](Batch::is_trial).
@@ -187,6 +194,8 @@ struct Calls<T, F, Fut> {
     awaiting: Vec<usize>,
     /// Set with `in_order`.
     sink: Option<SinkId>,
+    /// Set with `in_order`, unless `group_by` changes the order on purpose.
+    overtaking: Option<Overtaking>,
     /// The shard of the last batch, for the settings of its subscription.
     last_shard: Option<ShardHandle>,
     /// When to check for shards that are leaving.
@@ -223,6 +232,9 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
     ///   same shard, or if an [`AckSet`](crate::AckSet) keeps it waiting for 10 s while the shard is at a bound.
     pub fn in_order(mut self) -> Self {
         self.calls.sink = Some(SinkId::unique());
+        if !self.batches.has_keys() {
+            self.calls.overtaking = Some(Overtaking::default());
+        }
         self.batches.feed_sink();
         self
     }
@@ -266,11 +278,16 @@ where
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
         if let Some(future) = this.future.as_mut().as_pin_mut() {
-            let answer = ready!(future.poll(cx));
+            let answer = match catch_unwind(AssertUnwindSafe(|| future.poll(cx))) {
+                Ok(polled) => Ok(ready!(polled)),
+                Err(panic) => Err(panic),
+            };
             this.future.set(None);
-            if let Some((_, parts)) = this.of {
+            match (this.of.as_mut(), answer) {
                 // This drops the answer, which may hold the batch.
-                *this.has_succeeded = parts.called(answer.map(Into::into));
+                (Some((_, parts)), Ok(answer)) => *this.has_succeeded = parts.called(answer.map(Into::into)),
+                (Some((_, parts)), Err(panic)) => parts.panicked(panic),
+                (None, _) => {}
             }
         }
         while let Some(pause) = this.of.as_mut().and_then(|(_, parts)| parts.settle_call())
@@ -320,6 +337,12 @@ where
                  restart can repeat rows. To avoid both, use `DatabaseSink` or add `in_order()`"
             );
         }
+        // A batch for an exactly-once sink has passed a resequencer.
+        if let Some(overtaking) = &mut self.overtaking
+            && first.stage() != Stage::SINK
+        {
+            batch.deliveries.iter().for_each(|delivery| overtaking.begins(0, delivery));
+        }
         self.blocked.remove(&key.shard);
         self.busy.insert(key.shard);
         let resting = self.resting.iter().position(|resting| resting.shard == key.shard);
@@ -330,7 +353,7 @@ where
             },
             None => batch,
         };
-        self.advance(key.shard, BatchParts::new(batch, self.sink, self.own_limits.is_some()));
+        self.advance(key.shard, BatchParts::new(batch, self.id, self.sink, self.own_limits.is_some()));
     }
 
     /// Goes on with a batch: calls the handler with its next part, rests, or leaves the shard to the next batch.
@@ -354,8 +377,9 @@ where
         match parts.next(items) {
             NextStep::Call(part) => {
                 let watch = part.deliveries.first().map(|first| WatchedCalls::of(first.handle()));
-                let (future, of) = (Some((self.handler)(part)), Some((shard, parts)));
-                let timer = Timer::default();
+                let future = catch_unwind(AssertUnwindSafe(|| (self.handler)(part)));
+                let future = future.map_err(|panic| parts.panicked(panic)).ok();
+                let (of, timer) = (Some((shard, parts)), Timer::default());
                 self.running.push(HandlerCall { future, of, has_succeeded: false, timer, _watch: watch });
             }
             NextStep::Pause(pause) => {

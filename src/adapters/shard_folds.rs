@@ -21,7 +21,10 @@ use crate::{
     config::timing::STRAGGLER_WAIT,
     delivery::{
         AckSet, Delivery,
-        holder::{GapWatch, Hold, Obstacle, Place, ShardHandle, SinkId, Stage, Ticket, wait_at_the_end},
+        holder::{
+            GapWatch, Hold, Obstacle, Panicked, Place, ShardHandle, SinkId, Stage, StepId, Ticket, guarded,
+            wait_at_the_end,
+        },
     },
     position::sink::cover::{BeforeFold, FoldFate, Waited, fold_fate},
     types::sink_position::SinkPosition,
@@ -55,6 +58,8 @@ pub(super) struct ShardFolds<A> {
     sink: Option<SinkId>,
     /// Each record has its own fold.
     pub(super) is_per_record: bool,
+    /// A record was nacked for a panic.
+    pub(super) has_nacked: bool,
     /// In the order of their last records.
     sealed: VecDeque<Fold<A>>,
     open: Option<Fold<A>>,
@@ -95,6 +100,7 @@ impl<A> ShardFolds<A> {
             shard: first.handle().clone(),
             sink,
             is_per_record,
+            has_nacked: false,
             sealed: VecDeque::new(),
             open: None,
             yielded: None,
@@ -121,32 +127,60 @@ impl<A> ShardFolds<A> {
         self.open.as_ref().map(|fold| fold.since)
     }
 
+    fn goes_into_open_fold(&self, ticket: Ticket) -> bool {
+        !self.is_per_record && self.sealed.back().is_none_or(|fold| fold.last < ticket)
+    }
+
+    /// Discards the fold for this record if it holds nothing yet. False if there is no such fold.
+    pub(super) fn discard_empty(&mut self, ticket: Ticket) -> bool {
+        if self.goes_into_open_fold(ticket) {
+            return self.open.take_if(|fold| fold.acks.is_empty()).is_some();
+        }
+        let at = self.sealed.partition_point(|fold| fold.last < ticket);
+        let is_empty = self.sealed.get(at).is_some_and(|fold| fold.last == ticket && fold.acks.is_empty());
+        is_empty && self.sealed.remove(at).is_some()
+    }
+
+    /// The fold for this record, and whether it is sealed. `init` makes the value of a new one.
+    fn fold_for(&mut self, ticket: Ticket, init: impl FnOnce() -> A) -> (&mut Fold<A>, bool) {
+        let sink = self.sink.unwrap_or_default();
+        let new = || {
+            let (value, acks) = (init(), AckSet::of_sink(sink));
+            Fold { value, acks, weight: 0, first: ticket, last: ticket, since: Instant::now() }
+        };
+        if self.goes_into_open_fold(ticket) {
+            return (self.open.get_or_insert_with(new), false);
+        }
+        let at = self.sealed.partition_point(|fold| fold.last < ticket);
+        if self.is_per_record && self.sealed.get(at).is_none_or(|fold| fold.last != ticket) {
+            self.sealed.insert(at, new());
+        }
+        self.sealed[at].since = Instant::now();
+        (&mut self.sealed[at], true)
+    }
+
     /// Adds a delivery to its fold. Returns whether that is a sealed one, or has just begun.
+    ///
+    /// If a function of the `step` panics, this returns the delivery. The fold may then be spoilt.
     pub(super) fn add<T, X: std::fmt::Display>(
         &mut self,
         delivery: Delivery<T>,
-        limits: &FoldLimits,
+        (step, limits): (StepId, &FoldLimits),
         init: impl FnOnce(&Delivery<T>) -> A,
         add: impl FnOnce(&mut A, &Delivery<T>) -> Result<usize, X>,
-    ) -> bool {
-        let (ticket, sink) = (delivery.handle().key().ticket, self.sink.unwrap_or_default());
-        let new = || {
-            let (value, acks) = (init(&delivery), AckSet::of_sink(sink));
-            Fold { value, acks, weight: 0, first: ticket, last: ticket, since: Instant::now() }
+    ) -> Result<bool, (Delivery<T>, Panicked)> {
+        let (ticket, has_open) = (delivery.handle().key().ticket, self.open.is_some());
+        let folds = &mut *self;
+        let added = guarded(step, &delivery, || {
+            let (fold, is_sealed) = Self::fold_for(folds, ticket, || init(&delivery));
+            let weight = add(&mut fold.value, &delivery);
+            (fold, is_sealed, weight)
+        });
+        let (fold, is_sealed, weight) = match added {
+            Ok(added) => added,
+            Err(panicked) => return Err((delivery, panicked)),
         };
-        let is_sealed = self.is_per_record || self.sealed.back().is_some_and(|fold| ticket <= fold.last);
-        let begins = !is_sealed && self.open.is_none();
-        let fold = if is_sealed {
-            let at = self.sealed.partition_point(|fold| fold.last < ticket);
-            if self.is_per_record && self.sealed.get(at).is_none_or(|fold| fold.last != ticket) {
-                self.sealed.insert(at, new());
-            }
-            self.sealed[at].since = Instant::now();
-            &mut self.sealed[at]
-        } else {
-            self.open.get_or_insert_with(new)
-        };
-        match add(&mut fold.value, &delivery) {
+        match weight {
             Ok(weight) => {
                 fold.weight = fold.weight.saturating_add(weight);
                 (fold.first, fold.last) = (fold.first.min(ticket), fold.last.max(ticket));
@@ -158,7 +192,7 @@ impl<A> ShardFolds<A> {
         if is_full {
             self.seal();
         }
-        is_sealed || is_full || begins
+        Ok(is_sealed || is_full || !has_open)
     }
 
     /// Discards the fold that holds an earlier attempt of this record. False if it has other records, too, so that the

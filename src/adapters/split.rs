@@ -10,7 +10,25 @@ use std::{
 use futures::Stream;
 use pin_project::pin_project;
 
-use crate::delivery::{Delivery, holder::Buffered};
+use crate::delivery::{
+    Delivery,
+    holder::{Buffered, StepId, guarded},
+};
+
+/// The delivery with what `decode` makes of its payload. None if an error has rejected it, or a panic has nacked it.
+#[inline]
+fn decoded<T, U, X: fmt::Display>(
+    step: StepId,
+    delivery: Delivery<T>,
+    decode: impl FnOnce(&T) -> Result<U, X>,
+) -> Option<Delivery<U>> {
+    match guarded(step, &delivery, || decode(delivery.payload())) {
+        Ok(Ok(payload)) => return Some(delivery.with_payload(payload)),
+        Ok(Err(malformed)) => delivery.reject(malformed),
+        Err(panicked) => panicked.nack(delivery),
+    }
+    None
+}
 
 /// The stream of [`split_each`](crate::DeliveryStreamExt::split_each).
 #[pin_project]
@@ -20,11 +38,12 @@ pub struct SplitEach<S, F, U> {
     #[pin]
     pub(super) source: S,
     split: F,
+    id: StepId,
 }
 
 impl<S, F, U> SplitEach<S, F, U> {
     pub(super) fn new(source: S, split: F) -> Self {
-        Self { parts: Buffered::default(), source, split }
+        Self { parts: Buffered::default(), source, split, id: StepId::unique() }
     }
 }
 
@@ -44,9 +63,10 @@ where
                 return Poll::Ready(Some(Ok(part)));
             }
             let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
-            match delivery.try_split(&mut *this.split) {
-                Ok(parts) => this.parts.records = parts.into_iter(),
-                Err(malformed) => malformed.reject(),
+            // The iterator is code of the user's, too.
+            let split = |payload: &T| (this.split)(payload).map(Vec::from_iter);
+            if let Some(items) = decoded(*this.id, delivery, split) {
+                this.parts.records = items.split(|items| items).into_iter();
             }
         }
     }
@@ -69,6 +89,7 @@ pub struct DecodeEach<S, F> {
     #[pin]
     pub(super) source: S,
     pub(super) decode: F,
+    pub(super) id: StepId,
 }
 
 impl<S, T, E, F, U, X> Stream for DecodeEach<S, F>
@@ -83,9 +104,8 @@ where
         let mut this = self.project();
         loop {
             let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
-            match delivery.try_map(&mut *this.decode) {
-                Ok(decoded) => return Poll::Ready(Some(Ok(decoded))),
-                Err(malformed) => malformed.reject(),
+            if let Some(decoded) = decoded(*this.id, delivery, &mut *this.decode) {
+                return Poll::Ready(Some(Ok(decoded)));
             }
         }
     }
@@ -108,6 +128,7 @@ pub struct FilterAcking<S, F> {
     #[pin]
     pub(super) source: S,
     pub(super) keeps: F,
+    pub(super) id: StepId,
 }
 
 impl<S, T, E, F> Stream for FilterAcking<S, F>
@@ -120,9 +141,11 @@ where
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
         loop {
-            match ready!(this.source.as_mut().poll_next(cx)) {
-                Some(Ok(delivery)) if !(this.keeps)(&delivery) => delivery.skip(),
-                item => return Poll::Ready(item),
+            let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
+            match guarded(*this.id, &delivery, || (this.keeps)(&delivery)) {
+                Ok(true) => return Poll::Ready(Some(Ok(delivery))),
+                Ok(false) => delivery.skip(),
+                Err(panicked) => panicked.nack(delivery),
             }
         }
     }

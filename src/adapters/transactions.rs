@@ -164,6 +164,7 @@ impl Writes {
         let (is_alone, has_written) = (this.first == this.last, self.last_success > 0);
         let mut answer = BatchFailures::unavailable(&reason);
         match remedy(fault, Signs { is_alone, failures, witness, has_written, has_max_attempts }) {
+            Remedy::Halve if fault == Fault::Panicked => answer = BatchFailures::panicked(reason),
             Remedy::Halve => return Err(reason),
             Remedy::Reject => {
                 shard.sink_works();

@@ -9,7 +9,7 @@ use crate::types::dead_letter::DeadLetter;
 type WriteError = Box<dyn Error + Send + Sync>;
 type Write = BoxFuture<'static, Result<(), WriteError>>;
 
-/// See the module. Two settings are equal if they share one function. A subscription never calls it after a panic.
+/// See the module. Two settings are equal if they share one function.
 pub(crate) struct DeadLetterFunction(AssertUnwindSafe<Arc<dyn Fn(DeadLetter) -> Write + Send + Sync>>);
 
 impl DeadLetterFunction {

@@ -10,6 +10,9 @@ pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a record that has not failed may stay unsettled: the default of `HealthLimits::unsettled`.
 pub(crate) const UNSETTLED_LIMIT: Duration = Duration::from_mins(5);
 
+/// An old record is not warned of while older ones advance this often: it is in a queue that moves.
+pub(crate) const QUEUE_PAUSE: Duration = Duration::from_secs(5);
+
 /// A record that keeps failing, or that holds up an exactly-once sink, stalls its shard this many times sooner.
 pub(crate) const STALL_DIVISOR: u32 = 12;
 
@@ -45,6 +48,10 @@ pub(crate) const ONE_CALL: Duration = Duration::from_secs(1);
 /// The pause before the first probe of an outage, without jitter, and the longest pause, with jitter.
 pub(crate) const FIRST_OUTAGE_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const LONGEST_OUTAGE_PAUSE: Duration = Duration::from_secs(4);
+
+/// How long a function has to succeed after ten records in a row have made it panic, before the panic goes on (A15).
+/// A few probes with calls of 10 s fit into it.
+pub(crate) const BROKEN_AFTER: Duration = Duration::from_secs(15);
 
 /// The most records of a probe: of the sink after a failed probe, or beyond the bounds for a gap. A lookup that is
 /// merely slow then leaves most of the room to later attempts.

@@ -87,7 +87,7 @@ impl DatabaseFault {
 /// The fault of the user's function if the rollback has failed too. The function may have kept only the text of an
 /// error of the connection.
 pub(crate) fn without_connection(fault: Fault) -> Fault {
-    if matches!(fault, Fault::Unknown | Fault::Setup) { Fault::Outage } else { fault }
+    if matches!(fault, Fault::Unknown | Fault::Panicked | Fault::Setup) { Fault::Outage } else { fault }
 }
 
 /// Unlike the message of an error, the name of its routine is the same in each language.

@@ -3,8 +3,9 @@
 //! **The state is stored last.** In PostgreSQL, a commit succeeds without effect after an error that the user's
 //! function has ignored, while that statement fails.
 
-use std::time::Duration;
+use std::{panic::AssertUnwindSafe, time::Duration};
 
+use futures::FutureExt;
 use tokio::time::timeout;
 
 use super::{SinkDatabase, fault::without_connection, rows::Rows};
@@ -13,7 +14,7 @@ use crate::{
         blame::{Failed, Fault},
         transactions::BatchWrite,
     },
-    delivery::Delivery,
+    delivery::{Delivery, holder::reason_of_panic},
 };
 
 /// How a transaction has ended that has not failed before its commit.
@@ -43,12 +44,16 @@ pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
     };
     let missing = write.rows(state.as_ref().map_or(&write.committed, |state| &state.progress.position).as_ref())?;
     let finish = async move {
-        if !missing.is_empty()
-            && let Err(error) = insert(&mut transaction, missing).await
-        {
-            let Failed { fault, error } = rows.judge(error);
-            let is_connected = rows.roll_back(transaction).await.is_ok();
-            return Err(Failed { fault: if is_connected { fault } else { without_connection(fault) }, error });
+        if let Some(first) = missing.first() {
+            let inserting = AssertUnwindSafe(async { insert(&mut transaction, missing).await });
+            let inserted = match inserting.catch_unwind().await {
+                Ok(inserted) => inserted.map_err(|error| rows.judge(error)),
+                Err(panic) => Err(Fault::Panicked.because(reason_of_panic(first, missing.last(), panic))),
+            };
+            if let Err(Failed { fault, error }) = inserted {
+                let is_connected = rows.roll_back(transaction).await.is_ok();
+                return Err(Failed { fault: if is_connected { fault } else { without_connection(fault) }, error });
+            }
         }
         if missing.is_empty() || write.is_trial {
             return rows.roll_back(transaction).await.map(|()| Ending::Done);

@@ -16,6 +16,7 @@ pub(super) fn letter_of(context: &SubscriptionContext, spent: &Nacked) -> DeadLe
         attempts: spent.attempts,
         rejected: spent.is_rejected,
         reason: spent.reason.to_string().into(),
+        has_payload: true,
     }
 }
 

@@ -1,7 +1,8 @@
 //! One write of a dead letter, to a stream or by the function of a user.
 
-use std::{sync::Arc, time::Duration};
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
+use futures::FutureExt;
 use tokio::time::timeout;
 
 use crate::{
@@ -9,13 +10,13 @@ use crate::{
         dead_letter_function::DeadLetterFunction,
         redelivery::{DeadLetterFormat, Retries},
     },
-    dead_letters::record::{DeadLetterRecord, record},
+    dead_letters::record::{DeadLetterRecord, record, reference},
     error::{
         KinesisError,
         service::{Action, FailureKind, ServiceFailure, shortened},
     },
     kinesis::PutEntry,
-    state::context::SubscriptionContext,
+    state::{context::SubscriptionContext, panics::Panic},
     types::dead_letter::DeadLetter,
 };
 
@@ -40,6 +41,8 @@ pub(super) enum WriteFailure {
     Rejected(ServiceFailure),
     /// A retry may succeed. The kind decides how soon.
     Transient(FailureKind, KinesisError),
+    /// The function of the user has panicked.
+    Panicked(Panic),
 }
 
 impl Destination {
@@ -68,9 +71,11 @@ impl Destination {
                 }
             }),
             Self::Function(function) => {
-                let source = match timeout(FUNCTION_TIMEOUT, function.call(letter)).await {
-                    Ok(Ok(())) => return Ok(()),
-                    Ok(Err(source)) => source,
+                let call = AssertUnwindSafe(async { function.call(letter).await }).catch_unwind();
+                let source = match timeout(FUNCTION_TIMEOUT, call).await {
+                    Ok(Ok(Ok(()))) => return Ok(()),
+                    Ok(Ok(Err(source))) => source,
+                    Ok(Err(panic)) => return Err(WriteFailure::Panicked(panic)),
                     Err(_) => format!("it did not return within {FUNCTION_TIMEOUT:?}").into(),
                 };
                 let source = shortened(source.into());
@@ -81,24 +86,32 @@ impl Destination {
     }
 }
 
-/// Writes one record. If the service rejects large JSON, the smaller envelope may still fit the limit of the stream.
+/// Writes one record, in the first of these forms that fits the stream: the chosen format, the smaller envelope, and a
+/// reference without the payload.
 async fn put(context: &SubscriptionContext, to: &str, letter: &DeadLetter) -> Result<(), ServiceFailure> {
-    let format = context.settings.retries.format;
-    match put_as(context, to, letter, format).await {
-        Err(PutFailure { source, is_large: true })
-            if source.kind() == FailureKind::Rejected && format == DeadLetterFormat::Json =>
-        {
-            put_as(context, to, letter, DeadLetterFormat::Envelope).await
+    let formats = match context.settings.retries.format {
+        DeadLetterFormat::Json => &[DeadLetterFormat::Json, DeadLetterFormat::Envelope][..],
+        DeadLetterFormat::Envelope => &[DeadLetterFormat::Envelope],
+    };
+    for format in formats {
+        match put_as(context, to, letter, *format).await {
+            Err(PutFailure { source, is_large: true }) if source.kind() == FailureKind::Rejected => {}
+            result => return result.map_err(|failure| failure.source),
         }
-        result => result,
     }
-    .map_err(|failure| failure.source)
+    put_as(context, to, &reference(letter), DeadLetterFormat::Json).await.map_err(|failure| failure.source)?;
+    tracing::warn!(
+        shard = %letter.record.shard, sequence_number = %letter.record.sequence_number,
+        "a dead letter lacks its payload: the record is too large for the dead-letter stream, so the letter only names \
+         it. Redrive or copy the record before it expires, and raise the maximum record size of that stream"
+    );
+    Ok(())
 }
 
 /// A failed write.
 struct PutFailure {
     source: ServiceFailure,
-    /// The record was larger than what every stream accepts.
+    /// The record was larger than what every stream accepts, or than what its format can hold.
     is_large: bool,
 }
 
@@ -110,7 +123,7 @@ async fn put_as(
 ) -> Result<(), PutFailure> {
     let rejected = |error: KinesisError| PutFailure {
         source: ServiceFailure::new(Action::PutRecord, FailureKind::Rejected, format!("nothing was sent: {error}")),
-        is_large: false,
+        is_large: true,
     };
     let DeadLetterRecord { partition_key, data } = record(letter, format).map_err(rejected)?;
     let is_large = partition_key.len() + data.len() > ACCEPTED_BY_EVERY_STREAM;

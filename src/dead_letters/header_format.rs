@@ -74,7 +74,7 @@ pub(super) fn parse(headers: &Headers, payload: Bytes, key: Option<&str>) -> Res
     let reason = added.text("reason")?.into();
     record.headers = Headers::new(added.0.map(|(name, value)| (name.to_owned(), value.clone())).collect());
     record.partition_key = key.filter(|key| *key != record.sequence_number.as_str()).map(Into::into);
-    Ok(DeadLetter { record, consumer, attempts, rejected, reason })
+    Ok(DeadLetter { record, consumer, attempts, rejected, reason, has_payload: true })
 }
 
 /// Reads a dead letter whose added headers follow those of the record. None if the headers do not end with them.

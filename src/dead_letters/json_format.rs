@@ -24,6 +24,9 @@ use crate::{
 /// Names the format and its version. A field that is added later does not change the version.
 const FORMAT: &str = "kinesis-dead-letter/1";
 
+/// Marks a letter without payload and headers. A reader that knows only [`FORMAT`] refuses it.
+const REFERENCE_FORMAT: &str = "kinesis-dead-letter-reference/1";
+
 /// The JSON of a dead letter, with a line feed at its end. None if it has more bytes than `most`.
 pub(super) fn encode(letter: &DeadLetter, most: usize) -> Option<Bytes> {
     let mut json = Limited { text: Vec::new(), most };
@@ -34,7 +37,7 @@ pub(super) fn encode(letter: &DeadLetter, most: usize) -> Option<Bytes> {
 fn write_letter(json: &mut Limited, letter: &DeadLetter) -> io::Result<()> {
     let record = &letter.record;
     json.write_all(b"{\"format\":")?;
-    write_text(json, FORMAT)?;
+    write_text(json, if letter.has_payload { FORMAT } else { REFERENCE_FORMAT })?;
     write_field(json, "stream", &record.stream)?;
     write_field(json, "shard", record.shard.as_str())?;
     write_field(json, "sequence_number", record.sequence_number.as_str())?;
@@ -56,6 +59,9 @@ fn write_letter(json: &mut Limited, letter: &DeadLetter) -> io::Result<()> {
     write_field(json, "consumer", &letter.consumer)?;
     write!(json, ",\"attempts\":{},\"rejected\":{}", letter.attempts, letter.rejected)?;
     write_field(json, "reason", &letter.reason)?;
+    if !letter.has_payload {
+        return json.write_all(b"}\n");
+    }
     json.write_all(b",\"headers\":[")?;
     for (index, (name, value)) in record.headers.iter().enumerate() {
         json.write_all(if index == 0 { b"{\"name\":" } else { b",{\"name\":" })?;
@@ -113,11 +119,12 @@ pub(super) fn parse(json: &[u8]) -> Result<DeadLetter, KinesisError> {
         return Err(no_dead_letter("neither a JSON object nor a record with the headers of a dead letter"));
     };
     let mut fields = Fields(object);
-    match fields.optional_text("format")?.as_deref() {
-        Some(FORMAT) => {}
+    let has_payload = match fields.optional_text("format")?.as_deref() {
+        Some(FORMAT) => true,
+        Some(REFERENCE_FORMAT) => false,
         Some(other) => return Err(no_dead_letter(format!("its format is not {FORMAT}; given: {other}"))),
         None => return Err(no_dead_letter(format!("a JSON object without the format {FORMAT}"))),
-    }
+    };
     let record = Record {
         stream: fields.text("stream")?.into(),
         shard: fields.text("shard")?.into(),
@@ -125,8 +132,8 @@ pub(super) fn parse(json: &[u8]) -> Result<DeadLetter, KinesisError> {
         aggregated: fields.aggregated()?,
         partition_key: fields.optional_text("partition_key")?.map(Into::into),
         arrived_at: fields.optional_text("arrived_at")?.map(|text| millis(&text)).transpose()?,
-        headers: fields.headers()?,
-        payload: fields.bytes("payload")?,
+        headers: if has_payload { fields.headers()? } else { Headers::default() },
+        payload: if has_payload { fields.bytes("payload")? } else { Bytes::new() },
     };
     Ok(DeadLetter {
         record,
@@ -134,6 +141,7 @@ pub(super) fn parse(json: &[u8]) -> Result<DeadLetter, KinesisError> {
         attempts: fields.attempts()?,
         rejected: fields.rejected()?,
         reason: fields.text("reason")?.into(),
+        has_payload,
     })
 }
 

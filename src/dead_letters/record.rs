@@ -1,15 +1,19 @@
 //! The record that holds a dead letter: a pure encoding.
 //!
 //! **JSON that does not fit falls back to the envelope,** which adds a few hundred bytes only. JSON makes a record grow
-//! by a third if it is no text, and by its escapes otherwise. If not even the envelope fits, the stream yields an error
-//! that carries the record: leaving headers out would produce dead letters that nobody can trace.
+//! by a third if it is no text, and by its escapes otherwise. If not even the envelope fits, a
+//! [`reference`] names the record. That is always JSON, so that no reader of envelopes takes it for an empty record.
 
 use bytes::Bytes;
 
 use crate::{
     config::{limits, redelivery::DeadLetterFormat},
-    dead_letters::{dead_letter::DeadLetter, header_format, json_format},
+    dead_letters::{
+        dead_letter::{DeadLetter, no_dead_letter},
+        header_format, json_format,
+    },
     error::KinesisError,
+    types::record::Headers,
 };
 
 /// A record for the dead-letter stream.
@@ -22,13 +26,23 @@ pub(super) struct DeadLetterRecord {
 /// The record for a dead letter, in this format if it fits.
 pub(super) fn record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<DeadLetterRecord, KinesisError> {
     let partition_key = header_format::partition_key(&letter.record);
-    let json = match format {
-        DeadLetterFormat::Json => json_format::encode(letter, limits::most_data(partition_key)),
-        DeadLetterFormat::Envelope => None,
+    let json = || json_format::encode(letter, limits::most_data(partition_key));
+    let data = match format {
+        _ if !letter.has_payload => json().ok_or_else(|| no_dead_letter("its fields alone are too large"))?,
+        DeadLetterFormat::Json => json().map_or_else(|| header_format::encode(letter), Ok)?,
+        DeadLetterFormat::Envelope => header_format::encode(letter)?,
     };
-    let data = json.map_or_else(|| header_format::encode(letter), Ok)?;
     limits::check_record(partition_key, data.len())?;
     Ok(DeadLetterRecord { partition_key: partition_key.to_owned(), data })
+}
+
+/// The letter without the payload and the headers of its record.
+pub(super) fn reference(letter: &DeadLetter) -> DeadLetter {
+    let mut reference = letter.clone();
+    reference.record.payload = Bytes::new();
+    reference.record.headers = Headers::default();
+    reference.has_payload = false;
+    reference
 }
 
 #[cfg(test)]
@@ -38,7 +52,7 @@ mod tests {
     use super::*;
     use crate::{
         dead_letters::tests::with,
-        types::record::{Aggregated, Headers, Record},
+        types::record::{Aggregated, Record},
     };
 
     fn read(letter: &DeadLetter, format: DeadLetterFormat) -> (usize, DeadLetter) {
@@ -88,7 +102,14 @@ mod tests {
                     arrived_at,
                     aggregated,
                 };
-                DeadLetter { record, consumer: why.0.into(), attempts: why.1, rejected: why.2, reason: why.3.into() }
+                DeadLetter {
+                    record,
+                    consumer: why.0.into(),
+                    attempts: why.1,
+                    rejected: why.2,
+                    reason: why.3.into(),
+                    has_payload: true,
+                }
             },
         )
     }
@@ -99,6 +120,7 @@ mod tests {
         fn any_record_comes_back_exactly_from_each_format(letter in letters()) {
             for format in [DeadLetterFormat::Json, DeadLetterFormat::Envelope] {
                 prop_assert_eq!(&read(&letter, format).1, &letter);
+                prop_assert_eq!(read(&reference(&letter), format).1, reference(&letter));
             }
         }
 

@@ -1,7 +1,7 @@
 //! The task that writes dead letters, and settles each record once its dead letter is stored. It runs whether or not
 //! anyone polls the subscription.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, error::Error, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{select, time::Instant};
@@ -13,12 +13,19 @@ use crate::{
         dead_letter::letter_of,
         destination::{Destination, WriteFailure},
     },
-    error::{KinesisError, service::ServiceFailure, work::Work},
+    error::{
+        KinesisError,
+        service::{FailureKind, ServiceFailure},
+        work::Work,
+    },
     state::{
         context::{EndsTheSubscription, SubscriptionContext},
         events::Nacked,
         nack::{Disposition, Nack},
+        panics::{Panic, PanickedCall, survive},
         shard::{Permit, Recipient, Shard, Shards},
+        streak::OUTAGE_RECORDS,
+        tracker::Ticket,
     },
     util::timer::sleep_until_some,
 };
@@ -36,6 +43,8 @@ struct DeadLetterWriter {
     to: Destination,
     writes: FuturesUnordered<BoxFuture<'static, WriteResult>>,
     circuit: WriteCircuit,
+    /// The records that have made the function panic since its last success, by the serial number of their shard.
+    panicked: BTreeSet<(usize, Ticket)>,
 }
 
 /// Starts the task, if the subscription has a destination for dead letters. It ends with the subscription.
@@ -50,6 +59,7 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
         to,
         writes: FuturesUnordered::new(),
         circuit: WriteCircuit::default(),
+        panicked: BTreeSet::new(),
     };
     tokio::spawn(task.run().instrument(span));
 }
@@ -116,6 +126,7 @@ impl DeadLetterWriter {
         match result {
             Ok(()) => {
                 self.circuit.succeeded();
+                self.panicked.clear();
                 self.context.succeeded(Work::WriteDeadLetters);
                 Self::written(&shard, spent);
             }
@@ -124,8 +135,31 @@ impl DeadLetterWriter {
                 self.circuit.failed(kind, sent_at, Instant::now());
                 self.unwritten(&shard, spent, error);
             }
+            Err(WriteFailure::Panicked(panic)) => {
+                let error = self.error_of_panic(&shard, &spent, panic);
+                self.circuit.failed(FailureKind::Other, sent_at, Instant::now());
+                self.unwritten(&shard, spent, error);
+            }
         }
         self.context.dead_letter_done();
+    }
+
+    /// A panic that goes on ends this task, and so the subscription (A15).
+    fn error_of_panic(&mut self, shard: &Shard, spent: &Nacked, panic: Panic) -> KinesisError {
+        self.panicked.insert((shard.serial, spent.ticket));
+        let call = PanickedCall {
+            shard: &spent.shard,
+            first: spent.record.extended_sequence_number(),
+            last: None,
+            is_broken: self.panicked.len() as u64 >= OUTAGE_RECORDS,
+        };
+        let source = Box::<dyn Error + Send + Sync>::from(survive(&self.context, call, panic).redacted());
+        KinesisError::DeadLetterFunction {
+            stream: Arc::clone(&self.context.stream),
+            shard: spent.shard.clone(),
+            sequence_number: spent.record.sequence_number.clone(),
+            source: source.into(),
+        }
     }
 
     fn written(shard: &Shard, spent: Nacked) {
@@ -143,8 +177,8 @@ impl DeadLetterWriter {
         let (sequence_number, error) = (spent.record.extended_sequence_number(), failure.to_string());
         match shard.nack(Nacked { refusal: Some(Box::new(failure)), ..spent }, Nack::LetterRefused) {
             Disposition::Stale => shard.log_lost(1),
-            // Under a sink that stores positions, the record stays unsettled (Z7).
-            Disposition::Error if !shard.context.settings.sink_decides() => tracing::error!(
+            // Before `handle` or a sink that stores positions, the record stays unsettled (Z7).
+            Disposition::Error if !shard.context.awaits_errors() => tracing::error!(
                 shard = %shard.id, %sequence_number, %error,
                 "a record cannot become a dead letter and is skipped: only the error of the stream carries it"
             ),

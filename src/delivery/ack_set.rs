@@ -9,9 +9,11 @@ use crate::{
     state::{
         assignment::Assignment,
         breaker::FailedAttempt,
+        evidence::{Function, Success, Tick},
         nack::Nack,
         shard::Shard,
         stage::{SinkId, Stage},
+        streak::Symptom,
         tracker::{Obstacle, Pin, Place, Ticket},
         verdicts::OpenVerdict,
     },
@@ -58,6 +60,8 @@ struct ShardRange {
     last: Place,
     records: usize,
     deliveries: usize,
+    /// The latest delivery of its records: the work on the set cannot have begun before.
+    delivered_at: Tick,
     verdicts: Vec<OpenVerdict>,
 }
 
@@ -81,13 +85,16 @@ impl ShardRange {
         }
         self.records += other.records;
         self.deliveries += other.deliveries;
+        self.delivered_at = self.delivered_at.max(other.delivered_at);
         self.verdicts.append(&mut other.verdicts);
     }
 
     fn ack(self) -> (Arc<Shard>, Vec<Ticket>) {
-        let Self { shard, pin, last, records, verdicts, .. } = self;
+        let Self { shard, pin, last, records, delivered_at, verdicts, .. } = self;
         drop(verdicts);
-        shard.context.sink_succeeded();
+        if shard.context.sink.awaits_success() {
+            shard.context.sink_succeeded(Success::Ack(delivered_at));
+        }
         if let Some(pin) = pin {
             shard.settle_set(pin, last.0, records);
         }
@@ -103,9 +110,14 @@ impl ShardRange {
         let is_failure = context.lifecycle.is_running();
         if shard.rewind(last.0.generation(), Some(reason).filter(|_| is_failure)) && is_failure {
             shard.count(|counts| counts.given_back += records as u64);
-            let (records, pause) = (records as u64, Duration::ZERO);
-            let attempt =
-                FailedAttempt { records, is_declared: false, is_last: false, pause, stage: Stage::SINK, step: None };
+            let attempt = FailedAttempt {
+                function: Function::Program(Stage::SINK),
+                symptom: Symptom::Error,
+                records: records as u64,
+                of_sibling: None,
+                is_last: false,
+                pause: Duration::ZERO,
+            };
             context.sink.failed(attempt, &mut None, reason);
             let what = "a set of records was given back: its shard is read again from the checkpoint";
             let reason = reason.redacted();
@@ -127,12 +139,22 @@ impl AckSet {
 
     /// Takes over the duty of a delivery, a part or an acker, of any shard. Needs no runtime.
     pub fn insert(&mut self, delivery: impl Into<Acker>) {
-        let acker: Acker = delivery.into();
+        let mut acker: Acker = delivery.into();
+        acker.delivered.leave_call();
         let (delivered, ticket) = (&*acker.delivered, acker.delivered.handle.ticket);
         let place = || (ticket, delivered.record.extended_sequence_number());
         let range = self.ranges.entry((delivered.handle.state.serial, ticket.generation())).or_insert_with(|| {
             let (shard, epoch) = (Arc::clone(&delivered.handle.state), delivered.handle.epoch);
-            ShardRange { shard, epoch, pin: None, last: place(), records: 0, deliveries: 0, verdicts: Vec::new() }
+            ShardRange {
+                shard,
+                epoch,
+                pin: None,
+                last: place(),
+                records: 0,
+                deliveries: 0,
+                delivered_at: Tick::default(),
+                verdicts: Vec::new(),
+            }
         });
         // The parts of a record mostly follow each other, and count once then.
         let is_counted = range.records > 0 && ticket == range.last.0;
@@ -146,6 +168,7 @@ impl AckSet {
             range.last = place();
         }
         range.deliveries += 1;
+        range.delivered_at = range.delivered_at.max(delivered.delivered_at);
         acker.skip();
     }
 

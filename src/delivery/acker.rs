@@ -1,11 +1,12 @@
 //! Settling one delivery: ack, commit, nack, or drop.
 
-use std::{fmt, sync::Arc, thread, time::Duration};
+use std::{fmt, mem, sync::Arc, thread, time::Duration};
 
 use crate::{
     config::redelivery::Reason,
     delivery::{
         delivered_record::{DeliveredRecord, RecordHolder, RetryPlace},
+        guarded::keep_for_catcher,
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
@@ -18,7 +19,7 @@ use crate::{
         stage::Stage,
         tracker::Ticket,
     },
-    types::commit::Commit,
+    types::{commit::Commit, record::Kept},
 };
 
 /// The duty to settle one delivery, without its payload. [`Delivery::into_parts`](crate::Delivery::into_parts) returns
@@ -46,7 +47,8 @@ impl Acker {
     /// [`Delivery::split`](crate::Delivery::split).
     #[must_use]
     pub fn split(mut self, parts: usize) -> Vec<Self> {
-        let DeliveredRecord { attempts, is_redelivery, first_failure, stage, .. } = *self.delivered;
+        self.delivered.leave_call();
+        let DeliveredRecord { attempts, is_redelivery, delivered_at, history, stage, .. } = *self.delivered;
         let ShardHandle { ticket, epoch, .. } = self.delivered.handle;
         let rank = self.rank();
         let split = if let Some(split) = self.split_record().cloned() {
@@ -61,7 +63,10 @@ impl Acker {
                 (Arc::clone(&split.whole.delivered.handle.state), RecordHolder::Part(Arc::clone(&split), rank));
             let mut part = Self::new(shard, ticket, epoch, record, attempts);
             let delivered = &mut *part.delivered;
-            (delivered.is_redelivery, delivered.first_failure, delivered.stage) = (is_redelivery, first_failure, stage);
+            delivered.is_redelivery = is_redelivery;
+            delivered.delivered_at = delivered_at;
+            delivered.history = history;
+            delivered.stage = stage;
             delivered.verdict.clone_from(&split.whole.delivered.verdict);
             part
         };
@@ -83,12 +88,14 @@ impl Acker {
     /// Moves the delivery to another stage (A12).
     #[inline]
     pub(super) fn arrive(&mut self, stage: Stage) -> StageArrival {
-        let before = std::mem::replace(&mut self.delivered.stage, stage);
+        let before = mem::replace(&mut self.delivered.stage, stage);
+        self.delivered.leave_call();
         let DeliveredRecord { handle: ShardHandle { state: shard, ticket, .. }, .. } = &*self.delivered;
         shard.context.has_stage(stage);
         if let Some(split) = self.split_record() {
             return part_arrives(split, before, stage);
         }
+        self.delivered.arrived(stage);
         match shard.arrive(*ticket, stage) {
             Ok(true) => StageArrival::Next,
             Ok(false) => StageArrival::Whole,
@@ -101,11 +108,13 @@ impl Acker {
         let delivered = DeliveredRecord {
             is_regrouped: false,
             stage: Stage::DELIVERED,
+            delivered_at: shard.context.sink.now(),
             handle: ShardHandle { state: shard, ticket, epoch },
             attempts,
             is_redelivery: false,
             record,
-            first_failure: None,
+            owning_call: None,
+            history: None,
             settled: false,
             settlement: None,
             verdict: None,
@@ -135,6 +144,7 @@ impl Acker {
             self.ack();
             shard.commit_settled(&[ticket])
         } else {
+            self.delivered.acked();
             let pending = shard.commit(&[ticket]);
             self.note_settled();
             drop(self);
@@ -181,10 +191,9 @@ impl Acker {
     /// Notes that the shard has settled the record.
     pub(super) fn note_settled(&mut self) {
         self.delivered.settled = true;
-        let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, first_failure, stage, .. } =
-            &*self.delivered;
+        let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, history, stage, .. } = &*self.delivered;
         match record {
-            RecordHolder::Whole(_) => _ = first_failure.inspect(|first| shard.context.sink.recovered(*first)),
+            RecordHolder::Whole(_) => _ = history.inspect(|history| shard.context.sink.recovered(*history)),
             RecordHolder::Part(split, _) => _ = split.change(|stages| stages.remove(*stage)),
         }
         if let Some(settlement) = self.delivered.settlement.take() {
@@ -197,7 +206,10 @@ impl Acker {
         match self.split_record() {
             Some(split) if is_written => split.written(),
             Some(_) => {}
-            None if is_written => self.delivered.handle.state.ack(&[self.delivered.handle.ticket]),
+            None if is_written => {
+                self.delivered.acked();
+                self.delivered.handle.state.ack(&[self.delivered.handle.ticket]);
+            }
             None => self.delivered.handle.state.skip(&[self.delivered.handle.ticket]),
         }
         self.note_settled();
@@ -219,6 +231,30 @@ impl Acker {
     pub(crate) fn nack_unseen(mut self) {
         self.delivered.nack(Nack::Unseen, Reason::Nacked, RetryPlace::Stream);
     }
+
+    /// Moves the duty into a new acker, and leaves this one without any.
+    pub(super) fn take(&mut self) -> Self {
+        let ShardHandle { state, ticket, epoch } = self.delivered.handle.clone();
+        let mut spent = Self::new(state, ticket, epoch, RecordHolder::Whole(Kept::clone(&self.delivered.record)), 0);
+        spent.delivered.settled = true;
+        mem::replace(self, spent)
+    }
+
+    /// Nacks a delivery that was dropped, and warns of that.
+    pub(super) fn nack_dropped(&mut self, is_panic: bool) {
+        let (nack, reason) =
+            if is_panic { (Nack::Retry(None), Reason::Panicked) } else { (Nack::Dropped, Reason::Dropped) };
+        let becomes = match self.delivered.nack(nack, reason, RetryPlace::Stream) {
+            Disposition::Redeliver(_) | Disposition::NextOwner { .. } => "will be redelivered",
+            Disposition::DeadLetter => "becomes a dead letter, since this was its last attempt",
+            Disposition::Error => "is reported as an error, since this was its last attempt",
+            Disposition::Skip | Disposition::Stale => return,
+        };
+        let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, .. } = &*self.delivered;
+        if shard.context.lifecycle.is_running() {
+            shard.context.warn_of_drop(&shard.id, &record.sequence_number, is_panic, becomes);
+        }
+    }
 }
 
 fn part_arrives(split: &SplitRecord, from: Stage, to: Stage) -> StageArrival {
@@ -234,22 +270,14 @@ impl Drop for Acker {
         if self.delivered.settled {
             return;
         }
-        let context = Arc::clone(&self.delivered.handle.state.context);
-        let is_panic = thread::panicking();
-        if context.acks_on_drop() && !is_panic {
+        if thread::panicking() {
+            if !keep_for_catcher(self) {
+                self.nack_dropped(true);
+            }
+        } else if self.delivered.handle.state.context.acks_on_drop() {
             self.settle(true);
-            return;
-        }
-        let (nack, reason) =
-            if is_panic { (Nack::Retry(None), Reason::Panicked) } else { (Nack::Dropped, Reason::Dropped) };
-        let becomes = match self.delivered.nack(nack, reason, RetryPlace::Stream) {
-            Disposition::Redeliver(_) | Disposition::NextOwner { .. } => "will be redelivered",
-            Disposition::DeadLetter => "becomes a dead letter, since this was its last attempt",
-            Disposition::Error => "is reported as an error, since this was its last attempt",
-            Disposition::Skip | Disposition::Stale => return,
-        };
-        if context.lifecycle.is_running() {
-            context.warn_of_drop(&self.delivered.handle.state.id, is_panic, becomes);
+        } else {
+            self.nack_dropped(false);
         }
     }
 }

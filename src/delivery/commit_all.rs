@@ -66,7 +66,10 @@ fn settle<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<S
         for (shard, tickets) in &shards {
             shard.ack(tickets);
         }
-        ackers.iter_mut().for_each(Acker::note_settled);
+        for acker in &mut ackers {
+            acker.delivered.acked();
+            acker.note_settled();
+        }
     }
     shards
 }

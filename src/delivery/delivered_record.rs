@@ -6,15 +6,16 @@ use crate::{
     config::{
         max_age::TooOld,
         position_sink::PositionSink,
-        redelivery::{Reason, pause_in_step},
+        redelivery::{LONGEST_PAUSE, Reason, pause_in_step},
     },
     delivery::{
         part_stages::PartRank, part_verdicts::FailedPart, shard_handle::ShardHandle, split_record::SplitRecord,
     },
     state::{
         assignment::Assignment,
-        breaker::{FailedAttempt, StreakId},
+        breaker::{Excuse, FailedAttempt},
         events::Nacked,
+        evidence::{Call, FailureHistory, Function, Success, Tick},
         nack::{Disposition, Nack, decide},
         settlement::Settlement,
         stage::{Stage, StepId},
@@ -37,8 +38,11 @@ pub(super) struct DeliveredRecord {
     pub(super) is_regrouped: bool,
     /// How many resequencers the delivery has reached.
     pub(super) stage: Stage,
-    /// The streak in which the record first failed.
-    pub(super) first_failure: Option<StreakId>,
+    /// When the subscription delivered the record. A retry in place does not pass the earlier steps again.
+    pub(super) delivered_at: Tick,
+    /// The call of the last step that has given the whole delivery away, until the record has passed that step.
+    pub(super) owning_call: Option<Call>,
+    pub(super) history: Option<FailureHistory>,
     pub(super) settled: bool,
     /// Tells `buffer_by_key` the outcome of the record.
     pub(super) settlement: Option<Settlement>,
@@ -56,8 +60,8 @@ pub(crate) enum RetryPlace {
     /// With the holder of the delivery, also if the record is left to the next owner: the holder then nacks it with all
     /// that is behind it.
     HolderInOrder,
-    /// With this step, if this instance gives the record another attempt. The first pauses are short.
-    Step(StepId),
+    /// With its step, if this instance gives the record another attempt. The first pauses are short.
+    Step,
 }
 
 /// Where a delivery finds its record.
@@ -88,23 +92,95 @@ impl DeliveredRecord {
         }
     }
 
-    /// Notes that the record is probably poison, so that its failures spend attempts (B3).
-    pub(super) fn suspect(&mut self) {
+    /// Notes that the record is probably poison, so that its failures in this step spend attempts (B3).
+    pub(super) fn suspect(&mut self, step: StepId) {
+        let history = Some(FailureHistory::of_poison(step));
         match &self.record {
-            RecordHolder::Whole(_) => self.first_failure = Some(StreakId::EARLIER),
-            RecordHolder::Part(split, _) => lock(&split.verdicts).first_failure = Some(StreakId::EARLIER),
+            RecordHolder::Whole(_) => self.history = history,
+            RecordHolder::Part(split, _) => lock(&split.verdicts).history = history,
         }
     }
 
-    /// Every nack of a delivery. It stays unsettled if the record waits with its holder.
+    /// Notes what is known of the function that has failed the record, as its next attempt begins.
+    pub(super) fn review_history(&mut self) {
+        let sink = &self.handle.state.context.sink;
+        sink.review(&mut self.history);
+        if let RecordHolder::Part(split, _) = &self.record {
+            sink.review(&mut lock(&split.verdicts).history);
+        }
+    }
+
+    /// Notes that a step gives the delivery to its function. The code behind that step may treat the parts of a record
+    /// in different ways, so only the whole record shows that it works.
+    #[inline]
+    pub(super) fn enter(&mut self, step: StepId) {
+        if let RecordHolder::Whole(_) = self.record {
+            self.leave_call();
+            self.owning_call = Some(self.handle.begin_call(step));
+        }
+    }
+
+    /// Notes that the delivery has passed the step that gave it away.
+    #[inline]
+    pub(super) fn leave_call(&mut self) {
+        if let Some(call) = self.owning_call.take() {
+            self.handle.call_succeeded(call);
+        }
+    }
+
+    /// Notes that the whole record has reached a resequencer or a fold, so that it has passed the program before that.
+    #[inline]
+    pub(super) fn arrived(&self, stage: Stage) {
+        let context = &self.handle.state.context;
+        if context.sink.awaits_success() {
+            context.sink_succeeded(Success::Arrival(stage, self.delivered_at));
+        }
+    }
+
+    /// Notes that the whole record is acknowledged.
+    #[inline]
+    pub(super) fn acked(&mut self) {
+        if self.handle.state.context.sink.awaits_success() {
+            self.report_ack();
+        }
+    }
+
+    #[cold]
+    fn report_ack(&mut self) {
+        self.leave_call();
+        let context = &self.handle.state.context;
+        // The step that has failed the record may have been replaced by another one since.
+        if let Some(history) = self.history {
+            context.sink_succeeded(Success::Of(history.function, self.delivered_at));
+        }
+        context.sink_succeeded(Success::Ack(self.delivered_at));
+    }
+
+    /// A nack by hand, or one of the library that no function has caused.
     pub(super) fn nack(&mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Disposition {
-        if let Some(blocked) = self.kept(nack, place).filter(|kept| !kept.is_local()) {
-            self.tell_watchdog(nack, nack, &reason);
+        let function = self.owning_call.map_or(Function::Program(self.stage), |call| Function::Step(call.step));
+        self.nack_in(function, nack, reason, place)
+    }
+
+    /// Every nack of a delivery. It stays unsettled if the record waits with its holder.
+    pub(super) fn nack_in(&mut self, function: Function, nack: Nack, reason: Reason, place: RetryPlace) -> Disposition {
+        if let Nack::Unseen | Nack::TooOld(_) = nack {
+            self.attempts = self.attempts.saturating_sub(1);
+        }
+        let mut decided = decide(nack, self.attempts, self.handle.settings());
+        if let Some(blocked) = self.kept(nack, decided, place).filter(|kept| !kept.is_local()) {
+            self.tell_watchdog(nack, decided, &reason);
             return blocked;
         }
-        let charged = self.charge(nack, &reason, place);
-        self.tell_watchdog(nack, charged, &reason);
-        let kept = self.kept(charged, place);
+        let mut charged = nack;
+        if let Some(pause) = self.excuse(function, (nack, decided), &reason, place) {
+            let pause = nack.pause().map_or(pause, |asked| asked.min(LONGEST_PAUSE));
+            self.attempts = self.attempts.saturating_sub(1);
+            charged = Nack::Retry(Some(pause));
+            decided = Disposition::Redeliver(pause);
+        }
+        self.tell_watchdog(nack, decided, &reason);
+        let kept = self.kept(charged, decided, place);
         let is_retried_alone = kept.is_some() && matches!(self.record, RecordHolder::Part(..));
         OpenVerdict::nacked(&mut self.verdict, nack, &reason, is_retried_alone);
         if let Some(kept) = kept {
@@ -114,101 +190,87 @@ impl DeliveredRecord {
         // next record must not pass it.
         let is_passable = self.handle.settings().position_sink != PositionSink::User;
         let settlement = self.settlement.take_if(|_| nack == Nack::Reject && is_passable);
-        let disposition = self.release(charged, reason);
+        let disposition = self.release(charged, decided, reason);
         if let Some(settlement) = settlement.filter(|_| disposition.is_local()) {
             settlement.settled();
         }
         disposition
     }
 
-    /// Reports a failed attempt. `charged` is the nack with the pause of the breaker.
-    fn tell_watchdog(&self, nack: Nack, charged: Nack, reason: &Reason) {
-        if let Nack::Retry(_) | Nack::Unavailable | Nack::Dropped | Nack::Reject = nack {
-            let next = decide(charged, self.attempts, self.handle.settings());
-            let pause = if let Disposition::Redeliver(pause) = next { pause } else { Duration::ZERO };
+    /// Reports a failed attempt.
+    fn tell_watchdog(&self, nack: Nack, decided: Disposition, reason: &Reason) {
+        if nack.symptom().is_some() || nack == Nack::Reject {
+            let pause = if let Disposition::Redeliver(pause) = decided { pause } else { Duration::ZERO };
             let setback = Setback { reason, pause, is_deferral: nack.pause().is_some() };
             self.handle.state.attempt_failed(self.handle.ticket, &setback, nack == Nack::Reject);
         }
     }
 
     /// What becomes of the record, if it waits with its holder.
-    fn kept(&self, nack: Nack, place: RetryPlace) -> Option<Disposition> {
+    fn kept(&self, nack: Nack, decided: Disposition, place: RetryPlace) -> Option<Disposition> {
         let Self { handle: ShardHandle { state: shard, ticket, .. }, attempts, .. } = self;
-        let disposition = (place != RetryPlace::Stream).then(|| shard.disposition(*ticket, nack, *attempts))?;
-        if let (RetryPlace::Step(_), None, Disposition::Redeliver(usual)) = (place, nack.pause(), disposition) {
+        let disposition = (place != RetryPlace::Stream).then(|| shard.disposition(*ticket, nack, decided))?;
+        if let (RetryPlace::Step, None, Disposition::Redeliver(usual)) = (place, nack.pause(), disposition) {
             return Some(Disposition::Redeliver(usual.min(pause_in_step(*attempts))));
         }
         let is_blocked = place == RetryPlace::HolderInOrder && !disposition.is_local();
         (is_blocked || matches!(disposition, Disposition::Redeliver(_))).then_some(disposition)
     }
 
-    /// Tells the breaker of a failure, and takes the attempt back if no handler had it, or if the sink may be to blame
-    /// (B2, B3). Returns the nack, with the pause of the breaker.
-    fn charge(&mut self, nack: Nack, reason: &Reason, place: RetryPlace) -> Nack {
-        let Self { handle: ShardHandle { state: shard, ticket, .. }, record, attempts, first_failure, stage, .. } =
-            self;
+    /// Tells the breaker of a failure. If the attempt does not count, because the sink may be to blame (B2, B3),
+    /// returns the pause before the next one.
+    fn excuse(
+        &mut self,
+        function: Function,
+        (nack, decided): (Nack, Disposition),
+        reason: &Reason,
+        place: RetryPlace,
+    ) -> Option<Duration> {
+        let Self { handle: ShardHandle { state: shard, ticket, .. }, record, attempts, history, .. } = self;
         let (context, settings) = (&shard.context, &shard.context.settings);
-        match nack {
-            Nack::Unseen | Nack::TooOld(_) => *attempts = attempts.saturating_sub(1),
-            Nack::Reject | Nack::LetterFailed | Nack::LetterRefused => {}
-            Nack::Retry(Some(_)) if !settings.pause_on_outage => {}
-            // The breaker is not told of a shard that has left. But its dead letters may still be written.
-            _ if shard.assignment(ticket.generation()) == Assignment::Revoked => {
-                *attempts = attempts.saturating_sub(u32::from(nack == Nack::Unavailable));
+        let (symptom, pause) = (nack.symptom()?, settings.retries.backoff(*attempts));
+        if nack.pause().is_some() && !settings.pause_on_outage {
+            return None;
+        }
+        // The breaker is not told of a shard that has left. But its dead letters may still be written.
+        if shard.assignment(ticket.generation()) == Assignment::Revoked {
+            let is_in_doubt = settings.pause_on_outage || matches!(nack, Nack::Unavailable | Nack::TimedOut);
+            return is_in_doubt.then_some(pause);
+        }
+        let mut attempt =
+            FailedAttempt { function, symptom, records: 1, of_sibling: None, is_last: !decided.is_retry(), pause };
+        // The parts of a record count as one. In a step, a part that failed earlier makes no other one suspect.
+        let excuse = match record {
+            RecordHolder::Whole(_) => context.sink.failed(attempt, history, reason),
+            RecordHolder::Part(split, _) if place == RetryPlace::Step => {
+                let mut parts = lock(&split.verdicts);
+                attempt.of_sibling = parts.last_counted;
+                let excuse = context.sink.failed(attempt, history, reason);
+                parts.last_counted = parts.last_counted.into_iter().chain(*history).max_by_key(|part| part.last);
+                excuse
             }
-            Nack::Retry(_) | Nack::Unavailable | Nack::Dropped => {
-                let step = if let RetryPlace::Step(step) = place { Some(step) } else { None };
-                let mut of_parts =
-                    if let RecordHolder::Part(split, _) = &*record { Some(lock(&split.verdicts)) } else { None };
-                // The parts of a record count as one. In a step, a part that failed earlier makes no other one suspect.
-                let (first_failure, is_counted) = match &mut of_parts {
-                    None => (first_failure, false),
-                    Some(parts) if step.is_none() => (&mut parts.first_failure, false),
-                    Some(parts) => {
-                        let streak = context.sink.streak_id();
-                        let is_counted = parts.counted_in == Some(streak);
-                        if !context.sink.suspects(*first_failure) {
-                            parts.counted_in = Some(streak);
-                        }
-                        (first_failure, is_counted)
-                    }
-                };
-                let attempt = FailedAttempt {
-                    records: u64::from(!is_counted),
-                    is_declared: nack == Nack::Unavailable,
-                    is_last: !decide(nack, *attempts, settings).is_retry(),
-                    pause: settings.retries.backoff(*attempts),
-                    stage: *stage,
-                    step,
-                };
-                let excused = context.sink.failed(attempt, first_failure, reason);
-                context.warn_if_sink_fails();
-                if excused.is_some() {
-                    context.warn_if_spared(&shard.id, &record.sequence_number, reason);
-                    *attempts = attempts.saturating_sub(1);
-                    return Nack::Retry(nack.pause().or(excused));
-                }
+            RecordHolder::Part(split, _) => context.sink.failed(attempt, &mut lock(&split.verdicts).history, reason),
+        };
+        context.warn_if_sink_fails();
+        match excuse? {
+            Excuse::Outage(pause) => Some(pause),
+            Excuse::NoEvidence(pause) => {
+                context.warn_if_spared(&shard.id, &record.sequence_number, reason);
+                Some(pause)
             }
         }
-        nack
     }
 
     /// Passes the duty on: that of a part to its record, and that of a record to its shard.
-    pub(super) fn release(&mut self, nack: Nack, reason: Reason) -> Disposition {
+    pub(super) fn release(&mut self, nack: Nack, decided: Disposition, reason: Reason) -> Disposition {
         self.settled = true;
         let Self {
-            handle: ShardHandle { state: shard, ticket, .. },
-            attempts,
-            record,
-            settlement,
-            stage,
-            first_failure,
-            ..
+            handle: ShardHandle { state: shard, ticket, .. }, attempts, record, settlement, stage, history, ..
         } = self;
         let settlement = settlement.take().inspect(Settlement::nacked);
         if let RecordHolder::Part(split, _) = record {
-            let next = split.failed(*stage, FailedPart { attempts: *attempts, nack, reason }, settlement);
-            return if shard.assignment(ticket.generation()).redelivers() { next } else { Disposition::Stale };
+            split.failed(*stage, FailedPart { attempts: *attempts, nack, decided, reason }, settlement);
+            return if shard.assignment(ticket.generation()).redelivers() { decided } else { Disposition::Stale };
         }
         // A record that waits must not keep its whole page in memory.
         let record = if nack == Nack::TooOld(TooOld::Skip) { Kept::clone(record) } else { record.detached() };
@@ -218,12 +280,12 @@ impl DeliveredRecord {
             _counted: shard.returned_bytes.count(&record),
             record,
             attempts: *attempts,
-            first_failure: *first_failure,
+            history: *history,
             is_rejected: nack == Nack::Reject,
             reason,
             refusal: None,
             settlement,
         };
-        shard.nack(nacked, nack)
+        shard.take_back(nacked, nack, decided)
     }
 }

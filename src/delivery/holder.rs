@@ -1,7 +1,7 @@
 //! The interface between the engine and whatever holds a record: the adapters and the sinks. They import nothing else
 //! of the engine, which `tests/integration/layers.rs` checks.
 //!
-//! A holder follows six rules:
+//! A holder follows seven rules:
 //!
 //! 1. **It keeps what no handler has seen in a [`Buffered`].** That counts the bytes of what is pushed into it, and
 //!    nacks the records without an attempt when it is dropped, whatever `on_drop` says. The holder drops it before its
@@ -16,6 +16,8 @@
 //!    how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
 //! 6. **It polls its source also while it is full,** through a [`HoldBack`]. If shards share one of its bounds, it
 //!    stops a shard by the rule of [`Usage`], and lets the others go on.
+//! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`Call`] began,
+//!    and whether it has succeeded, failed or panicked. [`guarded`] does all that for a synchronous function.
 
 pub(crate) use crate::{
     budget::{ShardCount, Usage},
@@ -25,6 +27,7 @@ pub(crate) use crate::{
         commit_all::ack_all,
         delivered_record::RetryPlace,
         gap_watch::{GapWatch, next_recheck, wait_at_the_end},
+        guarded::{OwningCall, Panicked, guarded, nack_untaken, reason_of_panic},
         hold_back::{self, HoldBack, MOST_WAITING},
         positions::{awaited, sink_positions},
         shard_handle::{Notice, ShardHandle},
@@ -34,8 +37,10 @@ pub(crate) use crate::{
     },
     state::{
         assignment::Assignment,
+        evidence::{Call, Tick},
         intake::Intake,
         nack::Nack,
+        panics::Panic,
         settlement::{Outcome, OutcomeWatch, RecordKey, TrackedOutcome},
         stage::{SinkId, Stage, StepId},
         tracker::{Obstacle, Place, Ticket},

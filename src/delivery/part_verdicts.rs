@@ -3,7 +3,11 @@
 use crate::{
     config::redelivery::Reason,
     delivery::part_stages::PartStages,
-    state::{breaker::StreakId, nack::Nack, settlement::Settlement},
+    state::{
+        evidence::FailureHistory,
+        nack::{Disposition, Nack},
+        settlement::Settlement,
+    },
 };
 
 /// A part that was nacked.
@@ -12,6 +16,8 @@ pub(super) struct FailedPart {
     /// The attempts of the part, without the last attempt if that one does not count.
     pub(super) attempts: u32,
     pub(super) nack: Nack,
+    /// What becomes of the record because of this part.
+    pub(super) decided: Disposition,
     pub(super) reason: Reason,
 }
 
@@ -27,9 +33,9 @@ impl FailedPart {
 pub(super) struct PartVerdicts {
     /// None while no part has failed.
     pub(super) worst: Option<FailedPart>,
-    pub(super) first_failure: Option<StreakId>,
-    /// The last streak in which the record was counted for a part that a step retries in place.
-    pub(super) counted_in: Option<StreakId>,
+    pub(super) history: Option<FailureHistory>,
+    /// The history of the part that a step has last counted towards an outage, among those that it retries in place.
+    pub(super) last_counted: Option<FailureHistory>,
     pub(super) settlements: Vec<Settlement>,
     pub(super) stages: PartStages,
     /// A part was nacked with attempts left.

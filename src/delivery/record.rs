@@ -25,6 +25,7 @@ use crate::{
     position::KinesisPosition,
     state::{
         events::Nacked,
+        evidence::Function,
         nack::{Disposition, Nack},
         settlement::{OutcomeWatch, Settlement, TrackedOutcome},
         shard::Shard,
@@ -105,13 +106,16 @@ impl Delivery {
 
     /// A redelivery of this record.
     pub(crate) fn again(shard: Arc<Shard>, epoch: u64, nacked: Nacked) -> Self {
-        let Nacked { ticket, record, attempts, first_failure, settlement, .. } = nacked;
+        let Nacked { ticket, record, attempts, history, settlement, .. } = nacked;
         if let Some(settlement) = &settlement {
             settlement.redelivered();
         }
         let mut delivery = Self::new(shard, ticket, epoch, record, attempts.saturating_add(1));
         let delivered = &mut delivery.acker.delivered;
-        (delivered.is_redelivery, delivered.first_failure, delivered.settlement) = (true, first_failure, settlement);
+        delivered.is_redelivery = true;
+        delivered.history = history;
+        delivered.settlement = settlement;
+        delivered.review_history();
         delivery
     }
 
@@ -528,21 +532,18 @@ impl<T> Delivery<T> {
 
     /// Whether the record is probably poison.
     pub(crate) fn is_suspect(&self) -> bool {
-        self.handle().state.context.sink.suspects(self.acker.delivered.first_failure)
+        self.acker.delivered.history.is_some_and(|history| self.handle().state.context.sink.suspects(history))
     }
 
     /// Notes that the record is probably poison, so that its failures spend attempts (B3).
-    pub(crate) fn suspect(&mut self) {
-        self.acker.delivered.suspect();
+    pub(crate) fn suspect(&mut self, step: StepId) {
+        self.acker.delivered.suspect(step);
     }
 
-    /// Notes that the call for this delivery in this step has succeeded, which ends an outage of that step (B2).
+    /// The same delivery with another payload.
     #[inline]
-    pub(crate) fn passed(&self, step: StepId) {
-        let context = &self.handle().state.context;
-        if context.sink.is_of_step(step) {
-            context.sink_succeeded();
-        }
+    pub(crate) fn with_payload<U>(self, payload: U) -> Delivery<U> {
+        Delivery { payload: Payload::Mapped(payload), acker: self.acker }
     }
 
     pub(crate) fn is_part(&self) -> bool {
@@ -577,7 +578,7 @@ impl<T> Delivery<T> {
         context.has_stage(Stage::SINK);
         let is_whole = self.acker.split_record().map_or(Some(true), |split| split.enter_fold(stores_position))?;
         if is_whole {
-            context.record_arrived(Stage::SINK);
+            self.acker.delivered.arrived(Stage::SINK);
         }
         Some(is_whole)
     }
@@ -606,8 +607,14 @@ impl<T> Delivery<T> {
 
     /// Nacks the delivery. If the record waits with its holder, returns the delivery, and the pause before its next
     /// attempt.
-    pub(crate) fn nack_in_place(mut self, nack: Nack, reason: Reason, place: RetryPlace) -> Option<(Self, Duration)> {
-        let disposition = self.acker.delivered.nack(nack, reason, place);
+    pub(crate) fn nack_in_place(
+        mut self,
+        step: StepId,
+        nack: Nack,
+        reason: Reason,
+        place: RetryPlace,
+    ) -> Option<(Self, Duration)> {
+        let disposition = self.acker.delivered.nack_in(Function::Step(step), nack, reason, place);
         let pause = if let Disposition::Redeliver(pause) = disposition { pause } else { Duration::ZERO };
         (!self.acker.delivered.settled).then_some((self, pause))
     }
@@ -626,6 +633,7 @@ impl<T> Delivery<T> {
             counts.redeliveries += 1;
         });
         self.acker.delivered.open_verdict();
+        self.acker.delivered.review_history();
         Some(self)
     }
 

@@ -10,15 +10,19 @@ use crate::{
     error::KinesisError,
     state::{
         assignment::Assignment,
-        breaker::Admitted,
+        evidence::Call,
         intake::Intake,
+        probes::Admitted,
         settlement::RecordKey,
         shard::{GenerationOver, Shard},
-        stage::{SinkId, Stage},
+        stage::{SinkId, Stage, StepId},
         tracker::{Obstacle, Reach, Ticket},
         watchdog::{failed_records::Setback, subscription_watch::IntendedWaits, waits::Waiter},
     },
-    types::{id::ShardId, sink_position::SinkPosition},
+    types::{
+        id::{SequenceNumber, ShardId},
+        sink_position::SinkPosition,
+    },
     util::{flush::FlushRequests, linger},
 };
 
@@ -32,12 +36,12 @@ pub(crate) struct ShardHandle {
 
 /// What a holder reports: for the statistics, the log, or later decisions.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Notice {
+pub(crate) enum Notice<'a> {
     /// A handler gets a batch that begins with the record.
     BatchStarted,
     BatchHalved,
-    /// The sink has taken a part or a trial, which ends an outage although no record is acknowledged (B2).
-    SinkWorks,
+    /// The record with this number has reached a step that keeps order after a later one (A16).
+    Overtaken(&'a SequenceNumber),
     /// The sink has answered with success for all up to the record, and settles them later (Z4).
     KeptBySink,
     /// The sink has failed records up to this one, and has written others of their batch (Z4).
@@ -119,6 +123,20 @@ impl ShardHandle {
         }
     }
 
+    /// A call of this step that begins now.
+    #[inline]
+    pub(crate) fn begin_call(&self, step: StepId) -> Call {
+        Call { step, began: self.state.context.sink.now() }
+    }
+
+    /// Notes the success of a call, which may end an outage of its step (B2).
+    #[inline]
+    pub(crate) fn call_succeeded(&self, call: Call) {
+        if self.state.context.sink.awaits_success() {
+            self.state.context.sink_succeeded(call.into());
+        }
+    }
+
     /// Tells the watchdog of a failed call that began with the record, and after which the record is not nacked.
     pub(crate) fn call_failed(&self, reason: &Reason) {
         self.state.attempt_failed(self.ticket, &Setback { reason, pause: Duration::ZERO, is_deferral: false }, false);
@@ -153,12 +171,12 @@ impl ShardHandle {
         }
     }
 
-    pub(crate) fn report(&self, notice: Notice) {
+    pub(crate) fn report(&self, notice: Notice<'_>) {
         let (shard, context) = (&self.state, &self.state.context);
         match notice {
             Notice::BatchStarted => shard.count(|counts| counts.batches += 1),
             Notice::BatchHalved => shard.count(|counts| counts.halvings += 1),
-            Notice::SinkWorks => context.sink_succeeded(),
+            Notice::Overtaken(number) => context.warn_of_overtaken_record(&shard.id, number),
             Notice::KeptBySink => shard.kept_by_sink(self.ticket),
             Notice::FailedInSink => shard.failed_in_sink(self.ticket),
             Notice::SmallBound(size) => context.warn_of_small_bound(size),

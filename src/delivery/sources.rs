@@ -33,6 +33,8 @@ impl Introduction {
     pub(crate) fn answer(&mut self, context: &Arc<SubscriptionContext>) {
         if let Some(asker) = ASKER.get().filter(|asker| self.0 != Some(*asker)) {
             self.0 = Some(asker);
+            // The first item may be an error that carries a record (Z7).
+            context.gauges.is_handled.store(true, Relaxed);
             ANSWERS.with_borrow_mut(|answers| answers.push((asker, Arc::clone(context))));
         }
     }

@@ -14,11 +14,7 @@ use crate::{
         part_stages::PartStages,
         part_verdicts::{FailedPart, PartVerdicts},
     },
-    state::{
-        nack::{Disposition, decide},
-        settlement::Settlement,
-        stage::Stage,
-    },
+    state::{settlement::Settlement, stage::Stage},
     types::record::Kept,
     util::mutex::lock,
 };
@@ -37,7 +33,7 @@ pub(super) struct SplitRecord {
 impl SplitRecord {
     pub(super) fn new(whole: Acker, parts: usize) -> Self {
         let record = Kept::clone(&whole.delivered.record);
-        let mut verdicts = PartVerdicts { first_failure: whole.delivered.first_failure, ..PartVerdicts::default() };
+        let mut verdicts = PartVerdicts { history: whole.delivered.history, ..PartVerdicts::default() };
         verdicts.stages.add(whole.delivered.stage, parts);
         let share = record.bytes() / parts.max(1);
         Self { whole, record, share, is_written: false.into(), verdicts: verdicts.into() }
@@ -55,24 +51,24 @@ impl SplitRecord {
         let stage = verdicts.stages.least().filter(|_| verdicts.worst.is_none())?;
         if Some(stage) > before {
             _ = whole.handle.state.arrive(whole.handle.ticket, stage);
+            whole.arrived(stage);
         } else if Some(stage) < before {
             whole.handle.state.set_back(whole.handle.ticket, stage, false);
         }
         Some(stage)
     }
 
-    /// Notes that a part at this stage was nacked. Returns what that means for the record while its shard is active.
-    pub(super) fn failed(&self, stage: Stage, part: FailedPart, settlement: Option<Settlement>) -> Disposition {
+    /// Notes that a part at this stage was nacked.
+    pub(super) fn failed(&self, stage: Stage, part: FailedPart, settlement: Option<Settlement>) {
         let (whole, mut verdicts) = (&*self.whole.delivered, lock(&self.verdicts));
-        let next = decide(part.nack, part.attempts, &whole.handle.state.context.settings);
+        let is_retried = part.decided.is_retry();
         verdicts.stages.remove(stage);
         verdicts.add(part, settlement);
-        if next.is_retry() {
+        if is_retried {
             verdicts.is_retried = true;
             whole.handle.state.set_back(whole.handle.ticket, Stage::DELIVERED, verdicts.is_folded);
         }
         whole.handle.state.part_failed();
-        next
     }
 
     /// Notes that a fold is about to take a part. Returns whether it is the last open one, or none if the record comes
@@ -94,12 +90,12 @@ impl Drop for SplitRecord {
     fn drop(&mut self) {
         let verdicts = mem::take(self.verdicts.get_mut().unwrap_or_else(PoisonError::into_inner));
         let whole = &mut *self.whole.delivered;
-        whole.first_failure = verdicts.first_failure;
+        whole.history = verdicts.history;
         Settlement::adopt(&mut whole.settlement, verdicts.settlements);
-        let Some(FailedPart { attempts, nack, reason }) = verdicts.worst else {
+        let Some(FailedPart { attempts, nack, decided, reason }) = verdicts.worst else {
             return self.whole.settle(*self.is_written.get_mut());
         };
         whole.attempts = attempts;
-        whole.release(nack, reason);
+        whole.release(nack, decided, reason);
     }
 }

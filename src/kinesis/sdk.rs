@@ -31,7 +31,7 @@ use crate::{
     error::service::{Action, CallTarget, FailureKind, ServiceFailure},
     kinesis::{
         Call, Described, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch, PutEntry, PutResults,
-        Service, StreamStatus, cbor::Format, date_header::ResponseTime, malformed::MalformedLog,
+        Service, StreamSize, StreamStatus, cbor::Format, date_header::ResponseTime, malformed::MalformedLog,
         spare_buffers::SpareBuffers,
     },
     position::Origin,
@@ -174,10 +174,11 @@ impl Service for SdkService {
         })
     }
 
-    fn create<'a>(&'a self, stream: &'a str, shards: u32) -> Call<'a, ()> {
+    fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> Call<'a, ()> {
         Box::pin(async move {
             self.ready(Action::CreateStream).await?;
-            let call = self.client.create_stream().stream_name(stream).shard_count(saturated(shards));
+            let call = self.client.create_stream().stream_name(stream).shard_count(saturated(size.shards));
+            let call = call.set_max_record_size_in_kib(size.max_record_kib);
             call.send().await.map_err(|error| self.failed(Action::CreateStream, error))?;
             Ok(())
         })
@@ -369,10 +370,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_is_created_with_the_given_number_of_shards() {
-        let canned = Canned::new([(200, "")]);
-        service(&canned).create("orders", 3).await.unwrap();
-        assert_eq!(canned.requests(), [r#"CreateStream {"StreamName":"orders","ShardCount":3}"#]);
+    async fn a_stream_is_created_with_the_given_size() {
+        for (max_record_kib, more) in [(None, ""), (Some(4_096), r#","MaxRecordSizeInKiB":4096"#)] {
+            let canned = Canned::new([(200, "")]);
+            service(&canned).create("orders", StreamSize { shards: 3, max_record_kib }).await.unwrap();
+            assert_eq!(canned.requests(), [format!(r#"CreateStream {{"StreamName":"orders","ShardCount":3{more}}}"#)]);
+        }
     }
 
     #[tokio::test]

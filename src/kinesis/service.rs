@@ -24,6 +24,14 @@ pub(crate) enum Listing<'a> {
     Token(&'a str),
 }
 
+/// The size of a stream that is created.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StreamSize {
+    pub(crate) shards: u32,
+    /// The largest record, in KiB. None for the default of the service.
+    pub(crate) max_record_kib: Option<i32>,
+}
+
 /// One entry of PutRecords, or the record of a PutRecord.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PutEntry {
@@ -51,7 +59,7 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
     fn describe<'a>(&'a self, stream: &'a str) -> Call<'a, Described>;
 
     /// CreateStream.
-    fn create<'a>(&'a self, stream: &'a str, shards: u32) -> Call<'a, ()>;
+    fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> Call<'a, ()>;
 
     /// ListShards, one page.
     fn list<'a>(&'a self, from: Listing<'a>) -> Call<'a, ListedPage>;

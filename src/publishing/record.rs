@@ -33,6 +33,8 @@ pub struct Outgoing {
     pub(crate) explicit_hash_key: Option<u128>,
     /// `SequenceNumberForOrdering`.
     previous: Option<SequenceNumber>,
+    /// The record stands for one whose dead letter has no payload, so it must not be published.
+    lacks_payload: bool,
 }
 
 impl fmt::Debug for Outgoing {
@@ -62,6 +64,7 @@ impl Outgoing {
             headers: Vec::new(),
             explicit_hash_key: None,
             previous: None,
+            lacks_payload: false,
         }
     }
 
@@ -165,6 +168,11 @@ impl Outgoing {
             let problem = "PutRecords has no such field: publish the record with `Publisher::publish`";
             return Err(KinesisError::invalid("sequence_number_for_ordering", problem));
         }
+        if self.lacks_payload {
+            let problem = "it lacks the payload of its record (see `DeadLetter::has_payload`): read the record from \
+                           its stream, as `kinesis-stream redrive` does";
+            return Err(KinesisError::invalid("dead letter", problem));
+        }
         limits::check_record(&self.partition_key, data.len())
     }
 
@@ -184,8 +192,11 @@ impl Outgoing {
 impl DeadLetter {
     /// The original record, to be published again: its partition key, headers and payload, and the explicit hash key if
     /// it came in an aggregated record. A record without a partition key gets its sequence number as its key.
+    ///
+    /// If the letter [lacks the payload](Self::has_payload), publishing the result fails with
+    /// [`KinesisError::Invalid`], so that no empty record takes the place of the original.
     pub fn original(&self) -> Outgoing {
-        self.record().clone().into()
+        Outgoing { lacks_payload: !self.has_payload(), ..self.record().clone().into() }
     }
 }
 
@@ -211,6 +222,7 @@ impl From<Record> for Outgoing {
             headers: headers.into_iter().collect(),
             explicit_hash_key,
             previous: None,
+            lacks_payload: false,
         }
     }
 }

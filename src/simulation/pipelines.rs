@@ -5,10 +5,15 @@
 mod archive;
 mod backlog;
 mod database;
+mod ending_errors;
+mod evidence;
 mod folds;
 mod guards;
 mod handle;
 mod map_retrying;
+mod outages;
+mod overtaken;
+mod panics;
 mod rejections;
 mod resequence;
 mod retries;

@@ -32,10 +32,10 @@ use crate::{
     position::stop::StopPoint,
     state::{
         context::advice::GivenAdvice, dead_letter_queue::DeadLetterQueue, distribution::Distribution, events::Events,
-        intake::IntakeWatch, lease_reads::LeaseReadLimit, lifecycle::Lifecycle, pauses::Pauses,
+        evidence::Success, intake::IntakeWatch, lease_reads::LeaseReadLimit, lifecycle::Lifecycle, pauses::Pauses,
         push_consumer::PushConsumer, read_health::ReadHealth, retention::Retention, service_clock::ServiceClock,
-        siblings::Siblings, sink_watch::SinkWatch, stage::Stage, verdicts::VerdictLog, wakeups::Wakeups,
-        watchdog::subscription_watch::SubscriptionWatch,
+        siblings::Siblings, sink_watch::SinkWatch, stage::Stage, streak::Symptom, verdicts::VerdictLog,
+        wakeups::Wakeups, watchdog::subscription_watch::SubscriptionWatch,
     },
     status::{
         failures::Failures,
@@ -306,25 +306,13 @@ impl SubscriptionContext {
         lock(&self.failures).succeeded(work);
     }
 
-    /// Notes that the user acknowledged a record, which ends an outage of the sink (B2).
-    #[inline]
-    pub(crate) fn sink_succeeded(&self) {
-        if let Some(lasted) = self.sink.succeeded() {
-            self.outage_ended(lasted);
-        }
-    }
-
+    /// Tells the circuit breaker of a success, which may end an outage (B2). Call it only while the breaker
+    /// [awaits one](SinkWatch::awaits_success).
     #[cold]
-    fn outage_ended(&self, lasted: Duration) {
-        tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
-        self.events.nudge();
-    }
-
-    /// Notes that a whole record has reached a resequencer or a fold, which ends an outage of the steps above it (B2).
-    #[inline]
-    pub(crate) fn record_arrived(&self, stage: Stage) {
-        if self.sink.is_ended_by(stage) {
-            self.sink_succeeded();
+    pub(crate) fn sink_succeeded(&self, success: Success) {
+        if let Some(lasted) = self.sink.succeeded(success) {
+            tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
+            self.events.nudge();
         }
     }
 
@@ -355,10 +343,12 @@ impl SubscriptionContext {
     /// Warns if the sink is to blame for a failure (B2, B3).
     pub(crate) fn warn_if_sink_fails(&self) {
         // The failures of one batch come before its successes.
-        let lasting = self.sink.failure(false).filter(|failure| failure.lasted >= ONE_CALL);
-        let Some(failure) = lasting.filter(|_| self.lifecycle.is_running()) else { return };
+        let lasting = self.sink.failure(false).filter(|(failure, _)| failure.lasted >= ONE_CALL);
+        let Some((failure, symptom)) = lasting.filter(|_| self.lifecycle.is_running()) else { return };
         let what = if failure.is_paused {
             "the sink is unavailable: delivery is paused until a probe succeeds"
+        } else if symptom == Symptom::Timeout {
+            "every call times out: the sink may hang. These calls spend no attempts until one succeeds"
         } else {
             "every record fails: if the sink is down, good records spend their attempts. Set `pause_on_outage`, or \
              settle with `unavailable`"
@@ -369,11 +359,11 @@ impl SubscriptionContext {
 
     /// Warns if a record keeps its last attempt although no outage is known (B3).
     pub(crate) fn warn_if_spared(&self, shard: &ShardId, sequence_number: &SequenceNumber, reason: &Reason) {
-        if self.sink.is_open() || !self.lifecycle.is_running() {
+        if !self.lifecycle.is_running() {
             return;
         }
-        let what = "a record keeps its last attempt: under `pause_on_outage`, it is given up only once another record \
-                    has succeeded, or after the grace. Reject a record that no attempt can help";
+        let what = "a record keeps its last attempt: the sink may be down, so the record is given up only once a \
+                    later call has succeeded, or after the grace. Reject a record that no attempt can help";
         let (error, grace) = (reason.redacted(), self.settings.outage_grace());
         log_failure!(
             self.warnings.severity(Cause::of_consumer(what).because(&error)),
@@ -384,6 +374,11 @@ impl SubscriptionContext {
     /// Whether a close or a hand-over waits for dead letters, as for deliveries in flight (A7).
     pub(crate) fn awaits_letters(&self) -> bool {
         self.settings.sink_decides() || self.gauges.is_handled.load(Ordering::Relaxed)
+    }
+
+    /// Whether a record that an error carries stays unsettled until the program has handled the error (Z7).
+    pub(crate) fn awaits_errors(&self) -> bool {
+        self.settings.position_sink != PositionSink::None || self.gauges.is_handled.load(Ordering::Relaxed)
     }
 
     /// Whether dropping a delivery acknowledges it now (A2).
@@ -447,15 +442,20 @@ impl SubscriptionContext {
         (*self.lifecycle.over().await).clone()
     }
 
-    /// Ends the subscription with this error.
+    /// Ends the subscription with this error, at once.
     pub(crate) fn fail(&self, error: KinesisError) {
+        self.close_with(error, Duration::ZERO);
+    }
+
+    /// Ends the subscription with this error. Deliveries in flight may be settled during the drain time.
+    pub(crate) fn close_with(&self, error: KinesisError, drain: Duration) {
         tracing::error!(
             stream = %self.stream, consumer = %self.consumer, error = %Chain(&error), "the subscription ends"
         );
         self.count_error(&error);
         self.ended_by.get_or_init(|| error.clone());
         self.events.fatal(error);
-        self.lifecycle.close(Duration::ZERO);
+        self.lifecycle.close(drain);
     }
 
     /// Ends a subscription whose tasks end although no one closed it.

@@ -24,7 +24,7 @@ use crate::{
     config::redelivery::Reason,
     error::{ErrorClass, KinesisError, service::ServiceFailure, work::Work},
     state::{
-        breaker::StreakId,
+        evidence::FailureHistory,
         settlement::Settlement,
         shard_queue::{OfShard, ShardQueue},
         tracker::Ticket,
@@ -41,8 +41,7 @@ pub(crate) struct Nacked {
     pub(crate) record: Kept,
     /// How often the record was delivered.
     pub(crate) attempts: u32,
-    /// The streak in which it first failed.
-    pub(crate) first_failure: Option<StreakId>,
+    pub(crate) history: Option<FailureHistory>,
     pub(crate) is_rejected: bool,
     /// Why the record was nacked the last time.
     pub(crate) reason: Reason,

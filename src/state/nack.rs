@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::{
     config::{max_age::TooOld, redelivery::LONGEST_PAUSE, settings::Settings},
-    state::assignment::Assignment,
+    state::{assignment::Assignment, streak::Symptom},
 };
 
 /// Why a record is not acknowledged.
@@ -21,6 +21,10 @@ use crate::{
 pub(crate) enum Nack {
     /// The attempt has failed. The next one follows after this pause, or after the usual one.
     Retry(Option<Duration>),
+    /// The library has cancelled the call at its timeout.
+    TimedOut,
+    /// The call has panicked (A15).
+    Panicked,
     /// The sink is down.
     Unavailable,
     /// No attempt can succeed.
@@ -41,6 +45,17 @@ impl Nack {
     /// The pause that was asked for.
     pub(crate) fn pause(self) -> Option<Duration> {
         if let Self::Retry(pause) = self { pause } else { None }
+    }
+
+    /// What the failure says about its cause. None if no attempt has failed, or if the record gets no other.
+    pub(crate) fn symptom(self) -> Option<Symptom> {
+        match self {
+            Self::Retry(_) | Self::Dropped => Some(Symptom::Error),
+            Self::TimedOut => Some(Symptom::Timeout),
+            Self::Panicked => Some(Symptom::Panic),
+            Self::Unavailable => Some(Symptom::Declared),
+            Self::Reject | Self::Unseen | Self::TooOld(_) | Self::LetterFailed | Self::LetterRefused => None,
+        }
     }
 }
 
@@ -78,8 +93,9 @@ impl Disposition {
 pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposition {
     let retries = &settings.retries;
     let is_spent = retries.max_attempts.is_some_and(|most| attempts >= most);
+    let may_retry = nack.symptom().is_some() || nack == Nack::Unseen;
     match nack {
-        Nack::Retry(_) | Nack::Unavailable | Nack::Dropped | Nack::Unseen if !is_spent => Disposition::Redeliver(
+        _ if may_retry && !is_spent => Disposition::Redeliver(
             nack.pause().map_or_else(|| retries.backoff(attempts), |pause| pause.min(LONGEST_PAUSE)),
         ),
         Nack::TooOld(TooOld::Skip) => Disposition::Skip,
@@ -141,6 +157,8 @@ mod tests {
             (retry_after, 2, true, [after(90), RETRIED, RETRIED]),
             (retry_after, 3, true, [DeadLetter, GIVEN_UP, DeadLetter]),
             (retry_after, 3, false, [Error, GIVEN_UP, GIVEN_UP]),
+            (Nack::TimedOut, 2, true, [after(2), RETRIED, RETRIED]),
+            (Nack::Panicked, 3, true, [DeadLetter, GIVEN_UP, DeadLetter]),
             (Nack::Unavailable, 2, true, [after(2), RETRIED, RETRIED]),
             (Nack::Unseen, 0, true, [after(1), RETRIED, RETRIED]),
             (Nack::Unseen, 2, true, [after(2), RETRIED, RETRIED]),

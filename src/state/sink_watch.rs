@@ -1,11 +1,11 @@
 //! The [`Breaker`] of a subscription, shared by its deliveries and its stream. While nothing fails, it costs a record
-//! two loads of a flag.
+//! only loads of a flag and of the clock.
 
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     sync::{
         Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -14,8 +14,10 @@ use tokio::time::{Duration, Instant};
 use crate::{
     config::{redelivery::Reason, settings::Settings},
     state::{
-        breaker::{Admitted, Breaker, FailedAttempt, StreakId},
-        stage::{Stage, StepId},
+        breaker::{Breaker, Excuse, FailedAttempt},
+        evidence::{FailureHistory, Success, Tick},
+        probes::Admitted,
+        streak::Symptom,
     },
     status::stats::SinkFailure,
     util::mutex::lock,
@@ -24,78 +26,84 @@ use crate::{
 /// See the module. [`Breaker`] documents the methods.
 #[derive(Debug)]
 pub(crate) struct SinkWatch {
-    /// Something failed since the last success. It changes only under the lock.
-    is_failing: AtomicBool,
+    /// Copies of what the breaker says, which change only under its lock.
+    awaits_success: AtomicBool,
+    clock: AtomicU64,
     breaker: Mutex<Breaker>,
 }
 
 impl SinkWatch {
     /// The names seed the jitter, so that instances probe at different times.
     pub(crate) fn new(settings: &Settings, owner: &str, stream: &str) -> Self {
-        let grace = settings.pause_on_outage.then(|| settings.outage_grace());
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one((owner, stream));
-        Self { is_failing: AtomicBool::new(false), breaker: Mutex::new(Breaker::new(grace, seed)) }
+        let breaker = Breaker::new(settings.pause_on_outage, settings.outage_grace(), seed);
+        Self { awaits_success: AtomicBool::new(false), clock: AtomicU64::new(0), breaker: Mutex::new(breaker) }
+    }
+
+    /// The tick of a call that begins now.
+    #[inline]
+    pub(crate) fn now(&self) -> Tick {
+        Tick(self.clock.load(Relaxed))
+    }
+
+    #[inline]
+    pub(crate) fn awaits_success(&self) -> bool {
+        self.awaits_success.load(Relaxed)
     }
 
     pub(crate) fn failed(
         &self,
         attempt: FailedAttempt,
-        first: &mut Option<StreakId>,
-        why: &Reason,
-    ) -> Option<Duration> {
+        history: &mut Option<FailureHistory>,
+        reason: &Reason,
+    ) -> Option<Excuse> {
+        self.change(|breaker| breaker.failed(attempt, history, reason, Instant::now()))
+    }
+
+    pub(crate) fn succeeded(&self, success: Success) -> Option<Duration> {
+        self.change(|breaker| breaker.succeeded(success, Instant::now()))
+    }
+
+    fn change<R>(&self, change: impl FnOnce(&mut Breaker) -> R) -> R {
         let mut breaker = lock(&self.breaker);
-        self.is_failing.store(true, Relaxed);
-        breaker.failed(attempt, first, why, Instant::now())
+        let result = change(&mut breaker);
+        self.awaits_success.store(breaker.awaits_success(), Relaxed);
+        self.clock.store(breaker.clock().0, Relaxed);
+        result
     }
 
-    #[inline]
-    pub(crate) fn succeeded(&self) -> Option<Duration> {
-        if self.is_failing.load(Relaxed) { self.end_streak() } else { None }
+    pub(crate) fn review(&self, history: &mut Option<FailureHistory>) {
+        if let Some(history) = history {
+            lock(&self.breaker).review(history);
+        }
     }
 
-    #[cold]
-    fn end_streak(&self) -> Option<Duration> {
-        let mut breaker = lock(&self.breaker);
-        self.is_failing.store(false, Relaxed);
-        breaker.succeeded(Instant::now())
+    pub(crate) fn recovered(&self, history: FailureHistory) {
+        lock(&self.breaker).recovered(history);
     }
 
-    #[inline]
-    pub(crate) fn is_ended_by(&self, stage: Stage) -> bool {
-        self.is_failing.load(Relaxed) && lock(&self.breaker).is_ended_by(stage)
-    }
-
-    #[inline]
-    pub(crate) fn is_of_step(&self, step: StepId) -> bool {
-        self.is_failing.load(Relaxed) && lock(&self.breaker).is_of_step(step)
-    }
-
-    pub(crate) fn streak_id(&self) -> StreakId {
-        lock(&self.breaker).streak_id()
-    }
-
-    pub(crate) fn recovered(&self, first: StreakId) {
-        lock(&self.breaker).recovered(first);
-    }
-
-    pub(crate) fn suspects(&self, first: Option<StreakId>) -> bool {
-        lock(&self.breaker).suspects(first)
+    pub(crate) fn suspects(&self, history: FailureHistory) -> bool {
+        lock(&self.breaker).suspects(history)
     }
 
     #[inline]
     pub(crate) fn admitted(&self, now: Instant) -> Admitted {
-        if self.is_failing.load(Relaxed) { lock(&self.breaker).admitted(now) } else { Admitted::ALL }
+        if self.awaits_success() { lock(&self.breaker).admitted(now) } else { Admitted::ALL }
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.is_failing.load(Relaxed) && lock(&self.breaker).is_open()
+        self.awaits_success() && lock(&self.breaker).is_open()
+    }
+
+    pub(crate) fn is_broken(&self) -> bool {
+        lock(&self.breaker).is_broken(Instant::now())
     }
 
     pub(crate) fn probed(&self) {
         lock(&self.breaker).probed();
     }
 
-    pub(crate) fn failure(&self, has_unsettled: bool) -> Option<SinkFailure> {
+    pub(crate) fn failure(&self, has_unsettled: bool) -> Option<(SinkFailure, Symptom)> {
         lock(&self.breaker).failure(has_unsettled, Instant::now())
     }
 }

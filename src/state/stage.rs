@@ -26,7 +26,7 @@ impl Stage {
     }
 }
 
-/// Names a step that retries in place, so that its successes end no outage but its own (B2).
+/// Names the function of a step, whose successes say nothing of any other function (B3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StepId(usize);
 

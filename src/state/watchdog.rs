@@ -64,17 +64,17 @@ fn check(context: &SubscriptionContext, shards: &Shards) {
     }
     let stop = lock(&context.watchdog.deferred_stop).take_if(|_| !shards.iter().any(|shard| shard.has_given_up()));
     if let Some(error) = stop {
-        context.fail(error);
+        context.close_with(error, context.settings.drain_timeout);
     }
 }
 
-/// Ends the subscription because of a run of rejections, and leaves the other records unsettled.
+/// Ends the subscription because of a run of rejections. Running calls drain, and the other records stay unsettled.
 pub(crate) fn stop(context: &SubscriptionContext, error: KinesisError) {
     if !context.lifecycle.is_running() {
         return;
     }
     if context.settings.position_sink != PositionSink::User {
-        return context.fail(error);
+        return context.close_with(error, context.settings.drain_timeout);
     }
     // A sink of the user's may have passed the records that were given up, so their dead letters come first. Until then
     // nothing is delivered, and a bounded read stays open.

@@ -78,7 +78,8 @@ impl HealthLimits {
     }
 
     /// How old the oldest unsettled delivery of a shard may be: 5 minutes by default. Choose it above the longest time
-    /// of your handler and its retries. The `max_wait` of a batch or a fold may exceed it.
+    /// of your handler and its retries. The `max_wait` of a batch or a fold may exceed it. The time starts again
+    /// whenever an older record is settled, so a backlog that advances is no stall.
     ///
     /// A twelfth of it, 25 s by default, applies to a record that keeps failing, that waits for its dead letter, that
     /// holds up an exactly-once sink, or for which a [resequencer](crate::DeliveryStreamExt::resequence) waits at a
@@ -268,7 +269,10 @@ impl SubscriptionStats {
         });
         let (sequence_number, age) = match stalled {
             Some(judgement) => (judgement.record.number.clone(), judgement.record.age.max(judgement.stalled_for)),
-            None => shard.oldest.clone().filter(|(_, age)| *age > self.unsettled_limit(limits))?,
+            None => shard
+                .oldest
+                .clone()
+                .filter(|(_, age)| *age > self.unsettled_limit(limits).saturating_add(shard.oldest_queued_for))?,
         };
         let judgement = shard.judgement.as_ref().filter(|judgement| judgement.record.number == sequence_number);
         let cause = judgement.map(Judgement::cause);

@@ -6,7 +6,7 @@ use std::{fmt, time::Duration};
 use crate::{
     config::{
         redelivery::Reason,
-        timing::{SET_WAIT_LIMIT, SILENCE_LIMIT, STALL_LIMIT, UNSETTLED_LIMIT},
+        timing::{QUEUE_PAUSE, SET_WAIT_LIMIT, SILENCE_LIMIT, STALL_LIMIT, UNSETTLED_LIMIT},
     },
     error::KinesisError,
     types::id::{SequenceNumber, ShardId},
@@ -132,7 +132,7 @@ pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement 
     let stalled_for = held_up.max(failing).max(record.awaited.saturating_sub(intended));
     // A set gets no more records until `in_order` has moved, so it is not awaited for as long.
     let patience = if record.holder == HeldBy::Set { SET_WAIT_LIMIT } else { around.patience.max(SET_WAIT_LIMIT) };
-    let is_old = record.age >= UNSETTLED_LIMIT.max(intended + STALL_LIMIT);
+    let is_old = record.age >= UNSETTLED_LIMIT.max(intended + STALL_LIMIT) && record.idle >= QUEUE_PAUSE;
     let alarm = if record.awaited >= patience {
         Alarm::EndSubscription
     } else if stalled_for >= STALL_LIMIT || around.is_stopped && late >= SILENCE_LIMIT {
@@ -226,7 +226,7 @@ mod tests {
 
     type Growth = fn(&mut WatchedRecord, Duration);
 
-    const AGE: Growth = |record, time| record.age = time;
+    const OLD: Growth = |record, time| (record.age, record.idle) = (UNSETTLED_LIMIT, time);
     const IDLE: Growth = |record, time| (record.age, record.idle) = (time, time);
     const AWAITED: Growth = |record, time| record.awaited = time;
     const FAILING: Growth =
@@ -251,7 +251,7 @@ mod tests {
             (Retry, EXACT, FAILED_ONCE, 25, WarnOfStall, true),
             (DeadLetter, PLAIN, IDLE, 25, WarnOfStall, true),
             (Step, EXACT, IDLE, 25, WarnOfStall, true),
-            (Step, EXACT, AGE, 300, WarnOfAge, false),
+            (Step, EXACT, OLD, 5, WarnOfAge, false),
             (Step, FOLDS, IDLE, 25, WarnOfStall, true),
             (Sink, BATCHES, IDLE, 85, WarnOfStall, true),
             (Fold, FOLDS, IDLE, 625, WarnOfStall, true),

@@ -269,6 +269,9 @@ pub struct ShardStats {
     /// The oldest unsettled record, and the time since its first delivery.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub oldest: Option<(SequenceNumber, Duration)>,
+    /// The part of that time in which the record was queued behind older ones that advanced. It is no stall (L10).
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) oldest_queued_for: Duration,
     /// What the watchdog makes of the unsettled records.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) judgement: Option<Judgement>,

@@ -1,22 +1,19 @@
 //! Records that an error carries, because they can become no dead letter (Z7).
 //!
-//! If a sink stores positions, settling such a record lets the position pass it. That is right only if the program
+//! Settling such a record lets the checkpoint and the position of a sink pass it. That is right only if the program
 //! handles the error, and wrong if the error ends it. The error may wait in a buffer or a channel meanwhile, also as
-//! text. So the record is settled only after three signs, one after another:
+//! text. So before `handle` or an exactly-once sink, the record is settled only after three signs, one after another:
 //!
 //! 1. The program has dropped the error before its next poll, or has kept it for a while and polls on.
 //! 2. The records that were delivered until then have come through the program's steps, as the error would have.
-//! 3. A moment later, the sink still takes input.
+//! 3. A moment later, the sink still takes input, and `handle` has not begun to close.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Weak, atomic::Ordering};
 
 use tokio::time::Instant;
 
 use crate::{
-    config::{
-        position_sink::PositionSink,
-        timing::{ERROR_BEHIND_STEPS, ERROR_IN_TRANSIT, KEPT_ERROR_WAIT},
-    },
+    config::timing::{ERROR_BEHIND_STEPS, ERROR_IN_TRANSIT, KEPT_ERROR_WAIT},
     state::{
         intake::IntakeWatch,
         settlement::Settlement,
@@ -54,13 +51,18 @@ struct Habits {
 impl Carried {
     /// Takes the signs that have come. Returns whether the error counts as handled.
     fn advance(&mut self, habits: &mut Habits, shards: &Shards, now: Instant) -> bool {
+        // While `handle` closes, it polls on and drops further errors.
+        let context = &self.shard.context;
+        if context.gauges.is_handled.load(Ordering::Relaxed) && !context.lifecycle.is_running() {
+            return false;
+        }
         if matches!(self.awaits, Awaits::Program(_)) {
             habits.keeps_errors |= now >= self.yielded_at + KEPT_ERROR_WAIT;
             if habits.keeps_errors {
                 self.awaits = Awaits::Steps(now);
             }
         }
-        let sink = self.shard.context.intake();
+        let sink = context.intake();
         if let Awaits::Steps(until) = self.awaits {
             habits.holds_records |= now >= self.yielded_at + ERROR_BEHIND_STEPS;
             if habits.holds_records || !shards.all().iter().any(|shard| shard.has_in_steps(until)) {
@@ -82,15 +84,24 @@ pub(super) struct CarriedRecords {
 }
 
 impl CarriedRecords {
-    /// Takes a record whose error the stream yields now. Nothing but that error may hold `text`.
-    pub(super) fn carry(&mut self, shard: Arc<Shard>, ticket: Ticket, settlement: Option<Settlement>, text: &Arc<str>) {
-        if shard.context.settings.position_sink == PositionSink::None {
-            return shard.settle_spent(ticket, settlement);
+    /// Takes a record whose error the stream yields now. Nothing but that error may hold `text`. Returns whether
+    /// the record is settled at once.
+    pub(super) fn carry(
+        &mut self,
+        shard: Arc<Shard>,
+        ticket: Ticket,
+        settlement: Option<Settlement>,
+        text: &Arc<str>,
+    ) -> bool {
+        if !shard.context.awaits_errors() {
+            shard.pass_over(ticket, settlement);
+            return true;
         }
         shard.await_error(ticket);
         let (awaits, yielded_at) = (Awaits::Program(Arc::downgrade(text)), Instant::now());
         self.open.push(Carried { shard, ticket, settlement, awaits, yielded_at });
         self.due_at.get_or_insert(yielded_at);
+        false
     }
 
     /// Call it at the poll that follows an error.
@@ -108,8 +119,7 @@ impl CarriedRecords {
             return;
         }
         for handled in self.open.extract_if(.., |open| open.advance(&mut self.habits, shards, now)) {
-            handled.shard.warn_of_passing(handled.ticket);
-            handled.shard.settle_spent(handled.ticket, handled.settlement);
+            handled.shard.pass_over(handled.ticket, handled.settlement);
         }
         self.due_at = (!self.open.is_empty()).then(|| now + ERROR_IN_TRANSIT);
     }

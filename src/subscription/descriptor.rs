@@ -296,13 +296,13 @@ impl KinesisStream {
     /// [`unavailable`](crate::Delivery::unavailable).
     ///
     /// During an outage, failures spend no attempts and only probes are delivered, at least every 4 s: up to 64 failed
-    /// or new records, in turns. Any acknowledgement ends it. Records that still fail then are poison, and spend their
-    /// attempts.
+    /// or new records, in turns. A probe that succeeds ends it. Records that still fail then are poison, and spend
+    /// their attempts.
     ///
     /// While fewer than ten records have failed, as on a nearly idle stream, a record keeps its last attempt until
-    /// another one succeeds, or until none has begun to fail for twice the longest pause of
-    /// [`retry_backoff`](Self::retry_backoff): 2 minutes by default. A warning says so, and the record is retried after
-    /// growing pauses meanwhile.
+    /// the same function succeeds in a call that began after its first failure, or until no record has begun to fail
+    /// for twice the longest pause of [`retry_backoff`](Self::retry_backoff): 2 minutes by default. A warning says so,
+    /// and the record is retried after growing pauses meanwhile.
     ///
     /// ```
     /// let quakes = kinesis_stream::KinesisStream::new("quakes");
@@ -318,7 +318,7 @@ impl KinesisStream {
     ///
     /// A run means that nearly all records are rejected or spend their attempts. That is more often a mistake in the
     /// program, or a changed schema, than bad data. The stream ends with [`KinesisError::Invalid`], which has the last
-    /// reason.
+    /// reason. Running calls may finish within the [`drain_timeout`](Self::drain_timeout).
     ///
     /// A restart may stop at the same run, and write its dead letters again. If the records really are bad, raise the
     /// setting until they have passed. An exactly-once sink reads all behind its position again, so do not redrive the
@@ -477,8 +477,8 @@ impl KinesisStream {
     /// only after its dead letter is written. Until then the record holds the checkpoint and the end of its shard; the
     /// other records of the shard continue, up to [`max_in_flight`](Self::max_in_flight). A failed write makes the
     /// stream yield [`KinesisError::DeadLetter`]. The library retries it after 1 s, doubling to 1 min, or after 1 min
-    /// at once if the stream does not exist or denies the write. If the dead-letter stream can never take a record,
-    /// because what is added makes it too large, the stream yields [`KinesisError::AttemptsSpent`] instead.
+    /// at once if the stream does not exist or denies the write. If what is added makes a letter too large for its
+    /// stream, it is written [without the payload](DeadLetter::has_payload).
     ///
     /// Closing and handing a shard over wait for a write that is under way, as for any delivery. A record that still
     /// waits to be written stays unsettled; the instance that reads the shard next delivers it again, with its attempts
@@ -508,8 +508,9 @@ impl KinesisStream {
     /// for a table.
     ///
     /// If a call fails or takes 30 s, the stream yields [`KinesisError::DeadLetterFunction`], and the library retries
-    /// after 1 s, doubling to 1 min, without a limit. To discard a letter, return `Ok`. A panic ends the subscription
-    /// with [`KinesisError::Interrupted`], and leaves the record unsettled.
+    /// after 1 s, doubling to 1 min, without a limit. To discard a letter, return `Ok`. With
+    /// [`max_attempts`](Self::max_attempts), a panic is such a failure. Without it, or for the tenth record in a row, a
+    /// panic ends the subscription with [`KinesisError::Interrupted`], and leaves the record unsettled.
     ///
     /// # Cancel safety
     ///
@@ -528,7 +529,7 @@ impl KinesisStream {
     /// Creates the [`dead_letter`](Self::dead_letter) stream if it does not exist, with this number of shards in
     /// provisioned mode: at least 1. Not set by default, because a mistyped name should be an error. `subscribe` waits
     /// up to a minute until the stream is active. Instances that start together create one stream. The credentials need
-    /// `kinesis:CreateStream`.
+    /// `kinesis:CreateStream`. The stream gets the maximum record size of the stream that is read.
     ///
     /// One shard takes a thousand dead letters or 1 MiB a second. A new stream keeps records for 24 hours; raise its
     /// retention if nobody looks at dead letters every day.

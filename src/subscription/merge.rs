@@ -196,7 +196,7 @@ impl Merge {
             }
             PageEntry::Aggregated { record, lacks_keys } => {
                 let (stream, shard_id) = (Arc::from(&*shard.context.stream), shard.id.clone());
-                self.carried.carry(Arc::clone(&shard), ticket, None, &stream);
+                let is_skipped = self.carried.carry(Arc::clone(&shard), ticket, None, &stream);
                 let partition_key = record.partition_key().map(Arc::from);
                 let error = KinesisError::AggregatedRecord {
                     stream,
@@ -205,6 +205,7 @@ impl Merge {
                     partition_key,
                     data: record.payload,
                     lacks_keys,
+                    is_skipped,
                 };
                 shard.context.count_error(&error);
                 Poll::Ready(Some(Err(error)))

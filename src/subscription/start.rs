@@ -24,7 +24,7 @@ use crate::{
         work::Recovery,
     },
     kinesis::{
-        Described, StreamStatus,
+        Described, StreamSize, StreamStatus,
         describes::{DescribeOutcome, Describes, LONGEST_PAUSE, pauses},
     },
     lease::{Lease, Leases},
@@ -44,6 +44,9 @@ const SLOW_TABLE_LIMIT: Duration = Duration::from_mins(10);
 
 /// The pause between two DescribeStreamSummary calls: the service allows twenty a second for a whole account.
 const CREATION_POLL: Duration = Duration::from_millis(500);
+
+/// The largest record of a stream for which no size was set.
+const DEFAULT_RECORD_KIB: i32 = 1_024;
 
 /// Marks a subscription as finished if its start fails or is cancelled.
 struct Unstarted<'a>(Option<&'a SubscriptionContext>);
@@ -103,7 +106,7 @@ pub(crate) async fn start_with(
 /// Waits until the stream can be read, its dead-letter stream exists, and its consumer of enhanced fan-out is active.
 /// Creates those that may be created (L4).
 async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Result<Beginning, KinesisError> {
-    let create = context.settings.create_if_missing;
+    let create = context.settings.create_if_missing.map(|shards| StreamSize { shards, max_record_kib: None });
     let first = quota.in_turn(&*context.service, &context.stream).await;
     let described = usable(context, quota, &context.stream, create, first).await;
     let described = described.map_err(|failure| KinesisError::refused(&context.stream, failure))?;
@@ -123,7 +126,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
         );
     }
     if let Some(dead_letter) = &context.settings.retries.dead_letter
-        && let Some(described) = check_dead_letter(context, quota, dead_letter).await?
+        && let Some(described) = check_dead_letter(context, quota, dead_letter, max_record_kib).await?
         && let Some((dead_letter_kib, stream_kib)) = described.max_record_kib.zip(max_record_kib)
         && dead_letter_kib < stream_kib
     {
@@ -189,8 +192,10 @@ async fn check_dead_letter(
     context: &SubscriptionContext,
     quota: &Describes,
     dead_letter: &Arc<str>,
+    source_record_kib: Option<i32>,
 ) -> Result<Option<Described>, KinesisError> {
-    let create = context.settings.retries.create_dead_letter;
+    let max_record_kib = source_record_kib.filter(|kib| *kib > DEFAULT_RECORD_KIB);
+    let create = context.settings.retries.create_dead_letter.map(|shards| StreamSize { shards, max_record_kib });
     let mut first = quota.shared(&*context.service, dead_letter).await;
     // A mere check is not worth the quota. A stream that may have to be created is.
     if first.is_throttled() && create.is_some() {
@@ -217,13 +222,13 @@ async fn check_dead_letter(
     }
 }
 
-/// Waits until a stream is active, and creates it if it does not exist and may be created with this number of shards.
+/// Waits until a stream is active, and creates it if it does not exist and may be created with this size.
 /// The minute counts from the first describe: the wait for its turn has a limit of its own.
 async fn usable(
     context: &SubscriptionContext,
     quota: &Describes,
     stream: &str,
-    create: Option<u32>,
+    create: Option<StreamSize>,
     first: DescribeOutcome,
 ) -> Result<Described, ServiceFailure> {
     let (deadline, mut described) = (first.sent_at + START_LIMIT, first.result);
@@ -263,9 +268,13 @@ async fn usable(
 
 /// Creates the stream, unless that is done. It is no error if another instance just did. A response that cannot be read
 /// is none either: the next describe shows whether the stream exists.
-async fn create_stream(context: &SubscriptionContext, stream: &str, shards: Option<u32>) -> Result<(), ServiceFailure> {
-    let Some(shards) = shards else { return Ok(()) };
-    match context.service.create(stream, shards).await {
+async fn create_stream(
+    context: &SubscriptionContext,
+    stream: &str,
+    size: Option<StreamSize>,
+) -> Result<(), ServiceFailure> {
+    let Some(size) = size else { return Ok(()) };
+    match context.service.create(stream, size).await {
         Err(failure) if !matches!(failure.kind(), FailureKind::NotReady | FailureKind::Unreadable) => Err(failure),
         _ => Ok(()),
     }

@@ -20,10 +20,10 @@ use crate::{
     error::{ErrorClass, KinesisError},
     reading::read_ahead::Pages,
     state::{
-        breaker::Admitted,
         context::SubscriptionContext,
         events::{Event, Nacked, Redelivery},
         nack::Nack,
+        probes::Admitted,
         shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
         watchdog::subscription_watch::IntendedWaits,
     },
@@ -377,8 +377,8 @@ impl Subscription {
             spent;
         let record = Arc::new(record.into_record(Arc::clone(&self.context.stream), id));
         let (reason, source) = (reason.to_string().into(), refusal.map(|failure| *failure));
-        self.merge.carried.carry(shard, ticket, settlement, &reason);
-        let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source };
+        let is_skipped = self.merge.carried.carry(shard, ticket, settlement, &reason);
+        let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source, is_skipped };
         self.context.count_error(&error);
         error
     }

@@ -25,7 +25,8 @@ use crate::{
     },
     kinesis::{
         Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch,
-        PutEntry, PutResults, RawRecord, Records, RegisteredConsumer, Service, ServiceTime, StreamStatus, Subscribed,
+        PutEntry, PutResults, RawRecord, Records, RegisteredConsumer, Service, ServiceTime, StreamSize, StreamStatus,
+        Subscribed,
     },
     position::Origin,
     state::{context::SubscriptionContext, verdicts::RecordPlace},
@@ -242,7 +243,7 @@ impl Service for ScriptedKinesis {
         async { Ok(described) }.boxed()
     }
 
-    fn create<'a>(&'a self, _stream: &'a str, _shards: u32) -> Call<'a, ()> {
+    fn create<'a>(&'a self, _stream: &'a str, _size: StreamSize) -> Call<'a, ()> {
         async { Ok(()) }.boxed()
     }
 

@@ -38,13 +38,32 @@ pub struct DeadLetter {
     pub(crate) attempts: u32,
     pub(crate) rejected: bool,
     pub(crate) reason: Arc<str>,
+    pub(crate) has_payload: bool,
 }
 
 impl DeadLetter {
-    /// The original record: its payload, headers and partition key, and where it stood.
+    /// The original record: its payload, headers and partition key, and where it stood. Payload and headers are empty
+    /// unless the letter [has them](Self::has_payload).
     #[must_use]
     pub fn record(&self) -> &Record {
         &self.record
+    }
+
+    /// Whether the letter holds the payload and the headers of its record. A letter that would be too large for the
+    /// dead-letter stream only names the record, which you can read from its stream until it expires there. A function
+    /// of [`dead_letter_with`](crate::KinesisStream::dead_letter_with) always gets the whole record.
+    ///
+    /// ```
+    /// use kinesis_stream::{DeadLetter, KinesisPosition};
+    ///
+    /// /// Where to read the record of a letter that lacks it.
+    /// fn to_fetch(letter: &DeadLetter) -> Option<KinesisPosition> {
+    ///     (!letter.has_payload()).then(|| letter.record().position())
+    /// }
+    /// ```
+    #[must_use]
+    pub fn has_payload(&self) -> bool {
+        self.has_payload
     }
 
     /// The consumer that gave the record up.
@@ -68,7 +87,8 @@ impl DeadLetter {
     }
 
     /// Why the record was nacked the last time: the text of [`nack_because`](crate::Delivery::nack_because) or
-    /// [`reject`](crate::Delivery::reject), or `given back`, `dropped`, `dropped by a panic`.
+    /// [`reject`](crate::Delivery::reject), or `given back`, `dropped`, `dropped by a panic`, or `panicked: ` and
+    /// the message of the panic.
     #[must_use]
     pub fn reason(&self) -> &str {
         &self.reason

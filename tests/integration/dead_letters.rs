@@ -5,7 +5,8 @@ use std::{future::ready, sync::mpsc};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt, TryStreamExt};
 use kinesis_stream::{
-    Acker, Checkpoint, Commit, DeadLetter, Delivery, ErrorClass, KinesisError, MemoryLeaseStore, Outgoing,
+    Acker, Checkpoint, Commit, DeadLetter, DeadLetterFormat, Delivery, ErrorClass, KinesisError, MemoryLeaseStore,
+    Outgoing, SequenceNumber,
 };
 use kinesis_stream_support::{AwsError, Emulator, Op};
 use tokio::time::Duration;
@@ -146,4 +147,51 @@ async fn forward_passes_a_record_that_is_too_large_for_its_target_to_the_dead_le
     let stored: Vec<_> = kinesis.records("out", SHARD).await.into_iter().map(|record| record.data).collect();
     assert_eq!(stored, [b"a", b"b"]);
     assert_eq!(letters.try_iter().map(|letter| letter.record().payload().clone()).collect::<Vec<_>>(), ["large"]);
+}
+
+// A7
+#[tokio::test]
+async fn a_record_at_the_size_limit_gets_a_letter_that_names_it_and_that_cannot_be_published() {
+    for format in [DeadLetterFormat::Json, DeadLetterFormat::Envelope] {
+        let (kinesis, store) = (kinesis().await, MemoryLeaseStore::new());
+        let (_, number) = kinesis.put(STREAM, "large", vec![b'x'; 1_048_500]).await;
+        let broker = instance(&kinesis, &store).await;
+        let mut subscription = broker.subscribe(deadly(1).dead_letter_format(format)).await.unwrap();
+        record(&mut subscription).await.reject("no JSON");
+        let settled = Some(Checkpoint::After(SequenceNumber::new(number.as_str()).into()));
+        eventually("the record is settled", async || checkpoint(&store).await == settled).await;
+
+        let written = kinesis.records(DEAD, SHARD).await.remove(0);
+        let json: serde_json::Value = serde_json::from_slice(&written.data).unwrap();
+        let expected = serde_json::json!({
+            "format": "kinesis-dead-letter-reference/1",
+            "stream": STREAM,
+            "shard": SHARD,
+            "sequence_number": number,
+            "partition_key": "large",
+            "arrived_at": json["arrived_at"],
+            "consumer": "default",
+            "attempts": 1,
+            "rejected": true,
+            "reason": "no JSON",
+        });
+        assert_eq!(json, expected);
+        let letter = DeadLetter::parse(&written.key, written.data).unwrap();
+        assert!(!letter.has_payload());
+        let publisher = broker.publisher();
+        let alone = publisher.publish(STREAM, letter.original()).await.unwrap_err();
+        let (_, batched) = publisher.publish_all(STREAM, [letter.original()]).await.remove(0).unwrap_err().into_parts();
+        assert!([alone, batched].iter().all(|error| error.to_string().contains("lacks the payload")));
+        assert_eq!(kinesis.records(STREAM, SHARD).await.len(), 1);
+    }
+}
+
+// A7
+#[test]
+fn the_stored_form_of_a_letter_without_a_payload_opens() {
+    let letter = DeadLetter::parse("large", &include_bytes!("../data/letter-reference-v1.json")[..]).unwrap();
+    let record = letter.record();
+    assert_eq!((letter.has_payload(), letter.reason(), letter.consumer()), (false, "no JSON", "pager"));
+    assert_eq!((record.stream(), record.shard().as_str(), record.partition_key()), (STREAM, SHARD, Some("large")));
+    assert_eq!((record.sequence_number().as_str(), record.sub_sequence_number()), ("4959", Some(3)));
 }

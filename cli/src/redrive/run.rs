@@ -6,11 +6,12 @@ use std::{
 };
 
 use anyhow::{Error, Result};
-use kinesis_stream::{DeadLetter, Delivery, KinesisError};
+use kinesis_stream::{DeadLetter, Delivery, KinesisError, Outgoing};
 use tokio::sync::watch;
 
 use super::{
     Options,
+    fetch::Fetcher,
     journal::{Id, Journal, Mark},
     outlet::Outlet,
     tally::LetterTally,
@@ -28,6 +29,7 @@ pub(super) struct Run<'a> {
     began: i64,
     /// None in a dry run.
     outlet: Option<Outlet>,
+    fetcher: Fetcher<'a>,
     state: Mutex<RunState>,
     is_stopped: watch::Sender<bool>,
 }
@@ -41,7 +43,13 @@ struct RunState {
 }
 
 impl<'a> Run<'a> {
-    pub(super) fn new(options: &'a Options, stream: Description, journal: Journal, outlet: Option<Outlet>) -> Self {
+    pub(super) fn new(
+        options: &'a Options,
+        stream: Description,
+        journal: Journal,
+        outlet: Option<Outlet>,
+        fetcher: Fetcher<'a>,
+    ) -> Self {
         let left = options.limit.unwrap_or(u64::MAX);
         let state = Mutex::new(RunState { journal, tally: LetterTally::new(options.rejects), left, failure: None });
         let run = Self {
@@ -49,6 +57,7 @@ impl<'a> Run<'a> {
             created: stream.created,
             began: stream.clock.at_most(),
             outlet,
+            fetcher,
             state,
             is_stopped: watch::Sender::new(false),
         };
@@ -104,7 +113,9 @@ impl<'a> Run<'a> {
         let target = self.options.to.as_deref().unwrap_or_else(|| letter.record().stream());
         let id = Id::of(letter.record(), target, self.created);
         let (true, Some(outlet)) = (self.claim(letter, id)?, &self.outlet) else { return Ok(()) };
-        let sent = outlet.publish(target, letter.original()).await;
+        let record = if letter.has_payload() { Some(letter.original()) } else { self.fetch(letter, id, place).await? };
+        let Some(record) = record else { return Ok(()) };
+        let sent = outlet.publish(target, record).await;
         let state = &mut *self.state();
         match sent {
             Ok(()) => {
@@ -123,6 +134,23 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// The record of a letter that lacks its payload. Without it, the journal notes that nothing was sent.
+    async fn fetch(&self, letter: &DeadLetter, id: Id, place: &str) -> Result<Option<Outgoing>> {
+        let named = letter.record();
+        let fetched = self.fetcher.fetch(named).await;
+        let state = &mut *self.state();
+        if let Ok(None) = fetched {
+            let (stream, shard, number) = (named.stream(), named.shard(), named.extended_sequence_number());
+            state.tally.rejects.add(&format!(
+                "{place}: the letter has no payload, and its record {shard}:{number} has expired from {stream}"
+            ));
+        }
+        if !matches!(fetched, Ok(Some(_))) {
+            state.journal.mark(id, Mark::Refused)?;
+        }
+        fetched
+    }
+
     /// Counts the letter. Returns whether its record is to be published.
     fn claim(&self, letter: &DeadLetter, id: Id) -> Result<bool> {
         let state = &mut *self.state();
@@ -130,6 +158,7 @@ impl<'a> Run<'a> {
         state.tally.of(letter).note_letter(is_new);
         if is_new {
             state.journal.mark(id, Mark::Sending)?;
+            state.tally.without_payload += u64::from(!letter.has_payload() && self.outlet.is_none());
             state.tally.in_doubt += u64::from(was_in_flight);
             state.left -= 1;
             if state.left == 0 {

@@ -37,6 +37,8 @@ pub(super) struct LetterTally {
     pub(super) other_records: u64,
     /// Records that an earlier run may have published.
     pub(super) in_doubt: u64,
+    /// Pending letters that only name their record.
+    pub(super) without_payload: u64,
     /// Letters that cannot be read, and records that cannot be published.
     pub(super) rejects: Rejects,
 }
@@ -94,6 +96,7 @@ impl LetterTally {
             not_selected: 0,
             other_records: 0,
             in_doubt: 0,
+            without_payload: 0,
             rejects,
         }
     }
@@ -179,6 +182,13 @@ impl LetterTally {
         if self.other_records > 0 {
             let records = output::count(self.other_records, "record");
             output::note(&format!("note: the stream has {records} other than dead letters; `tail` shows them"));
+        }
+        if self.without_payload > 0 {
+            let letters = output::count(self.without_payload, "dead letter");
+            output::note(&format!(
+                "note: the payload was too large for {letters}; --apply reads such a record from the stream that it \
+                 came from, until it expires there"
+            ));
         }
         if self.in_doubt > 0 {
             let records = output::count(self.in_doubt, "record");

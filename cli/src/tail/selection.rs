@@ -7,10 +7,10 @@ use kinesis_stream::{Checkpoint, KinesisPosition, LeaseKey, ShardId, StreamShard
 
 use crate::{edit::Edit, lineage::Shard, shard_name, stream::Description};
 
-pub(super) const CONSUMER: &str = "tail";
+pub(crate) const CONSUMER: &str = "tail";
 
 /// The rows with which a subscription reads the `selected` shards from a position.
-pub(super) fn rows(
+pub(crate) fn rows(
     stream: &str,
     shards: &[Shard],
     selected: &[ShardId],

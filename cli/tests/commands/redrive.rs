@@ -164,3 +164,43 @@ async fn redrive_refuses_a_start_that_leaves_out_other_shards() {
     let (shard, number) = served.kinesis.put("dead", "k", letter(1, "k", "late")).await;
     assert!(served.run(&format!("redrive dead --from {shard}:{number}")).await.failed(2).contains("the other shards"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_fetches_the_record_of_a_letter_without_a_payload_or_says_that_it_has_expired() {
+    let served = Served::start("orders:1 dead:1 again:1").await;
+    let broker = KinesisBroker::new().endpoint(served.kinesis.endpoint()).test_credentials().connect().await.unwrap();
+    let large = Outgoing::new("large", vec![b'x'; 1_048_500]).header("trace", "t1");
+    broker.publisher().publish(STREAM, large.clone()).await.unwrap();
+    let small = ["one", "two", "three"].map(|text| Outgoing::new("small", text));
+    let aggregated = broker.publisher().publish_all(PublishTo::new(STREAM).aggregate(), small.clone()).await;
+    let second = aggregated[1].as_ref().unwrap();
+    assert!(second.sub_sequence_number().is_some());
+    let stream = KinesisStream::new(STREAM).start_at(KinesisPosition::horizon()).deaggregate().dead_letter("dead");
+    let refuse_large = async |order: &Delivery| match order.partition_key() {
+        Some("large") => Err(HandlerError::reject("no JSON")),
+        _ => Ok(()),
+    };
+    broker.subscribe(stream.stop_at_tip()).await.unwrap().handle(1, refuse_large).await.unwrap();
+    let reference = |number: &str, sub_sequence_number: Option<u64>| {
+        let letter = json!({
+            "format": "kinesis-dead-letter-reference/1", "stream": STREAM, "shard": SHARD, "sequence_number": number,
+            "sub_sequence_number": sub_sequence_number, "partition_key": "small", "consumer": "billing",
+            "attempts": 1, "rejected": true, "reason": "no JSON",
+        });
+        ("small", letter.to_string())
+    };
+    let letters = [reference(second.sequence_number().as_str(), second.sub_sequence_number()), reference("7", None)];
+    served.kinesis.put_all("dead", letters).await;
+
+    let counted = served.run("redrive dead").await;
+    assert!(counted.code == 0 && counted.err.contains("too large for 3 dead letters"), "{}", counted.err);
+    for _ in 0..2 {
+        let said = served.run("redrive dead --apply --to again").await.failed(5);
+        assert!(said.contains(&format!("{SHARD}:7 has expired from orders")), "{said}");
+    }
+    let again = KinesisStream::new("again").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
+    let records = broker.subscribe(again).await.unwrap().map_ok(|delivery| Outgoing::from(delivery.into_parts().0));
+    let mut records: Vec<_> = records.try_collect().await.unwrap();
+    records.sort_by_key(|record| record.partition_key().to_owned());
+    assert_eq!(records, [large, small[1].clone()]);
+}

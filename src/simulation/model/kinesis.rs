@@ -64,6 +64,7 @@ struct State {
     /// How many earlier streams had this name.
     older: usize,
     retention: Option<Duration>,
+    max_record_kib: Option<i32>,
     on_trimmed: OnTrimmed,
     iterators_live: Duration,
     /// The last page of a shard names its children.
@@ -111,6 +112,7 @@ impl Kinesis {
             created: EPOCH + 123,
             older: 0,
             retention: None,
+            max_record_kib: None,
             on_trimmed: OnTrimmed::Reject,
             iterators_live: Duration::from_mins(5),
             names_children: false,
@@ -339,6 +341,11 @@ impl Kinesis {
         if state.exists { answer(&mut state) } else { Err(FailureKind::NotFound) }
     }
 
+    /// Describes the stream with this maximum record size.
+    pub(crate) fn take_records_of(&self, kib: i32) {
+        lock(&self.state).max_record_kib = Some(kib);
+    }
+
     /// Deletes another stream than the one that is read.
     pub(crate) fn lacks(&self, stream: &str) {
         lock(&self.state).lacking.insert(stream.to_owned());
@@ -360,7 +367,7 @@ impl Kinesis {
                 created: Some(state.created),
                 retention: state.retention,
                 ignores_keys: false,
-                max_record_kib: None,
+                max_record_kib: state.max_record_kib,
                 now: self.date(),
             })
         })

@@ -13,7 +13,7 @@ use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
         Call, ConsumerRef, Described, FanOutService, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch,
-        PutEntry, PutResults, RegisteredConsumer, Service, StreamStatus, Subscribed,
+        PutEntry, PutResults, RegisteredConsumer, Service, StreamSize, StreamStatus, Subscribed,
     },
     position::Origin,
     publishing::publisher::Publisher,
@@ -227,7 +227,7 @@ impl Service for PutService {
         async { Ok(described) }.boxed()
     }
 
-    fn create<'a>(&'a self, _stream: &'a str, _shards: u32) -> Call<'a, ()> {
+    fn create<'a>(&'a self, _stream: &'a str, _size: StreamSize) -> Call<'a, ()> {
         no(Action::CreateStream)
     }
 

@@ -16,7 +16,7 @@ use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{
         Call, ConsumerRef, Described, FanOutService, Fetched, Incoming, ListedPage, Listing, Placed, PushedEvents, Put,
-        PutBatch, PutEntry, PutResults, RegisteredConsumer, Service, Subscribed,
+        PutBatch, PutEntry, PutResults, RegisteredConsumer, Service, StreamSize, Subscribed,
     },
     position::Origin,
     types::id::ShardId,
@@ -143,8 +143,9 @@ impl Service for ScriptedService {
         self.call(call, move |kinesis| kinesis.describe(stream))
     }
 
-    fn create<'a>(&'a self, stream: &'a str, shards: u32) -> Call<'a, ()> {
-        let what = format!("{stream} {shards}");
+    fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> Call<'a, ()> {
+        let limit = size.max_record_kib.map(|kib| format!(" of {kib} KiB")).unwrap_or_default();
+        let what = format!("{stream} {}{limit}", size.shards);
         self.call((ServiceOp::CreateStream, None, what), move |kinesis| kinesis.create_other(stream))
     }
 

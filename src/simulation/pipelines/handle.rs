@@ -23,7 +23,7 @@ use crate::{
     Delivery, DeliveryStreamExt, ErrorClass, FailureKind, HandlerError, KinesisError,
     simulation::{
         model::{
-            harness::{Harness, horizon, millis, name, range, seconds},
+            harness::{CapturedLogs, Harness, horizon, millis, name, range, seconds},
             script::{Fault, Rule},
             scripted_service::ServiceOp,
             scripted_table::TableOp,
@@ -182,7 +182,7 @@ async fn after_an_error_the_calls_finish_and_their_checkpoint_is_stored() {
         Ok(())
     });
     assert_eq!(to_end(handled).await.unwrap_err().class(), ErrorClass::Record);
-    assert_eq!((left(&harness).await, harness.millis() / 1_000), (("after a7".into(), true), 3));
+    assert_eq!((left(&harness).await, harness.millis() / 1_000), (("after a6".into(), true), 3));
 }
 
 // B9, X1
@@ -283,4 +283,23 @@ async fn a_function_that_borrows_runs_in_a_task_and_behind_a_channel() {
     });
     assert_eq!(tally(&to_end(task).await.unwrap(), &range("row a", 0..10)), EACH_ONCE);
     assert_eq!(left(&harness).await, ("after a9".into(), true));
+}
+
+// L10
+#[tokio::test(start_paused = true)]
+async fn a_backlog_of_one_key_that_advances_is_no_stall() {
+    let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+    harness.kinesis.put_keys("a", &"k".repeat(2_000));
+    let records = harness.instance("me").subscribe(horizon()).await;
+    let stats = records.stats_handle();
+    let handled = records.handle(32, async |_| sleep(millis(500)).map(Ok::<_, Infallible>).await);
+    let watch = async {
+        for second in 1..1_010 {
+            harness.until(second * 1_000).await;
+            assert_ne!(stats.snapshot().health().as_str(), "stalled", "at {second} s");
+        }
+    };
+    during(handled.in_key_order(), watch).await;
+    assert_eq!((harness.checkpoint("a").await.as_str(), logs.with("WARN")), ("after a1999", Vec::new()));
+    sleep(seconds(5)).await;
 }

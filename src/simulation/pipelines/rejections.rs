@@ -1,20 +1,21 @@
 //! One mistake of a program is not many bad records (A13).
 
-use std::{convert::Infallible, future::ready};
+use std::{convert::Infallible, future::ready, sync::Mutex};
 
 use futures::{StreamExt, TryStreamExt, future::join};
 use tokio::time::sleep;
 
 use super::steps::{Bucket, Item, Transactions, index, into_table, items, take_out, to_end, write};
 use crate::{
-    Batch, Delivery, DeliveryStreamExt, KinesisError, KinesisStream,
+    Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     adapters::blame::Fault,
     archive::{EncodeError, Encoder, Files},
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, seconds},
+        model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
         positions::exactly_once::sink::Sink,
         sinks::database::{dead, during, produce},
     },
+    util::mutex::lock,
 };
 
 const WARNING: &str = "nearly all records are given up";
@@ -158,4 +159,57 @@ async fn records_that_a_sink_of_the_users_has_passed_become_dead_letters_before_
     assert!(is_stop(&ended, "unknown field"), "{ended:?}");
     let position = sink.claim(&"a".into(), 0).into_position().unwrap();
     assert_eq!((position.extended_sequence_number().to_string(), dead(&harness).len()), ("a199".to_owned(), 200));
+}
+
+// A13
+#[tokio::test(start_paused = true)]
+async fn scattered_bad_records_after_a_short_run_do_not_reach_the_limit() {
+    // The bad records are given up after all others are written, or before the first one is.
+    for is_rejected_at_once in [false, true] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 10_020);
+        let stream = horizon().max_attempts(5).dead_letter("dead").stop_after_rejections(100).max_in_flight(20_000);
+        let items = items(harness.instance("me").subscribe(stream.stop_at_tip()).await);
+        let is_bad = |item: &Item| index(item) < 20 || index(item).is_multiple_of(100);
+        let ended = if is_rejected_at_once {
+            let good = take_out(items, is_bad, |item| item.reject("malformed"));
+            to_end(good.batches(10_000).unwrap().max_wait(seconds(20)).map_ok(Batch::ack).try_collect()).await
+        } else {
+            to_end(items.handle(32, async |item| if is_bad(item) { Err("poison") } else { Ok(()) })).await
+        };
+        assert!(ended.is_ok() && dead(&harness).len() == 120, "{ended:?}");
+    }
+}
+
+// A13
+#[tokio::test(start_paused = true)]
+async fn a_run_whose_records_are_given_up_out_of_order_reaches_the_limit() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 2_000);
+    let items = items(harness.instance("me").subscribe(horizon().dead_letter("dead").stop_after_rejections(100)).await);
+    let handled = items.handle(32, async |item| {
+        sleep(millis(10 + index(item) as u64 * 7_919 % 200)).await;
+        Err(HandlerError::reject("unknown field"))
+    });
+    assert!(is_stop(&to_end(handled).await, "unknown field"));
+    assert!((100..=200).contains(&dead(&harness).len()), "{}", dead(&harness).len());
+}
+
+// A13, L9
+#[tokio::test(start_paused = true)]
+async fn the_calls_that_run_at_the_stop_finish() {
+    let (harness, finished) = (Harness::new(&["a"]), Mutex::new(0));
+    harness.kinesis.put("a", 500);
+    let items = items(harness.instance("me").subscribe(horizon().dead_letter("dead").stop_after_rejections(100)).await);
+    let handled = items.handle(32, async |item| {
+        if index(item) >= 20 {
+            return Err(HandlerError::reject("unknown field"));
+        }
+        sleep(seconds(5)).await;
+        *lock(&finished) += 1;
+        Ok(())
+    });
+    assert!(is_stop(&to_end(handled).await, "unknown field"));
+    assert_eq!(*lock(&finished), 20);
+    assert!(harness.checkpoint("a").await.starts_with("after a1"), "{}", harness.checkpoint("a").await);
 }

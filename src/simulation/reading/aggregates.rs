@@ -196,7 +196,7 @@ async fn an_aggregated_record_that_lacks_a_key_is_reported_whole() {
     harness.kinesis.put_data("a", aggregated(&["0"]));
     let mut subscription = harness.instance("me").subscribe(split()).await;
     let reported = error(&mut subscription).await;
-    assert!(reported.to_string().ends_with("lacks the keys of its user records; correct its producer"), "{reported}");
+    assert!(reported.to_string().contains("lacks the keys of its user records; correct its producer"), "{reported}");
     assert!(matches!(reported, KinesisError::AggregatedRecord { data, lacks_keys: true, .. } if data == faulty));
     assert_eq!(positions(&[next(&mut subscription).await]), ["a1"]);
 }

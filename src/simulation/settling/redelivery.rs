@@ -145,7 +145,7 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
             aggregated: None,
         };
         let nacked = Nacked {
-            first_failure: None,
+            history: None,
             ticket,
             shard: "a".into(),
             _counted: shard.returned_bytes.count(&record),
@@ -156,7 +156,7 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
             refusal: None,
             settlement: None,
         };
-        let disposition = shard.disposition(ticket, Nack::Retry(None), 1);
+        let disposition = shard.disposition(ticket, Nack::Retry(None), Disposition::Redeliver(seconds(1)));
         assert_eq!(disposition, Disposition::Redeliver(seconds(1)));
         if ends {
             shard.retire();

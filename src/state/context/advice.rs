@@ -6,7 +6,10 @@ use std::{
 };
 
 use super::SubscriptionContext;
-use crate::{config::max_age::TooOld, types::id::ShardId};
+use crate::{
+    config::max_age::TooOld,
+    types::id::{SequenceNumber, ShardId},
+};
 
 /// What was logged already.
 #[derive(Debug, Default)]
@@ -24,6 +27,7 @@ pub(super) struct GivenAdvice {
     no_position: AtomicBool,
     late_record: AtomicBool,
     repeated_parts: AtomicBool,
+    overtaken: AtomicBool,
 }
 
 /// Whether this is the first time that this advice is due.
@@ -119,6 +123,17 @@ impl SubscriptionContext {
         }
     }
 
+    /// Warns, once per subscription, that a step which keeps order has got a record after a later one (A16).
+    pub(crate) fn warn_of_overtaken_record(&self, shard: &ShardId, sequence_number: &SequenceNumber) {
+        if is_first(&self.given_advice.overtaken) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer, %shard, %sequence_number,
+                "a record was overtaken before the step that keeps order: an earlier step, such as `map_retrying` or \
+                 `buffer_unordered`, reorders or nacks records. Put `resequence()` between the two (logged once)"
+            );
+        }
+    }
+
     /// Warns, once per subscription, that commits cost many writes, unless the user has chosen their rate (A4).
     pub(crate) fn warn_of_many_writes(&self, shard: &ShardId, per_second: u64) {
         if self.settings.min_commit_interval.is_zero() && is_first(&self.given_advice.many_writes) {
@@ -156,11 +171,17 @@ impl SubscriptionContext {
 
     /// Warns that a delivery was dropped unsettled, and what becomes of its record (A2, A7): once per subscription for
     /// handlers that panicked, and once for those that forgot to settle.
-    pub(crate) fn warn_of_drop(&self, shard: &ShardId, is_panic: bool, becomes: &str) {
+    pub(crate) fn warn_of_drop(
+        &self,
+        shard: &ShardId,
+        sequence_number: &SequenceNumber,
+        is_panic: bool,
+        becomes: &str,
+    ) {
         let (stream, consumer) = (&self.stream, &self.consumer);
         if is_panic && is_first(&self.given_advice.panicked) {
             tracing::error!(
-                %stream, %consumer, %shard,
+                %stream, %consumer, %shard, %sequence_number,
                 "a handler panicked, and the delivery that it held {becomes}: the message of the panic says where \
                  (logged once)"
             );

@@ -145,7 +145,6 @@ impl Shard {
 
     /// Settles records; the next checkpoint covers them.
     pub(crate) fn ack(&self, tickets: &[Ticket]) {
-        self.context.sink_succeeded();
         self.settle(tickets, |inner, settled| self.acked(inner, tickets, settled.count));
     }
 
@@ -162,7 +161,7 @@ impl Shard {
         }
     }
 
-    /// Settles records that did not reach the sink, so that they say nothing of an outage.
+    /// Settles records that did not reach the sink.
     pub(crate) fn skip(&self, tickets: &[Ticket]) {
         self.settle(tickets, |inner, settled| inner.counts.acked += settled.count);
     }
@@ -177,7 +176,6 @@ impl Shard {
 
     /// Settles records and asks the renewer for one checkpoint that covers them.
     pub(crate) fn commit(&self, tickets: &[Ticket]) -> PendingCommit {
-        self.context.sink_succeeded();
         self.settle(tickets, |inner, settled| {
             self.acked(inner, tickets, settled.count);
             if settled.any_stale { PendingCommit::Done(Commit::Superseded) } else { PendingCommit::ask(inner, tickets) }

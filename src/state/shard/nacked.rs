@@ -12,6 +12,7 @@ use crate::{
         assignment::Assignment,
         events::{Nacked, Redelivery},
         nack::{Disposition, Nack, decide, under},
+        settlement::Settlement,
         shard::{
             consumer_side::Permit,
             inner::{Shard, ShardInner},
@@ -34,11 +35,17 @@ pub(crate) enum Recipient {
 }
 
 impl Shard {
-    /// Takes an unsettled record back, and queues it for what becomes of it.
+    /// Takes back a record that no delivery holds, and queues it for what becomes of it.
     pub(crate) fn nack(&self, record: Nacked, nack: Nack) -> Disposition {
+        let decided = decide(nack, record.attempts, &self.context.settings);
+        self.take_back(record, nack, decided)
+    }
+
+    /// Takes an unsettled record back, and queues it for what is `decided`, as far as the assignment allows.
+    pub(crate) fn take_back(&self, record: Nacked, nack: Nack, decided: Disposition) -> Disposition {
         let (ticket, awaits_letters) = (record.ticket, self.context.awaits_letters());
         let (disposition, run) = self.write_and_wake(|inner| {
-            let disposition = self.decide_with(inner, ticket, nack, record.attempts);
+            let disposition = self.under_assignment(inner, ticket, nack, decided);
             if disposition.is_retry() {
                 inner.tracker.set_back(ticket, Stage::DELIVERED, false);
             }
@@ -59,18 +66,18 @@ impl Shard {
         disposition
     }
 
-    /// What [`nack`](Self::nack) would do now.
-    pub(crate) fn disposition(&self, ticket: Ticket, nack: Nack, attempts: u32) -> Disposition {
-        self.write(|inner| self.decide_with(inner, ticket, nack, attempts))
+    /// What [`take_back`](Self::take_back) would do now.
+    pub(crate) fn disposition(&self, ticket: Ticket, nack: Nack, decided: Disposition) -> Disposition {
+        self.write(|inner| self.under_assignment(inner, ticket, nack, decided))
     }
 
-    fn decide_with(&self, inner: &ShardInner, ticket: Ticket, nack: Nack, attempts: u32) -> Disposition {
+    fn under_assignment(&self, inner: &ShardInner, ticket: Ticket, nack: Nack, decided: Disposition) -> Disposition {
         let assignment = match self.with_lifecycle(inner.assignment(ticket.generation())) {
             _ if !inner.tracker.is_open(ticket) => Assignment::Revoked,
             // A rewound shard keeps its lease for a moment, and its sink may have passed the record.
             assignment => assignment.min(Assignment::Draining),
         };
-        under(assignment, nack, decide(nack, attempts, &self.context.settings), self.context.awaits_letters())
+        under(assignment, nack, decided, self.context.awaits_letters())
     }
 
     /// The second step of a nack. It may wake tasks, so it runs outside of the lock.
@@ -122,11 +129,17 @@ impl Shard {
         self.write(|inner| inner.tracker.has_in_steps(until))
     }
 
-    /// Logs that the position of the sink may now pass a record of [`await_error`](Self::await_error).
-    pub(crate) fn warn_of_passing(&self, ticket: Ticket) {
-        let Some(number) = self.write(|inner| inner.tracker.number_of(ticket).cloned()) else { return };
-        let context = &self.context;
-        let what = "the sink skips a record, because the program has handled its error";
+    /// Settles a record that an error carries, and logs that no start delivers it again.
+    pub(crate) fn pass_over(&self, ticket: Ticket, settlement: Option<Settlement>) {
+        let (number, context) = (self.write(|inner| inner.tracker.number_of(ticket).cloned()), &self.context);
+        self.settle_spent(ticket, settlement);
+        let Some(number) = number else { return };
+        let what = if context.awaits_errors() {
+            "the sink skips a record, because the program has handled its error"
+        } else {
+            "a record is skipped, and only its error carries it: a restart will not deliver the record again. The \
+             error says what to set"
+        };
         log_failure!(
             context.warnings.severity(Cause::of_consumer(what)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number, "{what}"

@@ -22,10 +22,7 @@ impl Shard {
     /// Notes that a whole record has reached a stage. Returns whether all records before it have.
     #[inline]
     pub(crate) fn arrive(&self, ticket: Ticket, stage: Stage) -> Result<bool, GenerationOver> {
-        let is_next =
-            self.write(|inner| check(inner, ticket.generation()).map(|()| inner.tracker.arrive(ticket, stage)))?;
-        self.context.record_arrived(stage);
-        Ok(is_next)
+        self.write(|inner| check(inner, ticket.generation()).map(|()| inner.tracker.arrive(ticket, stage)))
     }
 
     /// Notes that a record has to reach the stages after this one again. `is_in_sink`: a part of it is in a fold.

@@ -356,6 +356,7 @@ impl Shard {
             bytes_held: self.bytes_held.load(Ordering::Relaxed),
             in_flight: inner.tracker.open(),
             oldest: inner.tracker.oldest().map(|(number, since)| (number.clone(), now - since)),
+            oldest_queued_for: inner.watch.queued_for(&inner.tracker, now),
             judgement: self.judge(inner, now),
             rejection_run: inner.rejection_run(now).map_or(0, |run| run.records),
             checkpoint: inner.counts.checkpoint.as_ref().map(|(at, since)| (at.clone(), now - *since)),

@@ -68,7 +68,11 @@ impl FailedAttempts {
     }
 
     fn is_repeated(&self) -> bool {
-        !self.is_given_up && (self.attempts - self.deferrals >= 2 || self.attempts >= 3)
+        !self.is_given_up && self.has_repeated()
+    }
+
+    fn has_repeated(&self) -> bool {
+        self.attempts - self.deferrals >= 2 || self.attempts >= 3
     }
 }
 
@@ -207,6 +211,14 @@ impl FailedRecords {
     pub(super) fn letter_owed_for(&self, ticket: Ticket, now: Instant) -> Option<Duration> {
         let since = self.open.get(&ticket).filter(|history| history.is_given_up)?.letter_owed_since?;
         Some(now - since.max(self.relieved_at.unwrap_or(since)))
+    }
+
+    /// The failures of a record that has kept failing until it was given up, before its dead letter or error is late.
+    pub(super) fn of_just_given_up(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
+        let history = self.open.get(&ticket)?;
+        let is_recent = history.letter_owed_since.is_none() && now - history.failed_at < STALL_LIMIT;
+        (history.is_given_up && history.has_repeated() && is_recent)
+            .then(|| LastFailure { reason: history.reason.clone(), repeated_for: Some(now - history.since) })
     }
 
     pub(super) fn of(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {

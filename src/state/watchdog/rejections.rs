@@ -4,7 +4,10 @@
 //! rejected before its good ones are acknowledged, and poison records spend their last attempts long after their
 //! neighbours have succeeded. Neither is a run.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    ops::Bound::{Excluded, Included},
+};
 
 use tokio::time::Instant;
 
@@ -40,10 +43,13 @@ pub(crate) struct RejectionRun {
     grew_at: Instant,
     /// The last record that the sink had taken by then.
     last_written: Option<Ticket>,
+    /// The first and the last record of the run.
+    first: Ticket,
+    last: Ticket,
 }
 
 impl Rejections {
-    /// Notes a record that is given up. Returns the run that it belongs to.
+    /// Notes a record that is given up. Returns the run, if the record has made it grow.
     pub(super) fn add(
         &mut self,
         ticket: Ticket,
@@ -58,16 +64,54 @@ impl Rejections {
         if self.recent.len() > MOST_RECORDS {
             self.recent.pop_first();
         }
-        let first = self.recent.range(..=ticket).rev().zip(1..).find(|(_, count)| *count == SHORTEST_RUN);
-        let is_dense = first.is_some_and(|(first, count)| tracker.spared(*first, ticket, count.into()) <= MOST_SPARED);
-        let (records, since) = match self.run.take() {
-            Some(run) if is_dense || run.last_written == tracker.last_written() => (run.records + 1, run.since),
-            _ if is_dense => (SHORTEST_RUN.into(), now),
-            _ => return None,
-        };
-        let (reason, last_written) = (reason.clone(), tracker.last_written());
-        self.run = Some(RejectionRun { records, since, reason, grew_at: now, last_written });
-        self.run.clone()
+        let mut has_grown = false;
+        if let Some(run) = &mut self.run
+            && (run.first..=run.last).contains(&ticket)
+        {
+            run.records += 1;
+            has_grown = true;
+        }
+        // The record may also have closed a gap before later ones.
+        for end in [ticket, *self.recent.last()?] {
+            has_grown |= self.extend_to(end, tracker, now);
+        }
+        if !has_grown {
+            return None;
+        }
+        let run = self.run.as_mut()?;
+        run.reason = reason.clone();
+        run.grew_at = now;
+        run.last_written = tracker.last_written();
+        Some(run.clone())
+    }
+
+    /// Makes this record the end of the run, or of a new one, if hardly a record was spared before it.
+    fn extend_to(&mut self, end: Ticket, tracker: &Tracker, now: Instant) -> bool {
+        if self.run.as_ref().is_some_and(|run| (run.first..=run.last).contains(&end)) {
+            return false;
+        }
+        let Some(&first) = self.recent.range(..=end).nth_back(SHORTEST_RUN as usize - 1) else { return false };
+        if tracker.spared(first, end, SHORTEST_RUN.into()) > MOST_SPARED {
+            return false;
+        }
+        if let Some(run) = self.run.as_mut().filter(|run| run.last.shares_generation(end) && run.last < end) {
+            let more = self.recent.range((Excluded(run.last), Included(end))).count() as u64;
+            if tracker.spared(run.last, end, more + 1) <= MOST_SPARED * more.div_ceil(SHORTEST_RUN.into()) {
+                run.records += more;
+                run.last = end;
+                return true;
+            }
+        }
+        self.run = Some(RejectionRun {
+            records: SHORTEST_RUN.into(),
+            since: now,
+            reason: Reason::Nacked,
+            grew_at: now,
+            last_written: None,
+            first,
+            last: end,
+        });
+        true
     }
 
     /// The run, unless records are written again, or none has come for long.
@@ -119,6 +163,7 @@ mod tests {
         for (pattern, expected) in table {
             assert_eq!(longest_run(pattern, |at| at), expected, "{pattern}");
         }
+        assert_eq!(longest_run(&["x".repeat(20), "xw".repeat(90)].concat(), |at| at), 23);
         assert!(longest_run("x", |at| at / 8 * 8 + 7 - at % 8) >= 180);
     }
 }

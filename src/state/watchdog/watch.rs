@@ -99,11 +99,24 @@ impl ShardWatch {
         now: Instant,
     ) -> Option<RejectionRun> {
         self.failed.give_up(ticket, tracker);
+        // The time of its attempts is no wait for its dead letter.
+        if self.first_open.ticket() == Some(ticket) {
+            self.first_open.restart(now);
+        }
         self.rejections.add(ticket, reason, tracker, now)
     }
 
     pub(crate) fn rejection_run(&self, tracker: &Tracker, now: Instant) -> Option<&RejectionRun> {
         self.rejections.current(tracker, now)
+    }
+
+    /// How long the oldest unsettled record was queued behind older ones that advanced, or its shard was paused.
+    pub(crate) fn queued_for(&self, tracker: &Tracker, now: Instant) -> Duration {
+        let idle = [&self.first_open, &self.first_in_set].map(|first| first.ticket().map(|it| first.idle(it, now)));
+        let (Some(idle), Some((_, since))) = (idle.into_iter().flatten().max(), tracker.oldest()) else {
+            return Duration::ZERO;
+        };
+        (now - since).saturating_sub(idle)
     }
 
     /// The time since the shard last delivered a new record.
@@ -127,7 +140,9 @@ impl ShardWatch {
                 awaited.ticket == ticket && if awaited.is_for_set { record.pins > 0 } else { record.stage.is_some() }
             });
             let first = if record.stage.is_some() { &self.first_open } else { &self.first_in_set };
+            let last_failure = self.failed.of_just_given_up(ticket, now);
             let holder = match record.stage {
+                _ if last_failure.is_some() => HeldBy::Retry,
                 _ if record.is_given_up => HeldBy::DeadLetter,
                 _ if record.is_nacked || self.failed.awaits_retry(ticket, now) => HeldBy::Retry,
                 _ if awaited.is_some_and(|awaited| awaited.is_for_set) => HeldBy::Set,
@@ -144,7 +159,7 @@ impl ShardWatch {
                 age: now - delivered_at,
                 idle: self.failed.letter_owed_for(ticket, now).unwrap_or_else(|| first.idle(ticket, now)),
                 awaited: awaited.map_or(Duration::ZERO, |awaited| awaited.lasted),
-                failure: self.failed.of(ticket, now).filter(|_| record.stage.is_some()),
+                failure: last_failure.or_else(|| self.failed.of(ticket, now)).filter(|_| record.stage.is_some()),
             })
         };
         // A fold that has long waited for a record in a step is not to blame, although its own records are older.

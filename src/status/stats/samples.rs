@@ -20,6 +20,7 @@ pub(crate) fn shard(name: &str) -> ShardStats {
         bytes_held: 0,
         in_flight: 0,
         oldest: None,
+        oldest_queued_for: Duration::ZERO,
         judgement: None,
         rejection_run: 0,
         checkpoint: None,

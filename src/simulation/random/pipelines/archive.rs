@@ -73,8 +73,15 @@ pub(super) fn open(world: &Arc<World>) -> Archive {
 ///
 /// The archive finishes its files on the blocking pool, which has one thread here. That thread is kept busy during each
 /// poll and does its work right after it, so that no race decides the order of events.
-pub(super) async fn write(archive: &Archive, flow: Flow, folding: Folding) -> Result<(), KinesisError> {
-    let files = Files::new(Lines::default).max_bytes(folding.items).max_wait(millis(folding.wait));
+pub(super) async fn write(
+    world: &Arc<World>,
+    archive: &Archive,
+    flow: Flow,
+    folding: Folding,
+) -> Result<(), KinesisError> {
+    let world = Arc::clone(world);
+    let lines = move || Lines(String::new(), Arc::clone(&world));
+    let files = Files::new(lines).max_bytes(folding.items).max_wait(millis(folding.wait));
     let files = files.max_total_bytes(folding.memory);
     let mut write = archive.write(flow, files).boxed();
     poll_fn(|cx| {
@@ -90,8 +97,7 @@ pub(super) async fn write(archive: &Archive, flow: Flow, folding: Folding) -> Re
 }
 
 /// A file with one item in each line.
-#[derive(Default)]
-struct Lines(String);
+struct Lines(String, Arc<World>);
 
 impl Encoder<Payload> for Lines {
     fn extension(&self) -> &'static str {
@@ -100,6 +106,7 @@ impl Encoder<Payload> for Lines {
 
     fn add(&mut self, delivery: &Delivery<Payload>) -> Result<usize, EncodeError> {
         self.0.push_str(&delivery.payload().item.to_line());
+        self.1.may_panic(&[delivery.payload().item]);
         Ok(1)
     }
 

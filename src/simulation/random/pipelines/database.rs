@@ -111,6 +111,7 @@ pub(super) async fn write(
     let sink = sink.clone().batch_size(size)?.max_connections(3)?;
     let written = sink.write(flow, async |changes, rows| {
         changes.rows = items(rows);
+        world.may_panic(&changes.rows);
         world.admit(&shards(&changes.rows)).map_err(|failure| judge(world, failure, &changes.rows))
     });
     written.await

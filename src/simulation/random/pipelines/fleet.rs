@@ -60,7 +60,13 @@ impl Fleet {
             20..23 if self.world.plan.starts.stops => self.back_up(),
             _ if weather == Weather::Calm || self.nodes.is_empty() => {}
             12..15 => self.join(),
-            15 => {
+            15 | 27 => {
+                // The outage begins while the calls for a burst run.
+                if self.rng.one_in(2) {
+                    (0..4).for_each(|_| self.put());
+                    let time = self.rng.below(1_200);
+                    self.pass(time);
+                }
                 let until = self.world.clock.millis() + self.rng.below(15_000);
                 self.note(&format!("the sink is down until {until} ms"));
                 self.world.down_until.store(until, Ordering::Relaxed);
@@ -184,6 +190,7 @@ impl Fleet {
             let step = (1 + self.rng.below(STEP)).min(until - clock.millis());
             clock.advance(step);
             self.world.network.deliver();
+            self.world.collect_letters();
             let first = self.rng.index(self.nodes.len().max(1));
             self.nodes.rotate_left(first);
             for node in self.nodes.iter_mut().chain(self.leaving.iter_mut().map(|(node, _)| node)) {

@@ -1,11 +1,14 @@
 //! One simulated process. It runs the pipeline, and starts it again when it ends, as a supervisor would.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    panic::{AssertUnwindSafe, resume_unwind},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use futures::{StreamExt, future::join_all, stream::select_all};
+use futures::{FutureExt, StreamExt, future::join_all, stream::select_all};
 use kinesis_stream_seeds::Rng;
 use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
 
@@ -20,7 +23,7 @@ use super::{
     position_sinks, source,
     starts::{self, SINK_DELAY},
     steps,
-    world::World,
+    world::{DRAWN_PANIC, World},
 };
 use crate::{
     Closer, KinesisError, MemoryLeaseStore, Pauser, Seeker, StatsHandle, Subscription, SubscriptionState,
@@ -175,8 +178,11 @@ impl Program {
             let source = if flows.len() == 1 { flows.remove(0) } else { select_all(flows).boxed() };
             let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
             let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
-            let result = self.sink(flow, archive.as_ref(), &database).await;
-            self.judge_end(&result);
+            match AssertUnwindSafe(self.sink(flow, archive.as_ref(), &database)).catch_unwind().await {
+                Ok(result) => self.judge_end(&result),
+                Err(panic) if panic.downcast_ref() == Some(&DRAWN_PANIC) => world.went_on(&self.owner),
+                Err(panic) => resume_unwind(panic),
+            }
         }
         let closes: Vec<_> = handles.iter().map(|handles| handles.closer.close()).collect();
         for (index, report) in join_all(closes).await.iter().enumerate() {
@@ -210,7 +216,7 @@ impl Program {
             Sink::ByShard => position_sinks::by_shard(world, flow).await,
             Sink::Folds(folding) => position_sinks::write_folds(world, flow, folding).await,
             Sink::Transactions(size) => database::write(world, flow, sink, size).await,
-            Sink::Archive(folding) => archive::write(archive.unwrap(), flow, folding).await,
+            Sink::Archive(folding) => archive::write(world, archive.unwrap(), flow, folding).await,
         }
     }
 
@@ -231,6 +237,8 @@ impl Program {
             }
             Err(error) => self.world.oracle().note(&format!("{} ends: {error}", self.owner)),
             Ok(()) if self.is_closing() => {}
+            // A panic has ended the task before the channel.
+            Ok(()) if plan.panics.is_some() && plan.any(|step| matches!(step, Step::Channel(_))) => {}
             Ok(()) if is_backfill => self.judge_complete("the write is `Ok`", 0, false),
             Ok(()) if plan.has(Setting::Bounded) => {}
             Ok(()) => self.world.oracle().violate(format!("error: the pipeline of {} ends by itself", self.owner)),

@@ -9,12 +9,16 @@ use std::{
 
 use super::{
     item::{Item, RecordId},
-    plan::{Plan, Step},
+    plan::{Plan, Setting, Step},
 };
 use crate::{TooOld, simulation::model::clock::Clock};
 
 /// The `max_age` of a run that has one, in milliseconds.
 pub(super) const MAX_AGE: u64 = 20_000;
+
+/// How long a record keeps its last attempt if nothing shows that the sink works: twice the longest `retry_backoff`.
+/// The clock of a process may be 5 % fast.
+const GRACE: u64 = 7_500;
 
 /// Where an item belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,8 +36,12 @@ pub(super) struct Oracle {
     /// What the sink has got, in order, each with that time if it was owed.
     arrived: Vec<(Item, Option<u64>)>,
     given_up: BTreeSet<RecordId>,
+    /// When a record of each shard was last given up.
+    given_up_at: BTreeMap<u64, u64>,
     /// The records that a function of the program has failed.
     blamed: BTreeSet<RecordId>,
+    /// The records that have failed in one outage: when they first did, and when that outage ends.
+    in_outage: BTreeMap<RecordId, (u64, u64)>,
     /// What was put before the first start of a consumer that does not read history.
     history: BTreeSet<Item>,
     rows: BTreeSet<Item>,
@@ -55,7 +63,9 @@ impl Oracle {
             owed,
             arrived,
             given_up,
+            given_up_at: BTreeMap::new(),
             blamed,
+            in_outage: BTreeMap::new(),
             history,
             rows,
             last,
@@ -108,13 +118,32 @@ impl Oracle {
         self.blamed.extend(items.iter().map(|item| item.record));
     }
 
+    /// Notes that these items have failed in an outage that ends at this time. A second outage looks like poison.
+    pub(super) fn failed_in_outage(&mut self, items: &[Item], until: u64) {
+        for item in items {
+            let (_, first_until) = *self.in_outage.entry(item.record).or_insert((self.clock.millis(), until));
+            if first_until != until {
+                self.blamed.insert(item.record);
+            }
+        }
+    }
+
+    /// Whether a record may be given up although it has failed only in an outage (B3).
+    fn may_fall_to_outage(&self, record: RecordId) -> bool {
+        // Two sinks that the program settles by hand count as one function.
+        let has_other_sink = self.plan.any(|step| matches!(step, Step::TeeToSet(_)));
+        let is_protected = self.plan.has(Setting::PauseOnOutage) && !has_other_sink;
+        self.in_outage.get(&record).is_some_and(|(since, _)| !is_protected || self.clock.millis() >= since + GRACE)
+    }
+
     /// Checks that a record has deserved its dead letter or its error. A batch that the library takes back has not.
     pub(super) fn check_blame(&mut self, record: RecordId, reason: &str) {
         let is_by_time = reason.starts_with("older than") || reason.starts_with("the call took more");
-        let is_by_program = reason == "dropped" && self.plan.may_drop_deliveries();
-        if !self.blamed.contains(&record) && !is_by_time && !is_by_program {
+        let is_dropped = reason == "dropped" || reason == "dropped by a panic" && self.plan.panics.is_some();
+        let is_by_program = is_dropped && self.plan.may_drop_deliveries();
+        if !self.blamed.contains(&record) && !self.may_fall_to_outage(record) && !is_by_time && !is_by_program {
             self.violate(format!(
-                "blameless: {record:?} is given up as {reason:?}, although no function has failed it"
+                "blameless: {record:?} is given up as {reason:?}, although at most an outage has failed it"
             ));
         }
     }
@@ -124,6 +153,11 @@ impl Oracle {
         self.note(&format!("{record:?} is given up"));
         self.owed.retain(|(item, _), _| item.record != record);
         self.given_up.insert(record);
+        self.given_up_at.insert(record.shard, self.clock.millis());
+    }
+
+    pub(super) fn last_given_up(&self, shard: u64) -> Option<u64> {
+        self.given_up_at.get(&shard).copied()
     }
 
     /// Notes the first start at `latest` or `ago`: nothing that was put so far is to be read.

@@ -49,7 +49,7 @@ pub(super) fn answer(world: &World, batch: &Batch<Payload>, failure: Failure) ->
     if world.declares(failure) {
         return Ok(BatchFailures::unavailable(failure));
     }
-    world.oracle().blame(&items(batch));
+    world.blame(&items(batch), failure);
     if world.below(2) == 0 { Ok(BatchFailures::all(failure)) } else { Err(failure) }
 }
 
@@ -76,9 +76,13 @@ pub(super) async fn handle(world: &Arc<World>, flow: Flow, n: usize, in_key_orde
     let slots = Semaphore::new(n);
     let write = async |delivery: &Delivery<Payload>| -> anyhow::Result<()> {
         let _slot = take_slot(world, &slots);
+        world.may_panic(&items([delivery]));
         match world.insert(Place::Sink, items([delivery])).await {
             Err(failure) if world.declares(failure) => Err(HandlerError::unavailable(failure).into()),
-            Err(failure) if world.fails(20) => Err(HandlerError::reject(failure).into()),
+            Err(failure) if world.fails(20) => {
+                world.oracle().blame(&items([delivery]));
+                Err(HandlerError::reject(failure).into())
+            }
             written => Ok(written?),
         }
     };
@@ -87,7 +91,7 @@ pub(super) async fn handle(world: &Arc<World>, flow: Flow, n: usize, in_key_orde
 }
 
 pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) -> Result<(), KinesisError> {
-    let mut batches = batches(flow, batching);
+    let mut batches = batches(world, flow, batching);
     while let Some(batch) = batches.try_next().await? {
         check_batch(world, &batch, batching);
         // The sink may take only the first rows.
@@ -117,7 +121,7 @@ pub(super) async fn process(
 ) -> Result<(), KinesisError> {
     let done = Arc::new(Mutex::new(BTreeSet::new()));
     let write = |batch: Arc<Batch<Payload>>| write_some(Arc::clone(world), batch, batching, Arc::clone(&done)).boxed();
-    let process = batches(flow, batching).process(3, write);
+    let process = batches(world, flow, batching).process(3, write);
     if in_order { process.in_order().await } else { process.await }
 }
 
@@ -129,6 +133,7 @@ async fn write_some(
     done: Arc<Mutex<BTreeSet<(u64, Item)>>>,
 ) -> Result<BatchFailures, Failure> {
     check_batch(&world, &batch, batching);
+    world.may_panic(&items(&*batch));
     let (mut failures, mut taken) = (BatchFailures::none(), Vec::new());
     for (at, delivery) in batch.iter().enumerate() {
         // Most parts that were refused are refused again, so that they still wait when their shard leaves.
@@ -214,7 +219,7 @@ fn check_watermarks(world: &World, watermarks: &[Option<SystemTime>], windows: &
 
 /// Stores each fold as a file that is named after its position. A second file of that name would replace the first.
 pub(super) async fn named_folds(world: &Arc<World>, flow: Flow, folding: Folding) -> Result<(), KinesisError> {
-    let mut folds = folds(flow, folding);
+    let mut folds = folds(world, flow, folding);
     while let Some(fold) = folds.try_next().await? {
         let (stream, rows) = fold.value;
         if !lock(&world.names).insert((stream, fold.position.to_string())) {

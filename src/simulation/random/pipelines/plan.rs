@@ -19,6 +19,8 @@ pub(super) struct Plan {
     pub(super) weather: Weather,
     pub(super) obstruction: Option<Obstruction>,
     pub(super) starts: Starts,
+    /// One call in so many panics, of each function that the library calls with records.
+    pub(super) panics: Option<u64>,
 }
 
 /// What the starts of a consumer have to cope with. All but the default needs a sink that stores positions.
@@ -230,6 +232,7 @@ impl Plan {
             let steps = Step::draw_all(rng, source.max_in_flight);
             let mut plan = Self {
                 starts: Starts::default(),
+                panics: source.draw_panics(rng),
                 obstruction: rng.one_in(3).then(|| Obstruction::draw(rng, steps.len())),
                 steps,
                 sink: Sink::draw(rng, source.max_in_flight),
@@ -359,7 +362,7 @@ impl Plan {
                     | Step::BufferBy { fails: true, .. }
             )
         };
-        self.weather == Weather::Calm && !self.any(fails) && self.obstruction.is_none()
+        self.weather == Weather::Calm && !self.any(fails) && self.obstruction.is_none() && self.panics.is_none()
     }
 }
 
@@ -376,14 +379,31 @@ impl Source {
             (Setting::AckOnDrop, 5),
             (Setting::StopAfterRejections, 3),
         ];
-        Self {
+        let mut source = Self {
             streams: 1 + usize::from(rng.one_in(5)),
             max_in_flight: *rng.pick(&[4, 12, 40, 10_000]),
             max_attempts: *rng.pick(&[None, None, None, None, Some(1), Some(3)]),
             letters,
             too_old: rng.one_in(10).then_some(old),
             options: odds.into_iter().filter(|(_, odds)| rng.one_in(*odds)).map(|(setting, _)| setting).collect(),
+        };
+        // The settings of the README.
+        if matches!(letters, Letters::Stream | Letters::Function) && rng.one_in(3) {
+            source.max_attempts = Some(*rng.pick(&[1, 3]));
+            source.options.retain(|setting| *setting != Setting::PauseOnOutage);
+            source.options.push(Setting::PauseOnOutage);
         }
+        source
+    }
+
+    /// Whether a panic is a failure of its call (A15).
+    pub(super) fn survives_panics(&self) -> bool {
+        self.max_attempts.is_some() && matches!(self.letters, Letters::Stream | Letters::Function)
+    }
+
+    /// Panics are rare if each one ends the program.
+    fn draw_panics(&self, rng: &mut Rng) -> Option<u64> {
+        if self.survives_panics() { *rng.pick(&[None, Some(6), Some(40)]) } else { rng.one_in(10).then_some(150) }
     }
 }
 

@@ -28,6 +28,7 @@ pub(super) async fn in_order(
     let write = |batch: Arc<Batch<Payload>>| {
         async move {
             check_batch(world, &batch, batching);
+            world.may_panic(&items(&*batch));
             match write_batch(world, &batch, recipe).await {
                 Ok(()) => Ok(BatchFailures::none()),
                 Err(failure) => answer(world, &batch, failure),
@@ -35,7 +36,7 @@ pub(super) async fn in_order(
         }
         .boxed()
     };
-    batches(flow, batching).process(3, write).in_order().await
+    batches(world, flow, batching).process(3, write).in_order().await
 }
 
 async fn write_batch(world: &Arc<World>, batch: &Batch<Payload>, recipe: Recipe) -> Result<(), Failure> {
@@ -60,11 +61,12 @@ pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), Kines
     let write = |delivery: Delivery<Payload>| {
         async move {
             let item = delivery.payload().item;
+            world.may_panic(&[item]);
             match write_upto(world, item.record.stream, vec![item], delivery.sink_position()).await {
                 Ok(()) => delivery.ack(),
                 Err(failure) if world.declares(failure) => delivery.unavailable(failure),
                 Err(failure) => {
-                    world.oracle().blame(&[item]);
+                    world.blame(&[item], failure);
                     delivery.nack_because(failure);
                 }
             }
@@ -75,9 +77,15 @@ pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), Kines
     flow.buffer_by_shard(3, write).try_collect().await
 }
 
-pub(super) fn folds(flow: Flow, folding: Folding) -> BoxStream<'static, Result<Folded<Rows>, KinesisError>> {
-    let add = |(_, rows): &mut Rows, delivery: &Delivery<Payload>| {
+pub(super) fn folds(
+    world: &Arc<World>,
+    flow: Flow,
+    folding: Folding,
+) -> BoxStream<'static, Result<Folded<Rows>, KinesisError>> {
+    let world = Arc::clone(world);
+    let add = move |(_, rows): &mut Rows, delivery: &Delivery<Payload>| {
         rows.push(delivery.payload().item);
+        world.may_panic(&items([delivery]));
         Ok::<_, Infallible>(1)
     };
     let folds = flow.fold_by_shard(|first| (first.payload().item.record.stream, Vec::new()), add);
@@ -85,7 +93,7 @@ pub(super) fn folds(flow: Flow, folding: Folding) -> BoxStream<'static, Result<F
 }
 
 pub(super) async fn write_folds(world: &Arc<World>, flow: Flow, folding: Folding) -> Result<(), KinesisError> {
-    let mut folds = folds(flow, folding);
+    let mut folds = folds(world, flow, folding);
     while let Some(Folded { value: (stream, rows), acks, position, .. }) = folds.try_next().await? {
         if !acks.is_superseded() {
             settle(world, acks, write_upto(world, stream, rows, position).await).await;

@@ -34,14 +34,22 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
     match world.plan.steps[at] {
         Step::Split(most) => {
             let split = move |whole: &Payload| {
+                world.may_panic(&[whole.item]);
                 let parts = whole.item.parts(at, most).map(|item| Payload { item, held: Arc::clone(&whole.held) });
                 Ok::<_, Infallible>(parts.collect::<Vec<_>>())
             };
             flow.split_each(split).boxed()
         }
-        Step::Filter => flow.filter_acking(move |delivery| delivery.payload().item.is_kept(at)).boxed(),
+        Step::Filter => {
+            let keeps = move |delivery: &Delivery<Payload>| {
+                world.may_panic(&items([delivery]));
+                delivery.payload().item.is_kept(at)
+            };
+            flow.filter_acking(keeps).boxed()
+        }
         Step::Decode(odds) => {
             let decode = move |payload: &Payload| {
+                world.may_panic(&[payload.item]);
                 if !world.fails(odds) {
                     return Ok(payload.clone());
                 }
@@ -60,9 +68,10 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
         Step::Retrying { n, slow, odds } => retrying(world, flow, (n, slow), odds),
         Step::Chunks(n) if world.needs_traffic() => flow.chunks(n).flat_map(stream::iter).boxed(),
         Step::Chunks(n) | Step::ChunksTimeout(n) => flow.chunks_timeout(n, millis(400)).flat_map(stream::iter).boxed(),
-        Step::Batches(batching) => {
-            batches(flow, batching).map_ok(|batch| stream::iter(batch).map(Ok::<_, KinesisError>)).try_flatten().boxed()
-        }
+        Step::Batches(batching) => batches(&world, flow, batching)
+            .map_ok(|batch| stream::iter(batch).map(Ok::<_, KinesisError>))
+            .try_flatten()
+            .boxed(),
         Step::Resequence => resequence(world, flow),
         Step::Fail(verdict, odds) => {
             flow.try_filter_map(move |delivery| ready(Ok(fail(&world, delivery, verdict, odds)))).boxed()
@@ -88,10 +97,14 @@ pub(super) fn weight(item: Item) -> usize {
     1 + usize::try_from(item.hash(10, 3)).unwrap()
 }
 
-pub(super) fn batches(flow: Flow, batching: Batching) -> Batches<Flow, Payload, KinesisError> {
+pub(super) fn batches(world: &Arc<World>, flow: Flow, batching: Batching) -> Batches<Flow, Payload, KinesisError> {
     let mut batches = flow.batches(batching.size).unwrap();
     if let Some(limit) = batching.max_weight {
-        batches = batches.max_weight(limit, |delivery| weight(delivery.payload().item));
+        let world = Arc::clone(world);
+        batches = batches.max_weight(limit, move |delivery| {
+            world.may_panic(&items([delivery]));
+            weight(delivery.payload().item)
+        });
     }
     match batching.group_by {
         Some(GroupBy::Record) => {
@@ -134,16 +147,22 @@ pub(super) fn give_back(world: &World, delivery: Delivery<Payload>, verdict: Ver
 }
 
 fn buffer_by(world: Arc<World>, flow: Flow, (queue, n): (Queue, usize), fails: bool) -> Flow {
+    let of_keys = Arc::clone(&world);
+    let key = move |delivery: &Delivery<Payload>| {
+        of_keys.may_panic(&items([delivery]));
+        delivery.payload().item.hash(12, 4)
+    };
     let look_up = move |delivery: Delivery<Payload>| {
         let world = Arc::clone(&world);
         async move {
             world.dawdle(1_000).await;
+            world.may_panic(&items([&delivery]));
             Ok::<_, KinesisError>(if fails { fail(&world, delivery, Verdict::Nack, 15) } else { Some(delivery) })
         }
         .boxed()
     };
     let results = match queue {
-        Queue::Item => flow.buffer_by(n, |delivery| delivery.payload().item.hash(12, 4), look_up),
+        Queue::Item => flow.buffer_by(n, key, look_up),
         Queue::Key => flow.buffer_by_key(n, look_up),
         Queue::Shard => flow.buffer_by_shard(n, look_up),
     };
@@ -155,6 +174,7 @@ fn retrying(world: Arc<World>, flow: Flow, (n, slow): (usize, u64), odds: u64) -
     let look_up = async move |delivery: &Delivery<Payload>| {
         let _slot = take_slot(&world, &slots);
         world.dawdle(slow).await;
+        world.may_panic(&items([delivery]));
         if !world.fails(odds) {
             return Ok(delivery.payload().clone());
         }

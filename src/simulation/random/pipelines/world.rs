@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    panic::resume_unwind,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -30,6 +31,9 @@ use crate::{
 
 /// Where a bounded read stops, in milliseconds of the outer clock.
 pub(super) const STOP: u64 = 20_000;
+
+/// The message of a panic that was drawn.
+pub(super) const DRAWN_PANIC: &str = "a drawn panic";
 
 /// Why a call on a sink fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +69,8 @@ pub(super) struct World {
     /// The program was given `horizon()`, after a start had asked for that.
     pub(super) reads_history: AtomicBool,
     pub(super) faults_are_over: AtomicBool,
+    /// How many calls have panicked.
+    panics: AtomicU64,
     oracle: Mutex<Oracle>,
     rng: Mutex<Rng>,
 }
@@ -84,6 +90,7 @@ impl World {
             is_repaired: AtomicBool::new(false),
             reads_history: AtomicBool::new(false),
             faults_are_over: AtomicBool::new(false),
+            panics: AtomicU64::new(0),
             oracle: Mutex::new(Oracle::new(plan.clone(), clock.clone())),
             rng: Mutex::new(Rng(rng.below(u64::MAX))),
             plan,
@@ -104,13 +111,41 @@ impl World {
         !self.faults_are_over.load(Ordering::Relaxed) && self.below(times) == 0
     }
 
+    /// Panics now and then, in a function that has these items.
+    pub(super) fn may_panic(&self, items: &[Item]) {
+        if self.plan.panics.is_some_and(|odds| self.fails(odds)) {
+            self.oracle().note(&format!("a function panics for {items:?}"));
+            self.oracle().blame(items);
+            self.panics.fetch_add(1, Ordering::Relaxed);
+            resume_unwind(Box::new(DRAWN_PANIC));
+        }
+    }
+
+    /// Notes that a panic has ended the pipeline of a process. With the settings, that takes ten panics (A15).
+    pub(super) fn went_on(&self, owner: &str) {
+        self.oracle().note(&format!("{owner} ends with a panic"));
+        if self.plan.source.survives_panics() && self.panics.load(Ordering::Relaxed) < 10 {
+            self.oracle().violate(format!("panic: one of fewer than ten has ended the pipeline of {owner}"));
+        }
+    }
+
+    /// Notes that the sink has failed these items. An outage of the whole sink is no fault of theirs.
+    pub(super) fn blame(&self, items: &[Item], failure: Failure) {
+        let until = self.down_until.load(Ordering::Relaxed);
+        if failure == Failure::Down && self.clock.millis() < until {
+            self.oracle().failed_in_outage(items, until);
+        } else {
+            self.oracle().blame(items);
+        }
+    }
+
     /// Takes a few milliseconds, and now and then `slow`.
     pub(super) async fn dawdle(&self, slow: u64) {
         sleep(millis(if self.fails(15) { slow } else { self.below(20) })).await;
     }
 
-    /// What has yet to arrive of the records that were put before this time, and that are to be read.
-    pub(super) fn missing(&self, before: u64) -> Vec<(Item, Place)> {
+    /// Tells the oracle of the new letters in the dead-letter streams.
+    pub(super) fn collect_letters(&self) {
         for stream in &self.streams {
             let letters = lock(stream).collect_letters();
             for (record, reason) in letters {
@@ -118,6 +153,11 @@ impl World {
                 self.oracle().given_up(record);
             }
         }
+    }
+
+    /// What has yet to arrive of the records that were put before this time, and that are to be read.
+    pub(super) fn missing(&self, before: u64) -> Vec<(Item, Place)> {
+        self.collect_letters();
         self.oracle().missing(if self.plan.has(Setting::Bounded) { before.min(STOP) } else { before })
     }
 
@@ -167,7 +207,7 @@ impl World {
             world.oracle().written(place, &items);
             Ok(())
         };
-        self.call(shards, insert).await.inspect_err(|_| self.oracle().blame(&tried))
+        self.call(shards, insert).await.inspect_err(|failure| self.blame(&tried, *failure))
     }
 
     /// Whether a pipeline may answer a failure with `unavailable`.

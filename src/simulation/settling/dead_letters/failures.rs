@@ -11,6 +11,7 @@ use crate::simulation::model::{
 };
 
 use crate::{
+    DeadLetter,
     delivery::Delivery,
     error::{ErrorClass, KinesisError, chain::Chain, service::FailureKind},
     simulation::model::harness::{Harness, error, horizon, item, name, next, seconds, take, within},
@@ -32,7 +33,11 @@ async fn without_a_dead_letter_stream_a_spent_record_is_yielded_as_an_error_and_
     assert_eq!(harness.checkpoint("a").await, "after a0");
     let spent = error(&mut subscription).await;
     assert_eq!(spent.class(), ErrorClass::Record);
-    assert_eq!(spent.to_string(), "stream s, shard a, sequence number a1: given up after attempt 2: no such customer");
+    assert_eq!(
+        spent.to_string(),
+        "stream s, shard a, sequence number a1: given up after attempt 2: no such customer; set `dead_letter` to keep \
+         such records and continue. The record is skipped: a restart will not deliver it again"
+    );
     let KinesisError::AttemptsSpent { record, attempts, reason, source, .. } = spent else { panic!("{spent}") };
     assert_eq!((record.payload().as_ref(), record.partition_key(), record.stream()), (&b"a1"[..], Some("k"), "s"));
     assert_eq!((record.shard().as_str(), record.sequence_number().as_str(), record.headers().len()), ("a", "a1", 0));
@@ -107,35 +112,25 @@ async fn a_missing_or_denied_dead_letter_stream_is_tried_once_a_minute() {
 
 // A7, X2
 #[tokio::test(start_paused = true)]
-async fn a_record_that_no_dead_letter_can_hold_is_yielded_as_an_error() {
+async fn a_letter_that_is_too_large_names_its_record_and_one_that_is_refused_otherwise_becomes_an_error() {
     let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1);
     harness.kinesis.put_data("a", vec![b'.'; (10 << 20) - 1]);
-    harness.kinesis.put("a", 2);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord), FailureKind::Rejected);
     let mut subscription = me.subscribe(with_attempts(1)).await;
-    take(&mut subscription, 3).await.into_iter().for_each(Delivery::nack);
-    let mut causes = Vec::new();
-    for (number, bytes) in [("a0", (10 << 20) - 1), ("a1", 2)] {
-        let KinesisError::AttemptsSpent { record, source, .. } = error(&mut subscription).await else {
-            panic!("{number}")
-        };
-        assert_eq!((record.sequence_number().as_str(), record.payload().len()), (number, bytes));
-        let source = source.unwrap();
-        assert_eq!(source.kind(), FailureKind::Rejected);
-        causes.push(Chain(&source).to_string());
-    }
-    causes.sort();
-    assert_eq!(causes[0], "kinesis:PutRecord failed: Rejected");
-    assert!(
-        causes[1].contains("nothing was sent: invalid record size: expected at most 10485760 bytes"),
-        "{}",
-        causes[1]
-    );
+    take(&mut subscription, 2).await.into_iter().for_each(Delivery::nack);
+    let KinesisError::AttemptsSpent { record, source: Some(source), .. } = error(&mut subscription).await else {
+        panic!("another error")
+    };
+    assert_eq!((record.sequence_number().as_str(), record.payload().len()), ("a0", 2));
+    assert_eq!(Chain(&source).to_string(), "kinesis:PutRecord failed: Rejected");
     sleep(seconds(2)).await;
-    assert_eq!((dead_letters(&harness), seconds_of_writes(&me)), (vec!["a2".to_owned()], vec![0, 0]));
-    assert_eq!(harness.checkpoint("a").await, "after a2");
-    assert_eq!((stats(&subscription).spent, stats(&subscription).dead_letters), (3, 1));
+    let written = harness.kinesis.written().remove(0);
+    let letter = DeadLetter::parse(&written.key, written.data).unwrap();
+    assert_eq!((letter.record().sequence_number().as_str(), letter.has_payload()), ("a1", false));
+    assert_eq!(harness.checkpoint("a").await, "after a1");
+    assert_eq!((stats(&subscription).spent, stats(&subscription).dead_letters), (2, 1));
 }
 
 // A7, X1

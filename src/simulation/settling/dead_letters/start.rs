@@ -61,6 +61,18 @@ async fn a_missing_dead_letter_stream_is_created_once_if_that_is_allowed() {
     assert_eq!(created(&me).len(), 1);
 }
 
+// L4, A7
+#[tokio::test(start_paused = true)]
+async fn the_dead_letter_stream_is_created_with_the_size_limit_of_its_source() {
+    for (kib, expected) in [(1_024, "dead 1"), (4_096, "dead 1 of 4096 KiB")] {
+        let harness = without_dead();
+        harness.kinesis.take_records_of(kib);
+        let me = harness.instance("me");
+        let _subscription = me.subscribe(with_attempts(1).dead_letter_if_missing(1)).await;
+        assert_eq!(created(&me), [expected]);
+    }
+}
+
 // L4
 #[tokio::test(start_paused = true)]
 async fn it_is_no_error_if_another_instance_creates_the_dead_letter_stream_first() {
