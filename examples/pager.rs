@@ -1,5 +1,6 @@
 //! Calls a function for each JSON record of `quakes`, 32 at a time, until Ctrl-C or SIGTERM. It needs a DynamoDB table
 //! `leases` with the string key `leaseKey`. Records that are malformed or keep failing go to the stream `quakes-dead`.
+//! `handle` gives up the order of the records. To keep it for each partition key, add `.in_key_order()`.
 //!
 //! ```toml
 //! anyhow = "1"
@@ -12,7 +13,7 @@
 //! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints. Once the log
 //! says "opened the shard", run `echo '{"place": "Anchorage"}' | kinesis-stream put`: older records are skipped.
 
-use std::io::Write;
+use std::{io::Write, time::Duration};
 
 use kinesis_stream::{DynamoDbLeaseStore, payload, prelude::*};
 
@@ -30,8 +31,10 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("pager").lease_store(leases).connect().await?;
-    let quakes = KinesisStream::new("quakes").max_attempts(5).dead_letter("quakes-dead");
-    let quakes = broker.subscribe(quakes).await?.close_on_signals()?;
-    quakes.decode_each(payload::json).handle(32, notify).await?;
+    let quakes = KinesisStream::new("quakes").deaggregate(); // Unpacks the records of the Kinesis Producer Library.
+    let quakes = quakes.max_attempts(5).dead_letter("quakes-dead"); // Sets a record aside that keeps failing.
+    let quakes = quakes.pause_on_outage(); // Waits while every record fails, instead of setting good ones aside.
+    let quakes = broker.subscribe(quakes).await?.close_on_signals()?.decode_each(payload::json);
+    quakes.handle(32, notify).timeout(Duration::from_secs(10)).await?; // Cancels and retries a call that hangs.
     Ok(())
 }

@@ -26,8 +26,8 @@ async fn main() -> anyhow::Result<()> {
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("shipping").lease_store(leases).connect().await?;
     let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon());
-    let orders = orders.max_attempts(3).dead_letter("orders-dead");
+    let orders = orders.max_attempts(3).dead_letter("orders-dead").pause_on_outage().deaggregate();
     let orders = broker.subscribe(orders).await?.close_on_signals()?;
-    orders.decode_each(payload::json).handle(32, ship).await?;
+    orders.decode_each(payload::json).handle(32, ship).timeout(Duration::from_secs(10)).await?;
     Ok(())
 }

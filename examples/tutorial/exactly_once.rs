@@ -39,7 +39,7 @@ async fn main() -> anyhow::Result<()> {
 
     let broker = KinesisBroker::new().consumer("totals").connect().await?;
     let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon());
-    let orders = orders.dead_letter("orders-dead").stop_at_tip();
+    let orders = orders.max_attempts(3).dead_letter("orders-dead").pause_on_outage().deaggregate().stop_at_tip();
     let orders = broker.subscribe(sink.resume(orders)).await?.close_on_signals()?;
     let written = sink.write(orders.tolerant().decode_each(payload::json), add).await;
     broker.shutdown().await;

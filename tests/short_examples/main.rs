@@ -4,8 +4,10 @@
 #![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
 
 mod mixed;
+mod pager;
 mod process;
 mod runs;
 mod storms;
 mod text;
+mod troubles;
 mod tutorial;

@@ -9,18 +9,20 @@ use std::{
 };
 
 use flate2::read::GzDecoder;
-use kinesis_stream_testing::{AwsError, DynamoDb, Emulator, Op};
+use kinesis_stream_testing::{AwsError, Emulator, Op};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    process::Child,
     time::{Duration, timeout},
 };
 use walkdir::WalkDir;
 
-use crate::process::{Folder, ended, eventually, send, stop};
+use crate::{
+    pager::Pager,
+    process::{Folder, ended, eventually, send, stop},
+};
 
 const FIRST_SHARD: &str = "shardId-000000000000";
 
@@ -89,46 +91,10 @@ async fn the_quickstart_shuts_down_after_an_error() {
     folder.line("quickstart.err", "consumer quake-archive: closed").await;
 }
 
-/// The example `pager`, with its streams and its lease table.
-struct Pager {
-    kinesis: Emulator,
-    leases: DynamoDb,
-    folder: Folder,
-}
-
-impl Pager {
-    const PAGES: &str = "pager.out";
-    const LOG: &str = "pager.err";
-
-    async fn new() -> Self {
-        let (kinesis, leases) = (kinesis_with("quakes").await, DynamoDb::start());
-        kinesis.create_stream("quakes-dead", 1).await;
-        leases.create_table("leases", "leaseKey").await;
-        Self { kinesis, leases, folder: Folder::new() }
-    }
-
-    /// Returns once it reads.
-    async fn start(&self) -> Child {
-        let mut command = self.folder.command("pager", &self.kinesis);
-        let example = command.env("AWS_ENDPOINT_URL_DYNAMODB", self.leases.endpoint()).spawn().unwrap();
-        self.folder.line(Self::LOG, "opened the shard").await;
-        example
-    }
-
-    /// The places that the last run has printed.
-    fn places(&self) -> Vec<i64> {
-        self.folder
-            .lines(Self::PAGES)
-            .iter()
-            .filter_map(|line| line.strip_prefix("a quake near ")?.parse().ok())
-            .collect()
-    }
-}
-
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn the_pager_repeats_nothing_after_sigterm_and_loses_nothing_to_sigkill_or_a_split() {
-    let (pager, quake) = (Pager::new().await, |id: i64| json!({"place": id.to_string()}));
+    let (pager, quake) = (Pager::new("pager").await, |id: i64| json!({"place": id.to_string()}));
     let (kinesis, mut seen) = (&pager.kinesis, BTreeSet::new());
     for (ids, signal) in [(0..3_000, Signal::TERM), (3_000..6_000, Signal::KILL)] {
         let example = pager.start().await;
@@ -147,25 +113,25 @@ async fn the_pager_repeats_nothing_after_sigterm_and_loses_nothing_to_sigkill_or
     eventually("all is handled", async || &seen | &BTreeSet::from_iter(pager.places()) == (0..6_100).collect()).await;
     dead_letters(kinesis, "quakes-dead", &["malformed"]).await;
     assert!(stop(example, Signal::INT).await.success());
-    pager.folder.line(Pager::LOG, "consumer pager: closed").await;
+    pager.folder.line(&pager.log(), "consumer pager: closed").await;
 }
 
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn a_second_signal_ends_the_drain_of_the_pager_and_loses_nothing() {
-    let pager = Pager::new().await;
+    let pager = Pager::new("pager").await;
     // However late the first iterator comes, a record that follows the line in the log is read.
     let slow = pager.kinesis.faults().on(Op::GetShardIterator).delay(Duration::from_millis(500));
     let example = pager.start().await;
     slow.lift();
     let hang = pager.kinesis.faults().on(Op::PutRecord).hang();
     pager.kinesis.put_all("quakes", [("stuck", "no JSON"), ("good", r#"{"place": "1"}"#)]).await;
-    pager.folder.line(Pager::PAGES, "a quake near 1").await;
+    pager.folder.line("pager.out", "a quake near 1").await;
     send(&example, Signal::TERM);
-    pager.folder.line(Pager::LOG, "closing at a signal").await;
+    pager.folder.line(&pager.log(), "closing at a signal").await;
     assert!(stop(example, Signal::INT).await.success());
-    pager.folder.line(Pager::LOG, "a second signal ends the drain").await;
-    assert!(!pager.folder.lines(Pager::LOG).iter().any(|line| line.contains("the drain ran out")));
+    pager.folder.line(&pager.log(), "a second signal ends the drain").await;
+    assert!(!pager.folder.lines(&pager.log()).iter().any(|line| line.contains("the drain ran out")));
 
     hang.lift();
     let example = pager.start().await;

@@ -67,6 +67,21 @@ fn the_readme_shows_the_pager_then_the_quickstart_and_their_dependencies() {
 }
 
 #[test]
+fn the_troubled_pager_is_the_readmes_program_with_more_lines_in_its_handler() {
+    let (_head, troubled) = include_str!("troubled_pager.rs").split_once("\n\n").unwrap();
+    let mut troubled: Vec<_> = troubled.lines().collect();
+    let handler = troubled.iter().position(|line| line.starts_with("async fn notify")).unwrap();
+    let output = troubled.iter().position(|line| line.contains("writeln!")).unwrap();
+    troubled.drain(handler + 1..output);
+    assert_eq!(troubled, block(include_str!("../../README.md"), "rust,no_run"));
+}
+
+#[test]
+fn the_main_function_of_the_pager_has_at_most_12_lines() {
+    assert!(PAGER.lines().skip_while(|line| !line.starts_with("async fn main")).count() <= 12);
+}
+
+#[test]
 fn the_tutorial_lists_the_crates_that_its_programs_import() {
     let imported: BTreeSet<String> = crate::tutorial::programs().into_iter().flat_map(imports).collect();
     assert_eq!(imported, crates(block(include_str!("../../docs/tutorial.md"), "toml")));

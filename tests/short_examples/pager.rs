@@ -1,0 +1,42 @@
+//! The example `pager` or its troubled copy, with its streams and its lease table.
+
+use kinesis_stream_testing::{DynamoDb, Emulator};
+use tokio::process::Child;
+
+use crate::process::Folder;
+
+pub(crate) struct Pager {
+    example: &'static str,
+    pub(crate) kinesis: Emulator,
+    leases: DynamoDb,
+    pub(crate) folder: Folder,
+}
+
+impl Pager {
+    pub(crate) async fn new(example: &'static str) -> Self {
+        let (kinesis, leases) = (Emulator::start(), DynamoDb::start());
+        kinesis.create_stream("quakes", 1).await;
+        kinesis.create_stream("quakes-dead", 1).await;
+        leases.create_table("leases", "leaseKey").await;
+        Self { example, kinesis, leases, folder: Folder::new() }
+    }
+
+    /// Returns once it reads.
+    pub(crate) async fn start(&self) -> Child {
+        let mut command = self.folder.command(self.example, &self.kinesis);
+        let example = command.env("AWS_ENDPOINT_URL_DYNAMODB", self.leases.endpoint()).spawn().unwrap();
+        self.folder.line(&self.log(), "opened the shard").await;
+        example
+    }
+
+    /// The file with the log of the last run.
+    pub(crate) fn log(&self) -> String {
+        format!("{}.err", self.example)
+    }
+
+    /// The places that the last run has printed.
+    pub(crate) fn places(&self) -> Vec<i64> {
+        let pages = self.folder.lines(&format!("{}.out", self.example));
+        pages.iter().filter_map(|line| line.strip_prefix("a quake near ")?.parse().ok()).collect()
+    }
+}

@@ -1,0 +1,33 @@
+//! The README's first program, with a handler that panics for one place and whose downstream a test can take away.
+//! `text.rs` checks that it differs in nothing else.
+
+use std::{io::Write, time::Duration};
+
+use kinesis_stream::{DynamoDbLeaseStore, payload, prelude::*};
+
+#[derive(serde::Deserialize)]
+struct Quake {
+    place: String,
+}
+
+async fn notify(quake: &Delivery<Quake>) -> anyhow::Result<()> {
+    assert!(quake.payload().place != "Atlantis", "no such place");
+    anyhow::ensure!(!std::fs::exists("downstream-is-away")?, "connection refused");
+    if std::fs::exists("downstream-hangs")? {
+        std::future::pending::<()>().await;
+    }
+    Ok(writeln!(std::io::stdout(), "a quake near {}", quake.payload().place)?)
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let leases = DynamoDbLeaseStore::new("leases")?;
+    let broker = KinesisBroker::new().consumer("pager").lease_store(leases).connect().await?;
+    let quakes = KinesisStream::new("quakes").deaggregate(); // Unpacks the records of the Kinesis Producer Library.
+    let quakes = quakes.max_attempts(5).dead_letter("quakes-dead"); // Sets a record aside that keeps failing.
+    let quakes = quakes.pause_on_outage(); // Waits while every record fails, instead of setting good ones aside.
+    let quakes = broker.subscribe(quakes).await?.close_on_signals()?.decode_each(payload::json);
+    quakes.handle(32, notify).timeout(Duration::from_secs(10)).await?; // Cancels and retries a call that hangs.
+    Ok(())
+}
