@@ -2,7 +2,7 @@
 //!
 //! **JSON that does not fit falls back to the envelope,** which adds a few hundred bytes only. JSON makes a record grow
 //! by a third if it is no text, and by its escapes otherwise. If not even the envelope fits, a
-//! [`reference`] names the record. That is always JSON, so that no reader of envelopes takes it for an empty record.
+//! [`reference()`] names the record. That is always JSON, so that no reader of envelopes takes it for an empty record.
 
 use bytes::Bytes;
 
