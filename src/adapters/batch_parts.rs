@@ -23,8 +23,8 @@ use crate::{
     delivery::{
         Delivery,
         holder::{
-            Assignment, Buffered, Call, Hold, Nack, Notice, Panic, RecordKey, RetryPlace, SinkId, Stage, StepId, Tick,
-            Waiter, ack_all, awaited, next_recheck, reason_of_panic,
+            Assignment, Buffered, Hold, Nack, Notice, Panic, RecordKey, RetryPlace, SinkId, Stage, StepCall, StepId,
+            Tick, Waiter, ack_all, awaited, next_recheck, reason_of_panic,
         },
     },
 };
@@ -42,7 +42,7 @@ pub(super) struct BatchParts<T> {
     /// The part that the handler has.
     called: Arc<Batch<T>>,
     /// The call for that part.
-    call: Call,
+    call: StepCall,
     /// What follows for that part, and until when to wait for its last clone.
     answered: Option<(AfterCall, Instant)>,
     /// The records that failed, and the pause before their next attempt, until that was begun.
@@ -80,7 +80,7 @@ impl<T> BatchParts<T> {
         let work = batch.deliveries.first().map(|first| Hold::of_work(first.handle()));
         Self {
             called: Arc::default(),
-            call: Call { step, began: Tick::default() },
+            call: StepCall { step, began: Tick::default() },
             answered: None,
             retry: None,
             rest: vec![Buffered::new(batch)],

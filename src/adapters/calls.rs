@@ -27,7 +27,7 @@ use crate::{
     config::redelivery::Reason,
     delivery::{
         Delivery,
-        holder::{BeforeRetries, Call, Nack, Panic, RetryPlace, StepId, reason_of_panic},
+        holder::{BeforeRetries, Nack, Panic, RetryPlace, StepCall, StepId, reason_of_panic},
     },
 };
 
@@ -64,7 +64,7 @@ type Failure = Box<(Nack, Reason)>;
 pub struct Called<T, U> {
     attempt: Attempt<T>,
     /// None if the call was left out.
-    result: Option<Result<(U, Call), Failure>>,
+    result: Option<Result<(U, StepCall), Failure>>,
 }
 
 #[expect(clippy::manual_async_fn, reason = "the future of an `async fn` would hold its arguments twice")]

@@ -15,7 +15,7 @@ use crate::{
         assignment::Assignment,
         breaker::{Excuse, FailedAttempt},
         events::Nacked,
-        evidence::{Call, FailureHistory, Function, Success, Tick},
+        evidence::{FailureHistory, Function, StepCall, Success, Tick},
         nack::{Disposition, Nack, decide},
         settlement::Settlement,
         stage::{Stage, StepId},
@@ -41,7 +41,7 @@ pub(super) struct DeliveredRecord {
     /// When the subscription delivered the record. A retry in place does not pass the earlier steps again.
     pub(super) delivered_at: Tick,
     /// The call of the last step that has given the whole delivery away, until the record has passed that step.
-    pub(super) owning_call: Option<Call>,
+    pub(super) owning_call: Option<StepCall>,
     pub(super) history: Option<FailureHistory>,
     pub(super) settled: bool,
     /// Tells `buffer_by_key` the outcome of the record.

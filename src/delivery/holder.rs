@@ -16,7 +16,7 @@
 //!    how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
 //! 6. **It polls its source also while it is full,** through a [`HoldBack`]. If shards share one of its bounds, it
 //!    stops a shard by the rule of [`Usage`], and lets the others go on.
-//! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`Call`] began,
+//! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`StepCall`] began,
 //!    and whether it has succeeded, failed or panicked. [`guarded`] does all that for a synchronous function.
 
 pub(crate) use crate::{
@@ -37,7 +37,7 @@ pub(crate) use crate::{
     },
     state::{
         assignment::Assignment,
-        evidence::{Call, Tick},
+        evidence::{StepCall, Tick},
         intake::Intake,
         nack::Nack,
         panics::Panic,

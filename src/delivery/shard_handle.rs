@@ -10,7 +10,7 @@ use crate::{
     error::KinesisError,
     state::{
         assignment::Assignment,
-        evidence::Call,
+        evidence::StepCall,
         intake::Intake,
         probes::Admitted,
         settlement::RecordKey,
@@ -125,13 +125,13 @@ impl ShardHandle {
 
     /// A call of this step that begins now.
     #[inline]
-    pub(crate) fn begin_call(&self, step: StepId) -> Call {
-        Call { step, began: self.state.context.sink.now() }
+    pub(crate) fn begin_call(&self, step: StepId) -> StepCall {
+        StepCall { step, began: self.state.context.sink.now() }
     }
 
     /// Notes the success of a call, which may end an outage of its step (B2).
     #[inline]
-    pub(crate) fn call_succeeded(&self, call: Call) {
+    pub(crate) fn call_succeeded(&self, call: StepCall) {
         if self.state.context.sink.awaits_success() {
             self.state.context.sink_succeeded(call.into());
         }

@@ -344,7 +344,10 @@ impl SubscriptionContext {
     pub(crate) fn warn_if_sink_fails(&self) {
         // The failures of one batch come before its successes.
         let lasting = self.sink.failure(false).filter(|(failure, _)| failure.lasted >= ONE_CALL);
-        let Some((failure, symptom)) = lasting.filter(|_| self.lifecycle.is_running()) else { return };
+        let Some((failure, symptom)) = lasting else { return };
+        if !self.lifecycle.is_running() {
+            return;
+        }
         let what = if failure.is_paused {
             "the sink is unavailable: delivery is paused until a probe succeeds"
         } else if symptom == Symptom::Timeout {

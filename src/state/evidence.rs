@@ -25,7 +25,7 @@ pub(crate) enum Function {
 
 /// A call that a step of the library makes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
+pub(crate) struct StepCall {
     pub(crate) step: StepId,
     pub(crate) began: Tick,
 }
@@ -40,8 +40,8 @@ pub(crate) enum Success {
     Ack(Tick),
 }
 
-impl From<Call> for Success {
-    fn from(call: Call) -> Self {
+impl From<StepCall> for Success {
+    fn from(call: StepCall) -> Self {
         Self::Of(Function::Step(call.step), call.began)
     }
 }

@@ -153,13 +153,15 @@ impl ShardWatch {
                 Some(Stage::SINK) if around.is_exactly_once => HeldBy::Sink,
                 Some(_) => around.in_program,
             };
+            let failure =
+                if record.stage.is_some() { last_failure.or_else(|| self.failed.of(ticket, now)) } else { None };
             Some(WatchedRecord {
                 number: tracker.number_of(ticket)?.clone(),
                 holder,
                 age: now - delivered_at,
                 idle: self.failed.letter_owed_for(ticket, now).unwrap_or_else(|| first.idle(ticket, now)),
                 awaited: awaited.map_or(Duration::ZERO, |awaited| awaited.lasted),
-                failure: last_failure.or_else(|| self.failed.of(ticket, now)).filter(|_| record.stage.is_some()),
+                failure,
             })
         };
         // A fold that has long waited for a record in a step is not to blame, although its own records are older.
