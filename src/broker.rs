@@ -7,6 +7,8 @@ use std::{
 };
 
 use aws_config::SdkConfig;
+use futures::future::OptionFuture;
+use tokio::select;
 use uuid::Uuid;
 
 #[cfg(feature = "object-store-aws")]
@@ -18,12 +20,12 @@ use crate::{
     },
     connection::{BrokerId, Connection},
     error::KinesisError,
-    kinesis::SdkService,
+    kinesis::{SdkService, Service},
     lease::{LeaseStore, MemoryLeaseStore},
     publishing::publisher::Publisher,
     reading::consumer,
     state::context::{Identity, SubscriptionContext},
-    subscription::{Subscription, descriptor::KinesisStream, start},
+    subscription::{Subscription, descriptor::KinesisStream, signals::StopListener, start},
     types::close_report::CloseReport,
 };
 
@@ -55,6 +57,7 @@ pub struct KinesisBroker {
     wire_format: Option<WireFormat>,
     names: Names,
     store: Store,
+    closes_on_signals: bool,
     connection: Arc<Connection>,
 }
 
@@ -137,6 +140,7 @@ impl KinesisBroker {
             wire_format: None,
             names: Names { consumer: "default".into(), owner: Uuid::new_v4().to_string().into() },
             store: Store::Default(MemoryLeaseStore::new(), Arc::new(Once::new())),
+            closes_on_signals: false,
             connection: Arc::default(),
         }
     }
@@ -203,6 +207,39 @@ impl KinesisBroker {
         self
     }
 
+    /// Stops at Ctrl-C or SIGTERM, from this call on. A signal [closes](crate::Closer::close) every subscription of this
+    /// broker, so their streams end and the pipelines finish. On Windows the signals are Ctrl-C, Ctrl-Break, the
+    /// closing of the console and the shutdown of the system. Not set by default.
+    ///
+    /// ```no_run
+    /// use kinesis_stream::prelude::*;
+    /// # async fn notify(quake: &Delivery) -> std::io::Result<()> { Ok(()) }
+    ///
+    /// async fn run() -> Result<(), KinesisError> {
+    ///     let broker = KinesisBroker::new().close_on_signals().connect().await?;
+    ///     broker.subscribe("quakes").await?.handle(32, notify).await
+    /// }
+    /// ```
+    ///
+    /// - **A stop during the start is no failure.** A [`connect`](Self::connect) or
+    ///   [`subscribe`](ConnectedKinesisBroker::subscribe) that waits returns `Ok` at once. The process remembers the
+    ///   signal, so each later `subscribe` returns a subscription that has ended. If `connect` was interrupted, the
+    ///   broker's publishers return [`KinesisError::NotConnected`].
+    /// - **A close takes at most** [`drain_timeout`](KinesisStream::drain_timeout) plus 5 s, 25 s by default.
+    /// - **A second signal ends the drain at once.** Checkpoints are still stored and leases released, and the next
+    ///   start delivers the records that were in flight. Signals within a second count as one.
+    /// - **The library never ends the process,** and these signals no longer end it by themselves. A signal that finds
+    ///   no open subscription is logged as a warning. The program's own signal handlers keep working.
+    ///
+    /// The first call in a process starts one thread, which listens for all brokers. If the operating system refuses a
+    /// signal handler, `connect` returns that error.
+    pub fn close_on_signals(mut self) -> Self {
+        // `connect` tries again, and reports a failure.
+        _ = StopListener::of_process();
+        self.closes_on_signals = true;
+        self
+    }
+
     /// A publisher over this broker's connection, which may be opened later.
     #[must_use]
     pub fn publisher(&self) -> Publisher {
@@ -216,7 +253,8 @@ impl KinesisBroker {
     ///
     /// - [`KinesisError::Invalid`]: the configuration lacks a region or another required part, the endpoint is no URL,
     ///   the owner id or the name of the consumer is empty, the call timeout is outside its limits, or the build has no
-    ///   HTTP client: the cargo feature `default-https-client` is off and the configuration names none.
+    ///   HTTP client: the cargo feature `default-https-client` is off and the configuration names none. Also if
+    ///   [`close_on_signals`](Self::close_on_signals) gets no signal handler.
     /// - [`KinesisError::NotConnected`]: the connection, which clones share, was shut down.
     ///
     /// # Cancel safety
@@ -228,9 +266,14 @@ impl KinesisBroker {
         if let Some(limit) = self.call_timeout {
             config::check_call_timeout(limit)?;
         }
+        let listener = self.closes_on_signals.then(StopListener::of_process).transpose()?;
         if self.connection.is_new() {
             let config = match &self.config {
-                None => config::load(&self.access, config::KINESIS).await?,
+                None => select! {
+                    biased;
+                    loaded = config::load(&self.access, config::KINESIS) => loaded?,
+                    Some(()) = OptionFuture::from(listener.map(StopListener::asked)) => return Ok(self.interrupted()),
+                },
                 Some(config) => config::with_access((**config).clone(), &self.access)?,
             };
             config::check(&config, config::KINESIS)?;
@@ -245,7 +288,23 @@ impl KinesisBroker {
             self.connection.open(Arc::new(SdkService::new(&config, format)));
         }
         let id = self.connection.join()?;
-        Ok(ConnectedKinesisBroker { id, names: self.names, store: self.store, connection: self.connection })
+        let Self { names, store, closes_on_signals, connection, .. } = self;
+        Ok(ConnectedKinesisBroker { membership: Membership::Joined(id), names, store, closes_on_signals, connection })
+    }
+
+    /// What `connect` returns after a signal. The connection of the clones stays as it is.
+    fn interrupted(self) -> ConnectedKinesisBroker {
+        let config = config::unusable("a signal has ended `connect`");
+        let connection = Connection::default();
+        #[cfg(feature = "object-store-aws")]
+        lock(&connection.s3_config).replace(config.clone());
+        ConnectedKinesisBroker {
+            membership: Membership::Interrupted(Arc::new(SdkService::new(&config, WireFormat::Json))),
+            names: self.names,
+            store: self.store,
+            closes_on_signals: true,
+            connection: Arc::new(connection),
+        }
     }
 
     fn set(mut self, set: impl FnOnce(&mut Access)) -> Self {
@@ -267,10 +326,18 @@ impl fmt::Debug for KinesisBroker {
 ///
 /// Dropping it keeps the connection open for its subscriptions and publishers; [`shutdown`](Self::shutdown) closes it.
 pub struct ConnectedKinesisBroker {
-    id: BrokerId,
+    membership: Membership,
     names: Names,
     store: Store,
+    closes_on_signals: bool,
     connection: Arc<Connection>,
+}
+
+/// Whether a connected broker has a place in its connection.
+enum Membership {
+    Joined(BrokerId),
+    /// A signal has ended `connect`, so each subscription closes before its first call on this service.
+    Interrupted(Arc<dyn Service>),
 }
 
 impl ConnectedKinesisBroker {
@@ -280,7 +347,8 @@ impl ConnectedKinesisBroker {
     /// An outage of the service and credentials that do not load yet are waited for, up to a minute. A throttled
     /// `DescribeStreamSummary`, as when a fleet starts at once, is repeated for up to ten minutes. Later failures are
     /// errors of the stream. If another subscription of this consumer to the same stream is closing, this waits for it
-    /// to finish.
+    /// to finish. With [`close_on_signals`](KinesisBroker::close_on_signals), a signal ends each of these waits, and the
+    /// subscription that this returns has ended.
     ///
     /// # Errors
     ///
@@ -310,14 +378,24 @@ impl ConnectedKinesisBroker {
         let stream = stream.into();
         let consumer = Arc::clone(stream.named_consumer().unwrap_or(&self.names.consumer));
         let (name, settings) = stream.checked()?;
-        if let Some(dead_letter) = &settings.retries.dead_letter {
-            self.connection.service(dead_letter)?;
-        }
-        let service = self.connection.service(&name)?;
+        let service = match &self.membership {
+            Membership::Joined(_) => {
+                if let Some(dead_letter) = &settings.retries.dead_letter {
+                    self.connection.service(dead_letter)?;
+                }
+                self.connection.service(&name)?
+            }
+            Membership::Interrupted(service) => Arc::clone(service),
+        };
         let identity = Identity { consumer, stream: name.into(), owner: Arc::clone(&self.names.owner) };
         let store = self.store.for_subscription(&settings);
         let context = SubscriptionContext::new(identity, settings, service, store);
-        self.connection.enter(self.id, &context).await?;
+        if self.closes_on_signals {
+            StopListener::of_process()?.add(&context);
+        }
+        if let Membership::Joined(id) = self.membership {
+            self.connection.enter(id, &context).await?;
+        }
         start::start_with(context, &self.connection.describes).await
     }
 
@@ -432,7 +510,10 @@ impl ConnectedKinesisBroker {
     /// Once this was polled, closing continues without it. If no other connected broker is left, the connection then
     /// closes at once, so handlers can no longer publish.
     pub async fn shutdown(self) -> Vec<CloseReport> {
-        self.connection.leave(self.id).await
+        match self.membership {
+            Membership::Joined(id) => self.connection.leave(id).await,
+            Membership::Interrupted(_) => Vec::new(),
+        }
     }
 }
 

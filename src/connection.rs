@@ -14,6 +14,7 @@ use std::{
 };
 
 use futures::future::join_all;
+use tokio::select;
 
 use crate::{
     config::stream_arn::check_region,
@@ -153,7 +154,12 @@ impl Connection {
                 let (consumer, stream) = (Arc::clone(&context.consumer), Arc::clone(&context.stream));
                 return Err(KinesisError::AlreadySubscribed { consumer, stream });
             }
-            other.lifecycle.over().await;
+            select! {
+                biased;
+                _ = other.lifecycle.over() => {}
+                // A subscription that is closed before its start takes no lease, so it needs no place.
+                _ = context.lifecycle.closing() => break,
+            }
         }
         Ok(())
     }

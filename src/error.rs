@@ -76,7 +76,7 @@ pub enum KinesisError {
     },
 
     /// The credentials are missing, wrong or expired, or do not allow this call.
-    #[error("access denied: {action} on stream {stream}")]
+    #[error("{}", denial(*action, stream, source))]
     #[non_exhaustive]
     Denied {
         /// The permission that is missing.
@@ -516,6 +516,18 @@ pub enum KinesisError {
         /// What was left.
         report: Arc<CloseReport>,
     },
+}
+
+/// The text of [`KinesisError::Denied`]. Missing credentials must not read like a missing permission.
+fn denial(action: Action, stream: &str, source: &ServiceFailure) -> String {
+    if source.lacks_credentials() {
+        format!(
+            "no credentials were found for stream {stream}: log in to AWS, set AWS_PROFILE or AWS_ACCESS_KEY_ID and \
+             AWS_SECRET_ACCESS_KEY, or give the program a role. For an emulator, call `test_credentials()`"
+        )
+    } else {
+        format!("access denied: {action} on stream {stream}")
+    }
 }
 
 /// What a person can do about a consumer of enhanced fan-out that cannot be used.

@@ -16,9 +16,9 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), KinesisError> {
 //!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-//!     let broker = KinesisBroker::new().consumer("quake-archive").connect().await?;
+//!     let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
 //!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-//!     let quakes = broker.subscribe(quakes).await?.close_on_signals()?;
+//!     let quakes = broker.subscribe(quakes).await?;
 //!     let consumed = quakes
 //!         .tolerant() // Drops the errors that the library logs and handles.
 //!         .map(async |quake| enrich(quake?).await)
@@ -109,7 +109,7 @@
 //! | [`KinesisStream::max_attempts`], [`KinesisStream::dead_letter`] | records that keep failing |
 //! | [`KinesisStream::max_age`], [`TooOld`] | records that are too old |
 //! | [`KinesisStream::stop_at`] | bounded replays and backfills |
-//! | [`Subscription::close_on_signals`], [`Closer`], [`CloseReport`] | graceful shutdown |
+//! | [`KinesisBroker::close_on_signals`], [`Closer`], [`CloseReport`] | graceful shutdown |
 //! | [`DatabaseSink`], [`SinkDatabase`], `PostgresSink` | exactly once into a database with transactions |
 //! | [`KinesisStream::resume_from`], [`SinkPosition`], [`SinkClaim`] | exactly once by hand, into any other store |
 //! | [`Delivery::unavailable`], [`KinesisStream::pause_on_outage`], [`Pauser`] | outages of your sink, and pauses |

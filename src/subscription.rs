@@ -5,8 +5,8 @@
 //! 1. [`descriptor`]: `KinesisStream`, which stream to read and how; [`start`] turns it into a running subscription.
 //! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records of the [`merge`] of all shards.
 //!    [`tolerant`] hides the errors that the library handles, and [`last_verdicts`] ends a bounded read.
-//! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes on a signal, and
-//!    [`read_control`] is the handle of `batches`.
+//! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes when a future completes,
+//!    [`signals`] at a request to stop the process, and [`read_control`] is the handle of `batches`.
 //!
 //! Nothing here runs while the user does not poll: the tasks of a subscription live in `coordination`, `reading` and
 //! `dead_letters`.
@@ -20,6 +20,7 @@ mod merge;
 pub(crate) mod pause;
 pub(crate) mod read_control;
 pub(crate) mod seek;
+pub(crate) mod signals;
 pub(crate) mod start;
 pub(crate) mod stats_handle;
 mod stream;

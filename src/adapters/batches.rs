@@ -276,6 +276,10 @@ impl<S, T, E> Batches<S, T, E> {
         self.filling.builder.len()
     }
 
+    pub(super) fn has_source_ended(&self) -> bool {
+        self.filling.ended
+    }
+
     pub(super) fn holds_records(&self) -> bool {
         self.waiting() > 0 || !self.filling.resequencer.is_empty()
     }

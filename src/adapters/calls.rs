@@ -74,10 +74,9 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     step: StepId,
     limit: Option<Duration>,
 ) -> impl Future<Output = Called<T, U>> {
+    let was_running = attempt.delivery.as_ref().is_some_and(|delivery| delivery.handle().is_running());
     async move {
-        // The parts of a record may have waited in `split_each` for long.
-        let is_wanted = |delivery: &&Delivery<T>| !delivery.is_part() || !is_void(delivery);
-        let Some(delivery) = attempt.delivery.as_ref().filter(is_wanted) else {
+        let Some(delivery) = attempt.delivery.as_ref().filter(|delivery| begins(delivery, was_running)) else {
             return Called { attempt, result: None };
         };
         let call = delivery.handle().begin_call(step);
@@ -102,6 +101,18 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         };
         Called { attempt, result }
     }
+}
+
+/// Whether a call begins at its first poll, which comes late if other calls block the thread. `was_running`: its
+/// subscription had not begun to close when the call got its slot.
+#[inline]
+fn begins<T>(delivery: &Delivery<T>, was_running: bool) -> bool {
+    let shard = delivery.handle();
+    if !shard.is_running() && (!shard.can_settle() || was_running && shard.is_asked_to_close()) {
+        return false;
+    }
+    // The parts of a record may have waited in `split_each` for long.
+    !delivery.is_part() || !is_void(delivery)
 }
 
 fn panicked<T>(delivery: &Delivery<T>, panic: Panic) -> (Nack, Reason) {

@@ -76,6 +76,9 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// dead letters that outlast the [`drain_timeout`](crate::KinesisStream::drain_timeout) are cancelled, and the next
     /// start delivers their records. Behind a channel, it knows only the subscriptions of which it has got an item.
     ///
+    /// The close also begins when a step such as `take` or `take_until` ends the stream. Items that wait for a call then
+    /// still get one in the first half of the drain.
+    ///
     /// # Errors
     ///
     /// - The first error of the stream, except for those that [`tolerant`](crate::Subscription::tolerant) hides.
@@ -167,10 +170,6 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # Errors
     ///
     /// [`KinesisError::Invalid`] if the operating system refuses a signal handler.
-    ///
-    /// # Panics
-    ///
-    /// Panics outside of a tokio runtime, and in one without its I/O driver.
     fn close_on_signals(self) -> Result<Self, KinesisError>
     where
         Self: Closable,

@@ -1,7 +1,8 @@
 //! The end of a pipeline that calls a function for each delivery, settles as it answers, and closes in order (B9).
 //!
 //! **An error of the source is a close like any other.** The source then ends by itself, after the steps have passed on
-//! what they hold. The first error is kept for the result.
+//! what they hold. The first error is kept for the result. A source that ends while a subscription runs, as after
+//! `take_until`, begins a close too.
 
 use std::{
     any::Any,
@@ -45,7 +46,7 @@ struct Pipeline<S, T, F, Fut> {
 
 impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     pub(super) fn new(source: S, calls: Calls<T, F, Fut>) -> Self {
-        Self { pipeline: Some(Pipeline { calls, source }), sources: Sources::new(), error: None, panic: None }
+        Self { pipeline: Some(Pipeline { calls, source }), sources: Sources::of_handle(), error: None, panic: None }
     }
 
     /// Calls the function for the items of one partition key one after another, in their order. An item that fails
@@ -145,13 +146,13 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
-        if let Some(pipeline) = this.pipeline.as_mut().as_pin_mut() {
-            let polled = catch_unwind(AssertUnwindSafe(|| pipeline.poll_end(this.sources, this.error, cx)));
+        if let Some(mut pipeline) = this.pipeline.as_mut().as_pin_mut() {
+            let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_end(this.sources, this.error, cx)));
             this.sources.collect();
             match polled {
                 Ok(Poll::Ready(())) => {}
                 Ok(Poll::Pending) => {
-                    if this.error.is_some() {
+                    if this.error.is_some() || pipeline.calls.work.has_source_ended() {
                         this.sources.close();
                     }
                     // Calls that outlast the drain are cancelled. But another bounded read may follow one that is done.

@@ -38,7 +38,8 @@ use crate::{
     delivery::{
         Delivery,
         holder::{
-            BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, Stage, TrackedOutcome, hold_back,
+            BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, Sources, Stage, TrackedOutcome,
+            hold_back,
         },
     },
     util::timer::Timer,
@@ -87,6 +88,9 @@ pub(super) struct KeyedWork<T, Fut> {
     watch: OutcomeWatch,
     queue_by: QueueBy<T>,
     hasher: RandomState,
+    /// The subscriptions for which a future has started.
+    sources: Sources,
+    is_last_step: bool,
     pub(super) max_waiting: usize,
 }
 
@@ -136,6 +140,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
             watch: OutcomeWatch::default(),
             queue_by,
             hasher: RandomState::default(),
+            sources: Sources::new(),
+            is_last_step: false,
             max_waiting: MAX_WAITING,
         }
     }
@@ -149,6 +155,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// wait here while one of them fails.
     pub(super) fn be_last_step(&mut self) {
         self.overtaking.is_last_step = true;
+        self.is_last_step = true;
         if self.slots.n() == 1 {
             self.queue_by = QueueBy::ResequencedShard;
         }
@@ -168,6 +175,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     pub(super) fn running(&self) -> usize {
         self.running.len()
+    }
+
+    pub(super) fn has_source_ended(&self) -> bool {
+        self.ended
     }
 
     /// How many deliveries wait for their key or for a slot.
@@ -222,6 +233,9 @@ impl<T, Fut> KeyedWork<T, Fut> {
     where
         Fut: Future,
     {
+        if !self.running.is_empty() && self.sources.is_past_drain() {
+            return self.poll_overdue(cx).map(|()| None);
+        }
         let is_held_back = hold_back::poll_is_asked(cx);
         let has_queues = !matches!(self.queue_by, QueueBy::Nothing);
         if has_queues {
@@ -257,7 +271,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             }
             if !has_input {
                 let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
-                return if self.ended && !has_work { Poll::Ready(None) } else { Poll::Pending };
+                return if self.ended && !has_work { Poll::Ready(None) } else { self.poll_overdue(cx).map(|()| None) };
             }
             let demand = if has_room || takes_siblings {
                 Demand::NewRecords
@@ -283,12 +297,15 @@ impl<T, Fut> KeyedWork<T, Fut> {
                     }
                 }
                 Poll::Ready(Some(Err(error))) => {
-                    self.keep_what_precedes_an_error();
+                    self.keep_what_waits_for_a_slot();
                     return Poll::Ready(Some(Err(error)));
                 }
                 Poll::Ready(None) => {
                     self.ended = true;
                     has_input = false;
+                    if self.is_last_step {
+                        self.keep_all_that_waits();
+                    }
                     // The source may just have settled a record that others wait behind.
                     self.apply_settlements(cx);
                     drop(self.queues.end());
@@ -318,12 +335,35 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// An error may close the subscription. What has come before it still gets its future then, or else the next start
     /// would meet the same error.
     #[cold]
-    fn keep_what_precedes_an_error(&mut self) {
+    fn keep_what_waits_for_a_slot(&mut self) {
         for ready in self.slots.items().filter(|ready| !matches!(ready.start, Start::InQueue(_))) {
             if let Some(delivery) = &ready.buffered.records {
                 self.frontiers.advance_to(delivery.handle().key());
             }
         }
+    }
+
+    /// `handle` closes the subscriptions that still run when its input ends, as after `take`. What the input has yielded
+    /// still gets its future then.
+    #[cold]
+    fn keep_all_that_waits(&mut self) {
+        let queued = self.queues.items_mut().filter_map(|(_, queued)| match queued {
+            Queued::Delivery { buffered, .. } => buffered.records.as_ref(),
+            Queued::Placeholder(_) => None,
+        });
+        let ready = self.slots.items().filter_map(|ready| ready.buffered.records.as_ref());
+        for delivery in queued.chain(ready).filter(|delivery| delivery.handle().is_running()) {
+            self.frontiers.advance_to(delivery.handle().key());
+        }
+    }
+
+    /// Ready once the futures have outlasted a close. They are cancelled then, and the step has ended (L9).
+    fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        ready!(self.sources.poll_overdue(!self.running.is_empty(), cx));
+        self.running.clear();
+        self.nack_waiting();
+        self.ended = true;
+        Poll::Ready(())
     }
 
     /// Lets a queue go on, unless its delivery was nacked.
@@ -439,6 +479,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Start::Retry(before, queue) => (queue, Some(before)),
         };
         let work = OpenRead::of(delivery.handle());
+        self.sources.note(delivery.handle());
         self.slots.take(shard, delivery.handle().key().ticket);
         self.running.push(TrackedWork { future: f(delivery, before), settlement, shard, _work: work });
     }

@@ -40,7 +40,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId, Stage, StepId, WatchedCalls, hold_back},
+        holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId, Sources, Stage, StepId, WatchedCalls, hold_back},
     },
     util::{mutex::lock, timer::Timer},
 };
@@ -103,6 +103,10 @@ where
     /// At a close, a hand-over, a seek or a lost lease, running calls finish and no other call begins. The records that
     /// wait are nacked without spending an attempt.
     ///
+    /// Calls that outlast the [`drain_timeout`](crate::KinesisStream::drain_timeout) of a close are cancelled with a
+    /// warning, and the future completes. The next start delivers their records. If the source ends in another way, as
+    /// after `take_until`, that happens once no call has finished for this long.
+    ///
     /// # Errors
     ///
     /// The first error of the source. Before that, running calls finish and the batches that wait get their call, for
@@ -146,7 +150,7 @@ where
             timer: Timer::default(),
         };
         let batches = self.grouped(Grouping::ByShard);
-        Process { batches, calls, polls_subscription: false, error: None }
+        Process { batches, calls, sources: Sources::new(), polls_subscription: false, error: None, quiet_since: None }
     }
 }
 
@@ -157,20 +161,20 @@ pub struct Process<S, T, E, F, Fut> {
     #[pin]
     batches: Batches<S, T, E>,
     calls: Calls<T, F, Fut>,
+    sources: Sources,
     /// A poll of the batches has reached a subscription, so no channel stands before them.
     polls_subscription: bool,
     /// The first error of the source, and when it came.
     error: Option<(E, Instant)>,
+    /// Since when the source has been at its end without a call having finished.
+    quiet_since: Option<Instant>,
 }
 
 #[pinned_drop]
 impl<S, T, E, F, Fut> PinnedDrop for Process<S, T, E, F, Fut> {
     // While the source lives: what nacking a record means depends on it.
     fn drop(self: Pin<&mut Self>) {
-        let calls = self.project().calls;
-        calls.running.clear();
-        calls.resting.clear();
-        calls.retries.clear();
+        self.project().calls.cancel();
     }
 }
 
@@ -300,6 +304,14 @@ where
     }
 }
 
+impl<T, F, Fut> Calls<T, F, Fut> {
+    fn cancel(&mut self) {
+        self.running.clear();
+        self.resting.clear();
+        self.retries.clear();
+    }
+}
+
 impl<T, F, Fut> Calls<T, F, Fut>
 where
     F: FnMut(Arc<Batch<T>>) -> Fut,
@@ -419,6 +431,11 @@ where
         failed_at + shard.map_or(Duration::ZERO, |shard| shard.settings().drain_timeout)
     }
 
+    /// Until when the running calls are awaited, if the source has ended and none has finished since this time.
+    fn patience(&self, quiet_since: Instant) -> Option<Instant> {
+        Some(quiet_since + self.last_shard.as_ref()?.settings().drain_timeout)
+    }
+
     /// Waits until a rest or a pause is over, until it is time to check for shards that are leaving, or until
     /// `deadline`.
     fn poll_timer(
@@ -453,6 +470,10 @@ where
         let mut this = self.project();
         let calls = this.calls;
         loop {
+            if !calls.running.is_empty() && this.sources.is_past_drain() {
+                ready!(this.sources.poll_overdue(true, cx));
+                break;
+            }
             let now = Instant::now();
             if calls.recheck_at.take_if(|at| *at <= now).is_some() {
                 this.batches.as_mut().nack_leaving();
@@ -466,16 +487,23 @@ where
                 if has_succeeded {
                     calls.pace = HalvingPace::default();
                 }
+                *this.quiet_since = None;
                 calls.advance(shard, parts);
                 continue;
             }
             let taker = if calls.has_room() { Taker::HasRoom } else { Taker::Full(calls.limits().shards) };
             let is_free = |first: &Delivery<T>| !calls.busy.contains(&first.handle().key().shard);
             let polls = hold_back::subscription_polls();
+            let asking = this.sources.ask();
             let next = this.batches.as_mut().poll_free(cx, taker, is_free);
+            drop(asking);
+            this.sources.collect();
             *this.polls_subscription |= polls != hold_back::subscription_polls();
             match next {
                 Poll::Ready(Some(Ok(batch))) => {
+                    if let Some(first) = batch.deliveries.first() {
+                        this.sources.note(first.handle());
+                    }
                     calls.start(batch);
                     continue;
                 }
@@ -494,8 +522,25 @@ where
             if let Some((error, _)) = this.error.take_if(|_| calls.running.is_empty() || deadline <= Some(now)) {
                 return Poll::Ready(Err(error));
             }
-            ready!(calls.poll_timer(cx, this.batches.holds_records(), deadline, now));
+            if this.sources.poll_overdue(!calls.running.is_empty(), cx).is_ready() {
+                break;
+            }
+            let mut patience = None;
+            if this.batches.has_source_ended() && !calls.running.is_empty() {
+                patience = calls.patience(*this.quiet_since.get_or_insert(now));
+            }
+            if let Some(shard) = &calls.last_shard
+                && patience.is_some_and(|until| until <= now)
+                && !shard.is_asked_to_close()
+            {
+                shard.report(Notice::CallsCancelled);
+                break;
+            }
+            let wake_at = deadline.into_iter().chain(patience.filter(|until| now < *until)).min();
+            ready!(calls.poll_timer(cx, this.batches.holds_records(), wake_at, now));
         }
+        calls.cancel();
+        Poll::Ready(this.error.take().map_or(Ok(()), |(error, _)| Err(error)))
     }
 }
 

@@ -6,11 +6,11 @@ use std::{
     collections::{BTreeSet, HashMap},
     num::NonZero,
     pin::Pin,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     thread,
 };
 
-use futures::{Stream, TryStreamExt, channel::oneshot};
+use futures::{FutureExt, Stream, TryStreamExt, channel::oneshot};
 use tokio::sync::Semaphore;
 
 use super::{
@@ -32,6 +32,8 @@ pub(super) struct Commits<'a, T, C> {
     /// One for each core, so that the runtime's threads keep getting their turns.
     encodings: Semaphore,
     uploads: Semaphore,
+    /// The commits that wait or run.
+    unfinished: AtomicUsize,
     warned_of_files: AtomicBool,
     warned_of_memory: AtomicBool,
     warned_of_field: AtomicBool,
@@ -46,10 +48,15 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             files,
             encodings,
             uploads: Semaphore::new(UPLOADS),
+            unfinished: AtomicUsize::new(0),
             warned_of_files,
             warned_of_memory,
             warned_of_field,
         }
+    }
+
+    pub(super) fn has_unfinished(&self) -> bool {
+        self.unfinished.load(Relaxed) > 0
     }
 
     pub(super) async fn commit_all(
@@ -67,7 +74,8 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
                 work.apply_backpressure(&shard);
                 (queued.add(shard.key().shard), shard, work)
             });
-            async move {
+            self.unfinished.fetch_add(1, Relaxed);
+            let commit = async move {
                 if let Some(previous) = previous {
                     _ = previous.await;
                 }
@@ -77,7 +85,8 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
                 self.commit(&shard, fold).await?;
                 drop((running, work));
                 Ok(())
-            }
+            };
+            commit.inspect(|_| _ = self.unfinished.fetch_sub(1, Relaxed))
         };
         folds.try_for_each_concurrent(None, commit_in_order).await
     }
@@ -99,10 +108,15 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             memory.resize(files.iter().map(|file| file.content.len()).sum());
             self.warn_if_hidden(shard, &fields);
             let _upload = self.uploads.acquire().await;
-            self.logs.commit(&claim, files, position.clone()).await
+            // The lease may have been released while the commit waited for its turn.
+            if acks.is_superseded() {
+                return Ok(false);
+            }
+            self.logs.commit(&claim, files, position.clone()).await.map(|()| true)
         };
         match committed.await.map_err(StoreError::from) {
-            Ok(()) => {
+            Ok(false) => {}
+            Ok(true) => {
                 shard.committed(&position);
                 acks.ack();
             }

@@ -2,9 +2,10 @@
 
 use std::{
     fmt,
-    future::ready,
+    future::{poll_fn, ready},
     pin::pin,
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
+    task::Poll,
 };
 
 use futures::{Stream, StreamExt, stream};
@@ -23,10 +24,14 @@ use super::{
 use crate::{
     adapters::{delivery_stream_ext::DeliveryStreamExt, gate::Gate, resequence::Resequence},
     config::position_sink::{OwnSink, PositionSink},
-    delivery::{Delivery, holder::ShardHandle},
+    delivery::{
+        Delivery,
+        holder::{ShardHandle, Sources},
+    },
     error::{KinesisError, chain::Chain},
     position::resume::SinkKey,
     subscription::descriptor::KinesisStream,
+    util::mutex::lock,
 };
 
 /// The archive of one stream, under a prefix of an object store. See the [module](super) for an example.
@@ -80,7 +85,8 @@ impl Archive {
     /// or closes. If a commit fails, the archive logs a warning and reads the shard again from its last commit. An item
     /// that cannot be encoded rejects its record; the other items of that record may still be archived. A bounded read
     /// waits for its last commits, and retries those that fail. Any other subscription may close while a commit fails:
-    /// the result is then `Ok`, and the next start writes those records.
+    /// the result is then `Ok`, and the next start writes those records. That also holds for commits that outlast the
+    /// [`drain_timeout`](KinesisStream::drain_timeout) of a close, which are cancelled.
     ///
     /// # Errors
     ///
@@ -108,9 +114,10 @@ impl Archive {
         files.check(&self.logs.store.to_string())?;
         let memory = Memory::new(files.total_bound(), Arc::clone(&self.sink.memory));
         let (mut error, mut source) = (None, None);
+        let sources = Mutex::new(Sources::new());
         // An error ends the items. Their subscription lives on until the commits are done.
         let items = items.scan((), |(), item| {
-            let item = item.and_then(|item| Ok(self.admit(item, &mut source)?));
+            let item = item.and_then(|item| Ok(self.admit(item, &mut source, &sources)?));
             ready(item.map_err(|failed| error = Some(failed)).ok().map(Ok))
         });
         {
@@ -126,7 +133,20 @@ impl Archive {
             let folds = items
                 .fold_by_shard(open, |open, item| open.add(&files, item).map_err(|error| Chain(&*error).to_string()));
             let folds = pin!(folds.of_own_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
-            Commits::new(&self.logs, &files).commit_all(folds, &queued).await?;
+            let commits = Commits::new(&self.logs, &files);
+            let mut committed = pin!(commits.commit_all(folds, &queued));
+            let committed_or_overdue = poll_fn(|cx| {
+                let asking = lock(&sources).ask();
+                let polled = committed.as_mut().poll(cx);
+                drop(asking);
+                let mut sources = lock(&sources);
+                sources.collect();
+                match polled {
+                    Poll::Ready(result) => Poll::Ready(result),
+                    Poll::Pending => sources.poll_overdue(commits.has_unfinished(), cx).map(Ok),
+                }
+            });
+            committed_or_overdue.await?;
         }
         // The items are dropped by now, so a bounded read that the user has cut off has ended.
         let read = source.and_then(|source| {
@@ -145,7 +165,12 @@ impl Archive {
     }
 
     /// Refuses an item for whose shard the archive has no claim. `source` is a shard of the item before.
-    fn admit<T>(&self, item: Delivery<T>, source: &mut Option<ShardHandle>) -> Result<Delivery<T>, KinesisError> {
+    fn admit<T>(
+        &self,
+        item: Delivery<T>,
+        source: &mut Option<ShardHandle>,
+        sources: &Mutex<Sources>,
+    ) -> Result<Delivery<T>, KinesisError> {
         let shard = item.handle();
         if source.as_ref().is_some_and(|source| source.shares_subscription(shard)) {
             return Ok(item);
@@ -155,6 +180,7 @@ impl Archive {
             "they come from two subscriptions; give each its own archive and prefix"
         } else if is_resumed || shard.is_ephemeral() && self.logs.stream.get().is_some() {
             *source = Some(shard.clone());
+            lock(sources).note(shard);
             return Ok(item);
         } else {
             NOT_CLAIMED

@@ -12,7 +12,7 @@ use aws_sdk_kinesis::{
 };
 
 use crate::{
-    error::service::{Action, FailureKind, ServiceFailure},
+    error::service::{Action, FailureKind, NO_CREDENTIALS, ServiceFailure},
     util::cut::cut,
 };
 
@@ -124,7 +124,7 @@ pub(crate) fn incomplete(action: Action, missing: &str) -> ServiceFailure {
 fn unsent(error: &(dyn Error + 'static), kind: FailureKind) -> (FailureKind, String) {
     let mut causes = iter::successors(error.source(), |cause| (*cause).source());
     if causes.any(<dyn Error>::is::<CredentialsError>) {
-        return (FailureKind::Credentials, "no credentials".to_owned());
+        return (FailureKind::Credentials, NO_CREDENTIALS.to_owned());
     }
     let detail = if kind == FailureKind::Unreachable { "no answer" } else { "the request could not be sent" };
     (kind, detail.to_owned())

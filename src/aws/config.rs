@@ -1,13 +1,17 @@
 //! The SDK's configuration: loads it, or checks the one that the user brought. No configuration that passes the check
 //! makes the SDK panic.
 
-use std::{fmt, time::Duration};
+use std::{fmt, future::ready, time::Duration};
 
 use aws_config::{
     BehaviorVersion, ConfigLoader, Region, SdkConfig, environment::EnvironmentVariableRegionProvider,
     meta::region::RegionProviderChain, profile::ProfileFileRegionProvider, retry::RetryConfig, timeout::TimeoutConfig,
 };
-use aws_credential_types::{Credentials, provider::SharedCredentialsProvider};
+use aws_credential_types::{
+    Credentials,
+    credential_fn::provide_credentials_fn,
+    provider::{SharedCredentialsProvider, error::CredentialsError},
+};
 use aws_smithy_runtime::client::defaults::default_http_client_plugin_v2;
 use aws_types::{origin::Origin, service_config::ServiceConfigKey};
 use http::{Uri, uri::Authority};
@@ -98,6 +102,16 @@ pub(crate) async fn load(access: &Access, service: &str) -> Result<SdkConfig, Ki
     }
     check(&config, service)?;
     Ok(config)
+}
+
+/// A configuration with which no request can be signed, for this reason.
+pub(crate) fn unusable(reason: &'static str) -> SdkConfig {
+    let refuse = move || ready(Err(CredentialsError::not_loaded(reason)));
+    SdkConfig::builder()
+        .behavior_version(BehaviorVersion::latest())
+        .region(Region::from_static("none"))
+        .credentials_provider(SharedCredentialsProvider::new(provide_credentials_fn(refuse)))
+        .build()
 }
 
 fn loader(access: &Access) -> ConfigLoader {

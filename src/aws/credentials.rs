@@ -30,7 +30,11 @@ use tokio::{
     time::{Duration, Instant, timeout},
 };
 
-use crate::util::{clock, mutex::lock};
+use crate::{
+    error::chain::root_cause,
+    status::warnings::{Cause, Warnings, log_failure},
+    util::{clock, mutex::lock},
+};
 
 /// How long one load may take. A credential process may ask a person.
 const LONGEST_LOAD: Duration = Duration::from_mins(2);
@@ -68,6 +72,7 @@ pub(crate) struct BackgroundCredentials(Arc<Inner>);
 struct Inner {
     provider: SharedCredentialsProvider,
     state: Mutex<LoadState>,
+    warnings: Warnings,
 }
 
 #[derive(Default)]
@@ -217,7 +222,7 @@ pub(crate) fn in_background(config: &SdkConfig) -> (SdkConfig, Option<Background
 
 impl BackgroundCredentials {
     fn new(provider: SharedCredentialsProvider) -> Self {
-        Self(Arc::new(Inner { provider, state: Mutex::default() }))
+        Self(Arc::new(Inner { provider, state: Mutex::default(), warnings: Warnings::default() }))
     }
 
     /// Waits until there are credentials, at most for this time. The load continues after that.
@@ -282,8 +287,11 @@ impl BackgroundCredentials {
                 Err(_) => Err(LoadError(Arc::new(CredentialsError::provider_timed_out(LONGEST_LOAD)))),
             };
             if let Err(error) = &loaded {
-                tracing::warn!(error = %error, cause = %error.0, "the credentials could not be loaded");
+                let what = "the credentials could not be loaded";
+                let severity = inner.warnings.severity(Cause::of_consumer(what).because(&root_cause(error)));
+                log_failure!(severity, error = %error, cause = %error.0, "{what}");
             }
+            inner.warnings.log_repeats(None);
             let loaded = lock(&inner.state).loaded(loaded, Instant::now(), clock::unix_millis());
             // It fails if no call waits.
             let _ = sender.send(loaded);

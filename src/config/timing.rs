@@ -124,6 +124,18 @@ pub(crate) const ERROR_BEHIND_STEPS: Duration = Duration::from_secs(20);
 /// How long such an error may take to reach the sink once nothing is before it.
 pub(crate) const ERROR_IN_TRANSIT: Duration = Duration::from_millis(20);
 
+// Closing (L9)
+
+/// Signals within this time are one request to stop.
+pub(crate) const ONE_REQUEST: Duration = Duration::from_secs(1);
+
+/// How long after its drain a close still waits for anything. The rest of the 5 s that L9 promises is for the program
+/// to end.
+pub(crate) const CLOSE_MARGIN: Duration = Duration::from_millis(4_500);
+
+/// From this long after the drain on, the last writes of all shards go out at once.
+pub(crate) const LAST_WRITES_AFTER: Duration = Duration::from_secs(2);
+
 // The end of a bounded read (B6)
 
 /// After this time without a verdict, unfinished chunks are asked to go out.
@@ -159,6 +171,8 @@ const _: () = {
     // The next owner of a shard reports a failure before the last one forgets it.
     assert!(is_shorter(reported, FAILURE_MEMORY));
     assert!(is_shorter(CLONE_RECHECK, CLONE_LIMIT) && is_shorter(CLONE_LIMIT, LATE_CLONE_RECHECK));
+    // The last checkpoints and releases fit into a close.
+    assert!(is_shorter(LETTER_FRONT_WAIT, CLOSE_MARGIN) && is_shorter(LAST_WRITES_AFTER, CLOSE_MARGIN));
     // A chunk goes out, and a fold stops waiting for stragglers, before a bounded read ends.
     assert!(is_shorter(FLUSH_AFTER.saturating_add(STRAGGLER_WAIT), END_AFTER));
     assert!(is_shorter(END_AFTER, END_WITH_GAP_AFTER));

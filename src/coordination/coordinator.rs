@@ -32,7 +32,7 @@ pub(crate) use self::seek::{Beginning, Seek};
 use self::{listing::Sightings, opener::Opener};
 use crate::{
     coordination::planner::{Action, FleetGauges, Input, ListingResult, Local, Planner, StartVerdict},
-    error::{KinesisError, chain::Chain, service::StoreError, work::Work},
+    error::{KinesisError, service::StoreError, work::Work},
     lease::{Consistency, Lease, Leases},
     position::Plan,
     reading::read_ahead::Pages,
@@ -271,9 +271,7 @@ impl Coordinator {
         let mut errors = self.context.failing().into_iter().map(|failing| failing.error);
         match (verdict, errors.find(|error| matches!(error, KinesisError::Store { .. }))) {
             (StartVerdict::Started, _) => self.answer(Ok(())),
-            (StartVerdict::Again, Some(error)) => tracing::warn!(
-                stream = %self.context.stream, error = %Chain(&error), "the leases cannot be read, and the start waits"
-            ),
+            (StartVerdict::Again, Some(error)) => self.context.log_start_without_leases(&error),
             (StartVerdict::Failed, Some(KinesisError::Store { stream, shard, action, source })) => {
                 self.answer(Err(KinesisError::Store { stream, shard, action, source: source.ending_start() }));
                 self.context.lifecycle.closing().await;
@@ -285,7 +283,7 @@ impl Coordinator {
 }
 
 async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) -> Result<Leases, StoreError> {
-    context.warnings.log_repeats(&context.stream);
+    context.warnings.log_repeats(Some(&context.stream));
     let rows = context.leases(consistency).await;
     match &rows {
         Ok(_) => context.succeeded(Work::ReadLeases),

@@ -406,10 +406,14 @@ impl Planner {
         self.actions.extend(self.unreadable.reports(self.known.scene(local)));
         // A listing older than the pass says nothing about a row that appeared since.
         let listed_at = Some(self.listings.completed_at()).filter(|at| *at >= self.notes.begun_at).unwrap_or(now);
+        let was_open = self.known.stream.is_open();
         if self.known.stream.open(&self.known.table, listed_at) {
             let error = KinesisError::StreamRecreated { stream };
             tracing::error!(error = %Chain(&error), "ignoring the checkpoints of the old stream");
             self.actions.push_back(Action::Report(None, error));
+        }
+        if !was_open && self.known.stream.is_open() {
+            self.known.table.log_leases_of_others();
         }
         for shard in mem::take(&mut self.known.stream.removed) {
             match removed::leave(self.known.scene(local), &shard) {

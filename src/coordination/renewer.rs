@@ -13,6 +13,9 @@
 //! in one moment. The same bound holds for the last checkpoints and the releases when a subscription closes. Only a
 //! call for a lease whose renewal is late by half an interval goes out at once: a slow store must not cost a lease.
 //!
+//! **A close has one deadline** (L9). Once the drain and a margin are over, the renewer abandons its calls and the
+//! coordinator's, and reports what is not stored. Shortly before that, the writes that still wait all go out.
+//!
 //! **It also sends the notes of a sink that stores positions,** beside those writes, so that a sink that hangs costs
 //! no lease. `SinkLedger` decides which is due.
 //!
@@ -26,15 +29,20 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, Fuse, FusedFuture},
+    stream::FuturesUnordered,
+};
 use tokio::{
     select,
     task::JoinHandle,
-    time::{Instant, MissedTickBehavior, interval, sleep_until},
+    time::{Instant, MissedTickBehavior, interval, timeout},
 };
 use tracing::{Instrument, Span};
 
 use crate::{
+    config::timing::{CLOSE_MARGIN, LAST_WRITES_AFTER},
     coordination::due_queue::DueQueue,
     error::{
         KinesisError,
@@ -73,6 +81,8 @@ pub(crate) struct LeaseRenewer {
     bounded: usize,
     /// Shards whose call waits until fewer are in flight.
     waiting: BTreeSet<ShardId>,
+    /// From when on no call waits for others, because the deadline of the close is near.
+    unbounded_from: Option<Instant>,
     report: CloseReport,
 }
 
@@ -81,7 +91,7 @@ pub(crate) fn start(context: Arc<SubscriptionContext>, shards: Arc<Shards>, coor
     tokio::spawn(run(context, shards, coordinator));
 }
 
-/// The renewer. It ends the subscription once `coordinator` has ended and every lease is released.
+/// The renewer. It ends the subscription once `coordinator` has ended and every lease is released, or at the deadline.
 pub(crate) fn run(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -98,6 +108,7 @@ pub(crate) fn run(
         due: DueQueue::default(),
         bounded: 0,
         waiting: BTreeSet::new(),
+        unbounded_from: None,
         report,
     };
     renewer.run(coordinator).instrument(span)
@@ -107,30 +118,43 @@ impl LeaseRenewer {
     async fn run(mut self, coordinator: JoinHandle<()>) {
         let context = Arc::clone(&self.context);
         let _ends = EndOnDrop { context: Arc::clone(&context), shards: Arc::clone(&self.shards) };
-        let mut until = select! {
-            biased;
-            until = context.lifecycle.closing() => until,
-            () = self.work_until(|_| false) => return,
-        };
-        self.leave(until);
-        // Once the coordinator has ended, in whatever way, it takes no more leases.
         select! {
             biased;
-            _ = coordinator => {}
+            _ = context.lifecycle.closing() => {}
             () = self.work_until(|_| false) => return,
         }
-        let all_are_released = |shards: &Shards| !shards.all().iter().any(|shard| shard.view().is_held());
-        loop {
-            self.leave(until);
-            let last_try = until.max(Instant::now()) + context.settings.lease_ttl;
-            until = select! {
-                biased;
-                () = self.work_until(all_are_released) => break,
-                () = sleep_until(last_try) => break,
-                sooner = context.lifecycle.drains_before(until) => sooner,
-            };
+        let abort = coordinator.abort_handle();
+        let mut coordinator = coordinator.fuse();
+        select! {
+            biased;
+            () = self.release_all(&mut coordinator) => return self.finish(),
+            () = context.lifecycle.drain_ends() => {}
         }
+        // The margin counts from now, so a runtime that was blocked at the end of the drain still stores checkpoints.
+        self.unbounded_from = Some(Instant::now() + LAST_WRITES_AFTER);
+        _ = timeout(CLOSE_MARGIN, self.release_all(&mut coordinator)).await;
+        abort.abort();
         self.finish();
+    }
+
+    /// Leaves all shards, and works until their leases are released.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the calls in flight stay in the renewer.
+    async fn release_all(&mut self, coordinator: &mut Fuse<JoinHandle<()>>) {
+        let until = self.context.lifecycle.closing().await;
+        if !coordinator.is_terminated() {
+            self.leave(until);
+            // Once the coordinator has ended, in whatever way, it takes no more leases.
+            select! {
+                biased;
+                _ = coordinator => {}
+                () = self.work_until(|_| false) => {}
+            }
+        }
+        self.leave(until);
+        self.work_until(|shards| !shards.all().iter().any(|shard| shard.view().is_held())).await;
     }
 
     /// Stops reading every shard. Open deliveries may be settled until then.
@@ -193,10 +217,12 @@ impl LeaseRenewer {
         if let Some((generation, note)) = shard.next_note(now) {
             self.notes.push(send_note(Arc::clone(shard), generation, note).boxed());
         }
-        let op = match shard.next_op(now, self.bounded >= BOUNDED_CALLS_AT_ONCE) {
+        let is_busy = self.bounded >= BOUNDED_CALLS_AT_ONCE && self.unbounded_from.is_none_or(|from| now < from);
+        let op = match shard.next_op(now, is_busy) {
             NextOp::None => return self.due.set(&shard.id, shard.next_op_at(now)),
             NextOp::WaitsUntil(until) => {
                 self.waiting.insert(shard.id.clone());
+                let until = self.unbounded_from.map_or(until, |from| from.min(until));
                 return self.due.set(&shard.id, Some(until));
             }
             NextOp::Send(op) => op,

@@ -1,7 +1,7 @@
 //! The interface between the engine and whatever holds a record: the adapters and the sinks. They import nothing else
 //! of the engine, which `tests/integration/layers.rs` checks.
 //!
-//! A holder follows seven rules:
+//! A holder follows eight rules:
 //!
 //! 1. **It keeps what no handler has seen in a [`Buffered`].** That counts the bytes of what is pushed into it, and
 //!    nacks the records without an attempt when it is dropped, whatever `on_drop` says. The holder drops it before its
@@ -18,6 +18,7 @@
 //!    stops a shard by the rule of [`Usage`], and lets the others go on.
 //! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`StepCall`] began,
 //!    and whether it has succeeded, failed or panicked. [`guarded`] does all that for a synchronous function.
+//! 8. **It cancels its calls and ends** once its [`Sources`] say that the drain of a close has run out.
 
 pub(crate) use crate::{
     budget::{ShardCount, Usage},

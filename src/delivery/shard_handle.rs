@@ -56,6 +56,8 @@ pub(crate) enum Notice<'a> {
     NoPosition,
     /// A fold stays open for up to this long (L10).
     FoldWait(Duration),
+    /// Calls have outlasted the drain after the end of their input (L9).
+    CallsCancelled,
 }
 
 impl ShardHandle {
@@ -183,6 +185,7 @@ impl ShardHandle {
             Notice::SmallGroups => context.warn_of_small_groups(),
             Notice::ManyGroups(most) => context.warn_of_many_groups(most),
             Notice::NoPosition => context.warn_of_no_position(&shard.id),
+            Notice::CallsCancelled => context.warn_of_cancelled_calls(),
             Notice::FoldWait(wait) => {
                 context.watchdog.allow(IntendedWaits { folds: linger::intended(wait), ..IntendedWaits::default() });
             }
@@ -225,8 +228,14 @@ impl ShardHandle {
     }
 
     /// Whether the subscription has not begun to close.
+    #[inline]
     pub(crate) fn is_running(&self) -> bool {
         self.state.context.lifecycle.is_running()
+    }
+
+    /// Whether the program or a signal has asked the subscription to close.
+    pub(crate) fn is_asked_to_close(&self) -> bool {
+        self.state.context.lifecycle.requested_until().is_some()
     }
 
     #[cfg(feature = "object-store")]

@@ -1,15 +1,19 @@
-//! How `handle` finds the subscriptions behind any stream, so that it can close them (B9).
+//! How a step or a sink finds the subscriptions behind any stream: to cancel the calls that outlast their close (L9),
+//! and for `handle` also to close them (B9).
 //!
 //! A delivery names its subscription, but an idle one has none and still holds leases. So the question also travels in
 //! a thread-local, as a [request to flush](crate::util::flush) does. Behind a channel only the deliveries arrive.
+//! Only the end of a pipeline asks, because a subscription answers the innermost question.
 
 use std::{
     cell::{Cell, RefCell},
+    pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
-    task::{Context, Poll},
+    task::{Context, Poll, Waker, ready},
 };
 
-use futures::{FutureExt, future::BoxFuture};
+use futures::{FutureExt, future::Fuse};
+use tokio::time::Instant;
 
 use crate::{
     delivery::shard_handle::ShardHandle,
@@ -19,8 +23,23 @@ use crate::{
 };
 
 thread_local! {
-    static ASKER: Cell<Option<StepId>> = const { Cell::new(None) };
+    static ASKER: Cell<Option<Asker>> = const { Cell::new(None) };
     static ANSWERS: RefCell<Vec<(StepId, Arc<SubscriptionContext>)>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Who wants to know the subscriptions.
+#[derive(Clone, Copy, Debug)]
+struct Asker {
+    id: StepId,
+    is_handle: bool,
+}
+
+impl Asker {
+    fn meet(self, context: &SubscriptionContext) {
+        if self.is_handle {
+            context.gauges.is_handled.store(true, Relaxed);
+        }
+    }
 }
 
 /// The side of a subscription: whom it has answered last.
@@ -28,20 +47,20 @@ thread_local! {
 pub(crate) struct Introduction(Option<StepId>);
 
 impl Introduction {
-    /// Introduces the subscription to the `handle` that polls it, if that is a new one. Call this at each poll.
+    /// Introduces the subscription to the sink that polls it, if that is a new one. Call this at each poll.
     #[inline]
     pub(crate) fn answer(&mut self, context: &Arc<SubscriptionContext>) {
-        if let Some(asker) = ASKER.get().filter(|asker| self.0 != Some(*asker)) {
-            self.0 = Some(asker);
+        if let Some(asker) = ASKER.get().filter(|asker| self.0 != Some(asker.id)) {
+            self.0 = Some(asker.id);
             // The first item may be an error that carries a record (Z7).
-            context.gauges.is_handled.store(true, Relaxed);
-            ANSWERS.with_borrow_mut(|answers| answers.push((asker, Arc::clone(context))));
+            asker.meet(context);
+            ANSWERS.with_borrow_mut(|answers| answers.push((asker.id, Arc::clone(context))));
         }
     }
 }
 
 /// Asks the subscriptions that are polled until it is dropped.
-pub(crate) struct Asking(Option<StepId>);
+pub(crate) struct Asking(Option<Asker>);
 
 impl Drop for Asking {
     #[inline]
@@ -50,17 +69,30 @@ impl Drop for Asking {
     }
 }
 
+/// `Sync`, as the streams are that keep one.
+type Wait<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
+
 enum Progress {
-    Open(BoxFuture<'static, Arc<CloseReport>>),
+    Open(Wait<Arc<CloseReport>>),
     Over(Arc<CloseReport>),
 }
 
 struct Source {
     context: Arc<SubscriptionContext>,
     progress: Progress,
+    /// Completes when the drain of a requested close ends.
+    drain: Fuse<Wait<()>>,
 }
 
 impl Source {
+    fn new(context: &Arc<SubscriptionContext>) -> Self {
+        let lifecycle = context.lifecycle.clone();
+        let progress = Progress::Open(Box::pin(async move { lifecycle.over().await }));
+        let lifecycle = context.lifecycle.clone();
+        let drain: Wait<()> = Box::pin(async move { lifecycle.requested_drain_ends().await });
+        Self { context: Arc::clone(context), progress, drain: drain.fuse() }
+    }
+
     fn poll_report(&mut self, cx: &mut Context<'_>) -> Option<Arc<CloseReport>> {
         if let Progress::Open(over) = &mut self.progress
             && let Poll::Ready(report) = over.poll_unpin(cx)
@@ -84,26 +116,33 @@ impl Source {
     }
 }
 
-/// The subscriptions that one `handle` has found.
+/// The subscriptions that one step or sink has found.
 pub(crate) struct Sources {
-    id: StepId,
+    asker: Asker,
     found: Vec<Source>,
+    /// The waker that the close of each of them wakes.
+    registered: Option<Waker>,
 }
 
 impl Sources {
     pub(crate) fn new() -> Self {
-        Self { id: StepId::unique(), found: Vec::new() }
+        Self { asker: Asker { id: StepId::unique(), is_handle: false }, found: Vec::new(), registered: None }
+    }
+
+    pub(crate) fn of_handle() -> Self {
+        Self { asker: Asker { id: StepId::unique(), is_handle: true }, ..Self::new() }
     }
 
     /// Keep the result while polling the source, and [`collect`](Self::collect) afterwards.
     #[inline]
     pub(crate) fn ask(&self) -> Asking {
-        Asking(ASKER.replace(Some(self.id)))
+        Asking(ASKER.replace(Some(self.asker)))
     }
 
     /// Takes the answers that this thread has for it.
     pub(crate) fn collect(&mut self) {
-        let own: Vec<_> = ANSWERS.with_borrow_mut(|all| all.extract_if(.., |(asker, _)| *asker == self.id).collect());
+        let id = self.asker.id;
+        let own: Vec<_> = ANSWERS.with_borrow_mut(|all| all.extract_if(.., |(asker, _)| *asker == id).collect());
         for (_, context) in &own {
             self.add(context);
         }
@@ -118,11 +157,65 @@ impl Sources {
     #[inline]
     fn add(&mut self, context: &Arc<SubscriptionContext>) {
         if !self.found.iter().rev().any(|source| Arc::ptr_eq(&source.context, context)) {
-            context.gauges.is_handled.store(true, Relaxed);
-            let lifecycle = context.lifecycle.clone();
-            let progress = Progress::Open(async move { lifecycle.over().await }.boxed());
-            self.found.push(Source { context: Arc::clone(context), progress });
+            self.add_new(context);
         }
+    }
+
+    #[cold]
+    fn add_new(&mut self, context: &Arc<SubscriptionContext>) {
+        self.asker.meet(context);
+        // A sink may outlive any number of subscriptions. Only `handle` needs their reports.
+        if !self.asker.is_handle {
+            self.found.retain(|source| !source.context.lifecycle.is_over());
+        }
+        self.found.push(Source::new(context));
+        self.registered = None;
+    }
+
+    #[inline]
+    fn are_all_running(&self) -> bool {
+        self.found.iter().all(|source| source.context.lifecycle.is_running())
+    }
+
+    /// Whether the drain of a requested close has run out, and no delivery can be settled any more. No call may be
+    /// polled from then on: one that blocks its thread would put the end of the close off.
+    #[inline]
+    pub(crate) fn is_past_drain(&self) -> bool {
+        if self.are_all_running() {
+            return false;
+        }
+        let mut lifecycles = self.found.iter().map(|source| &source.context.lifecycle);
+        lifecycles.clone().all(|lifecycle| !lifecycle.can_settle())
+            && lifecycles.any(|lifecycle| lifecycle.requested_until().is_some_and(|until| until <= Instant::now()))
+    }
+
+    /// Ready once the caller has to cancel its work and end: the subscriptions have closed
+    /// [past their drain](Self::is_past_drain), and it `has_calls`, or some step still held deliveries. An idle caller
+    /// goes on, because another subscription may follow.
+    pub(crate) fn poll_overdue(&mut self, has_calls: bool, cx: &mut Context<'_>) -> Poll<()> {
+        let is_registered = self.registered.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
+        if is_registered && self.are_all_running() {
+            return Poll::Pending;
+        }
+        self.registered = Some(cx.waker().clone());
+        for source in &mut self.found {
+            _ = source.drain.poll_unpin(cx);
+        }
+        let reports = ready!(self.poll_reports(cx));
+        if !self.is_past_drain() {
+            return Poll::Pending;
+        }
+        // The subscription has warned of the deliveries that it has left in hand.
+        if reports.iter().any(|report| !report.open.is_empty()) {
+            return Poll::Ready(());
+        }
+        if !has_calls {
+            return Poll::Pending;
+        }
+        if let Some(source) = self.found.last() {
+            source.context.warn_of_cancelled_calls();
+        }
+        Poll::Ready(())
     }
 
     /// Begins to close the subscriptions, each with its drain.

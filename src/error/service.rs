@@ -78,6 +78,9 @@ pub enum FailureKind {
     Other,
 }
 
+/// The detail of a call that was not sent for lack of credentials.
+pub(crate) const NO_CREDENTIALS: &str = "no credentials";
+
 /// One failed call on Kinesis. [`source`](Error::source) is the SDK's own error.
 ///
 /// The text of the failure names the call, the region and the response of the service, or says that no response came.
@@ -169,6 +172,11 @@ impl ServiceFailure {
     /// Whether the service does not accept the credentials, whatever the call. It may know them a little later.
     pub(crate) fn has_unknown_credentials(&self) -> bool {
         self.unknown_credentials
+    }
+
+    /// Whether the call was not sent for lack of credentials.
+    pub(crate) fn lacks_credentials(&self) -> bool {
+        self.kind == FailureKind::Credentials && *self.detail == *NO_CREDENTIALS
     }
 
     /// The call that failed.

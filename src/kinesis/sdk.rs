@@ -28,7 +28,7 @@ use crate::{
         proxy,
     },
     config::{stream_arn::is_arn, wire_format::WireFormat},
-    error::service::{Action, CallTarget, FailureKind, ServiceFailure},
+    error::service::{Action, CallTarget, FailureKind, NO_CREDENTIALS, ServiceFailure},
     kinesis::{
         Call, Described, Fetched, ListedPage, ListedShard, Listing, Placed, Put, PutBatch, PutEntry, PutResults,
         Service, StreamSize, StreamStatus, cbor::Format, date_header::ResponseTime, malformed::MalformedLog,
@@ -136,7 +136,7 @@ impl SdkService {
     async fn ready(&self, action: Action) -> Result<(), ServiceFailure> {
         let Some(credentials) = &self.credentials else { return Ok(()) };
         let unready = |error: LoadError| {
-            let failure = ServiceFailure::new(action, FailureKind::Credentials, "no credentials");
+            let failure = ServiceFailure::new(action, FailureKind::Credentials, NO_CREDENTIALS);
             failure.at(&self.target).caused_by(error.cause())
         };
         credentials.ready(CREDENTIALS_WAIT).await.map_err(unready)

@@ -20,6 +20,7 @@ mod retries;
 mod stalls;
 mod starts;
 mod steps;
+mod stops;
 mod table;
 mod two_sinks;
 pub(super) mod windows;

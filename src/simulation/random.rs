@@ -8,7 +8,8 @@
 
 pub(super) mod churn;
 pub(super) mod consumers;
-pub(super) mod fleet;
+pub(super) mod deadline;
+mod fleet;
 pub(super) mod moves;
 pub(super) mod nemesis;
 pub(super) mod oracle;

@@ -2,6 +2,7 @@
 //! how the tasks wake each other.
 
 use std::{
+    error::Error,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering},
@@ -279,6 +280,14 @@ impl SubscriptionContext {
         log_failure!(severity, shard = shard.map(ShardId::as_str), error = %Chain(error), "{what} {action}");
     }
 
+    /// Logs that `subscribe` waits for the lease store, and counts the repeats.
+    pub(crate) fn log_start_without_leases(&self, error: &(dyn Error + 'static)) {
+        let what = "the leases cannot be read, and the start waits";
+        let severity = self.warnings.severity(Cause::of_consumer(what).because(&root_cause(error)));
+        log_failure!(severity, stream = %self.stream, error = %Chain(error), "{what}");
+        self.warnings.log_repeats(Some(&self.stream));
+    }
+
     /// Yields an error about one shard, or about the stream.
     pub(crate) fn report(&self, shard: Option<ShardId>, error: KinesisError) {
         let error = lock(&self.failures).failed(error, Instant::now());
@@ -374,6 +383,14 @@ impl SubscriptionContext {
         );
     }
 
+    /// Warns of calls that a step or a sink cancels, unless the close has warned of their records (L9).
+    pub(crate) fn warn_of_cancelled_calls(&self) {
+        tracing::warn!(
+            stream = %self.stream, consumer = %self.consumer, drain = ?self.settings.drain_timeout,
+            "the drain ran out: calls that still run are cancelled. Give them a timeout, or raise `drain_timeout`"
+        );
+    }
+
     /// Whether a close or a hand-over waits for dead letters, as for deliveries in flight (A7).
     pub(crate) fn awaits_letters(&self) -> bool {
         self.settings.sink_decides() || self.gauges.is_handled.load(Ordering::Relaxed)
@@ -435,13 +452,19 @@ impl SubscriptionContext {
         self.events.end();
     }
 
+    /// Begins a close that the program or a signal has asked for. Calls that outlast its drain are cancelled (L9).
+    pub(crate) fn begin_close(&self) {
+        self.lifecycle.close_on_request(self.settings.drain_timeout);
+        self.events.end();
+    }
+
     /// Closes the subscription, and waits for its report.
     ///
     /// # Cancel safety
     ///
     /// Once this was polled, closing continues without it.
     pub(crate) async fn close(&self) -> CloseReport {
-        self.wind_down(self.settings.drain_timeout);
+        self.begin_close();
         (*self.lifecycle.over().await).clone()
     }
 

@@ -472,6 +472,13 @@ impl Tracker {
         self.entries.iter().any(|entry| matches!(entry.state, RecordState::Open { is_given_up: true, .. }))
     }
 
+    /// Whether a record is held for its dead letter.
+    pub(crate) fn awaits_letter(&self) -> bool {
+        let awaits =
+            |entry: &TrackedRecord| matches!(entry.state, RecordState::Open { is_given_up: true, nacked: false, .. });
+        self.entries.iter().any(awaits)
+    }
+
     /// Whether a record that was delivered up to this time is on its way to the first resequencer.
     pub(crate) fn has_in_steps(&self, until: Instant) -> bool {
         self.entries.iter().any(|entry| match entry.state {

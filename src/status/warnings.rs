@@ -148,13 +148,14 @@ impl Warnings {
     }
 
     /// Logs how often each cause came after its first warning.
-    pub(crate) fn log_repeats(&self, stream: &str) {
+    pub(crate) fn log_repeats(&self, stream: Option<&str>) {
+        let stream = stream.map(tracing::field::display);
         let now = Instant::now();
         let due = lock(&self.0).take_due(now);
         for (Line { what, action, kind, .. }, Repeats { since, count, last, .. }) in due {
             let (line, within) = ([what, action].join(" "), now - since);
             let kind = kind.is_some().then(|| tracing::field::debug(kind));
-            tracing::warn!(%stream, kind, count, ?within, last, "{} ({count} more)", line.trim_end());
+            tracing::warn!(stream, kind, count, ?within, last, "{} ({count} more)", line.trim_end());
         }
     }
 }

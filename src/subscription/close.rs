@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use crate::{state::context::SubscriptionContext, types::close_report::CloseReport};
 
 /// Closes a subscription from inside its pipeline or from any other place. Cheap to clone. To close it on a signal, use
-/// [`Subscription::close_on_signals`](crate::Subscription::close_on_signals).
+/// [`KinesisBroker::close_on_signals`](crate::KinesisBroker::close_on_signals).
 ///
 /// ```no_run
 /// # use kinesis_stream::prelude::*;
@@ -31,7 +31,7 @@ impl Closer {
     /// Closes the subscription, in this order: it stops reading and ends the stream, waits at most
     /// [`drain_timeout`](crate::KinesisStream::drain_timeout) for deliveries in flight, writes the checkpoints and
     /// releases the leases. The report names what stayed open. The first of several calls starts this; all of them get
-    /// the report.
+    /// the report. All this takes at most `drain_timeout` plus 5 s, also if the lease store does not answer.
     ///
     /// The next subscription delivers the records that were read but not handed out, and those that wait for a
     /// redelivery or for their dead letter. With [`resume_from`](crate::KinesisStream::resume_from) or

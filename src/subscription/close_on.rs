@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use futures::{Stream, StreamExt};
 use tokio::select;
 
-use super::{stream::Subscription, tolerant::Tolerant};
-use crate::{error::KinesisError, util::signals::requests_to_end};
+use super::{signals::StopListener, stream::Subscription, tolerant::Tolerant};
+use crate::error::KinesisError;
 
 impl Subscription {
     /// Closes the subscription when `signal` completes: a graceful shutdown. Reading stops and the stream ends, so the
     /// pipeline finishes its records in flight and then ends by itself. See [`Closer::close`](crate::Closer::close) for
-    /// what closing does, and [`close_on_signals`](Self::close_on_signals) for Ctrl-C and SIGTERM.
+    /// what closing does, and [`close_on_signals`](crate::KinesisBroker::close_on_signals) for Ctrl-C and SIGTERM.
     ///
     /// ```no_run
     /// use kinesis_stream::prelude::*;
@@ -42,12 +41,11 @@ impl Subscription {
         self
     }
 
-    /// Closes the subscription at Ctrl-C or SIGTERM, as [`close_on`](Self::close_on) does. On Windows these are Ctrl-C,
-    /// Ctrl-Break, the closing of the console and the shutdown of the system.
+    /// Closes this subscription at Ctrl-C or SIGTERM, as [`close_on`](Self::close_on) does. Prefer
+    /// [`KinesisBroker::close_on_signals`](crate::KinesisBroker::close_on_signals), which also hears a signal while
+    /// `connect` or `subscribe` waits, and has the details.
     ///
-    /// A second signal ends the [drain](crate::KinesisStream::drain_timeout) at once. Checkpoints are still stored and
-    /// leases released, and the next start delivers the records that were in flight.
-    /// [`handle`](crate::DeliveryStreamExt::handle) then cancels its calls; other pipelines end when theirs do.
+    /// The subscription closes at once if a signal has come since any `close_on_signals` of this process.
     ///
     /// ```no_run
     /// use kinesis_stream::prelude::*;
@@ -64,10 +62,6 @@ impl Subscription {
     /// # Errors
     ///
     /// [`KinesisError::Invalid`] if the operating system refuses a signal handler. The subscription is dropped then.
-    ///
-    /// # Panics
-    ///
-    /// Panics outside of a tokio runtime, and in one without its I/O driver.
     pub fn close_on_signals(self) -> Result<Self, KinesisError> {
         self.close_at_signals().map(|()| self)
     }
@@ -78,38 +72,14 @@ impl Subscription {
             select! {
                 biased;
                 _ = context.lifecycle.closing() => {}
-                () = signal => context.wind_down(context.settings.drain_timeout),
+                () = signal => context.begin_close(),
             }
         });
     }
 
     pub(crate) fn close_at_signals(&self) -> Result<(), KinesisError> {
-        let refused =
-            |error| KinesisError::invalid("close_on_signals", format!("no signal handler: {error}; use `close_on`"));
-        self.close_at_each(requests_to_end().map_err(refused)?);
+        StopListener::of_process()?.add(self.context());
         Ok(())
-    }
-
-    /// The first of the signals closes the subscription, and the second ends its drain (L9).
-    pub(crate) fn close_at_each(&self, mut signals: impl Stream<Item = ()> + Send + Unpin + 'static) {
-        let context = Arc::clone(self.context());
-        tokio::spawn(async move {
-            let (stream, drain) = (&context.stream, context.settings.drain_timeout);
-            let obey = async {
-                signals.next().await?;
-                tracing::info!(%stream, ?drain, "closing at a signal; a second one ends the drain at once");
-                context.wind_down(drain);
-                signals.next().await?;
-                tracing::info!(%stream, "a second signal ends the drain: the next start delivers what is in flight");
-                context.lifecycle.end_drain();
-                Some(())
-            };
-            select! {
-                biased;
-                _ = context.lifecycle.over() => {}
-                _ = obey => {}
-            }
-        });
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tokio::{
+    select,
     sync::{mpsc, oneshot},
     time::{Duration, Instant, sleep},
 };
@@ -19,7 +20,7 @@ use crate::{
     dead_letters,
     error::{
         KinesisError,
-        chain::Chain,
+        chain::{Chain, root_cause},
         service::{Action, FailureKind, ServiceFailure, StoreErrorKind},
         work::Recovery,
     },
@@ -28,9 +29,10 @@ use crate::{
         describes::{DescribeOutcome, Describes, LONGEST_PAUSE, pauses},
     },
     lease::{Lease, Leases},
-    position::{present::Present, stop::StopPoint},
+    position::{Plan, present::Present, stop::StopPoint},
     reading::consumer,
     state::{context::SubscriptionContext, shard::Shards, watchdog},
+    status::warnings::{Cause, log_failure},
     types::close_report::CloseReport,
     util::clock,
 };
@@ -65,7 +67,8 @@ pub(crate) async fn start(context: Arc<SubscriptionContext>) -> Result<Subscript
     start_with(context, &Describes::default()).await
 }
 
-/// Starts a subscription that its connection has registered.
+/// Starts a subscription that its connection has registered. If it is closed meanwhile, this returns it at once, and its
+/// stream has ended.
 ///
 /// # Cancel safety
 ///
@@ -75,7 +78,43 @@ pub(crate) async fn start_with(
     quota: &Describes,
 ) -> Result<Subscription, KinesisError> {
     let mut unstarted = Unstarted(Some(&context));
-    let beginning = checked_streams(&context, quota).await?;
+    let planned = select! {
+        biased;
+        _ = context.lifecycle.closing() => None,
+        planned = plan_start(&context, quota) => Some(planned?),
+    };
+    let shards = Arc::new(Shards::default());
+    let (opened, pages) = mpsc::unbounded_channel();
+    let (seeker, seeks) = mpsc::unbounded_channel();
+    let seeker = Seeker::new(Arc::clone(&context), seeker);
+    let Some(planned) = planned else {
+        let report = CloseReport::new(&context.stream, &context.consumer);
+        tracing::info!(%report, "the subscription is closed before it has started");
+        context.finish(report);
+        unstarted.0 = None;
+        return Ok(Subscription::new(Arc::clone(&context), shards, pages, seeker));
+    };
+    let (ready, first_pass) = oneshot::channel();
+    let coordinator = coordinator::start(Arc::clone(&context), Arc::clone(&shards), planned, (opened, seeks), ready);
+    renewer::start(Arc::clone(&context), Arc::clone(&shards), coordinator);
+    dead_letters::start(&context, &shards);
+    watchdog::start(&context, &shards);
+    #[cfg(feature = "metrics")]
+    telemetry::start(&context, &shards);
+    unstarted.0 = None;
+    let subscription = Subscription::new(Arc::clone(&context), shards, pages, seeker);
+    select! {
+        biased;
+        // The sender is dropped if the subscription is closed meanwhile.
+        outcome = first_pass => outcome.unwrap_or(Ok(()))?,
+        _ = context.lifecycle.closing() => {}
+    }
+    Ok(subscription)
+}
+
+/// Checks the streams, and decides where reading begins and stops.
+async fn plan_start(context: &SubscriptionContext, quota: &Describes) -> Result<(Beginning, Plan), KinesisError> {
+    let beginning = checked_streams(context, quota).await?;
     let present = beginning.present();
     let plan = present.plan(context.settings.start_at.clone(), context.settings.initial_position.clone())?;
     if let Some(stop_at) = context.settings.stop_at.clone() {
@@ -85,22 +124,7 @@ pub(crate) async fn start_with(
         context.stop.get_or_init(|| stop);
     }
     sleep(present.until_plan(&plan)).await;
-    let shards = Arc::new(Shards::default());
-    let (opened, pages) = mpsc::unbounded_channel();
-    let (seeker, seeks) = mpsc::unbounded_channel();
-    let (ready, first_pass) = oneshot::channel();
-    let coordinator =
-        coordinator::start(Arc::clone(&context), Arc::clone(&shards), (beginning, plan), (opened, seeks), ready);
-    renewer::start(Arc::clone(&context), Arc::clone(&shards), coordinator);
-    dead_letters::start(&context, &shards);
-    watchdog::start(&context, &shards);
-    #[cfg(feature = "metrics")]
-    telemetry::start(&context, &shards);
-    unstarted.0 = None;
-    let subscription =
-        Subscription::new(Arc::clone(&context), shards, pages, Seeker::new(Arc::clone(&context), seeker));
-    // The sender is dropped if the subscription is closed meanwhile. The stream then ends.
-    first_pass.await.unwrap_or(Ok(())).map(|()| subscription)
+    Ok((beginning, plan))
 }
 
 /// Waits until the stream can be read, its dead-letter stream exists, and its consumer of enhanced fan-out is active.
@@ -181,7 +205,7 @@ async fn leases_of(context: &SubscriptionContext, stream: &str) -> Result<Leases
             let (stream, source) = (Arc::clone(&context.stream), source.ending_start());
             return Err(KinesisError::Store { stream, shard: None, action: "reading the leases", source });
         }
-        tracing::warn!(stream, error = %Chain(&source), "the leases cannot be read, and the start waits");
+        context.log_start_without_leases(&source);
         sleep(pauses.next().unwrap_or(LONGEST_PAUSE)).await;
     }
 }
@@ -252,11 +276,11 @@ async fn usable(
                         create = None;
                         CREATION_POLL
                     }
-                    Err(failure) => pause_after(stream, failure, deadline, &mut pauses)?,
+                    Err(failure) => pause_after(context, stream, failure, deadline, &mut pauses)?,
                 }
             }
             Err(failure) if failure.kind() == FailureKind::Throttled => return Err(failure),
-            Err(failure) => pause_after(stream, failure, deadline, &mut pauses)?,
+            Err(failure) => pause_after(context, stream, failure, deadline, &mut pauses)?,
         };
         if Instant::now() >= deadline {
             return Err(not_ready("it did not become active within a minute"));
@@ -282,6 +306,7 @@ async fn create_stream(
 
 /// How long to wait after a failed call. An error if waiting does not mend it, or if there is no time left.
 fn pause_after(
+    context: &SubscriptionContext,
     stream: &str,
     failure: ServiceFailure,
     deadline: Instant,
@@ -290,10 +315,10 @@ fn pause_after(
     if !passes(failure.kind()) || Instant::now() >= deadline {
         return Err(failure);
     }
-    tracing::warn!(
-        stream, error = %Chain(&failure),
-        "a call of the start failed; the library repeats it for up to a minute"
-    );
+    let what = "a call of the start failed: the library repeats it for up to a minute";
+    let severity = context.warnings.severity(Cause::of_consumer(what).because(&root_cause(&failure)));
+    log_failure!(severity, stream, error = %Chain(&failure), "{what}");
+    context.warnings.log_repeats(Some(stream));
     let left = deadline.saturating_duration_since(Instant::now());
     Ok(pauses.next().unwrap_or(LONGEST_PAUSE).min(left))
 }

@@ -150,7 +150,7 @@ impl Subscription {
     }
 
     /// A handle that closes the subscription from inside a pipeline. For Ctrl-C and SIGTERM, see
-    /// [`close_on_signals`](Self::close_on_signals).
+    /// [`close_on_signals`](crate::KinesisBroker::close_on_signals).
     #[must_use]
     pub fn closer(&self) -> Closer {
         Closer::new(Arc::clone(&self.context))
@@ -186,7 +186,8 @@ impl Subscription {
             return Poll::Ready(None);
         }
         hold_back::count_subscription_poll();
-        if hold_back::poll_is_asked(cx) {
+        // A subscription that closes has only its error and its end to yield, and a full step needs both.
+        if hold_back::poll_is_asked(cx) && self.context.lifecycle.is_running() {
             return Poll::Pending;
         }
         if self.last_error.take_if(|class| *class != ErrorClass::Fatal).is_some() {

@@ -1,12 +1,39 @@
 //! The signals with which a terminal or a supervisor asks a process to end.
 
-use std::io;
+use std::{future::ready, io, sync::mpsc, thread};
 
-use futures::{Stream, stream};
+use futures::{Stream, StreamExt, stream};
+use tokio::runtime::{Builder, Runtime};
+
+/// Calls `hear` at each signal that comes after this has returned, on a thread that lasts as long as the process.
+pub(crate) fn listen(hear: fn()) -> io::Result<()> {
+    let (started, outcome) = mpsc::channel();
+    // The thread makes its runtime itself: dropping one after an error would panic in the caller's task.
+    thread::Builder::new().name("kinesis-signals".into()).spawn(move || match register() {
+        Ok((runtime, signals)) => {
+            _ = started.send(Ok(()));
+            runtime.block_on(signals.for_each(|()| {
+                hear();
+                ready(())
+            }));
+        }
+        Err(error) => _ = started.send(Err(error)),
+    })?;
+    outcome.recv().map_err(io::Error::other)?
+}
+
+fn register() -> io::Result<(Runtime, impl Stream<Item = ()>)> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let signals = {
+        let _entered = runtime.enter();
+        requests_to_end()?
+    };
+    Ok((runtime, signals))
+}
 
 /// Yields at each Ctrl-C and SIGTERM.
 #[cfg(unix)]
-pub(crate) fn requests_to_end() -> io::Result<impl Stream<Item = ()> + Send + Unpin> {
+fn requests_to_end() -> io::Result<impl Stream<Item = ()>> {
     use tokio::signal::unix::{SignalKind, signal};
 
     let listen = |kind| signal(kind).map(|mut signal| stream::poll_fn(move |cx| signal.poll_recv(cx)));
@@ -15,7 +42,7 @@ pub(crate) fn requests_to_end() -> io::Result<impl Stream<Item = ()> + Send + Un
 
 /// Yields at each Ctrl-C and Ctrl-Break, when the console closes, and when the system or the container shuts down.
 #[cfg(windows)]
-pub(crate) fn requests_to_end() -> io::Result<impl Stream<Item = ()> + Send + Unpin> {
+fn requests_to_end() -> io::Result<impl Stream<Item = ()>> {
     use tokio::signal::windows::{ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown};
 
     let (mut c, mut pause, mut close, mut shutdown) = (ctrl_c()?, ctrl_break()?, ctrl_close()?, ctrl_shutdown()?);
@@ -27,6 +54,6 @@ pub(crate) fn requests_to_end() -> io::Result<impl Stream<Item = ()> + Send + Un
 }
 
 #[cfg(not(any(unix, windows)))]
-pub(crate) fn requests_to_end() -> io::Result<stream::Empty<()>> {
+fn requests_to_end() -> io::Result<stream::Empty<()>> {
     Err(io::ErrorKind::Unsupported.into())
 }

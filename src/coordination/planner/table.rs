@@ -9,7 +9,7 @@ use crate::{
     config::settings::Settings,
     coordination::{
         balance::OpenRequests,
-        expiry::{ExpiryWatch, TableReads, Unobserved},
+        expiry::{ExpiryWatch, TableReads, Unobserved, time_to_live},
     },
     lease::{Lease, Leases, UnreadableLease},
     types::id::ShardId,
@@ -120,6 +120,19 @@ impl LeaseTable {
             (None, Some(asks)) if *asks == self.me => Holder::Mine,
             (None, Some(_)) if !self.is_unchanged_for(shard, 2 * self.renew_interval) => Holder::Reserved,
             (None, _) => Holder::Free,
+        }
+    }
+
+    /// Says why a start opens fewer shards than there are. Only time tells whether their owners are alive (E3).
+    pub(super) fn log_leases_of_others(&self) {
+        let held = self.rows().filter(|row| !row.is_ended() && self.holder(&row.key.shard) == Holder::Peer);
+        if let Some(expire_after) = held.clone().map(|row| time_to_live(row.ttl, self.ttl)).max() {
+            tracing::info!(
+                shards = held.count(),
+                ?expire_after,
+                "other instances hold leases: this one waits for its share or, if they were killed, for their leases \
+                 to expire"
+            );
         }
     }
 

@@ -30,6 +30,7 @@ use crate::{
         },
         sinks::database::{dead, during, produce},
     },
+    subscription::signals::StopListener,
     util::mutex::lock,
 };
 
@@ -231,17 +232,17 @@ async fn a_panic_or_a_cancellation_loses_nothing_whatever_a_drop_means() {
 // L9, B9
 #[tokio::test(start_paused = true)]
 async fn a_call_that_hangs_ends_with_the_drain_and_a_second_signal_ends_that_at_once() {
-    for (signals_at, ends_at) in [(&[5][..], 25), (&[5, 7], 7)] {
+    for (signals_at, ends_at) in [(&[5][..], 25), (&[5, 5], 25), (&[5, 7], 7)] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 20);
-        let (records, (signal, signals)) = (harness.instance("me").subscribe(horizon()).await, mpsc::unbounded());
-        records.close_at_each(signals);
+        let (records, listener) = (harness.instance("me").subscribe(horizon()).await, StopListener::new());
+        listener.add(records.context());
         let handled =
             items(records).handle(1, async |item| if index(item) == 9 { pending().await } else { succeed(item).await });
         let send = async {
             for second in signals_at {
                 harness.until(second * 1_000).await;
-                signal.unbounded_send(()).unwrap();
+                listener.hear_signal();
             }
         };
         join(to_end(handled), send).await.0.unwrap();

@@ -8,7 +8,11 @@ use std::{
 };
 
 use futures::{Stream, StreamExt, TryStreamExt, stream::BoxStream};
-use object_store::{ObjectStore, ObjectStoreExt, memory::InMemory};
+use object_store::{
+    ObjectStore, ObjectStoreExt,
+    memory::InMemory,
+    throttle::{ThrottleConfig, ThrottledStore},
+};
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
@@ -176,6 +180,17 @@ impl Bucket {
     /// The archive of one instance.
     pub(super) fn archive(&self) -> Archive {
         Archive::new(Arc::clone(&self.0) as Arc<dyn ObjectStore>, "")
+    }
+
+    /// Like [`archive`](Self::archive), with calls that take this long.
+    pub(super) fn slow_archive(&self, call: Duration) -> Archive {
+        let times = ThrottleConfig {
+            wait_put_per_call: call,
+            wait_get_per_call: call,
+            wait_delete_per_call: call,
+            ..ThrottleConfig::default()
+        };
+        Archive::new(Arc::new(ThrottledStore::new(Arc::clone(&self.0), times)), "")
     }
 
     pub(super) fn backup(&self) -> Self {

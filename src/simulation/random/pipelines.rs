@@ -12,6 +12,7 @@
 //!    the shard and the reason ([`obstruction`]).
 //! 6. No record is given up that no function has failed. Under `pause_on_outage` that includes one which has failed
 //!    only in an outage, until the grace for quiet streams is over. A panic ends a pipeline only as A15 says.
+//! 7. After a signal, each subscription is over within its drain and 5 s, and so is each sink of the library.
 //!
 //! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..2000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run. A seed replays exactly.
@@ -62,7 +63,7 @@ fn failure(seed: u64) -> Option<String> {
     Some(format!("seed {seed}: {violation} | {:?}", Plan::draw(&mut Rng(seed))))
 }
 
-// A5, A7 to A11, A14, A15, B1 to B9, Z1 to Z4
+// A5, A7 to A11, A14, A15, B1 to B9, L9, Z1 to Z4
 #[test]
 fn any_pipeline_keeps_the_guarantees() {
     let failures: Vec<String> = seeds(400).filter_map(failure).collect();

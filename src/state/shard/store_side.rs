@@ -313,9 +313,20 @@ impl Shard {
 
     /// Warns if the shard's lease was released with deliveries in hand (B7).
     pub(crate) fn warn_if_undrained(&self) {
-        let (open, is_rewound) =
-            self.write(|inner| (inner.tracker.held(), inner.rewound == Some(inner.tracker.generation())));
-        if open > 0 && !is_rewound && !self.context.lifecycle.was_cut_short() {
+        let (open, is_rewound, awaits_letter) = self.write(|inner| {
+            (inner.tracker.held(), inner.rewound == Some(inner.tracker.generation()), inner.tracker.awaits_letter())
+        });
+        if open == 0 || is_rewound || self.context.lifecycle.was_cut_short() {
+            return;
+        }
+        if awaits_letter {
+            let what = "the drain ran out before a dead letter was written: the next holder repeats its record. Restore \
+                        the destination of the dead letters";
+            let destination = self.context.settings.retries.dead_letter.as_deref().unwrap_or("dead_letter_with");
+            let error = self.context.dead_letter_failure().map(tracing::field::display);
+            let severity = self.context.warnings.severity(Cause::of_consumer(what));
+            log_failure!(severity, shard = %self.id, open, dead_letter = %destination, error, "{what}");
+        } else {
             let what = "the drain ran out: the next holder repeats the unsettled records. Flush on \
                         `LeaseToken::leaving`, or raise `drain_timeout`";
             let severity = self.context.warnings.severity(Cause::of_consumer(what));

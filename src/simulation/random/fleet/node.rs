@@ -5,9 +5,14 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
+use futures::future::join;
+use tokio::{
+    runtime::Builder,
+    task::JoinHandle,
+    time::{Duration, sleep},
+};
 
-use super::super::worker::Worker;
+use super::super::{deadline, worker::Worker};
 use crate::{
     error::KinesisError,
     kinesis::Service,
@@ -15,7 +20,7 @@ use crate::{
     position::{Checkpoint, KinesisPosition},
     simulation::model::{harness::seconds, host::Host, network::NetworkedTable, scripted_service::ScriptedService},
     state::context::{Identity, SubscriptionContext},
-    status::stats::{ShardState, ShardStats},
+    status::stats::{ShardState, ShardStats, SubscriptionState},
     subscription::{close::Closer, descriptor::KinesisStream, seek::Seeker, start, stats_handle::StatsHandle},
     types::close_report::CloseReport,
     util::mutex::lock,
@@ -30,6 +35,7 @@ pub(super) struct Node {
     pub(super) host: Host,
     handles: Arc<Mutex<Option<(Closer, StatsHandle, Seeker)>>>,
     worker: JoinHandle<()>,
+    drain: Duration,
 }
 
 /// The settings of a new node.
@@ -54,6 +60,7 @@ impl Node {
         let (table, service) = (Arc::new(table()), Arc::new(service()));
         drop(entered);
         let (name, settings) = stream.max_leases(most).checked().unwrap();
+        let drain = settings.drain_timeout;
         let identity = Identity { consumer: "test".into(), stream: name.into(), owner: owner.as_str().into() };
         let (calls, store) = (Arc::clone(&service) as Arc<dyn Service>, Arc::clone(&table) as Arc<dyn LeaseStore>);
         let context = move || {
@@ -75,7 +82,7 @@ impl Node {
             *lock(&open) = Some((subscription.closer(), subscription.stats_handle(), subscription.seeker()));
             worker.work(subscription).await;
         });
-        Self { owner, most, service, table, host, handles, worker }
+        Self { owner, most, service, table, host, handles, worker, drain }
     }
 
     pub(super) fn heal(&mut self) {
@@ -111,8 +118,14 @@ impl Node {
 
     /// Begins to close its subscription. `None` if it has not subscribed yet.
     pub(super) fn close(&self) -> Option<JoinHandle<CloseReport>> {
-        let (closer, ..) = lock(&self.handles).clone()?;
-        Some(self.host.runtime.spawn(async move { closer.close().await }))
+        let (closer, stats, _) = lock(&self.handles).clone()?;
+        let drain = self.drain;
+        Some(self.host.runtime.spawn(async move {
+            let is_over = || stats.snapshot().state == SubscriptionState::Ended;
+            let (report, is_in_time) = join(closer.close(), deadline::is_kept(drain, is_over)).await;
+            assert!(is_in_time, "late: the close has missed its deadline");
+            report
+        }))
     }
 
     /// Begins to read again from the oldest record. `None` if it has not subscribed yet.

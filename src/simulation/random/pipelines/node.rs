@@ -8,11 +8,16 @@ use std::{
     },
 };
 
-use futures::{FutureExt, StreamExt, future::join_all, stream::select_all};
+use futures::{
+    FutureExt, StreamExt,
+    future::{join, join_all},
+    stream::select_all,
+};
 use kinesis_stream_seeds::Rng;
 use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
 
 use super::{
+    super::deadline,
     archive,
     database::{self, DrawnDatabase},
     item::{Flow, STREAMS},
@@ -39,7 +44,7 @@ use crate::{
         scripted_service::ScriptedService,
     },
     state::context::{Identity, SubscriptionContext},
-    subscription::start::start,
+    subscription::{signals::StopListener, start::start},
     util::mutex::lock,
 };
 
@@ -70,6 +75,9 @@ pub(super) struct Program {
     pub(super) owner: String,
     pub(super) links: Vec<Link>,
     handles: Mutex<Vec<Handles>>,
+    listener: StopListener,
+    /// The subscriptions of the current run, also those that still start. None between two runs.
+    run: Mutex<Option<Vec<Arc<SubscriptionContext>>>>,
     is_closing: AtomicBool,
 }
 
@@ -89,17 +97,34 @@ impl Node {
             table: Arc::new(NetworkedTable::new(&world.network, leases, (seconds(10), lag), Rng(rng.below(u64::MAX)))),
         });
         let (world, links) = (Arc::clone(world), links.collect());
-        let program = Arc::new(Program { world, owner, links, handles: Mutex::default(), is_closing: false.into() });
+        let program = Arc::new(Program {
+            world,
+            owner,
+            links,
+            handles: Mutex::default(),
+            listener: StopListener::new(),
+            run: Mutex::default(),
+            is_closing: false.into(),
+        });
         drop(entered);
         Self { task: host.runtime.spawn(Arc::clone(&program).supervise(Arc::clone(leases))), host, program }
     }
 
-    /// Begins to close its subscriptions. Its task ends when the pipeline has.
+    /// Sends it a signal, and now and then a second one. Its task ends when the pipeline has.
     pub(super) fn close(&self) {
         self.program.is_closing.store(true, Ordering::Relaxed);
-        for Handles { closer, .. } in self.program.handles() {
-            drop(self.host.runtime.spawn(async move { closer.close().await }));
-        }
+        let program = Arc::clone(&self.program);
+        let second = program.world.fails(4).then(|| millis(program.world.below(4_000)));
+        drop(self.host.runtime.spawn(async move {
+            program.listener.hear_signal();
+            let repeat = async {
+                if let Some(pause) = second {
+                    sleep(pause).await;
+                    program.listener.hear_signal();
+                }
+            };
+            join(program.judge_close(), repeat).await;
+        }));
     }
 
     /// Ends its faults and pauses.
@@ -129,7 +154,9 @@ impl Program {
             if is_in_memory {
                 starts::forget(&leases);
             }
+            *lock(&self.run) = Some(Vec::new());
             self.run().await;
+            *lock(&self.run) = None;
             sleep(if is_in_memory && !self.is_closing() { millis(SINK_DELAY * 11 / 10) } else { seconds(1) }).await;
         }
     }
@@ -146,7 +173,10 @@ impl Program {
                 Identity { consumer: "test".into(), stream: STREAMS[index].into(), owner: self.owner.as_str().into() };
             let Link { service, table } = &self.links[index];
             let (calls, store) = (Arc::clone(service) as Arc<dyn Service>, Arc::clone(table) as Arc<dyn LeaseStore>);
-            match start(SubscriptionContext::new(identity, settings, calls, store)).await {
+            let context = SubscriptionContext::new(identity, settings, calls, store);
+            self.listener.add(&context);
+            lock(&self.run).get_or_insert_default().push(Arc::clone(&context));
+            match start(context).await {
                 Ok(subscription) => return subscription,
                 Err(error) => self.world.oracle().note(&format!("{} does not start: {error}", self.owner)),
             }
@@ -172,17 +202,13 @@ impl Program {
         }
         lock(&self.handles).clone_from(&handles);
         lock(&world.obstructed).restart();
-        if self.is_closing() {
-            drop(flows);
-        } else {
-            let source = if flows.len() == 1 { flows.remove(0) } else { select_all(flows).boxed() };
-            let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
-            let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
-            match AssertUnwindSafe(self.sink(flow, archive.as_ref(), &database)).catch_unwind().await {
-                Ok(result) => self.judge_end(&result),
-                Err(panic) if panic.downcast_ref() == Some(&DRAWN_PANIC) => world.went_on(&self.owner),
-                Err(panic) => resume_unwind(panic),
-            }
+        let source = if flows.len() == 1 { flows.remove(0) } else { select_all(flows).boxed() };
+        let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
+        let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
+        match AssertUnwindSafe(self.sink(flow, archive.as_ref(), &database)).catch_unwind().await {
+            Ok(result) => self.judge_end(&result),
+            Err(panic) if panic.downcast_ref() == Some(&DRAWN_PANIC) => world.went_on(&self.owner),
+            Err(panic) => resume_unwind(panic),
         }
         let closes: Vec<_> = handles.iter().map(|handles| handles.closer.close()).collect();
         for (index, report) in join_all(closes).await.iter().enumerate() {
@@ -217,6 +243,26 @@ impl Program {
             Sink::Folds(folding) => position_sinks::write_folds(world, flow, folding).await,
             Sink::Transactions(size) => database::write(world, flow, sink, size).await,
             Sink::Archive(folding) => archive::write(world, archive.unwrap(), flow, folding).await,
+        }
+    }
+
+    /// Checks the deadline of a close that begins now. A sink of the program's own ends when its calls do.
+    async fn judge_close(&self) {
+        let contexts = lock(&self.run).clone().unwrap_or_default();
+        let drains = contexts.iter().map(|context| context.settings.drain_timeout);
+        let is_of_library = matches!(
+            self.world.plan.sink,
+            Sink::Handle { .. } | Sink::Process { .. } | Sink::InOrder(..) | Sink::Transactions(_) | Sink::Archive(_)
+        );
+        let run = deadline::is_kept(drains.max().unwrap_or_default(), || !is_of_library || lock(&self.run).is_none());
+        let subscriptions = contexts
+            .iter()
+            .map(|context| deadline::is_kept(context.settings.drain_timeout, || context.lifecycle.is_over()));
+        let (has_ended, are_over) = join(run, join_all(subscriptions)).await;
+        if are_over.contains(&false) {
+            self.world.oracle().violate(format!("late: a subscription of {} is not over by its deadline", self.owner));
+        } else if !has_ended {
+            self.world.oracle().violate(format!("late: the sink of {} has not ended by the deadline", self.owner));
         }
     }
 

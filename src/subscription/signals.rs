@@ -1,0 +1,148 @@
+//! The one listener of the process for requests to stop (L9).
+//!
+//! **It remembers a request.** A subscription that is added later closes at once, so no request is lost between two
+//! calls of `subscribe`.
+//!
+//! **It closes the subscriptions from a thread of its own.** A request is then heard while a call blocks the runtime of
+//! the program, and after the runtime that began to listen has ended.
+
+use std::sync::{Arc, LazyLock, Mutex, Weak};
+
+use tokio::time::Instant;
+
+use crate::{
+    config::timing::ONE_REQUEST,
+    error::KinesisError,
+    state::context::SubscriptionContext,
+    util::{mutex::lock, signals, watched::Watched},
+};
+
+/// What the signals so far have asked for, and when the last one that counted came.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stop {
+    NotAsked,
+    Drain(Instant),
+    EndDrain(Instant),
+}
+
+impl Stop {
+    /// None if a signal at this time belongs to the last request: a platform may signal both a script and its child,
+    /// and the script passes its own signal on.
+    fn after_signal(self, now: Instant) -> Option<Self> {
+        match self {
+            Self::NotAsked => Some(Self::Drain(now)),
+            Self::Drain(at) | Self::EndDrain(at) if now < at + ONE_REQUEST => None,
+            Self::Drain(_) | Self::EndDrain(_) => Some(Self::EndDrain(now)),
+        }
+    }
+
+    fn apply_to(self, context: &SubscriptionContext) {
+        let stream = &context.stream;
+        match self {
+            Self::NotAsked => {}
+            Self::Drain(_) => {
+                let drain = context.settings.drain_timeout;
+                tracing::info!(%stream, ?drain, "closing at a signal; a second one ends the drain at once");
+                context.begin_close();
+            }
+            Self::EndDrain(_) => {
+                tracing::info!(%stream, "a second signal ends the drain: the next start delivers what is in flight");
+                context.begin_close();
+                context.lifecycle.end_drain();
+            }
+        }
+    }
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct StopListener {
+    /// Changes only under the lock of `subscriptions`.
+    stop: Watched<Stop>,
+    subscriptions: Mutex<Vec<Weak<SubscriptionContext>>>,
+}
+
+impl StopListener {
+    pub(crate) fn new() -> Self {
+        Self { stop: Watched::new(Stop::NotAsked), subscriptions: Mutex::default() }
+    }
+
+    /// The listener of the process. It hears each signal that comes after the first call has returned.
+    pub(crate) fn of_process() -> Result<&'static Self, KinesisError> {
+        static LISTENER: LazyLock<StopListener> = LazyLock::new(StopListener::new);
+        static IS_LISTENING: Mutex<bool> = Mutex::new(false);
+        let mut is_listening = lock(&IS_LISTENING);
+        if !*is_listening {
+            signals::listen(|| LISTENER.hear_signal()).map_err(|error| {
+                KinesisError::invalid("close_on_signals", format!("no signal handler: {error}; use `close_on`"))
+            })?;
+            *is_listening = true;
+        }
+        Ok(&LISTENER)
+    }
+
+    /// Closes this subscription at a request to stop, also at one that has come already.
+    pub(crate) fn add(&self, context: &Arc<SubscriptionContext>) {
+        let mut subscriptions = lock(&self.subscriptions);
+        subscriptions.retain(|known| known.strong_count() > 0);
+        let added = Arc::downgrade(context);
+        if subscriptions.iter().any(|known| known.ptr_eq(&added)) {
+            return;
+        }
+        subscriptions.push(added);
+        if !context.lifecycle.is_over() {
+            self.stop.read(|stop| *stop).apply_to(context);
+        }
+    }
+
+    pub(crate) fn hear_signal(&self) {
+        let subscriptions = lock(&self.subscriptions);
+        let Some(asked) = self.stop.read(|stop| stop.after_signal(Instant::now())) else { return };
+        let alive = subscriptions.iter().filter_map(Weak::upgrade);
+        let open: Vec<_> = alive.filter(|context| !context.lifecycle.is_over()).collect();
+        if open.is_empty() {
+            tracing::warn!(
+                "a signal asks the process to stop, but no subscription is open: a later one closes at once. The \
+                 library never ends the process itself"
+            );
+        }
+        for context in &open {
+            asked.apply_to(context);
+        }
+        self.stop.change(|stop| *stop = asked);
+    }
+
+    /// Waits for a request to stop.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: it changes nothing.
+    pub(crate) async fn asked(&self) {
+        self.stop.wait_for(|stop| (*stop != Stop::NotAsked).then_some(())).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    // L9
+    #[test]
+    fn signals_within_a_second_of_the_last_request_count_as_one() {
+        let start = Instant::now();
+        let at = |millis| start + Duration::from_millis(millis);
+        let table = [
+            (Stop::NotAsked, 0, Some(Stop::Drain(at(0)))),
+            (Stop::Drain(at(0)), 0, None),
+            (Stop::Drain(at(0)), 999, None),
+            (Stop::Drain(at(0)), 1_000, Some(Stop::EndDrain(at(1_000)))),
+            (Stop::EndDrain(at(1_000)), 1_999, None),
+            (Stop::EndDrain(at(1_000)), 5_000, Some(Stop::EndDrain(at(5_000)))),
+        ];
+        for (stop, millis, expected) in table {
+            assert_eq!(stop.after_signal(at(millis)), expected, "{stop:?}, {millis} ms");
+        }
+    }
+}
