@@ -29,14 +29,15 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     std::fs::create_dir_all("archive")?;
     let leases = EmbeddedLeaseStore::open("archive/leases.redb")?;
-    let broker = KinesisBroker::new().consumer("log-files").lease_store(leases).owner_id("only").connect().await?;
+    let broker = KinesisBroker::new().consumer("log-files").lease_store(leases).owner_id("only");
+    let broker = broker.close_on_signals().connect().await?;
     // For S3, use `broker.s3_store("bucket")?` and the feature `object-store-aws`.
     let archive = Archive::new(Arc::new(LocalFileSystem::new_with_prefix("archive")?.with_fsync(true)), "logs");
     let files = Files::new(JsonLines::gzip)
         .partition_by("log_group", |event: &Delivery<LogEvent>| event.payload().log_group.to_string());
     let logs = KinesisStream::new("logs").initial_position(KinesisPosition::horizon()).deaggregate();
     let logs = logs.dead_letter("logs-dead").dead_letter_if_missing(1).stop_after_rejections(100);
-    let logs = broker.subscribe(archive.resume(logs)).await?.close_on_signals()?;
+    let logs = broker.subscribe(archive.resume(logs)).await?;
     let written = archive.write(logs.tolerant().split_each(payload::cloudwatch_logs), files).await;
     broker.shutdown().await;
     Ok(written?)

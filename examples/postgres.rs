@@ -39,10 +39,11 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     let url = std::env::var("DATABASE_URL").context("set DATABASE_URL")?;
     let (sink, leases) = (PostgresSink::new(&url, "positions")?, PostgresLeaseStore::new(&url, "leases")?);
-    let broker = KinesisBroker::new().consumer("order-table").lease_store(leases.create_if_missing()).connect().await?;
+    let broker = KinesisBroker::new().consumer("order-table").lease_store(leases.create_if_missing());
+    let broker = broker.close_on_signals().connect().await?;
     let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).deaggregate();
     let orders = orders.max_attempts(5).pause_on_outage().dead_letter("orders-dead").dead_letter_if_missing(1);
-    let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?.close_on_signals()?;
+    let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?;
     let written = sink.write(orders.tolerant().decode_each(payload::json).map_retrying(64, look_up), insert).await;
     broker.shutdown().await;
     Ok(written?)

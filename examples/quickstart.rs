@@ -21,9 +21,9 @@ async fn enrich(quake: Delivery) -> Result<Delivery<String>, KinesisError> {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let broker = KinesisBroker::new().consumer("quake-archive").connect().await?;
+    let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-    let quakes = broker.subscribe(quakes).await?.close_on_signals()?;
+    let quakes = broker.subscribe(quakes).await?;
     let consumed = quakes
         .tolerant() // Drops the errors that the library logs and handles.
         .map(async |quake| enrich(quake?).await)

@@ -40,11 +40,10 @@ async fn main() -> ExitCode {
 
 async fn run(mut options: Options) -> Result<(), Failure> {
     let _emulator = options.kinesis.emulate().await;
-    let (broker, name) = (options.kinesis.broker().connect().await?, options.kinesis.stream());
+    let (broker, name) = (options.kinesis.broker().close_on_signals().connect().await?, options.kinesis.stream());
     let stream = KinesisStream::new(name).start_at(options.from).ack_on_drop();
     let subscription = broker.subscribe(stream).await?;
     let printing = subscription
-        .close_on_signals()?
         .tolerant()
         .take(options.limit.unwrap_or(usize::MAX))
         .map_err(Failure::from)

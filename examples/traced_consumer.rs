@@ -35,11 +35,12 @@ async fn work(event: &Delivery<serde_json::Value>) -> anyhow::Result<()> {
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     let leases = EmbeddedLeaseStore::open("leases.redb")?;
-    let broker = KinesisBroker::new().consumer("event-log").lease_store(leases).owner_id("only").connect().await?;
+    let broker = KinesisBroker::new().consumer("event-log").lease_store(leases).owner_id("only");
+    let broker = broker.close_on_signals().connect().await?;
     let events = KinesisStream::new("events").initial_position(KinesisPosition::horizon()).deaggregate();
     let events = events.max_attempts(5).pause_on_outage().stop_after_rejections(100);
     let events = events.dead_letter("events-dead").dead_letter_if_missing(1);
-    let events = broker.subscribe(events).await?.close_on_signals()?.decode_each(payload::json);
+    let events = broker.subscribe(events).await?.decode_each(payload::json);
     let traced = events.handle(64, async |event| work(event).instrument(continue_trace(event)).await);
     Ok(traced.timeout(Duration::from_secs(5)).await?)
 }

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use kinesis_stream::{DatabaseSink, DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, PostgresSink, prelude::*};
-use kinesis_stream_support::programs::{Failure, Tables, samples::looked_up, short_times, stop_signal};
+use kinesis_stream_support::programs::{Failure, Tables, samples::looked_up, short_times};
 
 use crate::sqlite::Sqlite;
 
@@ -28,13 +28,13 @@ pub(crate) const STREAM: &str = "events";
 
 /// Copies events to the sink until SIGTERM.
 pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
-    let (stop, tables) = (stop_signal()?, &work.tables);
+    let tables = &work.tables;
     let leases = leases(tables, work.dynamodb.as_deref())?;
-    let broker = KinesisBroker::new().endpoint(&work.kinesis).test_credentials();
+    let broker = KinesisBroker::new().endpoint(&work.kinesis).test_credentials().close_on_signals();
     let broker = broker.owner_id(&*work.owner).lease_store(leases).connect().await?;
     let events = short_times(KinesisStream::new(STREAM)).initial_position(KinesisPosition::horizon());
     let subscribe = async |events: KinesisStream| {
-        let events = broker.subscribe(events).await?.close_on(stop.cancelled_owned());
+        let events = broker.subscribe(events).await?;
         Ok::<_, KinesisError>(looked_up(events.tolerant()))
     };
     let written = if tables.is_postgres() {

@@ -23,10 +23,10 @@ async fn ship(order: &Delivery<Order>) -> anyhow::Result<()> {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let broker = KinesisBroker::new().consumer("shipping").connect().await?;
+    let broker = KinesisBroker::new().consumer("shipping").close_on_signals().connect().await?;
     let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon());
     let orders = orders.max_attempts(3).dead_letter("orders-dead").pause_on_outage().deaggregate();
-    let orders = broker.subscribe(orders).await?.close_on_signals()?;
+    let orders = broker.subscribe(orders).await?;
     orders.decode_each(payload::json).handle(32, ship).timeout(Duration::from_secs(10)).await?;
     Ok(())
 }

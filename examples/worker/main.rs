@@ -21,7 +21,7 @@ use clap::Parser;
 use kinesis_stream::prelude::*;
 use kinesis_stream_support::{
     chain,
-    programs::{Failure, Journal, Monitor, clean, exit_code, stop_signal, trickle},
+    programs::{Failure, Journal, Monitor, clean, exit_code, trickle},
     unique,
 };
 use tokio::select;
@@ -49,23 +49,19 @@ async fn main() -> ExitCode {
 
 /// Consumes until a stop signal. Returns what closing left behind.
 async fn run(mut options: Options, owner: &str, journal: &Journal) -> Result<Vec<CloseReport>, Failure> {
-    let stop = stop_signal()?;
     let emulators = options.emulate().await;
     // Before the subscription, which looks the recorder of metrics up when it starts.
     let monitor = Arc::new(Monitor::default());
     let page = format!("http://{}/", server::start(options.listen, Arc::clone(&monitor)).await?);
     eprintln!("status page: {page}");
 
-    let broker = options.broker(owner)?.connect().await?;
-    let Some(subscription) = stop.run_until_cancelled(broker.subscribe(options.descriptor())).await.transpose()? else {
-        // This releases the leases taken so far.
-        broker.shutdown().await;
-        return Ok(Vec::new());
-    };
+    let broker = options.broker(owner)?.close_on_signals().connect().await?;
+    let subscription = broker.subscribe(options.descriptor()).await?;
     monitor.watch(subscription.stats_handle(), !options.journal);
     journal.ready(&page);
 
-    // The stream then ends, and `consume` returns once all records in flight are done.
+    // At a signal or at `--limit` the stream ends, and `consume` returns once all records in flight are done.
+    let stop = CancellationToken::new();
     let subscription = subscription.close_on(stop.clone().cancelled_owned());
     let pause = Duration::from_millis(50);
     let ended = select! {

@@ -7,6 +7,7 @@ mod mixed;
 mod pager;
 mod process;
 mod runs;
+mod stops;
 mod storms;
 mod text;
 mod troubles;

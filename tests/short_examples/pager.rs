@@ -1,7 +1,7 @@
 //! The example `pager` or its troubled copy, with its streams and its lease table.
 
 use kinesis_stream_testing::{DynamoDb, Emulator};
-use tokio::process::Child;
+use tokio::process::{Child, Command};
 
 use crate::process::Folder;
 
@@ -21,10 +21,15 @@ impl Pager {
         Self { example, kinesis, leases, folder: Folder::new() }
     }
 
+    pub(crate) fn command(&self) -> Command {
+        let mut command = self.folder.command(self.example, &self.kinesis);
+        command.env("AWS_ENDPOINT_URL_DYNAMODB", self.leases.endpoint());
+        command
+    }
+
     /// Returns once it reads.
     pub(crate) async fn start(&self) -> Child {
-        let mut command = self.folder.command(self.example, &self.kinesis);
-        let example = command.env("AWS_ENDPOINT_URL_DYNAMODB", self.leases.endpoint()).spawn().unwrap();
+        let example = self.command().spawn().unwrap();
         self.folder.line(&self.log(), "opened the shard").await;
         example
     }

@@ -15,13 +15,14 @@ use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    time::{Duration, timeout},
+    time::{Duration, sleep, timeout},
 };
 use walkdir::WalkDir;
 
 use crate::{
     pager::Pager,
     process::{Folder, ended, eventually, send, stop},
+    stops::APART,
 };
 
 const FIRST_SHARD: &str = "shardId-000000000000";
@@ -129,6 +130,7 @@ async fn a_second_signal_ends_the_drain_of_the_pager_and_loses_nothing() {
     pager.folder.line("pager.out", "a quake near 1").await;
     send(&example, Signal::TERM);
     pager.folder.line(&pager.log(), "closing at a signal").await;
+    sleep(APART).await;
     assert!(stop(example, Signal::INT).await.success());
     pager.folder.line(&pager.log(), "a second signal ends the drain").await;
     assert!(!pager.folder.lines(&pager.log()).iter().any(|line| line.contains("the drain ran out")));
