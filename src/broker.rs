@@ -207,8 +207,8 @@ impl KinesisBroker {
         self
     }
 
-    /// Stops at Ctrl-C or SIGTERM, from this call on. A signal [closes](crate::Closer::close) every subscription of this
-    /// broker, so their streams end and the pipelines finish. On Windows the signals are Ctrl-C, Ctrl-Break, the
+    /// Stops at Ctrl-C or SIGTERM, from this call on. A signal [closes](crate::Closer::close) every subscription of
+    /// this broker, so their streams end and the pipelines finish. On Windows the signals are Ctrl-C, Ctrl-Break, the
     /// closing of the console and the shutdown of the system. Not set by default.
     ///
     /// ```no_run
@@ -347,8 +347,8 @@ impl ConnectedKinesisBroker {
     /// An outage of the service and credentials that do not load yet are waited for, up to a minute. A throttled
     /// `DescribeStreamSummary`, as when a fleet starts at once, is repeated for up to ten minutes. Later failures are
     /// errors of the stream. If another subscription of this consumer to the same stream is closing, this waits for it
-    /// to finish. With [`close_on_signals`](KinesisBroker::close_on_signals), a signal ends each of these waits, and the
-    /// subscription that this returns has ended.
+    /// to finish. With [`close_on_signals`](KinesisBroker::close_on_signals), a signal ends each of these waits, and
+    /// the subscription that this returns has ended.
     ///
     /// # Errors
     ///

@@ -9,6 +9,7 @@ use anyhow::Result;
 use clap::Args;
 use kinesis_stream::{KinesisStream, MemoryLeaseStore, Record, ShardId, Tolerant, prelude::*};
 use serde_json::{Value, json};
+use tokio::signal;
 
 use self::content::Content;
 use crate::{
@@ -140,8 +141,8 @@ pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result
     if let Some(until) = until {
         stream = stream.stop_at(until.place);
     }
-    let broker = access.broker().await?.lease_store(leases).close_on_signals().connect().await?;
-    let records = broker.subscribe(stream).await?.tolerant();
+    let broker = access.broker().await?.lease_store(leases).connect().await?;
+    let records = broker.subscribe(stream).await?.close_on(signal::ctrl_c().map(drop)).tolerant();
     if from.place == Position::latest().place && (options.no_follow || io::stderr().is_terminal()) {
         let what = match options.limit {
             _ if options.no_follow => "this starts and stops at the newest record".to_owned(),

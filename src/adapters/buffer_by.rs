@@ -78,8 +78,12 @@ impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
 }
 
 impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
-    pub(super) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self {
-        Self { source, f, work: KeyedWork::new(queue_by, n), id: StepId::unique() }
+    pub(super) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self
+    where
+        S: Stream,
+    {
+        let work = KeyedWork::new(&source, queue_by, n);
+        Self { source, f, work, id: StepId::unique() }
     }
 
     /// How many deliveries may wait for their key: 1,000 by default, a page of the default

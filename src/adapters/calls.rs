@@ -143,16 +143,17 @@ pub(super) struct Calls<T, F, Fut> {
     id: StepId,
 }
 
-pub(super) fn calls<T, U, X, Kind, F>(
+pub(super) fn calls<T, U, X, Kind, F, S: Stream>(
+    source: &S,
     n: usize,
     f: F,
     in_place: InPlace,
-) -> Calls<T, F, impl Future<Output = Called<T, U>>>
+) -> Calls<T, F, impl Future<Output = Called<T, U>> + use<T, U, X, Kind, F, S>>
 where
     F: AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     X: FunctionError<Kind>,
 {
-    let mut work = KeyedWork::new(QueueBy::Nothing, n);
+    let mut work = KeyedWork::new(source, QueueBy::Nothing, n);
     if in_place == InPlace::Parts {
         work.be_last_step();
     }

@@ -76,8 +76,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// dead letters that outlast the [`drain_timeout`](crate::KinesisStream::drain_timeout) are cancelled, and the next
     /// start delivers their records. Behind a channel, it knows only the subscriptions of which it has got an item.
     ///
-    /// The close also begins when a step such as `take` or `take_until` ends the stream. Items that wait for a call then
-    /// still get one in the first half of the drain.
+    /// The close also begins when a step such as `take_until` ends the stream. Items that wait for a call then still
+    /// get one in the first half of the drain. After `take`, the close begins only once each item has got its call.
     ///
     /// # Errors
     ///
@@ -105,7 +105,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         X: FunctionError<Kind>,
         E: Into<KinesisError>,
     {
-        Handle::new(self, calls(n, f, InPlace::Parts))
+        let calls = calls(&self, n, f, InPlace::Parts);
+        Handle::new(self, calls)
     }
 
     /// Replaces each payload with what `f` returns, for up to `n` items at a time, and retries a call that fails. Items
@@ -146,7 +147,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
         X: FunctionError<Kind>,
     {
-        MapRetrying::new(self, calls(n, f, InPlace::All))
+        let calls = calls(&self, n, f, InPlace::All);
+        MapRetrying::new(self, calls)
     }
 
     /// [`Subscription::close_on`](crate::Subscription::close_on), behind `decode_each`, `split_each`, `filter_acking`

@@ -61,6 +61,10 @@ impl<T> Gate<T> {
         if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }
     }
 
+    pub(crate) fn has_source_ended(&self) -> bool {
+        self.has_ended
+    }
+
     fn keep(&mut self, delivery: Delivery<T>) {
         let shard = delivery.handle().clone();
         let mut kept = Buffered::one(delivery);

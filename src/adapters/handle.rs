@@ -6,7 +6,7 @@
 
 use std::{
     any::Any,
-    fmt,
+    fmt, mem,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
     task::{Context, Poll, ready},
@@ -30,6 +30,7 @@ pub struct Handle<S, T, F, Fut> {
     /// The source and the running calls. None once the future only waits for the subscriptions to close.
     #[pin]
     pipeline: Option<Pipeline<S, T, F, Fut>>,
+    /// Empty while the pipeline has them.
     sources: Sources,
     /// The first error of the source that the library does not handle.
     error: Option<KinesisError>,
@@ -46,7 +47,7 @@ struct Pipeline<S, T, F, Fut> {
 
 impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     pub(super) fn new(source: S, calls: Calls<T, F, Fut>) -> Self {
-        Self { pipeline: Some(Pipeline { calls, source }), sources: Sources::of_handle(), error: None, panic: None }
+        Self { pipeline: Some(Pipeline { calls, source }), sources: Sources::new(), error: None, panic: None }
     }
 
     /// Calls the function for the items of one partition key one after another, in their order. An item that fails
@@ -99,21 +100,12 @@ where
     Fut: Future<Output = Called<T, ()>>,
 {
     /// Runs until the source has ended and all calls are done.
-    fn poll_end(
-        self: Pin<&mut Self>,
-        sources: &mut Sources,
-        first_error: &mut Option<KinesisError>,
-        cx: &mut Context<'_>,
-    ) -> Poll<()> {
+    fn poll_end(self: Pin<&mut Self>, first_error: &mut Option<KinesisError>, cx: &mut Context<'_>) -> Poll<()> {
         let mut this = self.project();
         loop {
             let poll_source = |cx: &mut Context<'_>| {
-                let _asking = sources.ask();
                 Poll::Ready(match ready!(this.source.as_mut().poll_next(cx)) {
-                    Some(Ok(delivery)) => {
-                        sources.note(delivery.handle());
-                        Some(Ok(delivery))
-                    }
+                    Some(Ok(delivery)) => Some(Ok(delivery)),
                     // Boxed, because an error is three times the size of a delivery, and each item is moved often.
                     Some(Err(error)) => Some(Err(Box::new(error.into()))),
                     None => None,
@@ -147,23 +139,25 @@ where
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
         if let Some(mut pipeline) = this.pipeline.as_mut().as_pin_mut() {
-            let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_end(this.sources, this.error, cx)));
-            this.sources.collect();
+            let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_end(this.error, cx)));
+            let sources = &mut pipeline.project().calls.work.sources;
+            sources.collect();
             match polled {
                 Ok(Poll::Ready(())) => {}
                 Ok(Poll::Pending) => {
-                    if this.error.is_some() || pipeline.calls.work.has_source_ended() {
-                        this.sources.close();
+                    if this.error.is_some() {
+                        sources.close();
                     }
                     // Calls that outlast the drain are cancelled. But another bounded read may follow one that is done.
-                    let reports = ready!(this.sources.poll_reports(cx));
+                    let reports = ready!(sources.poll_reports(cx));
                     if this.error.is_none() && reports.iter().all(|report| report.reached_stop) {
                         return Poll::Pending;
                     }
                 }
                 Err(panic) => *this.panic = Some(panic),
             }
-            this.sources.abandon();
+            sources.abandon();
+            mem::swap(this.sources, sources);
             this.pipeline.set(None);
         }
         let outcome = ready!(this.sources.poll_outcome(cx));

@@ -88,8 +88,9 @@ pub(super) struct KeyedWork<T, Fut> {
     watch: OutcomeWatch,
     queue_by: QueueBy<T>,
     hasher: RandomState,
-    /// The subscriptions for which a future has started.
-    sources: Sources,
+    pub(super) sources: Sources,
+    /// The source has said how many items it has at most.
+    has_length: bool,
     is_last_step: bool,
     pub(super) max_waiting: usize,
 }
@@ -122,7 +123,7 @@ impl<Fut: Future> Future for TrackedWork<Fut> {
 }
 
 impl<T, Fut> KeyedWork<T, Fut> {
-    pub(super) fn new(queue_by: QueueBy<T>, n: usize) -> Self {
+    pub(super) fn new(source: &impl Stream, queue_by: QueueBy<T>, n: usize) -> Self {
         Self {
             resequencer: Resequencer::new(Scope::Resumed),
             ended: false,
@@ -141,6 +142,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             queue_by,
             hasher: RandomState::default(),
             sources: Sources::new(),
+            has_length: source.size_hint().1.is_some(),
             is_last_step: false,
             max_waiting: MAX_WAITING,
         }
@@ -156,6 +158,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     pub(super) fn be_last_step(&mut self) {
         self.overtaking.is_last_step = true;
         self.is_last_step = true;
+        self.sources = Sources::of_handle();
         if self.slots.n() == 1 {
             self.queue_by = QueueBy::ResequencedShard;
         }
@@ -175,10 +178,6 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     pub(super) fn running(&self) -> usize {
         self.running.len()
-    }
-
-    pub(super) fn has_source_ended(&self) -> bool {
-        self.ended
     }
 
     /// How many deliveries wait for their key or for a slot.
@@ -260,6 +259,9 @@ impl<T, Fut> KeyedWork<T, Fut> {
                 }
                 pending = Some(self.running.len());
             }
+            if self.is_cut_off() {
+                self.sources.cut_off();
+            }
             // Nothing says that a sibling of a part has failed in another step, which may wait for their record.
             let has_blocked_parts = self.amid_redelivery.is_some() && self.queues.is_awaiting();
             if !has_input && (self.slots.has_suspended() || has_blocked_parts) {
@@ -284,9 +286,13 @@ impl<T, Fut> KeyedWork<T, Fut> {
             }
             let is_full = demand == Demand::WhatStepsHold;
             let resequencer = matches!(self.queue_by, QueueBy::Shard).then_some(&mut self.resequencer);
+            let asking = self.sources.ask();
             let next = self.hold_back.poll(is_full, cx, |cx| poll_source(resequencer, cx));
+            drop(asking);
+            self.sources.collect();
             match next {
                 Poll::Ready(Some(Ok(delivery))) => {
+                    self.sources.note(delivery.handle());
                     if has_room
                         && !has_queues
                         && let Some(shard) = self.slots.last_index(delivery.handle())
@@ -297,15 +303,13 @@ impl<T, Fut> KeyedWork<T, Fut> {
                     }
                 }
                 Poll::Ready(Some(Err(error))) => {
-                    self.keep_what_waits_for_a_slot();
+                    self.keep_what_precedes_an_error();
                     return Poll::Ready(Some(Err(error)));
                 }
                 Poll::Ready(None) => {
                     self.ended = true;
                     has_input = false;
-                    if self.is_last_step {
-                        self.keep_all_that_waits();
-                    }
+                    self.sources.note_end_of_input();
                     // The source may just have settled a record that others wait behind.
                     self.apply_settlements(cx);
                     drop(self.queues.end());
@@ -335,7 +339,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// An error may close the subscription. What has come before it still gets its future then, or else the next start
     /// would meet the same error.
     #[cold]
-    fn keep_what_waits_for_a_slot(&mut self) {
+    fn keep_what_precedes_an_error(&mut self) {
         for ready in self.slots.items().filter(|ready| !matches!(ready.start, Start::InQueue(_))) {
             if let Some(delivery) = &ready.buffered.records {
                 self.frontiers.advance_to(delivery.handle().key());
@@ -343,18 +347,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
         }
     }
 
-    /// `handle` closes the subscriptions that still run when its input ends, as after `take`. What the input has yielded
-    /// still gets its future then.
-    #[cold]
-    fn keep_all_that_waits(&mut self) {
-        let queued = self.queues.items_mut().filter_map(|(_, queued)| match queued {
-            Queued::Delivery { buffered, .. } => buffered.records.as_ref(),
-            Queued::Placeholder(_) => None,
-        });
-        let ready = self.slots.items().filter_map(|ready| ready.buffered.records.as_ref());
-        for delivery in queued.chain(ready).filter(|delivery| delivery.handle().is_running()) {
-            self.frontiers.advance_to(delivery.handle().key());
-        }
+    /// Whether the end of the input begins the close of `handle` now (B9). An input of a stated length, as after
+    /// `take`, is a job and no request to stop, so all its items get their future first.
+    fn is_cut_off(&self) -> bool {
+        self.ended && (!self.has_length || self.is_last_step && self.waiting() == 0)
     }
 
     /// Ready once the futures have outlasted a close. They are cancelled then, and the step has ended (L9).
@@ -479,7 +475,6 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Start::Retry(before, queue) => (queue, Some(before)),
         };
         let work = OpenRead::of(delivery.handle());
-        self.sources.note(delivery.handle());
         self.slots.take(shard, delivery.handle().key().ticket);
         self.running.push(TrackedWork { future: f(delivery, before), settlement, shard, _work: work });
     }

@@ -104,8 +104,8 @@ where
     /// wait are nacked without spending an attempt.
     ///
     /// Calls that outlast the [`drain_timeout`](crate::KinesisStream::drain_timeout) of a close are cancelled with a
-    /// warning, and the future completes. The next start delivers their records. If the source ends in another way, as
-    /// after `take_until`, that happens once no call has finished for this long.
+    /// warning, and the future completes. The next start delivers their records. If `take_until` or `take_while` ends
+    /// the source of an unbounded read, that happens once no call has finished for this long.
     ///
     /// # Errors
     ///
@@ -150,7 +150,16 @@ where
             timer: Timer::default(),
         };
         let batches = self.grouped(Grouping::ByShard);
-        Process { batches, calls, sources: Sources::new(), polls_subscription: false, error: None, quiet_since: None }
+        let has_length = batches.get_ref().size_hint().1.is_some();
+        Process {
+            batches,
+            calls,
+            has_length,
+            sources: Sources::new(),
+            polls_subscription: false,
+            error: None,
+            quiet_since: None,
+        }
     }
 }
 
@@ -162,6 +171,8 @@ pub struct Process<S, T, E, F, Fut> {
     batches: Batches<S, T, E>,
     calls: Calls<T, F, Fut>,
     sources: Sources,
+    /// The source has said how many items it has at most, as after `take`. Its end is then no request to stop.
+    has_length: bool,
     /// A poll of the batches has reached a subscription, so no channel stands before them.
     polls_subscription: bool,
     /// The first error of the source, and when it came.
@@ -431,9 +442,12 @@ where
         failed_at + shard.map_or(Duration::ZERO, |shard| shard.settings().drain_timeout)
     }
 
-    /// Until when the running calls are awaited, if the source has ended and none has finished since this time.
+    /// Until when the running calls are awaited, if a step has cut a running subscription off and none has finished
+    /// since this time. A bounded read is a job, which waits for its calls.
     fn patience(&self, quiet_since: Instant) -> Option<Instant> {
-        Some(quiet_since + self.last_shard.as_ref()?.settings().drain_timeout)
+        let shard =
+            self.last_shard.as_ref().filter(|shard| shard.is_running() && shard.settings().stop_at.is_none())?;
+        Some(quiet_since + shard.settings().drain_timeout)
     }
 
     /// Waits until a rest or a pause is over, until it is time to check for shards that are leaving, or until
@@ -498,6 +512,9 @@ where
             let next = this.batches.as_mut().poll_free(cx, taker, is_free);
             drop(asking);
             this.sources.collect();
+            if this.batches.has_source_ended() {
+                this.sources.note_end_of_input();
+            }
             *this.polls_subscription |= polls != hold_back::subscription_polls();
             match next {
                 Poll::Ready(Some(Ok(batch))) => {
@@ -526,17 +543,16 @@ where
                 break;
             }
             let mut patience = None;
-            if this.batches.has_source_ended() && !calls.running.is_empty() {
+            if this.batches.has_source_ended() && !*this.has_length && !calls.running.is_empty() {
                 patience = calls.patience(*this.quiet_since.get_or_insert(now));
             }
             if let Some(shard) = &calls.last_shard
                 && patience.is_some_and(|until| until <= now)
-                && !shard.is_asked_to_close()
             {
                 shard.report(Notice::CallsCancelled);
                 break;
             }
-            let wake_at = deadline.into_iter().chain(patience.filter(|until| now < *until)).min();
+            let wake_at = deadline.into_iter().chain(patience).min();
             ready!(calls.poll_timer(cx, this.batches.holds_records(), wake_at, now));
         }
         calls.cancel();

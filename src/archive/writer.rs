@@ -127,7 +127,11 @@ impl Archive {
             let items = stream::poll_fn(|cx| {
                 queued.register(cx);
                 let is_full = memory.poll_room(cx).is_pending();
-                gate.poll_next(items.as_mut(), is_full, |shard| queued.contains(shard), cx)
+                let polled = gate.poll_next(items.as_mut(), is_full, |shard| queued.contains(shard), cx);
+                if gate.has_source_ended() {
+                    lock(&sources).note_end_of_input();
+                }
+                polled
             });
             let open = |first: &Delivery<T>| OpenFiles::new(self.logs.names(first.handle().id()), &memory);
             let folds = items

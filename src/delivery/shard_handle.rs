@@ -1,6 +1,6 @@
 //! What the holder of a record may ask of its shard and its subscription, and tell them.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use tokio::time::{Duration, Instant};
 
@@ -235,7 +235,12 @@ impl ShardHandle {
 
     /// Whether the program or a signal has asked the subscription to close.
     pub(crate) fn is_asked_to_close(&self) -> bool {
-        self.state.context.lifecycle.requested_until().is_some()
+        self.state.context.lifecycle.request().is_some()
+    }
+
+    /// Whether the subscription closes because a step has ended the input of `handle` (B9).
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.state.context.gauges.is_cut_off.load(Ordering::Acquire)
     }
 
     #[cfg(feature = "object-store")]

@@ -3,12 +3,15 @@
 //!
 //! A delivery names its subscription, but an idle one has none and still holds leases. So the question also travels in
 //! a thread-local, as a [request to flush](crate::util::flush) does. Behind a channel only the deliveries arrive.
-//! Only the end of a pipeline asks, because a subscription answers the innermost question.
+//! A subscription answers the step that is nearest to it, and each step passes the answer on to the one that polls it.
 
 use std::{
     cell::{Cell, RefCell},
     pin::Pin,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::Ordering::{Relaxed, Release},
+    },
     task::{Context, Poll, Waker, ready},
 };
 
@@ -18,7 +21,7 @@ use tokio::time::Instant;
 use crate::{
     delivery::shard_handle::ShardHandle,
     error::{KinesisError, service::StoreError},
-    state::{context::SubscriptionContext, stage::StepId},
+    state::{context::SubscriptionContext, lifecycle::Lifecycle, stage::StepId},
     types::close_report::CloseReport,
 };
 
@@ -27,34 +30,27 @@ thread_local! {
     static ANSWERS: RefCell<Vec<(StepId, Arc<SubscriptionContext>)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Who wants to know the subscriptions.
-#[derive(Clone, Copy, Debug)]
+/// Who wants to know the subscriptions: a step, and the last one of those that are polling it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Asker {
-    id: StepId,
-    is_handle: bool,
-}
-
-impl Asker {
-    fn meet(self, context: &SubscriptionContext) {
-        if self.is_handle {
-            context.gauges.is_handled.store(true, Relaxed);
-        }
-    }
+    step: StepId,
+    last_step: StepId,
+    is_for_handle: bool,
 }
 
 /// The side of a subscription: whom it has answered last.
 #[derive(Debug, Default)]
-pub(crate) struct Introduction(Option<StepId>);
+pub(crate) struct Introduction(Option<Asker>);
 
 impl Introduction {
-    /// Introduces the subscription to the sink that polls it, if that is a new one. Call this at each poll.
+    /// Introduces the subscription to the steps that poll it, if those are new ones. Call this at each poll.
     #[inline]
     pub(crate) fn answer(&mut self, context: &Arc<SubscriptionContext>) {
-        if let Some(asker) = ASKER.get().filter(|asker| self.0 != Some(asker.id)) {
-            self.0 = Some(asker.id);
+        if let Some(asker) = ASKER.get().filter(|asker| self.0 != Some(*asker)) {
+            self.0 = Some(asker);
             // The first item may be an error that carries a record (Z7).
-            asker.meet(context);
-            ANSWERS.with_borrow_mut(|answers| answers.push((asker.id, Arc::clone(context))));
+            context.gauges.is_handled.fetch_or(asker.is_for_handle, Relaxed);
+            ANSWERS.with_borrow_mut(|answers| answers.push((asker.step, Arc::clone(context))));
         }
     }
 }
@@ -89,7 +85,7 @@ impl Source {
         let lifecycle = context.lifecycle.clone();
         let progress = Progress::Open(Box::pin(async move { lifecycle.over().await }));
         let lifecycle = context.lifecycle.clone();
-        let drain: Wait<()> = Box::pin(async move { lifecycle.requested_drain_ends().await });
+        let drain: Wait<()> = Box::pin(async move { lifecycle.request_expires().await });
         Self { context: Arc::clone(context), progress, drain: drain.fuse() }
     }
 
@@ -118,34 +114,58 @@ impl Source {
 
 /// The subscriptions that one step or sink has found.
 pub(crate) struct Sources {
-    asker: Asker,
+    id: StepId,
+    is_handle: bool,
     found: Vec<Source>,
-    /// The waker that the close of each of them wakes.
+    /// The input may be a channel that is still open, into which the program feeds further subscriptions.
+    may_get_more: bool,
+    /// The waker that the close of each subscription wakes.
     registered: Option<Waker>,
 }
 
 impl Sources {
     pub(crate) fn new() -> Self {
-        Self { asker: Asker { id: StepId::unique(), is_handle: false }, found: Vec::new(), registered: None }
+        Self { id: StepId::unique(), is_handle: false, found: Vec::new(), may_get_more: true, registered: None }
     }
 
     pub(crate) fn of_handle() -> Self {
-        Self { asker: Asker { id: StepId::unique(), is_handle: true }, ..Self::new() }
+        Self { is_handle: true, ..Self::new() }
     }
 
     /// Keep the result while polling the source, and [`collect`](Self::collect) afterwards.
     #[inline]
     pub(crate) fn ask(&self) -> Asking {
-        Asking(ASKER.replace(Some(self.asker)))
+        let outer = ASKER.get();
+        ASKER.set(Some(Asker {
+            step: self.id,
+            last_step: outer.map_or(self.id, |outer| outer.last_step),
+            is_for_handle: self.is_handle || outer.is_some_and(|outer| outer.is_for_handle),
+        }));
+        Asking(outer)
     }
 
     /// Takes the answers that this thread has for it.
+    #[inline]
     pub(crate) fn collect(&mut self) {
-        let id = self.asker.id;
-        let own: Vec<_> = ANSWERS.with_borrow_mut(|all| all.extract_if(.., |(asker, _)| *asker == id).collect());
-        for (_, context) in &own {
-            self.add(context);
+        if !ANSWERS.with_borrow(Vec::is_empty) {
+            self.take_answers();
         }
+    }
+
+    #[cold]
+    fn take_answers(&mut self) {
+        let own: Vec<_> = ANSWERS.with_borrow_mut(|all| all.extract_if(.., |(step, _)| *step == self.id).collect());
+        for (_, context) in own {
+            self.may_get_more = false;
+            self.add(&context);
+            if let Some(outer) = ASKER.get() {
+                ANSWERS.with_borrow_mut(|answers| answers.push((outer.step, context)));
+            }
+        }
+    }
+
+    pub(crate) fn note_end_of_input(&mut self) {
+        self.may_get_more = false;
     }
 
     /// Notes the subscription of a delivery.
@@ -163,9 +183,9 @@ impl Sources {
 
     #[cold]
     fn add_new(&mut self, context: &Arc<SubscriptionContext>) {
-        self.asker.meet(context);
+        context.gauges.is_handled.fetch_or(self.is_handle, Relaxed);
         // A sink may outlive any number of subscriptions. Only `handle` needs their reports.
-        if !self.asker.is_handle {
+        if !self.is_handle {
             self.found.retain(|source| !source.context.lifecycle.is_over());
         }
         self.found.push(Source::new(context));
@@ -177,16 +197,17 @@ impl Sources {
         self.found.iter().all(|source| source.context.lifecycle.is_running())
     }
 
-    /// Whether the drain of a requested close has run out, and no delivery can be settled any more. No call may be
-    /// polled from then on: one that blocks its thread would put the end of the close off.
+    /// Whether the drain of a requested close has run out, no delivery can be settled any more, and no channel may
+    /// bring more. No call may be polled from then on: one that blocks its thread would put the end of the close off.
     #[inline]
     pub(crate) fn is_past_drain(&self) -> bool {
         if self.are_all_running() {
             return false;
         }
-        let mut lifecycles = self.found.iter().map(|source| &source.context.lifecycle);
-        lifecycles.clone().all(|lifecycle| !lifecycle.can_settle())
-            && lifecycles.any(|lifecycle| lifecycle.requested_until().is_some_and(|until| until <= Instant::now()))
+        let lifecycles = self.found.iter().map(|source| &source.context.lifecycle);
+        let mut requests = lifecycles.clone().filter_map(Lifecycle::request);
+        requests.any(|request| request.until <= Instant::now() && (request.is_signal || !self.may_get_more))
+            && !lifecycles.into_iter().any(Lifecycle::can_settle)
     }
 
     /// Ready once the caller has to cancel its work and end: the subscriptions have closed
@@ -222,6 +243,16 @@ impl Sources {
     pub(crate) fn close(&self) {
         for Source { context, .. } in self.found.iter().filter(|source| source.context.lifecycle.is_running()) {
             context.wind_down(context.settings.drain_timeout);
+        }
+    }
+
+    /// Begins to close those of the subscriptions that `handle` reads, because the input has ended (B9).
+    pub(crate) fn cut_off(&self) {
+        for Source { context, .. } in &self.found {
+            if context.lifecycle.is_running() && context.gauges.is_handled.load(Relaxed) {
+                context.gauges.is_cut_off.store(true, Release);
+                context.wind_down(context.settings.drain_timeout);
+            }
         }
     }
 

@@ -135,6 +135,8 @@ pub(crate) struct Gauges {
     pub(crate) is_handled: AtomicBool,
     /// `handle` drops the pipeline, so the deliveries that its steps still hold have not been handled.
     pub(crate) is_abandoned: AtomicBool,
+    /// A step such as `take_until` has ended the input of `handle`, and the subscription closes for that reason.
+    pub(crate) is_cut_off: AtomicBool,
     /// The last record went into a batch, and the stream is polled again at once, without code of the user in between.
     pub(crate) is_filling_batch: AtomicBool,
     /// The last stage of the pipeline that a delivery has reached.

@@ -18,38 +18,36 @@ pub(crate) enum LifecycleStage {
     /// Reading.
     Running,
     /// No longer reading; deliveries in flight may be settled until then.
-    Closing {
-        until: Instant,
-        drains: bool,
-        /// The program or a signal has asked for the close.
-        is_requested: bool,
-    },
-    /// The leases are released, and no delivery is valid. If the close was requested, calls may run until this time.
-    Over(Arc<CloseReport>, Option<Instant>),
+    Closing { until: Instant, drains: bool },
+    /// The leases are released, and no delivery is valid.
+    Over(Arc<CloseReport>),
 }
 
-impl LifecycleStage {
-    /// When the drain of a requested close ends.
-    fn requested_until(&self) -> Option<Instant> {
-        match self {
-            Self::Closing { until, is_requested: true, .. } => Some(*until),
-            Self::Running | Self::Closing { .. } => None,
-            Self::Over(_, until) => *until,
-        }
-    }
+/// A close that the program or a signal has asked for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CloseRequest {
+    /// Calls may run until this time, also if the subscription is over before.
+    pub(crate) until: Instant,
+    /// The process is to stop, so no other subscription follows.
+    pub(crate) is_signal: bool,
 }
 
 /// See the module. It only moves forward.
 #[derive(Clone, Debug)]
 pub(crate) struct Lifecycle {
     stage: Watched<LifecycleStage>,
+    request: Watched<Option<CloseRequest>>,
     /// Spares each record the lock. It changes only under the lock.
     is_running: Arc<AtomicBool>,
 }
 
 impl Lifecycle {
     pub(crate) fn new() -> Self {
-        Self { stage: Watched::new(LifecycleStage::Running), is_running: Arc::new(true.into()) }
+        Self {
+            stage: Watched::new(LifecycleStage::Running),
+            request: Watched::new(None),
+            is_running: Arc::new(true.into()),
+        }
     }
 
     #[inline]
@@ -58,7 +56,7 @@ impl Lifecycle {
     }
 
     pub(crate) fn is_over(&self) -> bool {
-        self.stage.read(|stage| matches!(stage, LifecycleStage::Over(..)))
+        self.stage.read(|stage| matches!(stage, LifecycleStage::Over(_)))
     }
 
     /// The stage, for statistics.
@@ -66,7 +64,7 @@ impl Lifecycle {
         self.stage.read(|stage| match stage {
             LifecycleStage::Running => SubscriptionState::Running,
             LifecycleStage::Closing { .. } => SubscriptionState::Closing,
-            LifecycleStage::Over(..) => SubscriptionState::Ended,
+            LifecycleStage::Over(_) => SubscriptionState::Ended,
         })
     }
 
@@ -75,7 +73,7 @@ impl Lifecycle {
         self.stage.read(|stage| match stage {
             LifecycleStage::Running => true,
             LifecycleStage::Closing { until, .. } => Instant::now() < *until,
-            LifecycleStage::Over(..) => false,
+            LifecycleStage::Over(_) => false,
         })
     }
 
@@ -86,35 +84,55 @@ impl Lifecycle {
 
     /// Begins closing, unless that has begun.
     pub(crate) fn close(&self, drain: Duration) {
-        self.begin_closing(drain, false);
+        self.begin_closing(drain);
     }
 
-    /// Like [`close`](Self::close), for a request of the program or a signal. A drain that has begun for another reason
-    /// counts as requested from now on.
-    pub(crate) fn close_on_request(&self, drain: Duration) {
-        self.begin_closing(drain, true);
-    }
-
-    fn begin_closing(&self, drain: Duration, is_requested: bool) {
+    /// Returns the end of the drain, unless the subscription has ended without one, or is over.
+    fn begin_closing(&self, drain: Duration) -> Option<Instant> {
+        let mut drains_until = None;
         self.stage.change(|stage| {
             if self.is_running.swap(false, SeqCst) {
-                *stage =
-                    LifecycleStage::Closing { until: Instant::now() + drain, drains: !drain.is_zero(), is_requested };
-            } else if let LifecycleStage::Closing { drains: true, is_requested: was_requested, .. } = stage {
-                *was_requested |= is_requested;
+                let until = Instant::now() + drain;
+                *stage = LifecycleStage::Closing { until, drains: !drain.is_zero() };
+                drains_until = Some(until);
+            } else if let LifecycleStage::Closing { until, drains: true } = stage {
+                drains_until = Some(*until);
             }
+        });
+        drains_until
+    }
+
+    /// Like [`close`](Self::close), for a request of the program. A drain that has begun for another reason counts as
+    /// requested from now on.
+    pub(crate) fn close_on_request(&self, drain: Duration) {
+        if let Some(until) = self.begin_closing(drain) {
+            self.request.change(|request| _ = request.get_or_insert(CloseRequest { until, is_signal: false }));
+        }
+    }
+
+    /// Like [`close_on_request`](Self::close_on_request), for a signal. The pipeline has to end also if the
+    /// subscription has ended before.
+    pub(crate) fn close_on_signal(&self, drain: Duration) {
+        let until = self.begin_closing(drain).unwrap_or_else(|| Instant::now() + drain);
+        self.request.change(|request| {
+            let until = request.map_or(until, |earlier| earlier.until);
+            *request = Some(CloseRequest { until, is_signal: true });
         });
     }
 
-    /// When the drain ends, if the program or a signal has asked for the close.
-    pub(crate) fn requested_until(&self) -> Option<Instant> {
-        self.stage.read(LifecycleStage::requested_until)
+    pub(crate) fn request(&self) -> Option<CloseRequest> {
+        self.request.read(|request| *request)
     }
 
-    /// Ends the drain now, if it is closing.
+    /// Ends the drain now, if one has begun.
     pub(crate) fn end_drain(&self) {
+        self.request.change(|request| {
+            if let Some(request) = request {
+                request.until = request.until.min(Instant::now());
+            }
+        });
         self.stage.change(|stage| {
-            if let LifecycleStage::Closing { until, drains, .. } = stage {
+            if let LifecycleStage::Closing { until, drains } = stage {
                 (*until, *drains) = (Instant::now().min(*until), false);
             }
         });
@@ -124,7 +142,7 @@ impl Lifecycle {
     pub(crate) fn finish(&self, report: CloseReport) {
         self.stage.change(|stage| {
             self.is_running.store(false, SeqCst);
-            *stage = LifecycleStage::Over(Arc::new(report), stage.requested_until());
+            *stage = LifecycleStage::Over(Arc::new(report));
         });
     }
 
@@ -137,7 +155,7 @@ impl Lifecycle {
         let closing = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Running => None,
             LifecycleStage::Closing { until, .. } => Some(*until),
-            LifecycleStage::Over(..) => Some(Instant::now()),
+            LifecycleStage::Over(_) => Some(Instant::now()),
         });
         closing.await.unwrap_or_else(Instant::now)
     }
@@ -148,28 +166,23 @@ impl Lifecycle {
     ///
     /// Cancel safe: it changes nothing.
     pub(crate) async fn drain_ends(&self) {
-        let until = self.closing().await;
-        self.wait_for_drain(until).await;
-    }
-
-    /// Like [`drain_ends`](Self::drain_ends), for a requested close, also if the subscription is over before. It never
-    /// completes for another close.
-    pub(crate) async fn requested_drain_ends(&self) {
-        if let Some(until) = self.stage.wait_for(LifecycleStage::requested_until).await {
-            self.wait_for_drain(until).await;
-        }
-    }
-
-    async fn wait_for_drain(&self, planned: Instant) {
-        let is_ended = self.stage.wait_for(|stage| {
-            let until = match stage {
-                LifecycleStage::Running => None,
-                LifecycleStage::Closing { until, .. } => Some(*until),
-                LifecycleStage::Over(_, until) => *until,
-            };
-            until.filter(|until| *until <= Instant::now())
+        let planned = self.closing().await;
+        let is_ended = self.stage.wait_for(|stage| match stage {
+            LifecycleStage::Closing { until, .. } if *until <= Instant::now() => Some(()),
+            _ => None,
         });
         _ = timeout_at(planned, is_ended).await;
+    }
+
+    /// Waits until there is a [request](Self::request), and its time is up.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: it changes nothing.
+    pub(crate) async fn request_expires(&self) {
+        let Some(planned) = self.request.wait_for(|request| *request).await else { return };
+        let is_ended = self.request.wait_for(|request| request.filter(|request| request.until <= Instant::now()));
+        _ = timeout_at(planned.until, is_ended).await;
     }
 
     /// Waits until the subscription is over.
@@ -179,7 +192,7 @@ impl Lifecycle {
     /// Cancel safe: it changes nothing.
     pub(crate) async fn over(&self) -> Arc<CloseReport> {
         let over = self.stage.wait_for(|stage| match stage {
-            LifecycleStage::Over(report, _) => Some(Arc::clone(report)),
+            LifecycleStage::Over(report) => Some(Arc::clone(report)),
             _ => None,
         });
         over.await.unwrap_or_default()

@@ -739,9 +739,9 @@ impl KinesisStream {
         self
     }
 
-    /// How long closing waits for deliveries in flight: at most 24 h, 20 s by default; zero does not wait. The steps and
-    /// sinks of the library cancel calls that run longer. The whole close takes at most 5 s more, so the default fits
-    /// into the 30 s after which Kubernetes and ECS kill a process.
+    /// How long closing waits for deliveries in flight: at most 24 h, 20 s by default; zero does not wait. The steps
+    /// and sinks of the library cancel calls that run longer. The whole close takes at most 5 s more, so the default
+    /// fits into the 30 s after which Kubernetes and ECS kill a process.
     ///
     /// Deliveries stay valid for this time as well if another instance asked for their shard, or if its reader gave up.
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {

@@ -6,7 +6,10 @@
 //! **It closes the subscriptions from a thread of its own.** A request is then heard while a call blocks the runtime of
 //! the program, and after the runtime that began to listen has ended.
 
-use std::sync::{Arc, LazyLock, Mutex, Weak};
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, LazyLock, Mutex, Weak},
+};
 
 use tokio::time::Instant;
 
@@ -36,22 +39,33 @@ impl Stop {
         }
     }
 
+    /// A subscription that is over may still have a pipeline that runs.
     fn apply_to(self, context: &SubscriptionContext) {
-        let stream = &context.stream;
-        match self {
-            Self::NotAsked => {}
-            Self::Drain(_) => {
-                let drain = context.settings.drain_timeout;
-                tracing::info!(%stream, ?drain, "closing at a signal; a second one ends the drain at once");
-                context.begin_close();
-            }
-            Self::EndDrain(_) => {
-                tracing::info!(%stream, "a second signal ends the drain: the next start delivers what is in flight");
-                context.begin_close();
-                context.lifecycle.end_drain();
-            }
+        if self == Self::NotAsked {
+            return;
+        }
+        let (stream, drain) = (&context.stream, context.settings.drain_timeout);
+        let ends_drain = matches!(self, Self::EndDrain(_));
+        if !context.lifecycle.is_over() {
+            log(|| {
+                if ends_drain {
+                    tracing::info!(%stream, "a second signal ends the drain: the next start delivers what is in flight");
+                } else {
+                    tracing::info!(%stream, ?drain, "closing at a signal; a second one ends the drain at once");
+                }
+            });
+        }
+        context.lifecycle.close_on_signal(drain);
+        context.events.end();
+        if ends_drain {
+            context.lifecycle.end_drain();
         }
     }
+}
+
+/// Ctrl-C also ends the reader of a piped log, and a subscriber may then panic. The listener has to go on.
+fn log(line: impl FnOnce()) {
+    _ = catch_unwind(AssertUnwindSafe(line));
 }
 
 /// See the module.
@@ -90,23 +104,22 @@ impl StopListener {
             return;
         }
         subscriptions.push(added);
-        if !context.lifecycle.is_over() {
-            self.stop.read(|stop| *stop).apply_to(context);
-        }
+        self.stop.read(|stop| *stop).apply_to(context);
     }
 
     pub(crate) fn hear_signal(&self) {
         let subscriptions = lock(&self.subscriptions);
         let Some(asked) = self.stop.read(|stop| stop.after_signal(Instant::now())) else { return };
-        let alive = subscriptions.iter().filter_map(Weak::upgrade);
-        let open: Vec<_> = alive.filter(|context| !context.lifecycle.is_over()).collect();
-        if open.is_empty() {
-            tracing::warn!(
-                "a signal asks the process to stop, but no subscription is open: a later one closes at once. The \
-                 library never ends the process itself"
-            );
+        let alive: Vec<_> = subscriptions.iter().filter_map(Weak::upgrade).collect();
+        if alive.iter().all(|context| context.lifecycle.is_over()) {
+            log(|| {
+                tracing::warn!(
+                    "a signal asks the process to stop, but no subscription is open: a later one closes at once. The \
+                     library never ends the process itself"
+                );
+            });
         }
-        for context in &open {
+        for context in &alive {
             asked.apply_to(context);
         }
         self.stop.change(|stop| *stop = asked);

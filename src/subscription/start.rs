@@ -67,8 +67,8 @@ pub(crate) async fn start(context: Arc<SubscriptionContext>) -> Result<Subscript
     start_with(context, &Describes::default()).await
 }
 
-/// Starts a subscription that its connection has registered. If it is closed meanwhile, this returns it at once, and its
-/// stream has ended.
+/// Starts a subscription that its connection has registered. If it is closed meanwhile, this returns it at once, and
+/// its stream has ended.
 ///
 /// # Cancel safety
 ///

@@ -1,6 +1,6 @@
 //! Deliveries without a subscription: the state of their shards, and the renewer, which makes `commit` work.
 
-use std::{collections::BTreeMap, future::pending, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures::FutureExt;
 use tokio::time::Instant;
@@ -86,7 +86,8 @@ fn deliver(shard: Arc<Shard>, generation: u64, record: TestRecord, index: usize)
 
 /// Starts the renewer, which stores the checkpoints of commits. It works until the runtime ends.
 fn keep_leases(context: Arc<SubscriptionContext>, shards: Arc<Shards>) {
-    let coordinator = tokio::spawn(pending::<()>());
+    let lifecycle = context.lifecycle.clone();
+    let coordinator = tokio::spawn(async move { _ = lifecycle.closing().await });
     tokio::spawn(async move {
         let renewer = pin!(renewer::run(Arc::clone(&context), shards, coordinator));
         // Declared last, so it is dropped first: the end of a test is no failure that the renewer should report.

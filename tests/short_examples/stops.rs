@@ -145,6 +145,17 @@ async fn a_stop_while_an_example_connects_is_no_failure() {
     }
 }
 
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn a_stop_is_heard_although_the_reader_of_the_log_has_ended() {
+    let program = Stoppable::new(1).await;
+    let mut example = program.command("slow").stderr(Stdio::piped()).spawn().unwrap();
+    program.folder.line("stoppable.out", "a call begins").await;
+    drop(example.stderr.take());
+    stop(example, Signal::INT).await;
+    assert_eq!(program.printed("a call ends"), 1);
+}
+
 /// The options of `unshare` that run a program as the first process of a namespace.
 const AS_PID_1: [&str; 5] = ["--user", "--map-root-user", "--pid", "--fork", "--kill-child"];
 

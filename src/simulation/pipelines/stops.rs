@@ -9,12 +9,12 @@ use std::{
     },
 };
 
-use futures::{FutureExt, StreamExt, TryStreamExt, channel::mpsc, future::join};
-use tokio::time::{Duration, sleep};
+use futures::{FutureExt, StreamExt, TryStreamExt, channel::mpsc, future::join, stream};
+use tokio::time::{Duration, Instant, sleep};
 
 use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, files, index, items, look_up, tally, to_end};
 use crate::{
-    DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream,
+    Delivery, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream,
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
@@ -24,7 +24,8 @@ use crate::{
         },
         sinks::database::during,
     },
-    subscription::start::start,
+    subscription::{signals::StopListener, start::start},
+    testing,
 };
 
 /// The default `drain_timeout` plus 5 s, in milliseconds.
@@ -136,10 +137,12 @@ enum Hung {
     BeforeProcess,
     BeforeTransactions,
     BeforeArchive,
+    BeforeBufferByKey,
+    BeforeMapRetrying,
 }
 
 impl Hung {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 9] = [
         Self::Process,
         Self::Transaction,
         Self::BufferByKey,
@@ -147,11 +150,13 @@ impl Hung {
         Self::BeforeProcess,
         Self::BeforeTransactions,
         Self::BeforeArchive,
+        Self::BeforeBufferByKey,
+        Self::BeforeMapRetrying,
     ];
 
     async fn run(self, subscribe: impl AsyncFnOnce(KinesisStream) -> Items) -> Result<(), KinesisError> {
         let hour = Duration::from_hours(1);
-        let looked_up = |items| look_up(items, 4, move |item| if index(item) == 9 { hour } else { Duration::ZERO });
+        let looked_up = |items| look_up(items, 4, move |_| hour);
         let (table, archive) = (Transactions::default(), Bucket::default().archive());
         let stream = match self {
             Self::Transaction | Self::BeforeTransactions => table.resumes(horizon()),
@@ -175,6 +180,10 @@ impl Hung {
             Self::BeforeProcess => looked_up(items).batches(5)?.process(1, async |_| Ok::<_, Infallible>(())).await,
             Self::BeforeTransactions => table.write(looked_up(items), |_| Ok(())).await,
             Self::BeforeArchive => archive.write(looked_up(items), files(60)).await,
+            Self::BeforeBufferByKey => {
+                looked_up(items).buffer_by_key(1, async |item| Ok(item.ack())).try_collect().await
+            }
+            Self::BeforeMapRetrying => looked_up(items).map_retrying(1, hang).map_ok(Delivery::ack).try_collect().await,
         }
     }
 }
@@ -202,6 +211,80 @@ async fn each_sink_and_step_of_the_library_cancels_a_call_that_outlasts_the_drai
 
 // L9
 #[tokio::test(start_paused = true)]
+async fn a_signal_ends_a_hung_pipeline_whose_subscription_has_failed_before() {
+    for hung in [Hung::BeforeProcess, Hung::BeforeTransactions, Hung::BeforeArchive, Hung::BeforeMapRetrying] {
+        let (harness, listener) = (Harness::new(&["a"]), StopListener::new());
+        harness.kinesis.put("a", 20);
+        let subscribe = async |stream| {
+            let records = harness.instance("me").subscribe(stream).await;
+            listener.add(records.context());
+            items(records)
+        };
+        let events = async {
+            harness.until(3_000).await;
+            harness.kinesis.delete();
+            harness.until(120_000).await;
+            listener.hear_signal();
+        };
+        _ = join(to_end(hung.run(subscribe)), events).await;
+        assert_eq!(harness.millis() / 1_000, 140, "{hung:?}");
+    }
+}
+
+// L9
+#[tokio::test(start_paused = true)]
+async fn a_second_signal_ends_work_that_follows_an_ack() {
+    let (harness, listener) = (Harness::new(&["a"]), StopListener::new());
+    harness.kinesis.put("a", 1);
+    let records = harness.instance("me").subscribe(horizon()).await;
+    listener.add(records.context());
+    let notified = items(records).buffer_by_key(2, async |item| {
+        item.ack();
+        pending().await
+    });
+    let send = async {
+        for second in [1, 3] {
+            harness.until(second * 1_000).await;
+            listener.hear_signal();
+        }
+    };
+    join(to_end(notified.try_collect::<()>()), send).await.0.unwrap();
+    assert_eq!(harness.millis(), 3_000);
+}
+
+// L9
+#[tokio::test(start_paused = true)]
+async fn the_close_of_one_merged_subscription_leaves_a_quiet_one_running() {
+    for has_step in [false, true] {
+        let (one, other) = (Harness::new(&["a"]), Harness::new(&["b"]));
+        one.kinesis.put("a", 10);
+        let closed = items(one.instance("me").subscribe(horizon()).await.close_on(sleep(seconds(5))));
+        let mut merged = stream::select(closed, items(other.instance("me").subscribe(horizon()).await)).boxed();
+        if has_step {
+            let look_up = async |item: &Item| hang(item).await.map(|()| item.payload().clone());
+            merged = merged.map_retrying(8, look_up).timeout(Duration::from_hours(1)).boxed();
+        }
+        let later = async {
+            one.until(60_000).await;
+            other.kinesis.put("b", 5);
+            one.until(70_000).await;
+        };
+        during(merged.handle(8, hang), later).await;
+        assert_eq!(other.checkpoint("b").await, "after b4");
+    }
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn handle_returns_at_once_for_the_deliveries_of_a_test() {
+    let (began, (delivery, _verdict)) = (Instant::now(), testing::delivery("quake").build());
+    let deliveries = stream::iter([Ok::<_, KinesisError>(delivery)]);
+    to_end(deliveries.handle(1, async |_| Ok::<_, Infallible>(()))).await.unwrap();
+    assert!(began.elapsed() < seconds(1));
+}
+
+// L9
+#[tokio::test(start_paused = true)]
 async fn work_that_follows_an_ack_has_the_whole_drain() {
     let (harness, done) = (Harness::new(&["a"]), AtomicUsize::new(0));
     harness.kinesis.put_keys("a", "kl");
@@ -217,11 +300,12 @@ async fn work_that_follows_an_ack_has_the_whole_drain() {
 
 // L9
 #[tokio::test(start_paused = true)]
-async fn a_sink_behind_a_channel_outlives_a_subscription_that_closes_cleanly_or_is_dropped() {
+async fn a_sink_behind_a_channel_outlives_a_subscription_that_closes_or_is_dropped() {
     let (harness, rows) = (Harness::new(&["a"]), AtomicUsize::new(0));
     let (sender, receiver) = mpsc::unbounded::<Result<Item, KinesisError>>();
     let written = receiver.batches(10).unwrap().process(1, async |batch| {
-        sleep(seconds(3)).await;
+        // The calls for the first subscription outlast its drain.
+        sleep(seconds(if harness.millis() < 1_000 { 30 } else { 3 })).await;
         rows.fetch_add(batch.len(), Relaxed);
         Ok::<_, Infallible>(())
     });
@@ -239,43 +323,53 @@ async fn a_sink_behind_a_channel_outlives_a_subscription_that_closes_cleanly_or_
         }
     };
     during(written, supervisor).await;
-    assert_eq!((rows.into_inner(), harness.checkpoint("a").await.as_str()), (5 + 5 + 10, "after a14"));
+    assert_eq!((rows.into_inner(), harness.checkpoint("a").await.as_str()), (5 + 10 + 10, "after a9"));
 }
 
 // B9
 #[tokio::test(start_paused = true)]
 async fn handle_closes_when_its_input_ends_although_a_call_hangs() {
-    for slots in [1, 8] {
+    for (slots, input) in [(1, "take_until"), (8, "take_until"), (8, "take"), (8, "map_retrying")] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 20);
         let records = items(harness.instance("me").subscribe(horizon()).await);
-        to_end(records.take_until(sleep(seconds(5))).handle(slots, hang)).await.unwrap();
+        let records = match input {
+            "take" => stream::once(sleep(seconds(5))).filter_map(async |()| None).chain(records.take(20)).boxed(),
+            "take_until" => records.take_until(sleep(seconds(5))).boxed(),
+            _ => {
+                let look_up = async |item: &Item| hang(item).await.map(|()| item.payload().clone());
+                records.take_until(sleep(seconds(5))).map_retrying(8, look_up).boxed()
+            }
+        };
+        to_end(records.handle(slots, hang)).await.unwrap();
         let left = (harness.millis() / 1_000, harness.checkpoint("a").await, harness.owner("a").await);
-        assert_eq!(left, (25, "after a8".into(), String::new()));
+        assert!(left.0 <= 25 && (left.1.as_str(), left.2.as_str()) == ("after a8", ""), "{input}: {left:?}");
     }
 }
 
 // B9
 #[tokio::test(start_paused = true)]
-async fn what_waits_for_its_key_when_the_input_of_handle_ends_is_still_handled_within_the_drain() {
-    for (records, expected) in [(30, 30..=30), (1_000, 50..=100)] {
+async fn handle_finishes_all_that_take_has_let_through_and_what_fits_into_half_the_drain_after_take_until() {
+    for (is_taken, expected) in [(true, 500..=500), (false, 50..=56)] {
         let (harness, handled) = (Harness::new(&["a"]), AtomicUsize::new(0));
         harness.kinesis.put_keys("a", &"k".repeat(1_000));
-        let taken = harness.instance("me").subscribe(horizon()).await.take(records).handle(8, async |_| {
+        let records = harness.instance("me").subscribe(horizon()).await;
+        let records = if is_taken { records.take(500).boxed() } else { records.take_until(sleep(seconds(1))).boxed() };
+        let calls = records.handle(8, async |_| {
             sleep(millis(200)).await;
             handled.fetch_add(1, Relaxed);
             Ok::<_, Infallible>(())
         });
-        to_end(taken.in_key_order()).await.unwrap();
+        to_end(calls.in_key_order()).await.unwrap();
         let handled = handled.into_inner();
-        assert!(expected.contains(&handled) && harness.millis() <= DEADLINE, "{handled}, {} ms", harness.millis());
+        assert!(expected.contains(&handled), "{handled}");
         assert_eq!(harness.checkpoint("a").await, format!("after a{}", handled - 1));
     }
 }
 
 // L9
 #[tokio::test(start_paused = true)]
-async fn process_gives_up_a_call_that_hangs_after_its_input_has_ended_and_finishes_slow_ones() {
+async fn process_gives_up_a_call_that_hangs_after_its_input_has_ended_and_finishes_slow_ones_after_take() {
     let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
     harness.kinesis.put("a", 20);
     let records = items(harness.instance("me").subscribe(horizon()).await).take_until(sleep(seconds(5)));
@@ -288,7 +382,7 @@ async fn process_gives_up_a_call_that_hangs_after_its_input_has_ended_and_finish
     harness.kinesis.put("a", 20);
     let records = items(harness.instance("me").subscribe(horizon()).await).take(20);
     let written = records.batches(5).unwrap().process(2, async |batch| {
-        sleep(seconds(15)).await;
+        sleep(seconds(30)).await;
         rows.fetch_add(batch.len(), Relaxed);
         Ok::<_, Infallible>(())
     });

@@ -320,8 +320,8 @@ impl Shard {
             return;
         }
         if awaits_letter {
-            let what = "the drain ran out before a dead letter was written: the next holder repeats its record. Restore \
-                        the destination of the dead letters";
+            let what = "the drain ran out before a dead letter was written: the next holder repeats its record. \
+                        Restore the destination of the dead letters";
             let destination = self.context.settings.retries.dead_letter.as_deref().unwrap_or("dead_letter_with");
             let error = self.context.dead_letter_failure().map(tracing::field::display);
             let severity = self.context.warnings.severity(Cause::of_consumer(what));
