@@ -12,6 +12,7 @@
 //! - [`next`]: what a page means: continue, reopen, stop or end,
 //! - [`quiet`]: how far a new iterator may jump over an empty stretch,
 //! - [`pacing`]: when the next read may be sent,
+//! - [`quota_share`]: how much of the quota a reader that lags leaves to other consumers,
 //! - [`read_size`]: how many records it asks for,
 //! - [`giving_up`]: whether a reader whose calls fail continues or gives up,
 //! - [`slow_reads`]: whether the shard lags because its reads ask for few records,
@@ -30,6 +31,7 @@ pub(crate) mod next;
 pub(crate) mod pacing;
 pub(crate) mod place;
 pub(crate) mod quiet;
+pub(crate) mod quota_share;
 pub(crate) mod read_ahead;
 pub(crate) mod read_size;
 pub(crate) mod reader;

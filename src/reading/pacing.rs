@@ -7,6 +7,7 @@
 //! **Bytes are paced together with reads.** At up to five reads a second, a page of n bytes is followed by a pause of
 //! n / 2 MiB seconds. That pause begins when the service gets the request, so the transfer of the page costs no quota.
 //! A user who allows more reads than Kinesis does reads from another server, so the byte rate grows in proportion.
+//! On Kinesis, the [`QuotaShare`] lengthens some pauses for the sake of other consumers.
 //!
 //! **A burst of five reads is allowed; six reads within a second are not.** The limit counts from the response to the
 //! fifth-last read. This is as strict as the server's own count, whatever the latency. For a shard that lags, even
@@ -26,6 +27,8 @@
 use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
+
+use crate::reading::quota_share::{QuotaShare, Taken};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -48,8 +51,8 @@ const LONGEST: Duration = Duration::from_hours(30 * 365 * 24);
 /// The outcome of a read. Each outcome costs one of the shard's reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadOutcome {
-    /// A page with records: their bytes, and whether the read reached the tip of the shard.
-    Page { bytes: usize, at_tip: bool },
+    /// A page with records: their bytes, and how far the shard still lags. None if the read reached the tip.
+    Page { bytes: usize, lag: Option<Duration> },
     /// No records, and the shard does not lag or the service does not say how far.
     Empty,
     /// No records, although the shard lags by this much: they may be further on.
@@ -75,6 +78,7 @@ pub(crate) struct Pace {
     pause_until: Option<Instant>,
     /// The lag of the last empty response that was at the tip or showed a change.
     empty_lag: Option<Duration>,
+    share: QuotaShare,
 }
 
 impl Pace {
@@ -87,7 +91,13 @@ impl Pace {
             sent_at: None,
             pause_until: None,
             empty_lag: None,
+            share: QuotaShare::new(0),
         }
+    }
+
+    /// Gives the pauses a jitter that differs from that of other readers.
+    pub(crate) fn seeded(self, seed: u64) -> Self {
+        Self { share: QuotaShare::new(seed), ..self }
     }
 
     /// The earliest time of the next read. None if nothing holds it back. The time may have passed.
@@ -100,6 +110,7 @@ impl Pace {
     /// Notes that a read is sent.
     pub(crate) fn read_sent(&mut self, at: Instant) {
         self.sent_at = Some(at);
+        self.share.read_sent(at);
     }
 
     /// Notes the outcome of the read under way.
@@ -109,10 +120,16 @@ impl Pace {
         {
             self.responses.pop_front();
         }
-        let paid =
-            self.sent_at.take().map_or(Duration::ZERO, |sent_at| at.saturating_duration_since(sent_at + WAY_THERE));
-        self.pause_until = Some(at + self.pause(outcome, paid).min(LONGEST));
+        let sent_at = self.sent_at.take();
+        let paid = sent_at.map_or(Duration::ZERO, |sent_at| at.saturating_duration_since(sent_at + WAY_THERE));
+        self.pause_until = Some(at + self.pause(outcome, paid, at).min(LONGEST));
         match outcome {
+            // Only a read takes from the byte quota, and a call for an iterator does not.
+            ReadOutcome::Throttled => {
+                if let Some(sent_at) = sent_at {
+                    self.share.throttled(sent_at);
+                }
+            }
             ReadOutcome::Empty => self.empty_lag = Some(Duration::ZERO),
             ReadOutcome::Gap(lag) if !self.stands_still(lag) => self.empty_lag = Some(lag),
             _ => {}
@@ -126,11 +143,16 @@ impl Pace {
     }
 
     /// The pause after a response. `paid` is how much of the pause for its bytes has passed already.
-    fn pause(&self, outcome: ReadOutcome, paid: Duration) -> Duration {
+    fn pause(&mut self, outcome: ReadOutcome, paid: Duration, now: Instant) -> Duration {
         match outcome {
-            ReadOutcome::Page { bytes, at_tip: false } => self.pause_for(bytes).saturating_sub(paid),
-            ReadOutcome::Page { bytes, at_tip: true } => {
-                self.pause_for(bytes).saturating_sub(paid).max(self.pause_at_tip())
+            ReadOutcome::Page { bytes, lag } => {
+                let time = self.pause_for(bytes);
+                let pause = if self.bytes_per_second() == BYTES_PER_SECOND {
+                    self.share.page(Taken { bytes, time, paid, lag }, now)
+                } else {
+                    time.saturating_sub(paid)
+                };
+                if lag.is_some() { pause } else { pause.max(self.pause_at_tip()) }
             }
             ReadOutcome::Empty | ReadOutcome::Throttled => self.poll_interval,
             ReadOutcome::Failed(pause) => pause,
@@ -170,11 +192,11 @@ mod tests {
     }
 
     fn behind(bytes: usize) -> ReadOutcome {
-        ReadOutcome::Page { bytes, at_tip: false }
+        ReadOutcome::Page { bytes, lag: Some(SECOND) }
     }
 
     fn at_tip(bytes: usize) -> ReadOutcome {
-        ReadOutcome::Page { bytes, at_tip: true }
+        ReadOutcome::Page { bytes, lag: None }
     }
 
     /// Reads as early as the pace allows. Each read takes `latency`. Returns the time of each read after the start.
@@ -288,7 +310,7 @@ mod tests {
     fn the_byte_rate_grows_with_reads_above_the_limit_and_never_shrinks_below_it() {
         let table = [(1, 1_000), (5, 1_000), (10, 500), (5_000, 1)];
         for (reads, pause) in table {
-            let paused = Pace::new(reads, POLL).pause(behind(2 << 20), Duration::ZERO);
+            let paused = Pace::new(reads, POLL).pause(behind(2 << 20), Duration::ZERO, Instant::now());
             assert_eq!(paused.as_millis(), pause, "{reads} reads a second");
         }
     }

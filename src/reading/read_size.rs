@@ -4,6 +4,9 @@
 //! reach a quarter of a shard's quota, and a thousand large ones make a page of 10 MiB. So a shard that lags asks for
 //! as many records as make a page of about 1 MiB, at the size that its last records had.
 //!
+//! **A user who allows fewer reads wants to leave room.** Each read then grows only to a fifth of the quota, but still
+//! asks for the usual 1,000 records, with which a reader keeps up with any producer.
+//!
 //! **Pages shrink while many shards hold one.** Behind a slow sink, every shard then has a page within
 //! `max_buffered_bytes`, and none waits for the others. The sink limits the rate in that case, not the reads.
 //!
@@ -19,8 +22,9 @@ use crate::{
 /// The bytes of a page while its shard lags. Two such reads a second reach the quota, also with a long round trip.
 const PAGE: usize = 1 << 20;
 
-/// The bytes that the reads of one second ask for at least: a quarter more than the quota.
-const BYTES_PER_SECOND: usize = 5 << 19;
+/// The reads a second that a shard allows, and the bytes of its quota that fall to each.
+const READS_PER_SECOND: u32 = 5;
+const FIFTH: usize = (2 << 20) / READS_PER_SECOND as usize;
 
 /// A read reserves a third of what it would bring if its records had grown to this size.
 const GROWN_RECORD: usize = 10 << 10;
@@ -57,9 +61,18 @@ impl ReadSize {
             Forecast::Behind { .. } => RECORDS_OF_A_READ,
         };
         let Some(record) = self.record_bytes else { return USUAL_READ };
-        let page = PAGE.max(BYTES_PER_SECOND / (self.reads_per_second as usize).max(1));
-        let records = page.div_ceil(record.max(1)).min(self.share / (record + RECORD_OVERHEAD));
+        let wanted = if self.reads_per_second < READS_PER_SECOND {
+            (FIFTH / record.max(1)).max(USUAL_READ as usize).min(self.page_at_quota().div_ceil(record.max(1)))
+        } else {
+            PAGE.div_ceil(record.max(1))
+        };
+        let records = wanted.min(self.share / (record + RECORD_OVERHEAD));
         u32::try_from(records).unwrap_or(most).clamp(1, most)
+    }
+
+    /// A page with which the allowed reads ask for a quarter more than the quota. A larger one would only take memory.
+    fn page_at_quota(self) -> usize {
+        PAGE.max((5 << 19) / self.reads_per_second.max(1) as usize)
     }
 
     /// The forecast for a read of this size, which may be larger or smaller than the last one.
@@ -105,7 +118,10 @@ mod tests {
             ("empty records", BEHIND, Some(0), MUCH, 5, 10_000),
             ("small records", BEHIND, Some(300), MUCH, 5, 3_496),
             ("records larger than a page", BEHIND, Some(10 << 20), MUCH, 5, 1),
-            ("one read a second", BEHIND, Some(1_024), MUCH, 1, 2_560),
+            ("one read a second", BEHIND, Some(1_024), MUCH, 1, 1_000),
+            ("one read a second of small records", BEHIND, Some(100), MUCH, 1, 4_194),
+            ("one read a second of large records", BEHIND, Some(10_240), MUCH, 1, 256),
+            ("four reads a second", BEHIND, Some(100), MUCH, 4, 4_194),
             ("many shards hold a page", BEHIND, Some(108), 300_000, 5, 1_000),
             ("a share below one record", BEHIND, Some(10_000), 100, 5, 1),
         ];

@@ -15,8 +15,9 @@
 //! expired iterator make the next listing check the stream's creation time as well (see
 //! `coordination/coordinator/listing.rs`).
 
-use std::{mem, pin::pin, sync::Arc};
+use std::{hash::BuildHasher, mem, pin::pin, sync::Arc};
 
+use foldhash::quality::FixedState;
 use tokio::time::{Duration, Instant, sleep_until, timeout};
 use tracing::{Instrument, Span};
 
@@ -162,9 +163,10 @@ impl Reader {
             Origin::Latest => Forecast::AtTip { since: Instant::now(), answer: 0 },
             _ => Forecast::Unknown,
         };
+        let seed = FixedState::default().hash_one((&context.consumer, &context.owner, shard.id.as_str()));
         Self {
             span,
-            pace: Pace::new(context.settings.reads_per_second, context.settings.poll_interval),
+            pace: Pace::new(context.settings.reads_per_second, context.settings.poll_interval).seeded(seed),
             context,
             shard,
             opening,

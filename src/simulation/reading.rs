@@ -10,4 +10,5 @@ mod listings;
 mod memory;
 mod pacing;
 mod removed_shards;
+mod shared_quota;
 mod unconfirmed_ends;

@@ -83,7 +83,8 @@ impl Reader {
             self.suspect_position(behind).await;
             return ReadStep::Again;
         };
-        self.read_done(limit, ReadOutcome::Page { bytes, at_tip: has_read_all });
+        let lag = if has_read_all { None } else { Some(behind.unwrap_or_default()) };
+        self.read_done(limit, ReadOutcome::Page { bytes, lag });
         let settled = settled_user_records(&records, &self.resume);
         (self.resume, self.quiet) = (Origin::After(last), QuietStretch::default());
         self.read_since_placed = true;

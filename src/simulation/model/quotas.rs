@@ -1,4 +1,5 @@
-//! The quotas of a shard and the time that a read takes, as on AWS.
+//! The quotas of a shard and the time that a read takes, as on AWS. No source says how AWS counts the bytes, so a test
+//! may choose the [`Meter`].
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,9 +19,46 @@ const ONE_WAY: Duration = Duration::from_millis(10);
 /// How fast the response to one call arrives.
 const LINE_BYTES_PER_SECOND: u64 = 50_000_000;
 
-/// The reads of one instance.
+const SECOND: Duration = Duration::from_secs(1);
+
+/// How a shard counts the bytes that are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Counting {
+    /// A page makes the shard refuse reads for as long as its bytes take, from the arrival of the request on.
+    PauseFromRequest,
+    /// That pause begins when the response has arrived.
+    PauseFromResponse,
+    /// A token bucket that holds the bytes of a second, and may go into debt.
+    Bucket,
+    /// The pages of the last second. A larger page counts for as long as its bytes take.
+    Window,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Meter {
+    pub(crate) counting: Counting,
+    pub(crate) bytes_per_second: u64,
+}
+
+impl Meter {
+    /// Each way of counting, with 2 MiB and with 2 MB a second.
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        let ways = [Counting::PauseFromRequest, Counting::PauseFromResponse, Counting::Bucket, Counting::Window];
+        let with_rate = move |bytes_per_second| ways.map(|counting| Self { counting, bytes_per_second });
+        [BYTES_PER_SECOND, 2_000_000].into_iter().flat_map(with_rate)
+    }
+}
+
+impl Default for Meter {
+    fn default() -> Self {
+        Self { counting: Counting::PauseFromRequest, bytes_per_second: BYTES_PER_SECOND }
+    }
+}
+
+/// The reads of the instances that share these quotas.
 #[derive(Debug, Default)]
 pub(crate) struct Quotas {
+    meter: Meter,
     usage: Mutex<Usage>,
     /// Each read under way holds a clone.
     under_way: Arc<()>,
@@ -42,9 +80,38 @@ struct ShardUsage {
     reads: VecDeque<Instant>,
     /// When the bytes of the last page are paid for.
     busy_until: Option<Instant>,
+    /// The bytes of the pages in the window, and until when each counts.
+    window: Vec<(u64, Instant)>,
+}
+
+impl ShardUsage {
+    fn is_throttled(&mut self, meter: Meter, now: Instant) -> bool {
+        self.reads.retain(|at| now - *at < SECOND);
+        self.window.retain(|(_, until)| now < *until);
+        let in_window: u64 = self.window.iter().map(|(bytes, _)| bytes).sum();
+        self.reads.len() >= READS_PER_SECOND || self.busy_until > Some(now) || in_window >= meter.bytes_per_second
+    }
+
+    fn charge(&mut self, meter: Meter, bytes: u64, now: Instant) {
+        self.reads.push_back(now);
+        let time = time_for(bytes, meter.bytes_per_second);
+        match meter.counting {
+            Counting::PauseFromRequest => self.busy_until = Some(now + time),
+            Counting::PauseFromResponse => self.busy_until = Some(now + way_back(bytes) + time),
+            Counting::Bucket => {
+                let full = now.checked_sub(SECOND).unwrap();
+                self.busy_until = Some(self.busy_until.map_or(full, |until| until.max(full)) + time);
+            }
+            Counting::Window => self.window.push((bytes, now + time.max(SECOND))),
+        }
+    }
 }
 
 impl Quotas {
+    pub(crate) fn with(meter: Meter) -> Self {
+        Self { meter, ..Self::default() }
+    }
+
     pub(crate) fn usage(&self) -> Usage {
         lock(&self.usage).clone()
     }
@@ -57,9 +124,9 @@ impl Quotas {
     ) -> Result<Fetched, FailureKind> {
         let _under_way = Arc::clone(&self.under_way);
         sleep(ONE_WAY).await;
-        let answer = lock(&self.usage).serve(shard, Arc::strong_count(&self.under_way) - 1, read);
+        let answer = lock(&self.usage).serve(self.meter, shard, Arc::strong_count(&self.under_way) - 1, read);
         let bytes = answer.as_ref().map_or(0, |fetched| fetched.records.bytes() as u64);
-        sleep(ONE_WAY + time_for(bytes, LINE_BYTES_PER_SECOND)).await;
+        sleep(way_back(bytes)).await;
         answer
     }
 }
@@ -67,24 +134,27 @@ impl Quotas {
 impl Usage {
     fn serve(
         &mut self,
+        meter: Meter,
         shard: ShardId,
         under_way: usize,
         read: impl FnOnce() -> Result<Fetched, FailureKind>,
     ) -> Result<Fetched, FailureKind> {
         self.most_under_way = self.most_under_way.max(under_way);
         let (now, shard) = (Instant::now(), self.shards.entry(shard).or_default());
-        shard.reads.retain(|at| now - *at < Duration::from_secs(1));
-        if shard.reads.len() >= READS_PER_SECOND || shard.busy_until > Some(now) {
+        if shard.is_throttled(meter, now) {
             self.throttled += 1;
             return Err(FailureKind::Throttled);
         }
         let fetched = read()?;
         let bytes = fetched.records.bytes() as u64;
-        shard.reads.push_back(now);
-        shard.busy_until = Some(now + time_for(bytes, BYTES_PER_SECOND));
+        shard.charge(meter, bytes, now);
         self.pages.extend((bytes > 0).then_some((now, bytes)));
         Ok(fetched)
     }
+}
+
+fn way_back(bytes: u64) -> Duration {
+    ONE_WAY + time_for(bytes, LINE_BYTES_PER_SECOND)
 }
 
 fn time_for(bytes: u64, per_second: u64) -> Duration {

@@ -30,7 +30,7 @@ pub(crate) struct ScriptedService {
     kinesis: Arc<Kinesis>,
     pub(crate) script: Arc<Script<Action, FailureKind>>,
     loses_connections: AtomicBool,
-    quotas: OnceLock<Quotas>,
+    quotas: OnceLock<Arc<Quotas>>,
 }
 
 impl ScriptedService {
@@ -55,7 +55,12 @@ impl ScriptedService {
 
     /// From now on, reads take time and are throttled. The script no longer applies to them, but still logs them.
     pub(crate) fn apply_quotas(&self) {
-        self.quotas.get_or_init(Quotas::default);
+        self.share_quotas(&Arc::default());
+    }
+
+    /// Like [`apply_quotas`](Self::apply_quotas), with quotas that other instances may use too.
+    pub(crate) fn share_quotas(&self, quotas: &Arc<Quotas>) {
+        self.quotas.get_or_init(|| Arc::clone(quotas));
     }
 
     pub(crate) fn quotas(&self) -> &Quotas {

@@ -1,0 +1,213 @@
+//! How much of the byte quota of its shard a reader takes while it lags (R7, R9): pure, with the time passed in.
+//!
+//! All consumers that poll a shard share its quota, and no source says how the service counts the bytes. A reader
+//! learns of both only through its throttles, so it adapts as congestion control does.
+//!
+//! **The headroom is left in gaps of over a second.** A reader at the full quota is never throttled itself, and another
+//! consumer that tries once a second can miss short gaps for minutes. It cannot miss a long one. So each page makes the
+//! reader owe some idle time, and it pauses once it owes a whole gap. Any other wait pays that debt too.
+//!
+//! **A throttle has two possible causes.** The shard may count more strictly than the reader: 2 MB rather than 2 MiB,
+//! or from the response rather than the request. After any throttle, the reader assumes both. If it had waited that
+//! long already, the cause is another consumer, and the reader lowers its share.
+//!
+//! **A reader that is only a little behind keeps its full share,** so a live consumer wins against a backfill.
+
+use std::{hash::BuildHasher, time::Duration};
+
+use foldhash::quality::FixedState;
+use tokio::time::Instant;
+
+/// The share of a reader that knows of no other consumer.
+const ALONE: f64 = 0.925;
+
+/// The bounds of the share beside another consumer. At the upper one, two usual pages lie between two gaps. The lower
+/// one lets three readers take turns.
+const MOST_SHARED: f64 = 0.55;
+const LEAST_SHARED: f64 = 0.35;
+
+/// The factor for the share at a throttle, and what the share gains for each second of the quota that is read.
+const DECREASE: f64 = 0.7;
+const INCREASE: f64 = 0.15;
+
+/// How long after a throttle the reader still assumes another consumer, and a shard that counts strictly.
+const SHARED_FOR: Duration = Duration::from_mins(1);
+const STRICT_FOR: Duration = Duration::from_mins(2);
+
+/// The bytes a second of a shard that counts strictly.
+const STRICT_RATE: f64 = 2_000_000.0;
+
+/// The shortest gap, in seconds: the default `poll_interval` and a round trip.
+const GAP: f64 = 1.03;
+
+/// The most by which jitter lengthens a gap, as a part of the headroom.
+const JITTER: f64 = 0.15;
+
+/// What a new reader owes, in seconds. Its first gap then comes after 11 s rather than 13.
+const FIRST_DEBT: f64 = 0.15;
+
+/// The seconds that a throttle pays in advance. A reader that had to wait then reads on for long enough to throttle
+/// the one that made it wait.
+const CREDIT: f64 = 1.0;
+
+/// A reader gives way to others once it lags by this much, or has read so many pages without reaching the tip.
+const FAR_BEHIND: Duration = Duration::from_secs(30);
+const MANY_PAGES: u32 = 20;
+
+/// A page, as the share sees it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Taken {
+    pub(crate) bytes: usize,
+    /// How long these bytes take at the quota, and how much of that had passed when the response came.
+    pub(crate) time: Duration,
+    pub(crate) paid: Duration,
+    /// How far the page is behind the tip. None at the tip.
+    pub(crate) lag: Option<Duration>,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct QuotaShare {
+    share: f64,
+    /// The idle time that the reader owes, in seconds. Negative after a throttle.
+    debt: f64,
+    /// When the bytes of the last page are paid for: as the reader counts, and as a strict shard does.
+    paid_at: Option<Instant>,
+    surely_paid_at: Option<Instant>,
+    throttled_at: Option<Instant>,
+    /// The last throttle that another consumer has caused.
+    shared_at: Option<Instant>,
+    pages_since_tip: u32,
+    jitter: u64,
+}
+
+impl QuotaShare {
+    /// Readers with different seeds have different jitter.
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            share: ALONE,
+            debt: FIRST_DEBT,
+            paid_at: None,
+            surely_paid_at: None,
+            throttled_at: None,
+            shared_at: None,
+            pages_since_tip: 0,
+            jitter: seed,
+        }
+    }
+
+    /// Notes that a read is sent. The time for which the reader was idle pays its debt.
+    pub(crate) fn read_sent(&mut self, at: Instant) {
+        if let Some(paid_at) = self.paid_at.take()
+            && self.debt > 0.0
+        {
+            self.debt = (self.debt - at.saturating_duration_since(paid_at).as_secs_f64()).max(0.0);
+        }
+    }
+
+    /// Notes that the read was throttled which was sent at this time.
+    pub(crate) fn throttled(&mut self, sent_at: Instant) {
+        if self.surely_paid_at.take().is_none_or(|paid_at| paid_at <= sent_at) {
+            self.share = (self.share * DECREASE).clamp(LEAST_SHARED, MOST_SHARED);
+            self.shared_at = Some(sent_at);
+        }
+        self.throttled_at = Some(sent_at);
+        self.debt = -CREDIT;
+    }
+
+    /// Notes a page that has come at this time. Returns how long the next read has to wait for the sake of its bytes.
+    pub(crate) fn page(&mut self, page: Taken, now: Instant) -> Duration {
+        let is_within = |since: Option<Instant>, time| since.is_some_and(|since| now < since + time);
+        let strict_time = seconds(f64::from(u32::try_from(page.bytes).unwrap_or(u32::MAX)) / STRICT_RATE);
+        let (time, pause) = if is_within(self.throttled_at, STRICT_FOR) {
+            (strict_time, strict_time)
+        } else {
+            (page.time, page.time.saturating_sub(page.paid))
+        };
+        self.surely_paid_at = Some(now + strict_time);
+        self.paid_at = now.checked_add(pause);
+        let most = if is_within(self.shared_at, SHARED_FOR) { MOST_SHARED } else { ALONE };
+        self.share = (self.share + INCREASE * time.as_secs_f64()).min(most);
+        let Some(lag) = page.lag else {
+            self.pages_since_tip = 0;
+            self.debt = 0.0;
+            return pause;
+        };
+        self.pages_since_tip = self.pages_since_tip.saturating_add(1);
+        let share = if lag >= FAR_BEHIND || self.pages_since_tip >= MANY_PAGES { self.share } else { ALONE };
+        // A round trip that is longer than the time of the page has left the quota idle.
+        let idle = page.paid.saturating_sub(time).as_secs_f64();
+        self.debt += (time.as_secs_f64() * (1.0 / share - 1.0) - idle).max(0.0);
+        if self.debt < GAP {
+            return pause;
+        }
+        pause.saturating_add(seconds(self.debt * (1.0 + JITTER * (1.0 - share) * self.draw())))
+    }
+
+    /// A number from 0 to 1.
+    fn draw(&mut self) -> f64 {
+        self.jitter = FixedState::default().hash_one(self.jitter);
+        f64::from(u32::try_from(self.jitter >> 32).unwrap_or(0)) / f64::from(u32::MAX)
+    }
+}
+
+fn seconds(seconds: f64) -> Duration {
+    Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HALF: Duration = Duration::from_millis(500);
+
+    /// Plays pages of 1 MiB (`p`), such pages at the tip (`t`), throttles (`x`) and waits of a second for the sink
+    /// (`w`). Returns the script with a `|` after each page that a gap follows.
+    fn play(script: &str, lag: u64) -> String {
+        let (mut share, mut now, mut played) = (QuotaShare::new(1), Instant::now(), String::new());
+        for step in script.chars() {
+            played.push(step);
+            if step == 'w' {
+                now += 2 * HALF;
+                continue;
+            }
+            share.read_sent(now);
+            if step == 'x' {
+                share.throttled(now);
+                now += 2 * HALF;
+                continue;
+            }
+            let lag = (step == 'p').then_some(Duration::from_secs(lag));
+            let pause = share.page(Taken { bytes: 1 << 20, time: HALF, paid: Duration::ZERO, lag }, now);
+            played.extend((pause > 3 * HALF).then_some('|'));
+            now += pause;
+        }
+        played
+    }
+
+    // R7, R9
+    #[test]
+    fn the_gaps_of_a_reader_depend_on_its_lag_and_on_the_cause_of_its_throttles() {
+        let pages = |count| "p".repeat(count);
+        let table = [
+            ("alone", 600, format!("{}|{}|p", pages(22), pages(26))),
+            ("a slow sink leaves the gaps", 600, format!("{0}w{0}w{0}", pages(20))),
+            ("a shard that counts strictly", 600, format!("px{}", pages(40))),
+            ("another consumer", 600, "pxpxppppp|ppp|ppp|".to_owned()),
+            ("many throttles", 600, "xxxxpppp|ppp|".to_owned()),
+            ("a little behind", 5, format!("xxxx{}tppppp", pages(19))),
+            ("at the tip", 0, format!("xx{}", "t".repeat(60))),
+        ];
+        for (name, lag, expected) in table {
+            assert_eq!(play(&expected.replace('|', ""), lag), expected, "{name}");
+        }
+    }
+
+    // R9
+    #[test]
+    fn a_reader_takes_its_full_share_again_a_minute_after_the_last_throttle() {
+        let played = play(&format!("xx{}", "p".repeat(150)), 600);
+        let runs: Vec<usize> = played.split('|').map(str::len).collect();
+        assert!(runs[1..20].iter().all(|pages| *pages == 3) && runs[runs.len() - 2] >= 24, "{runs:?}");
+    }
+}
