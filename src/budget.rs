@@ -6,6 +6,7 @@
 //! - `parked`: which of the pages that wait for their shard are stalled.
 //! - `returned`: the [`ReturnedBytes`] of records that wait in an adapter, or were given back.
 //! - `share`: the rule by which shards divide those bytes, and the other bounds that they share.
+//! - `turns`: which of the shards that lag may read while the sink is the limit.
 //!
 //! `admission` and `estimate` bound the pages that were read and not delivered yet; read `admission` first. `returned`
 //! bounds the delivered records that no handler has.
@@ -20,6 +21,7 @@ mod estimate;
 mod parked;
 mod returned;
 mod share;
+mod turns;
 
 /// What a held record takes besides its data and its partition key, in bytes: its other fields and the names of all in
 /// the response, and its place in the list of records.
@@ -30,4 +32,5 @@ pub(crate) use self::{
     estimate::{Forecast, LARGEST, records_that_fit},
     returned::{CountedBytes, ReturnedBytes, ShardReturnedBytes},
     share::{CountedShard, ShardCount, Usage},
+    turns::{CatchUpTurn, CatchUpTurns, TURN_BYTES},
 };

@@ -26,7 +26,7 @@
 //! against an emulator behind a layer of injected faults.
 
 mod answers;
-mod body;
+pub(crate) mod body;
 mod cbor;
 mod date_header;
 pub(crate) mod describes;

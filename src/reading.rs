@@ -14,6 +14,7 @@
 //! - [`pacing`]: when the next read may be sent,
 //! - [`quota_share`]: how much of the quota a reader that lags leaves to other consumers,
 //! - [`read_size`]: how many records it asks for,
+//! - [`catch_up`]: whether it has to wait for its turn among the shards that lag,
 //! - [`giving_up`]: whether a reader whose calls fail continues or gives up,
 //! - [`slow_reads`]: whether the shard lags because its reads ask for few records,
 //! - [`refused_position`]: whether the service does not accept a checkpoint,
@@ -24,6 +25,7 @@
 //! - [`refusals`]: what it means that the service refuses a subscription,
 //! - [`consumer`]: registers the consumer of enhanced fan-out.
 
+mod catch_up;
 pub(crate) mod consumer;
 pub(crate) mod feed;
 pub(crate) mod giving_up;

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     encoder::Encoder, error::ArchiveError, files::Files, logs::Logs, open_files::OpenFiles,
-    queued_commits::QueuedCommits,
+    queued_commits::QueuedCommits, shard_log::REQUESTS,
 };
 use crate::{
     adapters::shard_folds::Folded,
@@ -23,15 +23,17 @@ use crate::{
     error::{KinesisError, chain::Chain, service::StoreError},
 };
 
-/// The shards that upload at once. With the requests of each, they stay below the usual limit of open files.
-const UPLOADS: usize = 32;
+/// The requests that all commits may make at once, which stay below the usual limit of open files. A commit counts for
+/// one request for each file, but for at least `LEAST_REQUESTS`: most of its time goes into small calls in a row.
+const ALL_REQUESTS: usize = 512;
+const LEAST_REQUESTS: usize = 4;
 
 pub(super) struct Commits<'a, T, C> {
     logs: &'a Logs,
     files: &'a Files<T, C>,
     /// One for each core, so that the runtime's threads keep getting their turns.
     encodings: Semaphore,
-    uploads: Semaphore,
+    requests: Semaphore,
     /// The commits that wait or run.
     unfinished: AtomicUsize,
     warned_of_files: AtomicBool,
@@ -47,7 +49,7 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             logs,
             files,
             encodings,
-            uploads: Semaphore::new(UPLOADS),
+            requests: Semaphore::new(ALL_REQUESTS),
             unfinished: AtomicUsize::new(0),
             warned_of_files,
             warned_of_memory,
@@ -107,7 +109,8 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             drop(encoding);
             memory.resize(files.iter().map(|file| file.content.len()).sum());
             self.warn_if_hidden(shard, &fields);
-            let _upload = self.uploads.acquire().await;
+            let requests = u32::try_from(files.len().clamp(LEAST_REQUESTS, REQUESTS)).unwrap_or(1);
+            let _requests = self.requests.acquire_many(requests).await;
             // The lease may have been released while the commit waited for its turn.
             if acks.is_superseded() {
                 return Ok(false);

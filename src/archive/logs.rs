@@ -11,7 +11,7 @@ use super::{
     error::ArchiveError,
     layout::FolderNames,
     open_files::File,
-    shard_log::{Head, ShardLog},
+    shard_log::{Head, KnownLogs, ShardLog},
 };
 use crate::{
     delivery::holder::ShardHandle,
@@ -36,6 +36,7 @@ pub(super) struct Logs {
     /// The first stream that was given to `resume`.
     pub(super) stream: Arc<OnceLock<Arc<str>>>,
     claims: Arc<Mutex<HashMap<ShardId, Arc<Claim>>>>,
+    known: Arc<KnownLogs>,
 }
 
 /// A claim that this instance has made.
@@ -51,11 +52,18 @@ pub(super) struct StreamLogs(pub(super) Logs, pub(super) Arc<str>);
 
 impl Logs {
     pub(super) fn new(store: Arc<dyn ObjectStore>, prefix: Path) -> Self {
-        Self { store, prefix, forced_names: None, stream: Arc::default(), claims: Arc::default() }
+        Self {
+            store,
+            prefix,
+            forced_names: None,
+            stream: Arc::default(),
+            claims: Arc::default(),
+            known: Arc::default(),
+        }
     }
 
     fn of(&self, shard: &ShardId) -> ShardLog<'_> {
-        ShardLog::new(&*self.store, &self.prefix, shard)
+        ShardLog::new(&*self.store, &self.prefix, &self.known, shard)
     }
 
     fn held(&self, shard: &ShardId) -> Option<Arc<Claim>> {

@@ -8,10 +8,16 @@
 //!
 //! **A staged file is deleted only once its copy is seen whole.** S3 can answer a failed copy with status 200.
 
-use std::{cmp::Reverse, collections::HashMap, future::ready};
+use std::{
+    cmp::Reverse,
+    collections::HashMap,
+    future::ready,
+    sync::{Arc, Mutex},
+};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, path::Path};
+use tokio::time::{Duration, Instant};
 
 use super::{
     entry::Entry,
@@ -22,13 +28,22 @@ use super::{
 use crate::{
     position::sink::progress::Progress,
     types::{id::ShardId, sink_position::SinkPosition},
+    util::mutex::lock,
 };
 
 /// Concurrent requests for the files of one commit.
-const REQUESTS: usize = 16;
+pub(super) const REQUESTS: usize = 16;
 
 /// How many logs are searched for the beginning of the archive. Each new shard asks, so this keeps a start linear.
 const OLDEST_SHARDS: usize = 4;
+
+/// How long a listing of the logs serves the shards that have none yet.
+const LISTING_LIFE: Duration = Duration::from_mins(1);
+
+/// The shards that had a log at a recent time, the oldest first. Each new shard looks at a few of them, and a listing
+/// for each would make a first start quadratic. A listing of fewer than [`OLDEST_SHARDS`] is not kept.
+#[derive(Debug, Default)]
+pub(super) struct KnownLogs(Mutex<Option<(Arc<[ShardId]>, Instant)>>);
 
 /// The sizes of staged files.
 type Staged = HashMap<Path, u64>;
@@ -44,11 +59,12 @@ pub(super) struct ShardLog<'a> {
     store: &'a dyn ObjectStore,
     prefix: &'a Path,
     layout: Layout,
+    known: &'a KnownLogs,
 }
 
 impl<'a> ShardLog<'a> {
-    pub(super) fn new(store: &'a dyn ObjectStore, prefix: &'a Path, shard: &ShardId) -> Self {
-        Self { store, prefix, layout: Layout::new(prefix, shard) }
+    pub(super) fn new(store: &'a dyn ObjectStore, prefix: &'a Path, known: &'a KnownLogs, shard: &ShardId) -> Self {
+        Self { store, prefix, layout: Layout::new(prefix, shard), known }
     }
 
     /// Completes the last commit and appends a claim, unless the log has a higher epoch. Returns the last entry.
@@ -118,16 +134,25 @@ impl<'a> ShardLog<'a> {
     }
 
     /// The shards that have a log, the oldest first.
-    async fn shards(&self) -> Result<Vec<ShardId>, ArchiveError> {
+    async fn shards(&self) -> Result<Arc<[ShardId]>, ArchiveError> {
+        if let Some((shards, listed_at)) = &*lock(&self.known.0)
+            && listed_at.elapsed() < LISTING_LIFE
+        {
+            return Ok(Arc::clone(shards));
+        }
         let mut logs = self.store.list_with_delimiter(Some(&self.layout.logs)).await?.common_prefixes;
         logs.sort_unstable();
-        Ok(logs.iter().filter_map(|log| Some(log.filename()?.into())).collect())
+        let shards: Arc<[ShardId]> = logs.iter().filter_map(|log| Some(log.filename()?.into())).collect();
+        if shards.len() >= OLDEST_SHARDS {
+            *lock(&self.known.0) = Some((Arc::clone(&shards), Instant::now()));
+        }
+        Ok(shards)
     }
 
     /// The names of the newest other shard, so that the children of a split continue in the folders of their parent.
     async fn names_of_others(&self) -> Result<FolderNames, ArchiveError> {
         for shard in self.shards().await?.iter().rev() {
-            if let Some(last) = Self::new(self.store, self.prefix, shard).last().await? {
+            if let Some(last) = Self::new(self.store, self.prefix, self.known, shard).last().await? {
                 return Ok(last.entry.names());
             }
         }
@@ -137,7 +162,7 @@ impl<'a> ShardLog<'a> {
     /// The time at which the archive began, as far as its oldest shards say.
     pub(super) async fn began_of_others(&self) -> Result<Option<i64>, ArchiveError> {
         for shard in self.shards().await?.iter().take(OLDEST_SHARDS) {
-            let last = Self::new(self.store, self.prefix, shard).last().await?;
+            let last = Self::new(self.store, self.prefix, self.known, shard).last().await?;
             if let Some(began) = last.and_then(|last| last.entry.progress().began) {
                 return Ok(Some(began).filter(|began| *began > 0));
             }

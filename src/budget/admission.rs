@@ -18,11 +18,15 @@
 //!
 //! So the held bytes are bounded by the limit plus an excess: the bytes that reads under way bring beyond their
 //! reservations, and the pages that were admitted without room. A [`Forecast`] says at admission how much to reserve.
+//! A response far beyond its reservation needs [`Leeway`], and is read again without it.
 
 use std::{
     collections::BTreeMap,
     mem,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 
 use tokio::{
@@ -48,6 +52,9 @@ const LEAST_SHARED: usize = 16 << 20;
 /// The most bytes of a read that is cut.
 const LARGEST_CUT: usize = 1 << 20;
 
+/// A response that exceeds its reservation by more than this many bytes needs room for them.
+const LARGEST_SURPRISE: usize = 256 << 10;
+
 /// The bytes that the shards of one subscription share. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget(Arc<Mutex<BudgetState>>);
@@ -70,6 +77,8 @@ struct BudgetState {
     parked: ParkedPages,
     /// How many reads and pages there are.
     grants: usize,
+    /// How many of the reads that wait or are under way are polls of a shard at its tip. Most bring no page.
+    polls: usize,
     /// The sizes of recent responses.
     experience: Experience,
     waiting: BTreeMap<Turn, Waiter>,
@@ -120,6 +129,7 @@ impl Budget {
             ready: 0,
             parked: ParkedPages::default(),
             grants: 0,
+            polls: 0,
             experience: Experience::new(limit),
             waiting: BTreeMap::new(),
             next_turn: 0,
@@ -147,10 +157,13 @@ impl Budget {
     /// that it had goes back, and no later turn gets that room first.
     pub(crate) async fn admit_in(&self, turn: Turn, forecast: Forecast, before: Option<Grant>) -> Grant {
         let (admitted, grant) = oneshot::channel();
+        let poll = matches!(forecast, Forecast::AtTip { .. }).then(|| CountedPoll::new(self));
         self.update(|state| state.waiting.insert(turn, Waiter { forecast, since: Instant::now(), admitted }));
         let _place = QueuePlace { budget: self, turn };
         drop(before);
-        grant.await.expect("a waiter leaves the queue without a grant only when its place is dropped")
+        let mut grant = grant.await.expect("a waiter leaves the queue without a grant only when its place is dropped");
+        grant.poll = poll;
+        grant
     }
 
     /// Records how many bytes a read with this forecast brought.
@@ -187,7 +200,7 @@ impl Budget {
         for (waiter, AdmittedRead { reservation, is_cut, is_excess }) in admitted {
             let (read, cut_to) = (GrantState::UnderWay { reservation }, is_cut.then_some(reservation));
             // If the waiter has left meanwhile, the send fails and the drop gives the grant back.
-            drop(waiter.admitted.send(Grant { budget: self.clone(), stage: read, is_excess, cut_to }));
+            drop(waiter.admitted.send(Grant { budget: self.clone(), stage: read, is_excess, cut_to, poll: None }));
         }
         result
     }
@@ -227,7 +240,7 @@ impl BudgetState {
     }
 
     fn share(&self) -> usize {
-        self.limit.max(LEAST_SHARED) / 2 / (self.grants + self.waiting.len() + 1)
+        self.limit.max(LEAST_SHARED) / 2 / ((self.grants + self.waiting.len()).saturating_sub(self.polls) + 1)
     }
 
     /// Whether waiting is likely to free room.
@@ -289,6 +302,59 @@ impl Drop for QueuePlace<'_> {
     }
 }
 
+/// A poll of a shard at its tip, until it has brought a page or is over.
+#[derive(Debug)]
+struct CountedPoll(Budget);
+
+impl CountedPoll {
+    fn new(budget: &Budget) -> Self {
+        budget.state().polls += 1;
+        Self(budget.clone())
+    }
+}
+
+impl Drop for CountedPoll {
+    fn drop(&mut self) {
+        self.0.state().polls -= 1;
+    }
+}
+
+/// The room for what a response brings beyond its reservation. Dropping it gives the room back.
+#[derive(Debug)]
+pub(crate) struct Leeway {
+    budget: Budget,
+    reservation: usize,
+    /// Changes only under the lock of the budget.
+    taken: AtomicUsize,
+}
+
+impl Leeway {
+    /// Whether a response of this size may be taken in. All responses together may come to seven quarters of the limit.
+    pub(crate) fn admits(&self, bytes: usize) -> bool {
+        let beyond = bytes.saturating_sub(self.reservation + self.taken.load(Relaxed));
+        if beyond <= LARGEST_SURPRISE {
+            return true;
+        }
+        let mut state = self.budget.state();
+        if (state.held + state.reserved).saturating_add(beyond) > (state.limit.max(LEAST_SHARED) / 4).saturating_mul(7)
+        {
+            return false;
+        }
+        state.reserved += beyond;
+        self.taken.fetch_add(beyond, Relaxed);
+        true
+    }
+}
+
+impl Drop for Leeway {
+    fn drop(&mut self) {
+        let taken = *self.taken.get_mut();
+        if taken > 0 {
+            self.budget.update(|state| state.reserved -= taken);
+        }
+    }
+}
+
 /// The permission for one read, and then to hold its page. Dropping it gives the room back.
 #[derive(Debug)]
 #[must_use = "dropping a grant gives its room back at once"]
@@ -298,9 +364,19 @@ pub(crate) struct Grant {
     /// There was no room for it, because all reads were late.
     is_excess: bool,
     cut_to: Option<usize>,
+    poll: Option<CountedPoll>,
 }
 
 impl Grant {
+    /// The leeway of its read. Keep it until the page is [ready](Self::ready).
+    pub(crate) fn leeway(&self) -> Leeway {
+        let (GrantState::UnderWay { reservation }
+        | GrantState::Late { reservation }
+        | GrantState::Ready { bytes: reservation }
+        | GrantState::Parked { bytes: reservation, .. }) = self.stage;
+        Leeway { budget: self.budget.clone(), reservation, taken: AtomicUsize::new(0) }
+    }
+
     /// The bytes that the read may ask for, if these are fewer than its forecast.
     pub(crate) fn cut_to(&self) -> Option<usize> {
         self.cut_to
@@ -316,6 +392,7 @@ impl Grant {
     /// The read brought a page of this size, in bytes, which can be delivered. Called once more, with the bytes that
     /// are left, after a part of the page was delivered.
     pub(crate) fn ready(&mut self, bytes: usize) {
+        self.poll = None;
         self.shift(GrantState::Ready { bytes });
     }
 

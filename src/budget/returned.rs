@@ -57,6 +57,11 @@ impl ReturnedBytes {
         ShardReturnedBytes(Arc::new(ShardTotal { all: self.clone(), bytes: AtomicUsize::new(0), room }))
     }
 
+    /// Whether a quarter of the limit is taken.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.0.bytes.load(SeqCst) >= self.0.limit / 4
+    }
+
     /// Notified when any shard may have room again.
     pub(crate) fn any_room(&self) -> Notified<'_> {
         self.0.any_room.notified()

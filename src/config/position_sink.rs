@@ -3,7 +3,10 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex, atomic::AtomicUsize},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 
 use futures::future::BoxFuture;
@@ -33,6 +36,13 @@ pub(crate) type ReadKey = [Arc<str>; 2];
 pub(crate) struct SinkMemory {
     pub(crate) bytes: AtomicUsize,
     pub(crate) bound: AtomicUsize,
+}
+
+impl SinkMemory {
+    /// Whether half of the bound is taken, so that files are committed early.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.bytes.load(Relaxed) > self.bound.load(Relaxed) / 2
+    }
 }
 
 /// How a sink of the library knows its subscriptions, even if no delivery reaches it. Clones are equal.

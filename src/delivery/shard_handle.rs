@@ -92,6 +92,11 @@ impl ShardHandle {
         self.state.is_suspended(self.ticket.generation())
     }
 
+    /// Whether the shard reads nothing until it gets its next turn to catch up (B10).
+    pub(crate) fn awaits_turn(&self) -> bool {
+        self.state.awaits_turn.load(Ordering::Relaxed)
+    }
+
     /// Gives the lease up, so that the shard is read again from its checkpoint.
     pub(crate) fn rewind(&self) {
         self.state.rewind(self.ticket.generation(), None);

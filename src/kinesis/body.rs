@@ -1,6 +1,6 @@
 //! The body of a response, collected into one buffer.
 
-use std::mem;
+use std::{future::pending, mem, sync::Arc};
 
 use aws_sdk_kinesis::{config::http::HttpResponse, error::BoxError};
 use aws_smithy_types::body::SdkBody;
@@ -8,11 +8,49 @@ use bytes::Bytes;
 use futures::stream;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
+use tokio::select;
 
 use super::spare_buffers::SpareBuffers;
+use crate::util::watched::Watched;
 
 /// The most memory that is reserved for the length that a response claims. The largest page has 10 MiB of data.
 const LARGEST_RESERVE: usize = 12 << 20;
+
+tokio::task_local! {
+    static GATE: Arc<BodyGate>;
+}
+
+struct BodyGate {
+    admits: Box<dyn Fn(usize) -> bool + Send + Sync>,
+    /// The length of the body that was not admitted.
+    refused: Watched<Option<usize>>,
+}
+
+/// Makes a call, and abandons it before the body of its response is received unless `admits` takes its length. The
+/// error is that length.
+pub(crate) async fn if_admitted<T>(
+    admits: impl Fn(usize) -> bool + Send + Sync + 'static,
+    call: impl Future<Output = T>,
+) -> Result<T, usize> {
+    let gate = Arc::new(BodyGate { admits: Box::new(admits), refused: Watched::new(None) });
+    select! {
+        biased;
+        answer = GATE.scope(Arc::clone(&gate), call) => Ok(answer),
+        Some(length) = gate.refused.wait_for(|refused| *refused) => Err(length),
+    }
+}
+
+/// Whether the caller waits for a body of this length.
+fn is_admitted(length: usize) -> bool {
+    let judge = |gate: &Arc<BodyGate>| {
+        let is_admitted = (gate.admits)(length);
+        if !is_admitted {
+            gate.refused.change(|refused| *refused = Some(length));
+        }
+        is_admitted
+    };
+    GATE.try_with(judge).unwrap_or(true)
+}
 
 /// Replaces the body with one part: what `change` makes of all of it.
 ///
@@ -31,6 +69,9 @@ pub(super) fn replace(
 }
 
 async fn collected(mut body: SdkBody, buffers: &SpareBuffers, reserve: usize) -> Result<Bytes, BoxError> {
+    if !is_admitted(reserve) {
+        return pending().await;
+    }
     let mut buffer = buffers.take(reserve);
     while let Some(part) = body.frame().await {
         if let Ok(data) = part?.into_data() {

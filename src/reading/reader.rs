@@ -27,6 +27,7 @@ use crate::{
     kinesis::ListedShard,
     position::{Origin, start::tip_at},
     reading::{
+        catch_up::CatchUp,
         giving_up::FailedCalls,
         pacing::Pace,
         place::{self, Opened, Place},
@@ -126,6 +127,9 @@ pub(crate) struct Reader {
     has_ended: bool,
     /// How many bytes the next read may bring.
     forecast: Forecast,
+    /// The bytes of the last response, if there was no room for it.
+    refused_bytes: Option<usize>,
+    catch_up: CatchUp,
     /// A record was read in this generation.
     has_read: bool,
     /// When the service gave the iterator.
@@ -182,6 +186,8 @@ impl Reader {
             unconfirmed_ends: UnconfirmedEnds::default(),
             has_ended: false,
             forecast,
+            refused_bytes: None,
+            catch_up: CatchUp::default(),
             has_read: false,
             placed_at: Instant::now(),
             read_since_placed: false,

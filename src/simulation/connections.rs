@@ -1,4 +1,4 @@
-//! The pool of HTTP clients on a model of HTTP/2, in which each client has one connection (L3).
+//! The pool of HTTP clients on a model of HTTP/2, in which each client has one connection, and of HTTP/1.1 (L3).
 
 use std::{
     convert::Infallible,
@@ -36,7 +36,12 @@ struct Network {
     calls: Vec<usize>,
     /// Connections with a lower number are silent.
     silenced: usize,
+    /// Each call has a new connection, as over HTTP/1.1, or once hyper has forgotten the one that is in use.
+    is_never_shared: bool,
     call_time: Duration,
+    /// The body of a call has this many further parts, each after `part_time`.
+    parts: usize,
+    part_time: Duration,
     probe_time: Duration,
     /// How long a request with a body takes to send. Later requests on its connection wait behind it.
     upload_time: Duration,
@@ -54,6 +59,10 @@ impl HttpConnector for Connection {
     /// The body arrives 10 ms after the response has begun.
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let mut network = lock(&self.network);
+        if network.is_never_shared {
+            *lock(&self.number) = None;
+        }
+        let parts = std::iter::repeat_n(network.part_time, network.parts);
         let number = *lock(&self.number).get_or_insert_with(|| {
             network.calls.push(0);
             network.calls.len() - 1
@@ -77,7 +86,8 @@ impl HttpConnector for Connection {
         };
         HttpConnectorFuture::new(async move {
             arrival(time).await;
-            let body = stream::once(arrival(millis(10))).map(|()| Ok::<_, Infallible>(Frame::data(Bytes::new())));
+            let body = stream::iter([millis(10)].into_iter().chain(parts)).then(arrival);
+            let body = body.map(|()| Ok::<_, Infallible>(Frame::data(Bytes::new())));
             Ok(HttpResponse::new(200.try_into().unwrap(), SdkBody::from_body_1_x(StreamBody::new(body))))
         })
     }
@@ -110,6 +120,13 @@ impl Caller {
     async fn upload(&self) -> bool {
         let mut request = HttpRequest::get("https://localhost/call").unwrap();
         *request.body_mut() = SdkBody::from(vec![0; 900_000]);
+        self.send(request).await
+    }
+
+    /// Whether a call of this operation of Kinesis gets its whole response.
+    async fn call_of(&self, operation: &str) -> bool {
+        let mut request = HttpRequest::get("https://localhost/call").unwrap();
+        request.headers_mut().insert("x-amz-target", format!("Kinesis_20131202.{operation}"));
         self.send(request).await
     }
 
@@ -260,4 +277,56 @@ async fn a_service_that_was_slow_and_is_fast_again_does_not_delay_leaving_a_dead
     }
     caller.silence();
     assert!(timeout(seconds(6), caller.call_until_answered()).await.is_ok());
+}
+
+// L3
+#[tokio::test(start_paused = true)]
+async fn a_read_leaves_a_dead_connection_that_no_probe_can_use_within_ten_seconds_each_time() {
+    let (caller, logs) = (Caller::new().await, CapturedLogs::new());
+    lock(&caller.network).is_never_shared = true;
+    for (operation, dies_after) in [("GetRecords", 5), ("GetRecords", 25), ("GetRecords", 5)] {
+        let read = async { while !caller.call_of(operation).await {} };
+        let die = sleep(millis(dies_after)).map(|()| caller.silence());
+        assert!(tokio::join!(timeout(seconds(9), read), die).0.is_ok(), "{operation}, {dies_after}");
+    }
+    assert_eq!(logs.with("a connection is dead").len(), 3);
+}
+
+// L3
+#[tokio::test(start_paused = true)]
+async fn an_old_subscription_leaves_a_dead_connection_within_nine_seconds_and_a_server_without_heartbeats_is_left_alone()
+ {
+    let caller = Caller::new().await;
+    *lock(&caller.network) = Network { is_never_shared: true, parts: 60, part_time: seconds(5), ..Network::default() };
+    let die = sleep(seconds(101)).map(|()| caller.silence());
+    assert_eq!(tokio::join!(timeout(seconds(109), caller.call_of("SubscribeToShard")), die).0, Ok(false));
+
+    *lock(&caller.network) = Network { is_never_shared: true, parts: 1, part_time: seconds(15), ..Network::default() };
+    assert!(caller.call_of("SubscribeToShard").await);
+}
+
+// L3
+#[tokio::test(start_paused = true)]
+async fn a_read_that_is_slow_is_not_cut_off_and_is_repeated_once_a_minute_at_most() {
+    for (call_time, parts) in [(seconds(25), 0), (millis(20), 5)] {
+        let (caller, logs) = (Caller::new().await, CapturedLogs::new());
+        let (probe_time, part_time) = (millis(20), seconds(5));
+        *lock(&caller.network) =
+            Network { is_never_shared: true, call_time, parts, part_time, probe_time, ..Network::default() };
+        for _ in 0..12 {
+            assert!(caller.call_of("GetRecords").await, "{call_time:?}");
+        }
+        assert!(caller.calls().iter().sum::<usize>() <= 12 + 5, "{:?}", caller.calls());
+        assert_eq!(logs.with("dead"), [""; 0]);
+    }
+}
+
+// L3
+#[tokio::test(start_paused = true)]
+async fn a_put_on_a_dead_connection_that_no_probe_can_use_is_not_sent_twice() {
+    let caller = Caller::new().await;
+    lock(&caller.network).is_never_shared = true;
+    let die = sleep(millis(5)).map(|()| caller.silence());
+    assert!(tokio::join!(timeout(seconds(30), caller.call_of("PutRecords")), die).0.is_err());
+    assert_eq!(caller.calls().iter().sum::<usize>(), 1);
 }

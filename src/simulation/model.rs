@@ -9,6 +9,7 @@
 //! - [`harness`]: instances, and shorthands for tests.
 
 pub(super) mod clock;
+pub(super) mod counted_listings;
 pub(super) mod harness;
 pub(super) mod host;
 pub(super) mod kinesis;

@@ -14,7 +14,7 @@ use futures::FutureExt;
 use tokio::{sync::OnceCell, time::Instant};
 
 use crate::{
-    budget::{Budget, ReturnedBytes, ShardCount},
+    budget::{Budget, CatchUpTurns, ReturnedBytes, ShardCount},
     config::{
         max_age::TooOld,
         position_sink::PositionSink,
@@ -67,6 +67,7 @@ pub(crate) struct SubscriptionContext {
     pub(crate) siblings: OnceLock<Arc<Siblings>>,
     pub(crate) budget: Budget,
     pub(crate) returned_bytes: ReturnedBytes,
+    pub(crate) turns: CatchUpTurns,
     /// The shards that are being read, among which the bounds are shared.
     pub(crate) shard_count: ShardCount,
     /// From all tasks to the subscription's stream.
@@ -178,6 +179,7 @@ impl SubscriptionContext {
             owner,
             budget: Budget::new(settings.max_buffered_bytes),
             returned_bytes: ReturnedBytes::new(settings.max_buffered_bytes, shard_count.clone()),
+            turns: CatchUpTurns::new(settings.max_buffered_bytes),
             shard_count,
             read_health: ReadHealth::new(2 * settings.renew_interval),
             read_limit: AtomicU32::new(settings.read_limit.unwrap_or(0)),
@@ -325,6 +327,12 @@ impl SubscriptionContext {
             tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
             self.events.nudge();
         }
+    }
+
+    /// Whether so many records wait for the sink that shards have to catch up in turns (B10).
+    pub(crate) fn is_sink_behind(&self) -> bool {
+        self.returned_bytes.is_crowded()
+            || matches!(&self.settings.position_sink, PositionSink::Own(sink) if sink.memory.is_crowded())
     }
 
     /// Notes that the pipeline has this stage.

@@ -59,6 +59,7 @@ fn check(context: &SubscriptionContext, shards: &Shards) {
     for shard in &shards {
         shard.act_on_waits(progress, now);
     }
+    context.turns.recheck(context.is_sink_behind(), now);
     if let Some(waited) = context.budget.recheck(now).filter(|waited| *waited >= SILENCE_LIMIT) {
         context.warn_of_parked_pages(waited);
     }

@@ -9,7 +9,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::util::mutex::lock;
+use crate::{aws::config::without_user, util::mutex::lock};
 
 /// A client that calls one host, so that it has one HTTP/2 connection.
 #[derive(Debug)]
@@ -73,6 +73,14 @@ impl Member {
         activity.uploads += usize::from(is_upload);
         activity.silent_since.get_or_insert_with(Instant::now);
         Place { member: Arc::clone(self), is_upload, is_answered: false }
+    }
+
+    pub(super) fn warn_of_dead_connection(&self, silence: Duration, calls: usize) {
+        tracing::warn!(
+            endpoint = %without_user(&self.origin), ?silence, calls,
+            "a connection is dead: it has no response, so it is replaced. If this repeats, look for a NAT gateway, \
+             firewall or proxy that drops connections"
+        );
     }
 
     /// None if a check is under way.

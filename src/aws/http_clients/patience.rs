@@ -26,11 +26,13 @@ pub(super) struct Patience {
     slowness: Mutex<Option<(Duration, Instant)>>,
     /// When an upload was last slow or cut off.
     slow_upload: Mutex<Option<Instant>>,
+    /// When repeating a read last showed that the service is slow.
+    slow_read: Mutex<Option<Instant>>,
 }
 
 impl Patience {
     pub(super) fn new(least: Duration) -> Self {
-        Self { least, slowness: Mutex::default(), slow_upload: Mutex::default() }
+        Self { least, slowness: Mutex::default(), slow_upload: Mutex::default(), slow_read: Mutex::default() }
     }
 
     pub(super) fn at(&self, now: Instant) -> Duration {
@@ -52,6 +54,15 @@ impl Patience {
 
     pub(super) fn note_slow_upload(&self) {
         *lock(&self.slow_upload) = Some(Instant::now());
+    }
+
+    pub(super) fn note_slow_read(&self) {
+        *lock(&self.slow_read) = Some(Instant::now());
+    }
+
+    /// Whether a read without a response is likely to be slow, so that repeating it would only add load.
+    pub(super) fn are_reads_slow(&self) -> bool {
+        lock(&self.slow_read).is_some_and(|at| at.elapsed() < MEMORY)
     }
 
     /// Whether a silent member that uploads may only be slow. A probe waits behind an upload, so it cannot tell.

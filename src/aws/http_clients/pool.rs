@@ -12,9 +12,15 @@
 //!
 //! **An upload on a slow line looks the same,** because the probe waits behind it. So once an upload was cut off or
 //! slow, the uploads of the next minute are left to their timeouts.
+//!
+//! **A probe cannot use every connection:** neither one of HTTP/1.1 on which a call waits, nor one of HTTP/2 that hyper
+//! has forgotten, 90 s after its last request began. It then opens another one, whose answer proves nothing. So a read
+//! without a response is sent once more by a new client, and the first response counts. A call that is safe to repeat
+//! also fails if its body stalls.
 
 use std::{
     fmt,
+    pin::pin,
     sync::{Arc, Mutex},
 };
 
@@ -26,22 +32,23 @@ use aws_smithy_runtime_api::{
             HttpClient, HttpConnector, HttpConnectorFuture, HttpConnectorSettings, SharedHttpClient,
             SharedHttpConnector,
         },
-        orchestrator::HttpRequest,
+        orchestrator::{HttpRequest, HttpResponse},
+        result::ConnectorError,
         runtime_components::{RuntimeComponents, RuntimeComponentsBuilder},
     },
 };
 use aws_smithy_types::config_bag::ConfigBag;
 use tokio::{
     select,
-    time::{Duration, Instant, sleep, sleep_until},
+    time::{Duration, Instant, sleep, sleep_until, timeout},
 };
 
 use super::{
-    call::WatchedCall,
-    member::{Member, SilenceCheck},
+    call::{CallKind, WatchedCall},
+    member::{Member, Place, SilenceCheck},
     patience::Patience,
 };
-use crate::{aws::config::without_user, util::mutex::lock};
+use crate::util::mutex::lock;
 
 /// How many calls share a client. One less than five: the server counts a stream a little longer than the client does,
 /// and a probe needs one.
@@ -61,6 +68,9 @@ const LONGEST_CHECK: Duration = Duration::from_secs(30);
 
 /// A client that has had a response this long after another one fell silent has survived whatever happened to that.
 const SURVIVAL: Duration = Duration::from_secs(1);
+
+/// How long a read may have no response before it is sent once more. A check has ended by then.
+const REPEAT_AFTER: Duration = Duration::from_secs(8);
 
 /// See the module.
 pub(crate) struct ClientPool {
@@ -124,13 +134,57 @@ impl HttpConnector for PoolConnector {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let is_upload = request.body().content_length() >= Some(LEAST_UPLOAD);
         let place = self.choose(origin(request.uri()), |member| member.enter(is_upload));
-        let response = self.send(&place.member, request);
-        let death = Box::pin(self.clone().watch(Arc::clone(&place.member)));
-        HttpConnectorFuture::new(WatchedCall::new(place, death, Arc::clone(&self.pool.patience)).response(response))
+        let repeat = if CallKind::of(&request) == CallKind::Read { request.try_clone() } else { None };
+        let call = self.call_from(place, request);
+        match repeat {
+            Some(request) => HttpConnectorFuture::new(self.clone().repeat_if_silent(call, request)),
+            None => call,
+        }
     }
 }
 
 impl PoolConnector {
+    fn call_from(&self, place: Place, request: HttpRequest) -> HttpConnectorFuture {
+        let kind = CallKind::of(&request);
+        let response = self.send(&place.member, request);
+        let death = Box::pin(self.clone().watch(Arc::clone(&place.member)));
+        let call = WatchedCall::new(place, kind, death, Arc::clone(&self.pool.patience));
+        HttpConnectorFuture::new(call.response(response))
+    }
+
+    /// The response to a read, or to its repetition if that comes first.
+    async fn repeat_if_silent(
+        self,
+        first: HttpConnectorFuture,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, ConnectorError> {
+        let mut first = pin!(first);
+        if let Ok(response) = timeout(REPEAT_AFTER, &mut first).await {
+            return response;
+        }
+        if self.pool.patience.are_reads_slow() {
+            return first.await;
+        }
+        let (member, repeated_at) = (Member::new((self.pool.source)(), origin(request.uri())), Instant::now());
+        select! {
+            biased;
+            response = &mut first => {
+                if response.is_ok() {
+                    self.pool.patience.note_slow_read();
+                }
+                response
+            }
+            Ok(response) = self.call_from(member.enter(false), request) => {
+                if repeated_at.elapsed() < GRACE {
+                    member.warn_of_dead_connection(REPEAT_AFTER, 1);
+                } else {
+                    self.pool.patience.note_slow_read();
+                }
+                Ok(response)
+            }
+        }
+    }
+
     fn send(&self, member: &Member, request: HttpRequest) -> HttpConnectorFuture {
         let (settings, components) = &*self.sdk;
         member.client.http_connector(settings, components).call(request)
@@ -225,12 +279,7 @@ impl PoolConnector {
         if member.activity().uploads > 0 {
             self.pool.patience.note_slow_upload();
         }
-        let (endpoint, silence, calls) = (without_user(&member.origin), since.elapsed(), member.activity().calls);
-        tracing::warn!(
-            %endpoint, ?silence, calls,
-            "a connection is dead: it has no response while another one works, so it is replaced. If this repeats, \
-             look for a NAT gateway, firewall or proxy that drops connections"
-        );
+        member.warn_of_dead_connection(since.elapsed(), member.activity().calls);
         member.death.cancel();
     }
 }

@@ -1,19 +1,20 @@
 //! One GetRecords call: how many records it asks for, and how long it may take.
 
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 use tracing::Instrument;
 
 use super::{
     Cursor, ITERATOR_LIFE, LATE_AFTER, ReadStep, Reader, holding,
-    response::{Arrival, behind},
+    response::{Arrival, behind, held_bytes},
 };
 use crate::{
+    budget::Forecast,
     config::limits::{RECORDS_OF_A_READ, USUAL_READ},
     error::service::FailureKind,
-    kinesis::Fetched,
-    reading::{place::Place, read_size::ReadSize},
+    kinesis::{Fetched, body::if_admitted},
+    reading::{pacing::ReadOutcome, place::Place, read_size::ReadSize},
     state::traces,
 };
 
@@ -23,7 +24,9 @@ const MOST_HALVINGS: u32 = RECORDS_OF_A_READ.ilog2();
 impl Reader {
     /// Makes one GetRecords call.
     pub(super) async fn read(&mut self, mut iterator: String) -> ReadStep {
-        let mut grant = self.context.budget.admit(self.size().forecast()).await;
+        self.catch_up.wait(self.forecast, &self.shard).await;
+        let forecast = self.refused_bytes.map_or_else(|| self.size().forecast(), |page| Forecast::Behind { page });
+        let mut grant = self.context.budget.admit(forecast).await;
         if self.shard.try_room(self.opening.generation, Instant::now()) != Ok(true) {
             // The shard reached a bound while the read waited.
             return ReadStep::Again;
@@ -42,8 +45,18 @@ impl Reader {
         self.told = self.context.service_clock.told();
         self.shard.count(|counts| counts.asked(sent_at, true));
         let span = traces::receive(&self.shard, self.opening.epoch);
-        let call = self.context.service.read(&self.context.stream, &iterator, limit);
-        let response = holding(Some(&mut grant), call).instrument(span.clone()).await;
+        // The read after a refusal has reserved all that it may bring, unless the budget has cut it. It is not refused.
+        let (leeway, was_refused) = (Arc::new(grant.leeway()), self.refused_bytes.take().is_some());
+        let admits = move |bytes| leeway.admits(bytes) || was_refused;
+        let call = if_admitted(admits.clone(), self.context.service.read(&self.context.stream, &iterator, limit));
+        let response = match holding(Some(&mut grant), call).instrument(span.clone()).await {
+            Err(bytes) => return self.read_again_with_room(limit, bytes),
+            // Not every response states its length.
+            Ok(Ok(fetched)) if !admits(held_bytes(&fetched.records)) => {
+                return self.read_again_with_room(limit, held_bytes(&fetched.records));
+            }
+            Ok(response) => response,
+        };
         traces::received(&span, &response);
         self.context.meter.read(sent_at.elapsed(), response.is_ok());
         match response {
@@ -52,6 +65,9 @@ impl Reader {
                     self.change_halvings(|halvings| halvings.saturating_sub(1));
                 }
                 self.check_slow_reads(&fetched, limit);
+                self.catch_up.count(fetched.records.bytes());
+                grant.ready(held_bytes(&fetched.records));
+                drop(admits);
                 self.received(Arrival::fetched(fetched, limit, sent_at), Some(grant)).await
             }
             Err(failure) => {
@@ -63,6 +79,17 @@ impl Reader {
                 self.handle_failure(failure, sent_at)
             }
         }
+    }
+
+    /// Leaves a response out for which the memory has no room (A5). The iterator stays, and the next read asks for fewer
+    /// records and waits for room for all these bytes.
+    fn read_again_with_room(&mut self, limit: u32, bytes: usize) -> ReadStep {
+        tracing::debug!(bytes, "a response is far larger than expected, so it is read again once there is room");
+        self.shard.note_refused_page(limit, bytes);
+        self.forecast = Forecast::Behind { page: bytes };
+        self.refused_bytes = Some(bytes);
+        self.read_done(Some(limit), ReadOutcome::Page { bytes, lag: Some(Duration::ZERO) });
+        ReadStep::Again
     }
 
     fn size(&self) -> ReadSize {

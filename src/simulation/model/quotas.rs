@@ -13,7 +13,7 @@ use crate::{error::service::FailureKind, kinesis::Fetched, types::id::ShardId, u
 const READS_PER_SECOND: usize = 5;
 pub(crate) const BYTES_PER_SECOND: u64 = 2 << 20;
 
-/// Half of a round trip.
+/// Half of a round trip, unless a test sets another.
 const ONE_WAY: Duration = Duration::from_millis(10);
 
 /// How fast the response to one call arrives.
@@ -59,6 +59,8 @@ impl Default for Meter {
 #[derive(Debug, Default)]
 pub(crate) struct Quotas {
     meter: Meter,
+    /// What each way takes beyond `ONE_WAY`.
+    detour: Duration,
     usage: Mutex<Usage>,
     /// Each read under way holds a clone.
     under_way: Arc<()>,
@@ -112,6 +114,10 @@ impl Quotas {
         Self { meter, ..Self::default() }
     }
 
+    pub(crate) fn with_round_trip(time: Duration) -> Self {
+        Self { detour: (time / 2).saturating_sub(ONE_WAY), ..Self::default() }
+    }
+
     pub(crate) fn usage(&self) -> Usage {
         lock(&self.usage).clone()
     }
@@ -123,10 +129,10 @@ impl Quotas {
         read: impl FnOnce() -> Result<Fetched, FailureKind>,
     ) -> Result<Fetched, FailureKind> {
         let _under_way = Arc::clone(&self.under_way);
-        sleep(ONE_WAY).await;
+        sleep(ONE_WAY + self.detour).await;
         let answer = lock(&self.usage).serve(self.meter, shard, Arc::strong_count(&self.under_way) - 1, read);
         let bytes = answer.as_ref().map_or(0, |fetched| fetched.records.bytes() as u64);
-        sleep(way_back(bytes)).await;
+        sleep(way_back(bytes) + self.detour).await;
         answer
     }
 }

@@ -1,6 +1,13 @@
 //! Catching up within the quotas of a shard: how fast, and with how much memory (A5, R7).
 
-use std::{cell::Cell, future::ready, sync::Arc};
+use std::{
+    cell::Cell,
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::LocalBoxFuture};
@@ -18,8 +25,9 @@ use crate::{
     commit_all,
     simulation::{
         model::{
+            counted_listings::CountedListings,
             harness::{CapturedLogs, Harness, Instance, horizon, latest, millis, seconds},
-            quotas::BYTES_PER_SECOND,
+            quotas::{BYTES_PER_SECOND, Quotas},
             script::{Fault, Rule},
             scripted_service::ServiceOp,
         },
@@ -229,7 +237,28 @@ async fn many_stalled_shards_with_large_pages_do_not_starve_the_others() {
 
 // A5
 #[tokio::test(start_paused = true)]
-async fn records_that_become_larger_in_all_shards_at_once_take_at_most_four_times_the_bound() {
+async fn records_of_100_shards_that_lag_may_become_100_times_larger_within_twice_the_bound() {
+    let me = backlog_of(100, &[(1_500, 1_000), (300, 100_000)]);
+    let records = me.subscribe(horizon()).await;
+    let (stats, large) = (records.stats_handle(), Arc::new(AtomicUsize::new(0)));
+    let count = Arc::clone(&large);
+    let consume = records.tolerant().try_for_each(move |record| {
+        let count = Arc::clone(&count);
+        async move {
+            if record.payload().len() > 1_000 {
+                count.fetch_add(1, Relaxed);
+                sleep(millis(1)).await;
+            }
+            Ok(record.ack())
+        }
+    });
+    let peak = peak((stats, consume.boxed_local()), seconds(80)).await;
+    assert!(peak.unread <= 2 * BOUND && large.load(Relaxed) == 30_000, "{peak:?}, {large:?}");
+}
+
+// A5
+#[tokio::test(start_paused = true)]
+async fn records_that_become_larger_in_all_shards_at_once_take_at_most_twice_the_bound() {
     let me = backlog_of(100, &[(1_100, 100), (1_500, 10_000)]);
     // Every shard has read its small records by the time that the first large page arrives.
     me.service.script.plan(Rule::on(ServiceOp::GetRecords).after(100), Fault::Delay(seconds(4)));
@@ -237,7 +266,7 @@ async fn records_that_become_larger_in_all_shards_at_once_take_at_most_four_time
     let stats = records.stats_handle();
     let keep_all = records.tolerant().try_collect::<Vec<_>>().map(|kept| kept.map(drop));
     let peak = peak((stats, keep_all.boxed_local()), seconds(10)).await;
-    assert!((BOUND..4 * BOUND).contains(&peak.unread), "{peak:?}");
+    assert!((BOUND..2 * BOUND).contains(&peak.unread), "{peak:?}");
 }
 
 // R7
@@ -293,4 +322,127 @@ async fn at_most_200_reads_are_under_way() {
     sleep(seconds(5)).await;
     assert_eq!(me.service.quotas().usage().most_under_way, 200);
     drop(records);
+}
+
+/// The MiB a second that a pipeline settles from its 10th second on.
+#[expect(clippy::future_not_send, reason = "a simulation runs on one thread")]
+async fn rate((stats, pipeline): Pipeline, record: usize) -> usize {
+    let acked = || stats.snapshot().shards.iter().map(|shard| shard.acked).sum::<u64>();
+    let time = scaled(15, 40);
+    let measure = async {
+        sleep(seconds(10)).await;
+        let before = acked();
+        sleep(seconds(time)).await;
+        usize::try_from((acked() - before) / time).unwrap() * record / MIB
+    };
+    during(pipeline.map(Result::unwrap), measure).await
+}
+
+// A5, B10
+#[tokio::test(start_paused = true)]
+async fn a_sink_writes_a_backlog_of_1000_shards_nearly_as_fast_as_one_of_100() {
+    let (record, mut rates) = (scaled(100_000, 10_000), Vec::new());
+    for sink in sampled(2, ["database", "process", "archive"]) {
+        let of = async |shards, mib: usize| {
+            let me = backlog(shards, mib * MIB / record, record);
+            let pipeline = match sink {
+                "database" => database_without_steps(&me, millis(50)).await,
+                "process" => batches_of_usual_reads(&me, millis(50)).await,
+                _ => archive_with_calls_of(&me, millis(100)).await,
+            };
+            rate(pipeline, record).await
+        };
+        rates.push((sink, of(100, scaled(60, 110)).await, of(1_000, scaled(10, 20)).await));
+    }
+    println!("MiB a second at 100 and at 1,000 shards: {rates:?}");
+    assert!(rates.iter().all(|(_, few, many)| *few >= 50 && many * 100 >= few * 80), "{rates:?}");
+}
+
+async fn database_without_steps(me: &Instance, delay: Duration) -> Pipeline {
+    let sink = DatabaseSink::new(Sink::default());
+    let records = me.subscribe(sink.resume(horizon())).await;
+    let stats = records.stats_handle();
+    let written = async move { sink.write(records.tolerant(), async move |_, _| sleep(delay).map(Ok).await).await };
+    (stats, written.boxed_local())
+}
+
+async fn batches_of_usual_reads(me: &Instance, delay: Duration) -> Pipeline {
+    let records = me.subscribe(horizon()).await;
+    let stats = records.stats_handle();
+    let write = move |_| sleep(delay).map(Ok::<_, KinesisError>);
+    (stats, async move { records.tolerant().batches(1_000)?.keep_read_limit().process(8, write).await }.boxed_local())
+}
+
+/// The archive, on a store on which each call of a commit takes this long.
+async fn archive_with_calls_of(me: &Instance, time: Duration) -> Pipeline {
+    let store = Arc::new(ThrottledStore::new(InMemory::new(), ThrottleConfig::default()));
+    let archive = Archive::new(Arc::clone(&store) as Arc<_>, "");
+    let records = me.subscribe(archive.resume(horizon())).await;
+    store.config_mut(|config| {
+        config.wait_put_per_call = time;
+        config.wait_get_per_call = time;
+        config.wait_delete_per_call = time;
+    });
+    (records.stats_handle(), async move { archive.write(records.tolerant(), files()).await }.boxed_local())
+}
+
+// B10
+#[tokio::test(start_paused = true)]
+async fn shards_that_wait_for_their_turn_all_get_it_although_others_hang_and_a_quiet_shard_does_not_wait() {
+    let names: Vec<String> = (0..400).map(|n| format!("{n:04}-")).collect();
+    let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    let data = Bytes::from(vec![b'.'; 100_000]);
+    for shard in &names[1..] {
+        (0..100).for_each(|_| harness.kinesis.put_data(shard, data.clone()));
+    }
+    let me = harness.instance("me");
+    me.service.apply_quotas();
+    let records = me.subscribe(horizon()).await;
+    let stats = records.stats_handle();
+    let written = records.tolerant().batches(1_000).unwrap().keep_read_limit().process(32, async |batch| {
+        let hangs = ("0001-".."0021-").contains(&batch.deliveries()[0].shard().as_str());
+        sleep(if hangs { seconds(3_600) } else { millis(200) }).await;
+        Ok::<_, KinesisError>(())
+    });
+    let watch = async {
+        for put in 1..=30 {
+            harness.kinesis.put("0000-", 1);
+            sleep(seconds(10)).await;
+            assert_eq!(stats.snapshot().shards[0].acked, put);
+        }
+    };
+    during(written, watch).await;
+    assert_eq!(stats.snapshot().shards.iter().filter(|shard| shard.acked == 100).count(), 399 - 20);
+}
+
+// R7, A5
+#[tokio::test(start_paused = true)]
+async fn a_shard_that_lags_among_1000_idle_ones_reaches_its_quota() {
+    let names: Vec<String> = (0..1_000).map(|n| format!("{n:04}-")).collect();
+    let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    let data = Bytes::from(vec![b'.'; 10_000]);
+    (0..7_000).for_each(|_| harness.kinesis.put_data("0500-", data.clone()));
+    let me = harness.instance("me");
+    me.service.share_quotas(&Arc::new(Quotas::with_round_trip(millis(100))));
+    let records = me.subscribe(horizon()).await;
+    let stats = records.stats_handle();
+    let read = || stats.snapshot().shards[500].bytes;
+    let measure = async {
+        sleep(seconds(5)).await;
+        let before = read();
+        sleep(seconds(20)).await;
+        (read() - before) * 100 / (20 * BYTES_PER_SECOND)
+    };
+    let percent = during(records.map_ok(Delivery::ack).try_collect::<()>(), measure).await;
+    assert!(percent >= 85, "{percent} %");
+}
+
+// Z5
+#[tokio::test(start_paused = true)]
+async fn the_first_start_of_an_archive_lists_a_few_entries_for_each_shard() {
+    let (me, store) = (backlog(400, 0, 0), Arc::new(CountedListings::default()));
+    let archive = Archive::new(Arc::clone(&store) as Arc<_>, "");
+    let records = me.subscribe(archive.resume(latest())).await;
+    during(archive.write(records.tolerant(), files()), sleep(seconds(10))).await;
+    assert!(store.entries() <= 400 * 30, "{}", store.entries());
 }

@@ -112,7 +112,7 @@ async fn a_slow_lease_store_gets_the_checkpoints_of_1000_shards_before_the_deadl
 async fn an_archive_of_1000_shards_keeps_the_deadline_and_the_next_start_writes_the_rest() {
     let (shards, bucket) = (shard_names(1_000), Bucket::default());
     let harness = harness_of(&shards, 1);
-    let archive = bucket.slow_archive(millis(250));
+    let archive = bucket.slow_archive(seconds(1));
     let records = harness.instance("me").subscribe(archive.resume(horizon())).await;
     let records = records.close_on(sleep(seconds(40)));
     let begun = harness.millis() + 40_000;

@@ -157,7 +157,7 @@ async fn consumers_that_catch_up_together_take_turns() {
         let silence = |within: Range<u64>| all.iter().map(|got| got.longest_silence(within.clone())).max().unwrap();
         let (at_first, later) = (silence(60..260), silence(60 + NOTICED_AFTER..260));
         let percent: u64 = all.iter().map(|got| scene.percent(got, 60..260)).sum();
-        if at_first > NOTICED_AFTER * 1_000 || later > 15_000 || percent < 55 {
+        if at_first > NOTICED_AFTER * 1_000 || later > 20_000 || percent < 55 {
             missed.push((meter, names.len(), at_first, later, percent));
         }
     }

@@ -98,6 +98,11 @@ impl Shard {
         own.or_else(|| Some(self.context.gauges.record_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0))
     }
 
+    /// Notes a page that was not taken in, of at most so many records.
+    pub(crate) fn note_refused_page(&self, records: u32, bytes: usize) {
+        self.write(|inner| inner.counts.last_page = (records.into(), bytes as u64));
+    }
+
     /// Notes a page that the stream is about to get.
     pub(crate) fn expect_page(&self, page: &Page) {
         self.context.gauges.record_bytes.store(mean(page.size()).unwrap_or(0), Ordering::Relaxed);

@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc, Mutex,
-    atomic::{AtomicU32, AtomicUsize, Ordering},
+    atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering},
 };
 
 use tokio::{sync::Notify, time::Instant};
@@ -45,6 +45,8 @@ pub(crate) struct Shard {
     /// How often the number of records that a read asks for is halved: large pages take too long on a slow line. The
     /// next reader continues with it.
     pub(crate) halvings: AtomicU32,
+    /// Its reader waits for a turn to catch up (B10).
+    pub(crate) awaits_turn: AtomicBool,
     /// How many adapters hold the shard's new records back.
     pub(crate) backpressure: AtomicUsize,
     pub(crate) calls: CallCounts,
@@ -165,6 +167,7 @@ impl Shard {
             bytes_held: Arc::default(),
             returned_bytes,
             halvings: AtomicU32::new(0),
+            awaits_turn: AtomicBool::new(false),
             backpressure: AtomicUsize::new(0),
             calls: CallCounts::default(),
             failed_parts: AtomicUsize::new(0),

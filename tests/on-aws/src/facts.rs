@@ -32,7 +32,7 @@ pub(crate) struct Fact {
 }
 
 /// The slowest first, so that the others run beside it.
-pub(crate) const FACTS: [Fact; 19] = [
+pub(crate) const FACTS: [Fact; 20] = [
     Fact {
         name: "the lag at the last record of a quiet shard",
         expected: "the age of the record, at least with limit 1",
@@ -52,6 +52,11 @@ pub(crate) const FACTS: [Fact; 19] = [
         name: "the checkpoint of a deleted stream in a new one of the same name",
         expected: "not documented; InvalidArgumentException, or reading begins at the oldest record",
         measure: |site| iterators::of_a_deleted_stream(site).boxed(),
+    },
+    Fact {
+        name: "a backlog of one shard, read by the library",
+        expected: "not documented how bytes are counted; at least 1.6 MiB a second, and at most one throttle",
+        measure: |site| limits::backlog(site).boxed(),
     },
     Fact {
         name: "without the gateway: the library's own credentials and connections",

@@ -1,16 +1,49 @@
-//! How many calls one shard takes before it throttles.
+//! How many calls and bytes one shard takes before it throttles.
 
 use std::collections::BTreeMap;
 
+use anyhow::Context;
 use aws_sdk_kinesis::{error::ProvideErrorMetadata, primitives::Blob, types::PutRecordsRequestEntry};
-use futures::{StreamExt, stream};
-use tokio::time::{Duration, sleep};
+use futures::{StreamExt, TryStreamExt, stream};
+use kinesis_stream::{KinesisBroker, KinesisPosition, KinesisStream};
+use tokio::time::{Duration, Instant, sleep};
 
 use super::Site;
 
 const TIME: Duration = Duration::from_secs(5);
 /// How many calls are under way. So many reach the limits also from far away.
 const AT_ONCE: usize = 8;
+
+/// The backlog: 20 MB, put at less than the 1 MB a second that a shard takes in.
+const RECORD_BYTES: u32 = 50_000;
+const RECORDS_PER_PUT: usize = 16;
+const PUTS: usize = 25;
+
+pub(super) async fn backlog(site: Site) -> anyhow::Result<String> {
+    let (stream, _) = site.stream().await;
+    let payload = "x".repeat(RECORD_BYTES as usize);
+    for _ in 0..PUTS {
+        site.harness.put_all(&stream, [("key", payload.as_str()); RECORDS_PER_PUT]).await;
+        sleep(Duration::from_secs(1)).await;
+    }
+    let broker = KinesisBroker::new().endpoint(site.harness.endpoint()).test_credentials().connect().await?;
+    let descriptor = KinesisStream::new(&stream).initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let records = broker.subscribe(descriptor).await?;
+    let stats = records.stats_handle();
+    let note_time = |record: kinesis_stream::Delivery| {
+        record.ack();
+        Instant::now()
+    };
+    let times: Vec<Instant> = records.tolerant().map_ok(note_time).try_collect().await?;
+    let shard = stats.snapshot().shards.into_iter().next().context("no shard was read")?;
+    broker.shutdown().await;
+    // The bytes of the last pages are paid for after they have arrived, so the first half of the records counts.
+    let half = u32::try_from(times.len() / 2)?;
+    let (first, middle) = times.first().zip(times.get(half as usize)).context("no record was read")?;
+    let mib = f64::from(half) * f64::from(RECORD_BYTES) / f64::from(1 << 20);
+    let rate = mib / (*middle - *first).as_secs_f64();
+    Ok(format!("{rate:.2} MiB a second; {} reads, and {} throttles", shard.reads, shard.throttles))
+}
 
 pub(super) async fn reads(site: Site) -> anyhow::Result<String> {
     let (stream, shard) = site.stream().await;

@@ -1,0 +1,65 @@
+//! The turn of one reader among the shards that lag (B10).
+
+use std::{
+    pin::pin,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use futures::FutureExt;
+use tokio::{task::coop::unconstrained, time::Instant};
+
+use crate::{
+    budget::{CatchUpTurn, Forecast, TURN_BYTES},
+    state::shard::Shard,
+};
+
+/// What lets a reader read.
+#[derive(Debug, Default)]
+pub(super) enum CatchUp {
+    /// Nothing is known yet, or the reader has no turn.
+    #[default]
+    Outside,
+    /// The shard was at its tip, and has had so many bytes since. A burst of up to one turn does not wait.
+    Burst(usize),
+    Turn(CatchUpTurn),
+}
+
+/// Shows that a reader waits, until it is dropped.
+struct Waits<'a>(&'a AtomicBool);
+
+impl Drop for Waits<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Relaxed);
+    }
+}
+
+impl CatchUp {
+    /// Waits until a read with this forecast may be made.
+    pub(super) async fn wait(&mut self, forecast: Forecast, shard: &Shard) {
+        let context = &shard.context;
+        match (forecast, &*self) {
+            (Forecast::AtTip { .. }, _) => *self = Self::Burst(0),
+            (Forecast::Unknown | Forecast::Exactly(_), _) | (_, Self::Burst(..TURN_BYTES)) => {}
+            (_, Self::Turn(turn)) if turn.continues(context.is_sink_behind(), Instant::now()) => {}
+            (Forecast::Behind { .. }, _) => {
+                *self = Self::Outside;
+                let mut turn = pin!(unconstrained(context.turns.take(context.is_sink_behind())));
+                if let Some(turn) = turn.as_mut().now_or_never() {
+                    *self = Self::Turn(turn);
+                    return;
+                }
+                shard.awaits_turn.store(true, Relaxed);
+                let _waits = Waits(&shard.awaits_turn);
+                *self = Self::Turn(turn.await);
+            }
+        }
+    }
+
+    /// Notes the bytes of a page.
+    pub(super) fn count(&mut self, bytes: usize) {
+        match self {
+            Self::Outside => {}
+            Self::Burst(read) | Self::Turn(CatchUpTurn { bytes: read, .. }) => *read = read.saturating_add(bytes),
+        }
+    }
+}
