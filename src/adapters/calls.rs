@@ -67,7 +67,6 @@ pub struct Called<T, U> {
     result: Option<Result<(U, StepCall), Failure>>,
 }
 
-#[expect(clippy::manual_async_fn, reason = "the future of an `async fn` would hold its arguments twice")]
 fn call<T, U, X: FunctionError<Kind>, Kind>(
     f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     attempt: Attempt<T>,

@@ -60,6 +60,18 @@ pub(super) enum QueueBy<T> {
     Key(Measure<T, KeyHash>),
 }
 
+/// When the end of the input begins the close of `handle` (B9). An input of a stated length, as after `take`, is a job
+/// and no request to stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CutOff {
+    /// The input has stated no length.
+    AtTheEnd,
+    /// The input has stated a length, and this is the last step.
+    OnceAllHaveBegun,
+    /// The input has stated a length, and a later step still needs the items.
+    Never,
+}
+
 /// Makes the future of a delivery. A retry also gets what the delivery was before its first failure.
 pub(super) trait MakeFuture<T, Fut>: FnMut(Delivery<T>, Option<Box<BeforeRetries>>) -> Fut {}
 
@@ -89,9 +101,7 @@ pub(super) struct KeyedWork<T, Fut> {
     queue_by: QueueBy<T>,
     hasher: RandomState,
     pub(super) sources: Sources,
-    /// The source has said how many items it has at most.
-    has_length: bool,
-    is_last_step: bool,
+    cut_off: CutOff,
     pub(super) max_waiting: usize,
 }
 
@@ -142,8 +152,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             queue_by,
             hasher: RandomState::default(),
             sources: Sources::new(),
-            has_length: source.size_hint().1.is_some(),
-            is_last_step: false,
+            cut_off: if source.size_hint().1.is_some() { CutOff::Never } else { CutOff::AtTheEnd },
             max_waiting: MAX_WAITING,
         }
     }
@@ -157,7 +166,9 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// wait here while one of them fails.
     pub(super) fn be_last_step(&mut self) {
         self.overtaking.is_last_step = true;
-        self.is_last_step = true;
+        if self.cut_off == CutOff::Never {
+            self.cut_off = CutOff::OnceAllHaveBegun;
+        }
         self.sources = Sources::of_handle();
         if self.slots.n() == 1 {
             self.queue_by = QueueBy::ResequencedShard;
@@ -347,10 +358,12 @@ impl<T, Fut> KeyedWork<T, Fut> {
         }
     }
 
-    /// Whether the end of the input begins the close of `handle` now (B9). An input of a stated length, as after
-    /// `take`, is a job and no request to stop, so all its items get their future first.
     fn is_cut_off(&self) -> bool {
-        self.ended && (!self.has_length || self.is_last_step && self.waiting() == 0)
+        match self.cut_off {
+            CutOff::AtTheEnd => self.ended,
+            CutOff::OnceAllHaveBegun => self.ended && self.waiting() == 0,
+            CutOff::Never => false,
+        }
     }
 
     /// Ready once the futures have outlasted a close. They are cancelled then, and the step has ended (L9).

@@ -53,7 +53,7 @@ const LEAST_SHARED: usize = 16 << 20;
 const LARGEST_CUT: usize = 1 << 20;
 
 /// A response that exceeds its reservation by more than this many bytes needs room for them.
-const LARGEST_SURPRISE: usize = 256 << 10;
+const LARGEST_SURPRISE: usize = 64 << 10;
 
 /// The bytes that the shards of one subscription share. Clones share the same budget.
 #[derive(Clone, Debug)]

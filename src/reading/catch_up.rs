@@ -10,7 +10,7 @@ use tokio::{task::coop::unconstrained, time::Instant};
 
 use crate::{
     budget::{CatchUpTurn, Forecast, TURN_BYTES},
-    state::shard::Shard,
+    state::shard::{Shard, ShardCounts},
 };
 
 /// What lets a reader read.
@@ -48,6 +48,7 @@ impl CatchUp {
                     *self = Self::Turn(turn);
                     return;
                 }
+                shard.count(ShardCounts::end_silence);
                 shard.awaits_turn.store(true, Relaxed);
                 let _waits = Waits(&shard.awaits_turn);
                 *self = Self::Turn(turn.await);

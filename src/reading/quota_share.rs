@@ -12,8 +12,11 @@
 //! long already, the cause is another consumer, and the reader lowers its share.
 //!
 //! **A reader that is only a little behind keeps its full share,** so a live consumer wins against a backfill.
+//!
+//! **A reader of a busy shard needs a larger share,** or it would fall ever further behind while it gives way. The
+//! change of its lag tells how fast its records were written.
 
-use std::{hash::BuildHasher, time::Duration};
+use std::{hash::BuildHasher, ops::Range, time::Duration};
 
 use foldhash::quality::FixedState;
 use tokio::time::Instant;
@@ -25,6 +28,15 @@ const ALONE: f64 = 0.925;
 /// one lets three readers take turns.
 const MOST_SHARED: f64 = 0.55;
 const LEAST_SHARED: f64 = 0.35;
+
+/// The parts of the quota at which a shard is filled so fast that these bounds rise, and by how much each rises with
+/// that part. Beyond this range, two readers cannot both keep up, whatever their shares.
+const BUSY: Range<f64> = 0.25..0.47;
+const MOST_RISES_BY: f64 = 1.5;
+const LEAST_RISES_BY: f64 = 2.0;
+
+/// The weight that the earlier pages keep at each page.
+const MEMORY: f64 = 0.95;
 
 /// The factor for the share at a throttle, and what the share gains for each second of the quota that is read.
 const DECREASE: f64 = 0.7;
@@ -65,9 +77,37 @@ pub(crate) struct Taken {
     pub(crate) lag: Option<Duration>,
 }
 
+/// How fast the records of the last pages were written.
+#[derive(Debug, Default)]
+struct FillRate {
+    /// When the last page came, and its lag.
+    last: Option<(Instant, Duration)>,
+    /// The seconds that the pages take at the quota, and in which their records were written.
+    read: f64,
+    written: f64,
+}
+
+impl FillRate {
+    fn note(&mut self, time: Duration, lag: Duration, now: Instant) {
+        if let Some((at, lag_before)) = self.last.replace((now, lag)) {
+            let written = (now - at).saturating_add(lag_before).as_secs_f64() - lag.as_secs_f64();
+            self.read = self.read * MEMORY + time.as_secs_f64();
+            self.written = self.written * MEMORY + written;
+        }
+    }
+
+    /// The bounds of the share beside another consumer.
+    fn bounds(&self) -> (f64, f64) {
+        let part = self.read / self.written;
+        let beyond = if BUSY.contains(&part) { part - BUSY.start } else { 0.0 };
+        (LEAST_SHARED + LEAST_RISES_BY * beyond, MOST_SHARED + MOST_RISES_BY * beyond)
+    }
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct QuotaShare {
+    fill_rate: FillRate,
     share: f64,
     /// The idle time that the reader owes, in seconds. Negative after a throttle.
     debt: f64,
@@ -85,6 +125,7 @@ impl QuotaShare {
     /// Readers with different seeds have different jitter.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
+            fill_rate: FillRate::default(),
             share: ALONE,
             debt: FIRST_DEBT,
             paid_at: None,
@@ -108,7 +149,8 @@ impl QuotaShare {
     /// Notes that the read was throttled which was sent at this time.
     pub(crate) fn throttled(&mut self, sent_at: Instant) {
         if self.surely_paid_at.take().is_none_or(|paid_at| paid_at <= sent_at) {
-            self.share = (self.share * DECREASE).clamp(LEAST_SHARED, MOST_SHARED);
+            let (least, most) = self.fill_rate.bounds();
+            self.share = (self.share * DECREASE).max(least).min(most);
             self.shared_at = Some(sent_at);
         }
         self.throttled_at = Some(sent_at);
@@ -126,7 +168,8 @@ impl QuotaShare {
         };
         self.surely_paid_at = Some(now + strict_time);
         self.paid_at = now.checked_add(pause);
-        let most = if is_within(self.shared_at, SHARED_FOR) { MOST_SHARED } else { ALONE };
+        self.fill_rate.note(page.time, page.lag.unwrap_or_default(), now);
+        let most = if is_within(self.shared_at, SHARED_FOR) { self.fill_rate.bounds().1 } else { ALONE };
         self.share = (self.share + INCREASE * time.as_secs_f64()).min(most);
         let Some(lag) = page.lag else {
             self.pages_since_tip = 0;
@@ -165,6 +208,7 @@ mod tests {
     /// (`w`). Returns the script with a `|` after each page that a gap follows.
     fn play(script: &str, lag: u64) -> String {
         let (mut share, mut now, mut played) = (QuotaShare::new(1), Instant::now(), String::new());
+        let began = now;
         for step in script.chars() {
             played.push(step);
             if step == 'w' {
@@ -177,7 +221,8 @@ mod tests {
                 now += 2 * HALF;
                 continue;
             }
-            let lag = (step == 'p').then_some(Duration::from_secs(lag));
+            // All records were written at once, so the lag grows with the time.
+            let lag = (step == 'p').then_some(Duration::from_secs(lag) + (now - began));
             let pause = share.page(Taken { bytes: 1 << 20, time: HALF, paid: Duration::ZERO, lag }, now);
             played.extend((pause > 3 * HALF).then_some('|'));
             now += pause;

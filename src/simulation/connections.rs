@@ -38,6 +38,8 @@ struct Network {
     silenced: usize,
     /// Each call has a new connection, as over HTTP/1.1, or once hyper has forgotten the one that is in use.
     is_never_shared: bool,
+    /// After so many calls, each is throttled at once.
+    throttles_after: Option<usize>,
     call_time: Duration,
     /// The body of a call has this many further parts, each after `part_time`.
     parts: usize,
@@ -69,6 +71,9 @@ impl HttpConnector for Connection {
         });
         let is_probe = request.uri().ends_with('/');
         network.calls[number] += usize::from(!is_probe);
+        if !is_probe && network.throttles_after.is_some_and(|calls| network.calls.iter().sum::<usize>() > calls) {
+            return HttpConnectorFuture::ready(Ok(HttpResponse::new(400.try_into().unwrap(), SdkBody::empty())));
+        }
         let (time, shared) = (if is_probe { network.probe_time } else { network.call_time }, Arc::clone(&self.network));
         let mut busy_until = lock(&self.busy_until);
         if request.body().content_length() > Some(0) {
@@ -133,7 +138,7 @@ impl Caller {
     async fn send(&self, request: HttpRequest) -> bool {
         let connector = self.pool.http_connector(&HttpConnectorSettings::default(), &self.components);
         let Ok(response) = connector.call(request).await else { return false };
-        response.into_body().collect().await.is_ok()
+        response.status().is_success() && response.into_body().collect().await.is_ok()
     }
 
     async fn call(&self) -> bool {
@@ -294,8 +299,7 @@ async fn a_read_leaves_a_dead_connection_that_no_probe_can_use_within_ten_second
 
 // L3
 #[tokio::test(start_paused = true)]
-async fn an_old_subscription_leaves_a_dead_connection_within_nine_seconds_and_a_server_without_heartbeats_is_left_alone()
- {
+async fn an_old_subscription_leaves_a_dead_connection_within_nine_seconds_if_its_server_sends_heartbeats() {
     let caller = Caller::new().await;
     *lock(&caller.network) = Network { is_never_shared: true, parts: 60, part_time: seconds(5), ..Network::default() };
     let die = sleep(seconds(101)).map(|()| caller.silence());
@@ -319,6 +323,16 @@ async fn a_read_that_is_slow_is_not_cut_off_and_is_repeated_once_a_minute_at_mos
         assert!(caller.calls().iter().sum::<usize>() <= 12 + 5, "{:?}", caller.calls());
         assert_eq!(logs.with("dead"), [""; 0]);
     }
+}
+
+// L3
+#[tokio::test(start_paused = true)]
+async fn a_slow_read_is_not_cut_off_by_the_throttle_of_its_repetition() {
+    let (caller, logs) = (Caller::new().await, CapturedLogs::new());
+    *lock(&caller.network) =
+        Network { is_never_shared: true, throttles_after: Some(1), call_time: seconds(12), ..Network::default() };
+    assert!(caller.call_of("GetRecords").await);
+    assert!(caller.calls().iter().sum::<usize>() > 1 && logs.with("dead").is_empty());
 }
 
 // L3

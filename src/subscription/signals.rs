@@ -49,7 +49,7 @@ impl Stop {
         if !context.lifecycle.is_over() {
             log(|| {
                 if ends_drain {
-                    tracing::info!(%stream, "a second signal ends the drain: the next start delivers what is in flight");
+                    tracing::info!(%stream, "a second signal ends the drain: the next start repeats what is in flight");
                 } else {
                     tracing::info!(%stream, ?drain, "closing at a signal; a second one ends the drain at once");
                 }

@@ -17,6 +17,7 @@ async fn slow(_: &Delivery) -> Result<(), Infallible> {
 }
 
 /// Blocks its thread for as long as the test wants.
+#[expect(clippy::disallowed_methods, reason = "the call has to block")]
 async fn blocking(_: &Delivery) -> Result<(), Infallible> {
     println!("a call begins");
     while !std::fs::exists("unblocked").is_ok_and(|exists| exists) {

@@ -30,7 +30,7 @@ use crate::util::timer::Timer;
 /// How long the body of a call that is safe to repeat may stall. Kinesis sends an event every five seconds.
 const LONGEST_STALL: Duration = Duration::from_secs(7);
 
-/// How long the body may still go on after its stall was noticed. A process that was stopped has yet to read its sockets.
+/// How long the body may still go on after its stall was noticed. A stopped process has yet to read its sockets.
 const STALL_GRACE: Duration = Duration::from_secs(1);
 
 /// A subscription that has had events for this long has shown that its server sends them when the shard is idle too.

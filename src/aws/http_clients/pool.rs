@@ -15,8 +15,8 @@
 //!
 //! **A probe cannot use every connection:** neither one of HTTP/1.1 on which a call waits, nor one of HTTP/2 that hyper
 //! has forgotten, 90 s after its last request began. It then opens another one, whose answer proves nothing. So a read
-//! without a response is sent once more by a new client, and the first response counts. A call that is safe to repeat
-//! also fails if its body stalls.
+//! without a response is sent once more by a new client, and the first page counts. A call that is safe to repeat also
+//! fails if its body stalls.
 
 use std::{
     fmt,
@@ -165,7 +165,7 @@ impl PoolConnector {
         if self.pool.patience.are_reads_slow() {
             return first.await;
         }
-        let (member, repeated_at) = (Member::new((self.pool.source)(), origin(request.uri())), Instant::now());
+        let member = Member::new((self.pool.source)(), origin(request.uri()));
         select! {
             biased;
             response = &mut first => {
@@ -174,14 +174,24 @@ impl PoolConnector {
                 }
                 response
             }
-            Ok(response) = self.call_from(member.enter(false), request) => {
-                if repeated_at.elapsed() < GRACE {
+            Some(response) = self.repeat(&member, &request) => Ok(response),
+        }
+    }
+
+    /// Repeats a read until it succeeds. A refusal, such as a throttle, must not end the first call, which may be slow.
+    async fn repeat(&self, member: &Arc<Member>, request: &HttpRequest) -> Option<HttpResponse> {
+        loop {
+            let sent_at = Instant::now();
+            let response = self.call_from(member.enter(false), request.try_clone()?).await;
+            if let Some(response) = response.ok().filter(|response| response.status().is_success()) {
+                if sent_at.elapsed() < GRACE {
                     member.warn_of_dead_connection(REPEAT_AFTER, 1);
                 } else {
                     self.pool.patience.note_slow_read();
                 }
-                Ok(response)
+                return Some(response);
             }
+            sleep(GRACE).await;
         }
     }
 

@@ -15,7 +15,7 @@ use crate::{
     error::service::FailureKind,
     kinesis::{Fetched, body::if_admitted},
     reading::{pacing::ReadOutcome, place::Place, read_size::ReadSize},
-    state::traces,
+    state::{shard::ShardCounts, traces},
 };
 
 /// How often the number of records of a read is halved at most: 10,000 records become one.
@@ -81,11 +81,12 @@ impl Reader {
         }
     }
 
-    /// Leaves a response out for which the memory has no room (A5). The iterator stays, and the next read asks for fewer
-    /// records and waits for room for all these bytes.
+    /// Leaves a response out for which the memory has no room (A5). The iterator stays, and the next read asks for
+    /// fewer records and waits for room for all these bytes.
     fn read_again_with_room(&mut self, limit: u32, bytes: usize) -> ReadStep {
         tracing::debug!(bytes, "a response is far larger than expected, so it is read again once there is room");
         self.shard.note_refused_page(limit, bytes);
+        self.shard.count(ShardCounts::end_silence);
         self.forecast = Forecast::Behind { page: bytes };
         self.refused_bytes = Some(bytes);
         self.read_done(Some(limit), ReadOutcome::Page { bytes, lag: Some(Duration::ZERO) });

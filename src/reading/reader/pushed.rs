@@ -77,7 +77,7 @@ impl Reader {
         let (began, had_events) = (feed.began(), feed.had_events());
         match event {
             Some(Ok(pushed)) => {
-                self.shard.count(ShardCounts::pushed);
+                self.shard.count(ShardCounts::end_silence);
                 self.note_heartbeat(&pushed, sent_at);
                 self.pushed(pushed, began, grant).await
             }
@@ -106,7 +106,7 @@ impl Reader {
             let Cursor::At(Place::Feed(feed)) = &mut self.cursor else { return Break(ReadStep::Again) };
             self.shard.count(|counts| counts.asked(Instant::now(), true));
             let Some(bytes) = holding(held.as_mut(), feed.announced()).await else { return Continue(held) };
-            self.shard.count(ShardCounts::pushed);
+            self.shard.count(ShardCounts::end_silence);
             let mut grant = self.admit(bytes, held).await;
             if self.shard.try_room(self.opening.generation, Instant::now()) != Ok(true) {
                 // The shard reached a bound while the event waited.

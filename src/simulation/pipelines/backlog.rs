@@ -19,7 +19,8 @@ use object_store::{
 use tokio::time::{Duration, sleep};
 
 use crate::{
-    BatchFailures, DatabaseSink, Delivery, DeliveryStreamExt, FanOut, KinesisError, KinesisStream, StatsHandle,
+    BatchFailures, DatabaseSink, Delivery, DeliveryStreamExt, FailureKind, FanOut, KinesisError, KinesisStream,
+    StatsHandle,
     adapters::chunks::ChunkStreamExt,
     archive::{Archive, EncodeError, Encoder, Files},
     commit_all,
@@ -249,7 +250,8 @@ async fn records_of_100_shards_that_lag_may_become_100_times_larger_within_twice
                 count.fetch_add(1, Relaxed);
                 sleep(millis(1)).await;
             }
-            Ok(record.ack())
+            record.ack();
+            Ok(())
         }
     });
     let peak = peak((stats, consume.boxed_local()), seconds(80)).await;
@@ -413,6 +415,23 @@ async fn shards_that_wait_for_their_turn_all_get_it_although_others_hang_and_a_q
     };
     during(written, watch).await;
     assert_eq!(stats.snapshot().shards.iter().filter(|shard| shard.acked == 100).count(), 399 - 20);
+}
+
+// B10, R9
+#[tokio::test(start_paused = true)]
+async fn a_shard_that_was_throttled_before_it_waits_for_its_turn_raises_no_alarm() {
+    let (names, logs): (Vec<String>, _) = ((0..150).map(|n| format!("{n:04}-")).collect(), CapturedLogs::new());
+    let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    let data = Bytes::from(vec![b'.'; 100_000]);
+    for shard in &names {
+        (0..400).for_each(|_| harness.kinesis.put_data(shard, data.clone()));
+    }
+    let me = harness.instance("me");
+    me.service.fail(Rule::on(ServiceOp::GetRecords).after(300).always().lasts(seconds(12)), FailureKind::Throttled);
+    let records = me.subscribe(horizon().max_buffered_bytes(20 * MIB)).await;
+    let write = |_| sleep(seconds(1)).map(Ok::<_, KinesisError>);
+    during(records.tolerant().batches(1_000).unwrap().keep_read_limit().process(8, write), sleep(seconds(90))).await;
+    assert_eq!(logs.with("no answer for long"), [""; 0]);
 }
 
 // R7, A5

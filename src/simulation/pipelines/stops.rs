@@ -174,14 +174,12 @@ impl Hung {
                 let acked = items.buffer_by_key(1, async |item| Ok(hang(&item).await.map(|()| item.ack())));
                 acked.try_for_each(async |_| Ok(())).await
             }
-            Self::MapRetrying => {
-                items.map_retrying(1, hang).timeout(hour).try_for_each(async |item| Ok(item.ack())).await
-            }
+            Self::MapRetrying => items.map_retrying(1, hang).timeout(hour).map_ok(Delivery::ack).try_collect().await,
             Self::BeforeProcess => looked_up(items).batches(5)?.process(1, async |_| Ok::<_, Infallible>(())).await,
             Self::BeforeTransactions => table.write(looked_up(items), |_| Ok(())).await,
             Self::BeforeArchive => archive.write(looked_up(items), files(60)).await,
             Self::BeforeBufferByKey => {
-                looked_up(items).buffer_by_key(1, async |item| Ok(item.ack())).try_collect().await
+                looked_up(items).buffer_by_key(1, async |item| Ok(item)).map_ok(Delivery::ack).try_collect().await
             }
             Self::BeforeMapRetrying => looked_up(items).map_retrying(1, hang).map_ok(Delivery::ack).try_collect().await,
         }

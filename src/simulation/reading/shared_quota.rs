@@ -11,7 +11,7 @@ use crate::{
     KinesisStream,
     simulation::model::{
         harness::{Harness, horizon, latest, millis, name, next},
-        quotas::{BYTES_PER_SECOND, Meter, Quotas},
+        quotas::{BYTES_PER_SECOND, Counting, Meter, Quotas},
     },
 };
 
@@ -72,12 +72,12 @@ impl Scene {
         Received(received)
     }
 
-    /// Puts a quarter of the quota within these seconds. Returns the time of each record.
-    async fn produce(&self, within: Range<u64>) -> Vec<u64> {
+    /// Puts so many percent of the quota within these seconds. Returns the time of each record.
+    async fn produce(&self, percent: u64, within: Range<u64>) -> Vec<u64> {
         self.harness.until(within.start * 1_000).await;
         let mut times = Vec::new();
         while self.now() < within.end * 1_000 {
-            let due = (self.now() - within.start * 1_000) * BYTES_PER_SECOND / 4_000;
+            let due = (self.now() - within.start * 1_000) * BYTES_PER_SECOND * percent / 100_000;
             while ((times.len() * self.record.len()) as u64) < due {
                 self.harness.kinesis.put_data("a", self.record.clone());
                 times.push(self.now());
@@ -127,7 +127,7 @@ async fn a_live_consumer_keeps_up_beside_a_backfill_that_still_gains() {
         let (live, backfill, put) = join3(
             scene.consume("live", latest(), 50_000 + rng.below(1_000), 250),
             scene.consume("backfill", horizon(), 60_000 + rng.below(1_000), 250),
-            scene.produce(55..250),
+            scene.produce(25, 55..250),
         )
         .await;
         let judged = (60 + NOTICED_AFTER) * 1_000..240_000;
@@ -162,6 +162,30 @@ async fn consumers_that_catch_up_together_take_turns() {
         }
     }
     assert!(missed.is_empty(), "{missed:?}");
+}
+
+// R9
+#[tokio::test(start_paused = true)]
+async fn two_consumers_of_a_busy_shard_fall_no_further_behind_after_a_minute_of_downtime() {
+    let mut behind = Vec::new();
+    for meter in Meter::all().filter(|meter| meter.bytes_per_second == BYTES_PER_SECOND) {
+        for first_start in [0, 60_000] {
+            let scene = Scene::new(meter, 100_000, 0);
+            let (one, two, put) = join3(
+                scene.consume("one", horizon(), first_start, 900),
+                scene.consume("two", horizon(), 60_300, 900),
+                scene.produce(40, 0..900),
+            )
+            .await;
+            let lag = (900_000 - put[one.0.len().min(two.0.len()) - 1]) / 1_000;
+            // Two readers that both lag fill the window in lockstep, whatever their shares. R9 names this limit.
+            let is_in_lockstep = meter.counting == Counting::Window && first_start > 0;
+            if lag > 60 && !is_in_lockstep {
+                behind.push((meter, first_start, lag));
+            }
+        }
+    }
+    assert!(behind.is_empty(), "{behind:?}");
 }
 
 // R7

@@ -108,8 +108,9 @@ impl ShardCounts {
         self.reading.silence.take_if(|silence| !silence.has_read);
     }
 
-    /// Notes an event that was pushed. It may wait for the user now.
-    pub(crate) fn pushed(&mut self) {
+    /// Notes that the reader waits for the user rather than the service: with an event that was pushed, for room for a
+    /// page, or for its turn.
+    pub(crate) fn end_silence(&mut self) {
         self.reading.silence = None;
     }
 
@@ -221,7 +222,7 @@ mod tests {
         counts.asked(start, true);
         counts.placed();
         assert_eq!(counts.unanswered(start + seconds(1)), Some(seconds(1)));
-        counts.pushed();
+        counts.end_silence();
         assert_eq!(counts.unanswered(start), None);
     }
 }

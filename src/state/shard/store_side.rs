@@ -320,18 +320,21 @@ impl Shard {
             return;
         }
         if awaits_letter {
-            let what = "the drain ran out before a dead letter was written: the next holder repeats its record. \
-                        Restore the destination of the dead letters";
-            let destination = self.context.settings.retries.dead_letter.as_deref().unwrap_or("dead_letter_with");
-            let error = self.context.dead_letter_failure().map(tracing::field::display);
-            let severity = self.context.warnings.severity(Cause::of_consumer(what));
-            log_failure!(severity, shard = %self.id, open, dead_letter = %destination, error, "{what}");
-        } else {
-            let what = "the drain ran out: the next holder repeats the unsettled records. Flush on \
-                        `LeaseToken::leaving`, or raise `drain_timeout`";
-            let severity = self.context.warnings.severity(Cause::of_consumer(what));
-            log_failure!(severity, shard = %self.id, open, "{what}");
+            return self.warn_of_unwritten_letter(open);
         }
+        let what = "the drain ran out: the next holder repeats the unsettled records. Flush on \
+                    `LeaseToken::leaving`, or raise `drain_timeout`";
+        let severity = self.context.warnings.severity(Cause::of_consumer(what));
+        log_failure!(severity, shard = %self.id, open, "{what}");
+    }
+
+    fn warn_of_unwritten_letter(&self, open: usize) {
+        let what = "the drain ran out before a dead letter was written: the next holder repeats its record. Restore \
+                    the destination of the dead letters";
+        let destination = self.context.settings.retries.dead_letter.as_deref().unwrap_or("dead_letter_with");
+        let error = self.context.dead_letter_failure().map(tracing::field::display);
+        let severity = self.context.warnings.severity(Cause::of_consumer(what));
+        log_failure!(severity, shard = %self.id, open, dead_letter = %destination, error, "{what}");
     }
 
     /// Warns of a shard whose reads have had no answer for long (R9).
