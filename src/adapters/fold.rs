@@ -142,7 +142,7 @@ impl<A> Folds<A> {
                     || self.ended.is_some()
                     || now - since >= max_wait
                     || folds.shard.assignment() != Assignment::Active
-                    // Its memory is needed by the shards whose turn it is.
+                    // The shards whose turn it is need the memory of this fold.
                     || self.is_own_sink && folds.shard.awaits_turn()
             };
             if folds.open_since().is_some_and(is_due) {

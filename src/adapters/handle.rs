@@ -30,7 +30,7 @@ pub struct Handle<S, T, F, Fut> {
     /// The source and the running calls. None once the future only waits for the subscriptions to close.
     #[pin]
     pipeline: Option<Pipeline<S, T, F, Fut>>,
-    /// Empty while the pipeline has them.
+    /// The subscriptions that the future reads. Empty while the pipeline holds the subscriptions.
     sources: Sources,
     /// The first error of the source that the library does not handle.
     error: Option<KinesisError>,

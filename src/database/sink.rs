@@ -120,6 +120,9 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// outside of the transaction, and must not commit it. It must return each error of the database, which may have
     /// ended the transaction. [`DatabaseFault`](crate::DatabaseFault) says what follows an error.
     ///
+    /// A transaction that outlasts the `drain_timeout` of a close is cancelled, with a warning. That is no error: the
+    /// next owner of the shard resumes after the last committed transaction.
+    ///
     /// # Errors
     ///
     /// - The first error of `items`, after running transactions have ended. Without

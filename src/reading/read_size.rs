@@ -4,8 +4,8 @@
 //! reach a quarter of a shard's quota, and a thousand large ones make a page of 10 MiB. So a shard that lags asks for
 //! as many records as make a page of about 1 MiB, at the size that its last records had.
 //!
-//! **A user who allows fewer reads wants to leave room.** Each read then grows only to a fifth of the quota, but still
-//! asks for the usual 1,000 records, with which a reader keeps up with any producer.
+//! **A user who allows fewer reads wants to leave room.** Each read then grows only to a fifth of the quota. A read of
+//! small records still asks for the usual 1,000, which is what producers may write in a second.
 //!
 //! **Pages shrink while many shards hold one.** Behind a slow sink, every shard then has a page within
 //! `max_buffered_bytes`, and none waits for the others. The sink limits the rate in that case, not the reads.

@@ -45,7 +45,8 @@ impl Reader {
         self.told = self.context.service_clock.told();
         self.shard.count(|counts| counts.asked(sent_at, true));
         let span = traces::receive(&self.shard, self.opening.epoch);
-        // The read after a refusal has reserved all that it may bring, unless the budget has cut it. It is not refused.
+        // The read after a refusal is never refused. That read has reserved all that it may bring, unless the budget
+        // has cut the reservation.
         let (leeway, was_refused) = (Arc::new(grant.leeway()), self.refused_bytes.take().is_some());
         let admits = move |bytes| leeway.admits(bytes) || was_refused;
         let call = if_admitted(admits.clone(), self.context.service.read(&self.context.stream, &iterator, limit));
