@@ -107,7 +107,7 @@ impl<'a, T, C: Encoder<T>> Commits<'a, T, C> {
             let partitions = self.files.partition_names().map(String::from).collect();
             let (files, fields) = due.finish(partitions).await.map_err(ArchiveError::Encode)?;
             drop(encoding);
-            memory.resize(files.iter().map(|file| file.content.len()).sum());
+            memory.resize(files.iter().map(|file| file.content.content_length()).sum());
             self.warn_if_hidden(shard, &fields);
             let requests = u32::try_from(files.len().clamp(LEAST_REQUESTS, REQUESTS)).unwrap_or(1);
             let _requests = self.requests.acquire_many(requests).await;

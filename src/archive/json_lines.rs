@@ -1,7 +1,9 @@
 //! Files with one line of JSON for each item.
 
-use std::{collections::BTreeMap, fmt, io};
+use std::{collections::BTreeMap, fmt, io, mem};
 
+use bytes::Bytes;
+use object_store::PutPayload;
 use serde::{
     Serialize,
     de::{DeserializeOwned, IgnoredAny},
@@ -17,6 +19,8 @@ const BUFFER: usize = 16 << 10;
 /// Whole lines.
 type Blocks = Vec<Box<[u8]>>;
 
+type Compress = fn(Blocks) -> io::Result<Vec<u8>>;
+
 /// Encodes each payload as one line of JSON. Pass a constructor to [`Files::new`](super::Files::new).
 ///
 /// To keep a payload's JSON as it is, decode it to `Box<serde_json::value::RawValue>`. Line breaks in it become spaces.
@@ -25,14 +29,14 @@ pub struct JsonLines {
     blocks: Blocks,
     buffer: Vec<u8>,
     /// Only `finish` has a compressor: its tables outweigh most files, and its work would stall the runtime.
-    compress: fn(Blocks) -> io::Result<Vec<u8>>,
+    compress: Option<Compress>,
 }
 
 impl JsonLines {
     /// An uncompressed `.jsonl` file.
     #[must_use]
     pub fn plain() -> Self {
-        Self::new("jsonl", |blocks| write_all(Vec::with_capacity(size(&blocks)), blocks))
+        Self { extension: "jsonl", blocks: Vec::new(), buffer: Vec::new(), compress: None }
     }
 
     /// A `.jsonl.gz` file, at level 6. Needs the feature `gzip`.
@@ -40,14 +44,16 @@ impl JsonLines {
     #[must_use]
     pub fn gzip() -> Self {
         use flate2::{Compression, write::GzEncoder};
-        Self::new("jsonl.gz", |blocks| write_all(GzEncoder::new(Vec::new(), Compression::new(6)), blocks)?.finish())
+        Self::compressed("jsonl.gz", |blocks| {
+            write_all(GzEncoder::new(Vec::new(), Compression::new(6)), blocks)?.finish()
+        })
     }
 
     /// A `.jsonl.zst` file, at level 3. Needs the feature `zstd`.
     #[cfg(feature = "zstd")]
     #[must_use]
     pub fn zstd() -> Self {
-        Self::new("jsonl.zst", |blocks| {
+        Self::compressed("jsonl.zst", |blocks| {
             let mut encoder = zstd::Encoder::new(Vec::new(), 3)?;
             // A small file then gets small tables.
             encoder.set_pledged_src_size(Some(size(&blocks) as u64))?;
@@ -60,8 +66,27 @@ impl JsonLines {
         lines.into_iter().next().and_then(Result::ok).unwrap_or_default()
     }
 
-    fn new(extension: &'static str, compress: fn(Blocks) -> io::Result<Vec<u8>>) -> Self {
-        Self { extension, blocks: Vec::new(), buffer: Vec::new(), compress }
+    #[cfg(any(feature = "gzip", feature = "zstd"))]
+    fn compressed(extension: &'static str, compress: Compress) -> Self {
+        Self { extension, compress: Some(compress), ..Self::plain() }
+    }
+
+    /// The content of an uncompressed file, without a copy. None if the file is compressed.
+    ///
+    /// A copy would be made on the blocking pool, and glibc's allocator keeps freed memory for the thread that has
+    /// taken it. So the process would need `max_total_bytes` twice: for the lines, and for the files.
+    pub(super) fn take_uncompressed(&mut self) -> Option<PutPayload> {
+        if self.compress.is_some() {
+            return None;
+        }
+        Some(self.take_blocks().into_iter().map(Bytes::from).collect())
+    }
+
+    fn take_blocks(&mut self) -> Blocks {
+        if !self.buffer.is_empty() {
+            self.blocks.push(mem::take(&mut self.buffer).into());
+        }
+        mem::take(&mut self.blocks)
     }
 }
 
@@ -114,8 +139,11 @@ impl<T: Serialize> Encoder<T> for JsonLines {
     }
 
     fn finish(mut self) -> Result<Vec<u8>, EncodeError> {
-        self.blocks.push(self.buffer.into());
-        Ok((self.compress)(self.blocks)?)
+        let blocks = self.take_blocks();
+        match self.compress {
+            Some(compress) => Ok(compress(blocks)?),
+            None => Ok(write_all(Vec::with_capacity(size(&blocks)), blocks)?),
+        }
     }
 }
 

@@ -1,13 +1,17 @@
 //! The files that a shard has in memory until its next commit.
 
 use std::{
+    any::Any,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
+use object_store::PutPayload;
+
 use super::{
     encoder::{EncodeError, Encoder},
     files::Files,
+    json_lines::JsonLines,
     layout::{self, FolderNames},
     memory::{FoldMemory, Memory},
 };
@@ -26,7 +30,7 @@ const SPARE_BYTES: usize = 16 << 10;
 pub(super) struct File {
     pub(super) folder: String,
     pub(super) extension: &'static str,
-    pub(super) content: Vec<u8>,
+    pub(super) content: PutPayload,
 }
 
 struct OpenFile<C> {
@@ -127,9 +131,7 @@ impl<C> DueFiles<C> {
             };
             fields
                 .extend(encoder.fields().iter().filter(|field| !is_repeated(field)).map(|field| field.to_lowercase()));
-            let (extension, mut content) = (encoder.extension(), encoder.finish()?);
-            content.shrink_to_fit();
-            Ok(File { folder, extension, content })
+            Ok(File { folder, extension: encoder.extension(), content: content(encoder)? })
         };
         let finish_all = move || {
             let mut fields = BTreeSet::new();
@@ -140,6 +142,17 @@ impl<C> DueFiles<C> {
         };
         tokio::task::spawn_blocking(finish_all).await?
     }
+}
+
+/// Finishes a file.
+fn content<T>(mut encoder: impl Encoder<T>) -> Result<PutPayload, EncodeError> {
+    let lines = (&mut encoder as &mut dyn Any).downcast_mut::<JsonLines>();
+    if let Some(blocks) = lines.and_then(JsonLines::take_uncompressed) {
+        return Ok(blocks);
+    }
+    let mut content = encoder.finish()?;
+    content.shrink_to_fit();
+    Ok(content.into())
 }
 
 /// Encodes a file with these names and values of partitions, and adds its fields to the set.

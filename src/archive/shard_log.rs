@@ -16,7 +16,7 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
-use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, path::Path};
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, PutPayload, path::Path};
 use tokio::time::{Duration, Instant};
 
 use super::{
@@ -113,7 +113,7 @@ impl<'a> ShardLog<'a> {
         for (index, File { folder, extension, content }) in files.into_iter().enumerate() {
             let path = self.layout.staged(number, &entry.id, index);
             entry.files.push(self.layout.file(&folder, &path, extension));
-            staged.insert(path.clone(), content.len() as u64);
+            staged.insert(path.clone(), content.content_length() as u64);
             uploads.push(self.upload(path, content));
         }
         stream::iter(uploads).buffer_unordered(REQUESTS).try_collect::<()>().await?;
@@ -202,10 +202,10 @@ impl<'a> ShardLog<'a> {
 
     async fn create(&self, head: &Head) -> Result<bool, ArchiveError> {
         let json = serde_json::to_vec(&head.entry).map_err(|cause| ArchiveError::Encode(cause.into()))?;
-        Ok(self.put_if_absent(&self.layout.entry(head.number), json).await?)
+        Ok(self.put_if_absent(&self.layout.entry(head.number), json.into()).await?)
     }
 
-    async fn upload(&self, path: Path, content: Vec<u8>) -> Result<(), Error> {
+    async fn upload(&self, path: Path, content: PutPayload) -> Result<(), Error> {
         if !self.put_if_absent(&path, content).await? {
             // The name is unique, so a retry met the first attempt. S3 reports that even if the attempt then fails.
             self.store.head(&path).await?;
@@ -213,8 +213,8 @@ impl<'a> ShardLog<'a> {
         Ok(())
     }
 
-    async fn put_if_absent(&self, path: &Path, content: Vec<u8>) -> Result<bool, Error> {
-        match self.store.put_opts(path, content.into(), PutMode::Create.into()).await {
+    async fn put_if_absent(&self, path: &Path, content: PutPayload) -> Result<bool, Error> {
+        match self.store.put_opts(path, content, PutMode::Create.into()).await {
             Ok(_) => Ok(true),
             Err(Error::AlreadyExists { .. }) => Ok(false),
             Err(error) => Err(error),

@@ -105,7 +105,9 @@ impl HttpConnector for Canned {
         let Some((status, content_type, body)) = tape.answers.pop_front() else {
             return HttpConnectorFuture::new(future::pending());
         };
+        let length = body.len().to_string();
         let mut response = HttpResponse::new(status.try_into().expect("it is a status"), SdkBody::from(body));
+        response.headers_mut().insert("content-length", length);
         response.headers_mut().insert("date", DATE);
         response.headers_mut().insert("content-type", content_type);
         HttpConnectorFuture::ready(Ok(response))

@@ -337,6 +337,17 @@ mod tests {
         assert!(!canned.is_poisoned());
     }
 
+    // A5
+    #[tokio::test(start_paused = true)]
+    async fn a_read_is_abandoned_at_the_length_of_a_body_that_is_not_admitted() {
+        let page = r#"{"NextShardIterator":"next","Records":[]}"#;
+        let service = service(&Canned::new([(200, page); 2]));
+        for (room, expected) in [(page.len() - 1, Err(page.len())), (page.len(), Ok(true))] {
+            let read = crate::kinesis::body::if_admitted(move |bytes| bytes <= room, service.read("s", "iterator", 1));
+            assert_eq!(read.await.map(|fetched| fetched.is_ok()), expected);
+        }
+    }
+
     #[tokio::test]
     async fn a_stream_is_described_with_its_age_and_the_time_of_the_service() {
         let summary = |fields: &str| {

@@ -1,4 +1,4 @@
-//! HTTP/2 connections over TLS that go silent while new ones work. The simulation has the exact times.
+//! Connections over TLS that go silent while new ones work. The simulation has the exact times.
 
 use std::{env, time::Duration};
 
@@ -22,6 +22,8 @@ use crate::{
 /// Shorter than the 20 s of silence that end a subscription to a shard, and than the 30 s of `call_timeout`.
 const RECOVERY: Duration = Duration::from_secs(18);
 
+const HTTP_2: Protocol = Protocol::Http2 { streams: 5 };
+
 /// The variable by which the child process knows that it is one.
 const IN_CHILD: &str = "KINESIS_STREAM_TLS_CHILD";
 
@@ -42,9 +44,9 @@ async fn trusted(test: &str) -> Option<Certificate> {
 }
 
 /// A broker whose connection has had a response.
-async fn connected(certificate: &Certificate) -> (Emulator, TlsFront, ConnectedKinesisBroker) {
+async fn connected(certificate: &Certificate, protocol: Protocol) -> (Emulator, TlsFront, ConnectedKinesisBroker) {
     let kinesis = kinesis(1).await;
-    let front = TlsFront::start(kinesis.endpoint(), certificate, Protocol::Http2 { streams: 5 }).await;
+    let front = TlsFront::start(kinesis.endpoint(), certificate, protocol).await;
     let broker = KinesisBroker::new().endpoint(front.endpoint()).region("us-east-1").test_credentials();
     let broker = broker.connect().await.unwrap();
     publish(&broker).await;
@@ -56,8 +58,8 @@ async fn publish(broker: &ConnectedKinesisBroker) {
 }
 
 /// Whether a subscription gets a record that is put after its connections went silent.
-async fn reads_on(certificate: &Certificate, stream: KinesisStream) -> bool {
-    let (kinesis, front, broker) = connected(certificate).await;
+async fn reads_on(certificate: &Certificate, protocol: Protocol, stream: KinesisStream) -> bool {
+    let (kinesis, front, broker) = connected(certificate, protocol).await;
     let mut records = broker.subscribe(stream.lease_ttl(PATIENCE)).await.unwrap().tolerant();
     records.next().await.unwrap().unwrap().ack();
     front.silence();
@@ -72,18 +74,18 @@ async fn every_kind_of_call_leaves_a_dead_connection_and_none_leaves_a_slow_one(
     let test = "every_kind_of_call_leaves_a_dead_connection_and_none_leaves_a_slow_one";
     let Some(certificate) = &trusted(test).await else { return };
     let with_deadline = async {
-        let (_kinesis, front, broker) = connected(certificate).await;
+        let (_kinesis, front, broker) = connected(certificate, HTTP_2).await;
         front.silence();
         let retried = async { while timeout(Duration::from_secs(2), publish(&broker)).await.is_err() {} };
         timeout(RECOVERY, retried).await.is_ok()
     };
     let awaited = async {
-        let (_kinesis, front, broker) = connected(certificate).await;
+        let (_kinesis, front, broker) = connected(certificate, HTTP_2).await;
         front.silence();
         timeout(RECOVERY, publish(&broker)).await.is_ok()
     };
     let slow = async {
-        let (kinesis, _front, broker) = connected(certificate).await;
+        let (kinesis, _front, broker) = connected(certificate, HTTP_2).await;
         let held = kinesis.faults().on(Op::PutRecord).hold();
         tokio::join!(publish(&broker), async {
             sleep(Duration::from_secs(8)).await;
@@ -91,9 +93,16 @@ async fn every_kind_of_call_leaves_a_dead_connection_and_none_leaves_a_slow_one(
         });
         kinesis.faults().count(Op::PutRecord) == 2
     };
-    let polled = reads_on(certificate, quick(STREAM));
-    let pushed = reads_on(certificate, quick(STREAM).fan_out(FanOut::registered("alerts")));
+    let polled = reads_on(certificate, HTTP_2, quick(STREAM));
+    let pushed = reads_on(certificate, HTTP_2, quick(STREAM).fan_out(FanOut::registered("alerts")));
     // Handshakes and new clients keep this thread busy, which must not count as silence.
     let recovered = tick_by_tick(Box::pin(join5(with_deadline, awaited, slow, polled, pushed))).await;
     assert_eq!(recovered, (true, true, true, true, true));
+}
+
+// L3
+#[tokio::test]
+async fn a_read_leaves_a_dead_connection_of_http_1() {
+    let Some(certificate) = &trusted("a_read_leaves_a_dead_connection_of_http_1").await else { return };
+    assert!(tick_by_tick(Box::pin(reads_on(certificate, Protocol::Http1, quick(STREAM)))).await);
 }
