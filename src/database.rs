@@ -4,7 +4,7 @@
 //! library alone decides what a transaction may write.
 //!
 //! Read in this order: [`SinkDatabase`] (what the user writes), [`row_state`] (the text), [`rows`] (claims and notes),
-//! [`transaction`] (one batch) and [`sink`]. What becomes of a batch that fails is decided in
+//! [`transaction`] (one batch), [`mark`] and [`sink`]. What becomes of a batch that fails is decided in
 //! [`transactions`](crate::adapters::transactions).
 
 use std::{error::Error, time::Duration};
@@ -12,6 +12,7 @@ use std::{error::Error, time::Duration};
 #[cfg(any(test, feature = "contract"))]
 pub(crate) mod contract;
 pub(crate) mod fault;
+mod mark;
 pub(crate) mod row_state;
 pub(crate) mod rows;
 pub(crate) mod sink;
@@ -30,15 +31,22 @@ use crate::position::resume::SinkKey;
 ///                           PRIMARY KEY (consumer, stream, shard))
 /// ```
 ///
-/// Where a key needs lengths, as in MySQL, give `consumer` and `stream` 255 bytes and `shard` 128, and a binary
-/// collation.
+/// MySQL and MariaDB need lengths, columns that do not ignore case, and an engine with transactions:
+///
+/// ```sql
+/// CREATE TABLE sink_states (consumer varbinary(255), stream varbinary(255), shard varbinary(128),
+///     state varbinary(4000) NOT NULL, PRIMARY KEY (consumer, stream, shard)) ENGINE = InnoDB
+/// ```
 ///
 /// For a batch, the library calls [`begin`](Self::begin), [`lock`](Self::lock), your function that writes the rows,
 /// [`store`](Self::store) and [`commit`](Self::commit). To claim a shard, it calls [`create`](Self::create), and then
 /// makes such a transaction without rows. The library retries what fails, and limits each call in time.
 ///
-/// `examples/sqlx.rs` and `examples/sqlite.rs` in the repository are implementations to copy. Test yours with
-/// `contract::run_database`, behind the cargo feature `contract`.
+/// To notice if your function has ended the transaction, the library also calls `store` just before it and `lock` just
+/// after it. It leaves both out if that `lock` does not return what the transaction has stored.
+///
+/// `examples/sqlx.rs`, `examples/mysql.rs` and `examples/sqlite.rs` in the repository are implementations to copy. Test
+/// yours with `contract::run_database`, behind the cargo feature `contract`.
 ///
 /// # Cancel safety
 ///
@@ -56,8 +64,9 @@ pub trait SinkDatabase: Send + Sync + 'static {
 
     /// Begins a transaction whose commit is durable.
     ///
-    /// If the server can, have it end the transaction after `timeout` without a statement. Otherwise a process that is
-    /// paused keeps its row locked, and stalls the next owner of the shard.
+    /// Have the server end the transaction after `timeout` without a statement, as with PostgreSQL's
+    /// `idle_in_transaction_session_timeout` or MySQL's `wait_timeout`. Otherwise a host that dies keeps its row locked
+    /// for hours, and stalls the next owner of the shard. A database without a server, such as SQLite, may ignore it.
     fn begin(&self, timeout: Duration) -> impl Future<Output = Result<Self::Transaction, Self::Error>> + Send;
 
     /// Returns the state of this key, or `None` if it has no row. No other transaction may change the row until this

@@ -116,3 +116,22 @@ pub fn embedded_row(row: &[u8]) {
 pub fn dynamodb_row(attributes: &[u8]) {
     crate::lease::fuzz_dynamodb_row(attributes);
 }
+
+/// Z6: the state of a sink either cannot be read, or survives being written and read again.
+///
+/// # Panics
+///
+/// If it changes.
+pub fn sink_state(state: &[u8]) {
+    crate::database::row_state::fuzz(&String::from_utf8_lossy(state));
+}
+
+/// A connection string of PostgreSQL of any content is refused, or names a host.
+///
+/// # Panics
+///
+/// If it is accepted without one.
+#[cfg(feature = "postgres")]
+pub fn connection_string(connection: &[u8]) {
+    crate::postgres::address::fuzz(&String::from_utf8_lossy(connection));
+}

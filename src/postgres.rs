@@ -7,7 +7,11 @@ pub(crate) mod address;
 pub(crate) mod connector;
 pub(crate) mod failure;
 pub(crate) mod name;
+mod options;
+mod places;
 pub(crate) mod pool;
+#[cfg(feature = "postgres-tls")]
+mod revoked;
 mod session;
 mod ssl_options;
 pub(crate) mod table;

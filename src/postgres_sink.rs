@@ -99,7 +99,9 @@ impl PostgresSink {
     }
 
     fn at(address: Address, positions: &str) -> Result<Self, KinesisError> {
-        Ok(Self(DatabaseSink::new(PositionTable::new(address, positions)?).with_survey(PositionTable::survey)))
+        Ok(Self(
+            DatabaseSink::new(PositionTable::new(address, positions)?).with_survey_and_own_check(PositionTable::survey),
+        ))
     }
 
     fn with_login(mut self, change: impl FnOnce(Login) -> Login) -> Self {
@@ -132,7 +134,8 @@ impl PostgresSink {
     }
 
     /// The most connections of this sink and its clones, and so the most shards that are written at once; 8 by default.
-    /// After a conflict between transactions, the sink writes one shard at a time, and widens slowly.
+    /// After a conflict between transactions, the sink writes one shard at a time, and widens slowly. If the server
+    /// refuses further connections, the shards share those that the sink has.
     ///
     /// # Errors
     ///
@@ -152,9 +155,9 @@ impl PostgresSink {
         self.0.batch_size(most).map(Self)
     }
 
-    /// How long your function and the commit may take; 10 s by default. A batch that exceeds it is halved. The wait
-    /// for a lock is limited to a third of it. A process that is paused in a transaction, or a host that stalls, delays
-    /// its shard for this long.
+    /// How long your function may take, and then the commit; 10 s by default. A batch whose function exceeds it is
+    /// halved. A commit is never cancelled. The wait for a lock is limited to a third of this time. A process that is
+    /// paused in a transaction, or a host that stalls, delays its shard for this long.
     ///
     /// # Errors
     ///

@@ -43,7 +43,7 @@ jobs:
           - steps: peers
           - { steps: kinesis-mock, cache: tests }
           - { steps: moto, cache: tests }
-          - { steps: postgres, cache: tests }
+          - { steps: postgres postgres-17, cache: tests }
           - { steps: mixed, cache: tests }
           - { steps: copied, cache: tests }
           - { steps: all-features seaweedfs readers, cache: tests }

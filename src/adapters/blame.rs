@@ -44,7 +44,6 @@ pub(crate) enum Fault {
     /// The schema or a permission does not fit the statements.
     Setup,
     /// The transaction was not atomic, so no other may follow.
-    #[cfg_attr(not(any(test, feature = "postgres")), expect(dead_code, reason = "only that sink can find it out"))]
     Broken,
     /// The position or the claim is not as this instance left it.
     Stale,
@@ -117,18 +116,20 @@ pub(super) enum Witness {
 pub(super) struct Signs {
     /// The batch is one record.
     pub(super) is_alone: bool,
-    /// How often in a row it has failed like this, with this time.
-    pub(super) failures: u32,
-    pub(super) witness: Witness,
+    pub(super) history: History,
     /// Any transaction of the sink has succeeded.
     pub(super) has_written: bool,
     pub(super) has_max_attempts: bool,
 }
 
 pub(super) fn remedy(fault: Fault, signs: Signs) -> Remedy {
-    let Signs { is_alone, failures, witness, has_written, has_max_attempts } = signs;
+    let Signs { is_alone, history: History { failures, keeps_failing, witness }, has_written, has_max_attempts } =
+        signs;
     match fault {
-        _ if !is_alone && (fault.may_be_of_row() || fault == Fault::TooLarge) => Remedy::Halve,
+        Fault::Broken => Remedy::End,
+        Fault::Stale => Remedy::Rewind,
+        // A batch beyond a limit of the server may look like anything. MySQL closes the connection.
+        _ if !is_alone && (fault.may_be_of_row() || fault == Fault::TooLarge || keeps_failing) => Remedy::Halve,
         Fault::Conflict | Fault::KeyTaken if failures < TRIES => Remedy::Again,
         Fault::Outage | Fault::Conflict => Remedy::Wait(None),
         Fault::Row | Fault::KeyTwice | Fault::KeyTaken => Remedy::Reject,
@@ -142,8 +143,7 @@ pub(super) fn remedy(fault: Fault, signs: Signs) -> Remedy {
         Fault::RowOrSetup if has_written || failures <= TRIES => Remedy::Escalate(Some(Trial::Each)),
         Fault::Setup if has_written => Remedy::Escalate(None),
         Fault::TooLarge | Fault::Denied => Remedy::Escalate(None),
-        Fault::RowOrSetup | Fault::Setup | Fault::Broken => Remedy::End,
-        Fault::Stale => Remedy::Rewind,
+        Fault::RowOrSetup | Fault::Setup => Remedy::End,
     }
 }
 
@@ -157,6 +157,20 @@ pub(super) struct Try {
     pub(super) last_success: u64,
 }
 
+/// What the earlier failures of a shard say about a new one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct History {
+    /// How often in a row the batch has failed like this, with this time.
+    pub(super) failures: u32,
+    /// Its records have failed like this before, and the database has begun and locked both times.
+    pub(super) keeps_failing: bool,
+    pub(super) witness: Witness,
+}
+
+impl History {
+    pub(super) const FIRST: Self = Self { failures: 1, keeps_failing: false, witness: Witness::None };
+}
+
 /// The failures of one generation of a shard.
 #[derive(Debug, Default)]
 pub(super) struct ShardFailures {
@@ -166,20 +180,24 @@ pub(super) struct ShardFailures {
     /// failure.
     search: Option<(RecordKey, Fault, u64)>,
     has_later_witness: bool,
+    /// The last failure was one of that search, and came after the lock.
+    has_failed_after_lock: bool,
 }
 
 impl ShardFailures {
-    /// Notes a failure at a time when this many transactions have begun. Returns how often it came in a row.
-    pub(super) fn failed(&mut self, failed: &Try, fault: Fault, begun: u64) -> (u32, Witness) {
+    /// Notes a failure at a time when this many transactions have begun.
+    pub(super) fn failed(&mut self, failed: &Try, fault: Fault, is_after_lock: bool, begun: u64) -> History {
         // After a conflict, the batch is cut.
         let this = (failed.first, if fault == Fault::Conflict { failed.first } else { failed.last }, fault);
         let failures = self.last.filter(|(last, _)| *last == this).map_or(0, |(_, times)| times).saturating_add(1);
         self.last = Some((this, failures));
         self.search.take_if(|(until, of, _)| *of != fault || until.precedes(&failed.first));
+        let keeps_failing = self.search.is_some() && self.has_failed_after_lock && is_after_lock;
+        self.has_failed_after_lock = is_after_lock;
         let (.., since) = *self.search.get_or_insert((failed.last, fault, begun));
         let witness = if failed.last_success > since { Witness::Other } else { Witness::None };
         let is_later = std::mem::take(&mut self.has_later_witness) && failures > 1;
-        (failures, if is_later { Witness::Later } else { witness })
+        History { failures, keeps_failing, witness: if is_later { Witness::Later } else { witness } }
     }
 
     pub(super) fn trial_succeeded(&mut self) {
@@ -194,20 +212,20 @@ mod tests {
     use super::*;
     use crate::delivery::holder::Ticket;
 
-    const ALONE: Signs =
-        Signs { is_alone: true, failures: 1, witness: Witness::None, has_written: true, has_max_attempts: true };
+    const ALONE: Signs = Signs { is_alone: true, history: History::FIRST, has_written: true, has_max_attempts: true };
 
     // Z6
     #[test]
     fn a_record_is_blamed_only_if_code_and_evidence_point_at_it() {
         let (each, newest) = (Some(Trial::Each), Some(Trial::Newest));
+        let after = |failures, witness| History { failures, witness, ..History::FIRST };
         let cases = [
             Signs { is_alone: false, ..ALONE },
             ALONE,
-            Signs { failures: 5, ..ALONE },
-            Signs { failures: 5, has_written: false, has_max_attempts: false, ..ALONE },
-            Signs { witness: Witness::Other, ..ALONE },
-            Signs { witness: Witness::Later, failures: 4, ..ALONE },
+            Signs { history: after(5, Witness::None), ..ALONE },
+            Signs { history: after(5, Witness::None), has_written: false, has_max_attempts: false, ..ALONE },
+            Signs { history: after(1, Witness::Other), ..ALONE },
+            Signs { history: after(4, Witness::Later), ..ALONE },
         ];
         let table = [
             (Fault::Outage, [Wait(None); 6]),
@@ -247,7 +265,33 @@ mod tests {
         let mut failures = ShardFailures::default();
         for row @ (first, last, last_success, begun, expected) in table {
             let failed = Try { number: begun, first: record(first), last: record(last), last_success };
-            assert_eq!(failures.failed(&failed, Fault::RowOrSetup, begun), expected, "{row:?}");
+            let history = failures.failed(&failed, Fault::RowOrSetup, true, begun);
+            assert_eq!((history.failures, history.witness), expected, "{row:?}");
+        }
+    }
+
+    // Z6
+    #[test]
+    fn a_batch_that_fails_twice_after_its_lock_is_halved_whatever_the_fault() {
+        let record = |offset| RecordKey { shard: 1, ticket: Ticket::of(1, offset) };
+        // The records, whether the lock has worked, and whether they are halved.
+        let table = [
+            (0, 9, true, false),
+            (0, 9, false, false),
+            (0, 9, true, false),
+            (0, 9, true, true),
+            (5, 9, true, true),
+            (9, 9, true, false),
+            (10, 19, true, false),
+        ];
+        for fault in [Fault::Outage, Fault::Conflict, Fault::Denied, Fault::Setup] {
+            let mut failures = ShardFailures::default();
+            for row @ (first, last, is_after_lock, is_halved) in table {
+                let failed = Try { number: 1, first: record(first), last: record(last), last_success: 0 };
+                let history = failures.failed(&failed, fault, is_after_lock, 1);
+                let remedy = remedy(fault, Signs { is_alone: first == last, history, ..ALONE });
+                assert_eq!(remedy == Halve, is_halved, "{fault:?}, {row:?}");
+            }
         }
     }
 }

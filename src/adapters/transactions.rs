@@ -15,7 +15,7 @@ use super::{
     batch::Batch,
     batch_failures::BatchFailures,
     batch_parts::WriteLimits,
-    blame::{Failed, Fault, Remedy, ShardFailures, Signs, Try, Witness, remedy},
+    blame::{Failed, Fault, History, Remedy, ShardFailures, Signs, Try, remedy},
     delivery_stream_ext::DeliveryStreamExt,
     throttle::Throttle,
 };
@@ -54,6 +54,23 @@ impl<T> BatchWrite<T> {
         }
         let (all, missing) = (self.batch.deliveries(), self.batch.not_in_sink(stored).count());
         Ok(&all[all.len() - missing..])
+    }
+}
+
+/// Why the work of a transaction is not done.
+pub(crate) struct FailedWrite {
+    failed: Failed,
+    /// The database has begun the transaction and locked the row.
+    is_after_lock: bool,
+}
+
+impl FailedWrite {
+    pub(crate) fn before_lock(failed: Failed) -> Self {
+        Self { failed, is_after_lock: false }
+    }
+
+    pub(crate) fn after_lock(failed: Failed) -> Self {
+        Self { failed, is_after_lock: true }
     }
 }
 
@@ -150,7 +167,7 @@ impl Writes {
         shard: &ShardHandle,
         this: &Try,
         items: usize,
-        failed: &Failed,
+        FailedWrite { failed, is_after_lock }: FailedWrite,
     ) -> Result<BatchFailures, Reason> {
         let (fault, reason, begun) = (failed.fault, failed.reason(), self.begun);
         if fault == Fault::Conflict {
@@ -158,12 +175,12 @@ impl Writes {
             *lock(&self.limits) = self.throttle.limits();
         }
         self.advise(shard, fault, &reason);
-        let known = self.of(shard).map(|known| known.failures.failed(this, fault, begun));
-        let (failures, witness) = known.unwrap_or((1, Witness::None));
+        let known = self.of(shard).map(|known| known.failures.failed(this, fault, is_after_lock, begun));
+        let history = known.unwrap_or(History::FIRST);
         let has_max_attempts = shard.settings().retries.max_attempts.is_some();
         let (is_alone, has_written) = (this.first == this.last, self.last_success > 0);
         let mut answer = BatchFailures::unavailable(&reason);
-        match remedy(fault, Signs { is_alone, failures, witness, has_written, has_max_attempts }) {
+        match remedy(fault, Signs { is_alone, history, has_written, has_max_attempts }) {
             Remedy::Halve if fault == Fault::Panicked => answer = BatchFailures::panicked(reason),
             Remedy::Halve => return Err(reason),
             Remedy::Reject => {
@@ -225,7 +242,7 @@ pub(crate) async fn write_all<T, E, Fut>(
 where
     T: Send + Sync,
     E: From<KinesisError> + Send,
-    Fut: Future<Output = Result<(), Failed>>,
+    Fut: Future<Output = Result<(), FailedWrite>>,
 {
     let writes = &Mutex::new(Writes::new(WriteLimits { shards: n, items: size }));
     let limits = Arc::clone(&lock(writes).limits);
@@ -236,14 +253,14 @@ where
             Ok((write, this)) => (write.shard.clone(), write.to.clone(), this, transact(write)),
             Err(answer) => return std::future::ready(Ok(answer)).left_future(),
         };
-        let answer = move |outcome: Result<(), Failed>| match outcome {
+        let answer = move |outcome: Result<(), FailedWrite>| match outcome {
             Ok(()) => {
                 lock(writes).succeeded(&shard, &this, (!is_trial).then_some(to));
                 Ok(BatchFailures::none())
             }
-            Err(failed) if !is_trial => lock(writes).failed(&shard, &this, items, &failed),
-            Err(failed) if failed.fault.may_be_of_row() => Err(failed.reason()),
-            Err(failed) => Ok(BatchFailures::unavailable(failed.reason())),
+            Err(failed) if !is_trial => lock(writes).failed(&shard, &this, items, failed),
+            Err(FailedWrite { failed, .. }) if failed.fault.may_be_of_row() => Err(failed.reason()),
+            Err(FailedWrite { failed, .. }) => Ok(BatchFailures::unavailable(failed.reason())),
         };
         transaction.map(answer).right_future()
     };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     SinkDatabase,
@@ -19,9 +19,16 @@ use crate::{
 /// How long a claim gets to overtake a transaction that should hold its row.
 const OVERTAKING: Duration = Duration::from_millis(500);
 
+/// The timeout of a transaction that is left idle, and how long its row may stay locked.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const IDLE_LIMIT: Duration = Duration::from_secs(10);
+
 /// Checks each promise of a database: several consumers and streams in one table, a stale epoch, two claims at once, a
-/// rollback, and a commit whose response is lost. The suite cannot check [`fault`](SinkDatabase::fault), durability,
-/// or that your function writes its rows in the transaction.
+/// rollback, a commit whose response is lost, and the timeout of a transaction whose host has died. The suite cannot
+/// check [`fault`](SinkDatabase::fault), durability, or that your function writes its rows in the transaction.
+///
+/// A database in which one transaction locks all rows need not keep the timeout. The suite takes it for one without a
+/// server, such as SQLite, whose locks end with their process.
 ///
 /// `first` and `second` lead to the same table, as in two processes: they should share no connection and no lock. The
 /// suite leaves rows of consumers whose names begin with `contract`, and can run again on the same table. Call it on a
@@ -45,6 +52,7 @@ pub async fn run_database<D: SinkDatabase>(first: D, second: D) {
     suite.a_locked_row_loses_no_claim().await;
     suite.of_two_claims_at_once_the_higher_one_holds().await;
     suite.a_commit_without_a_response_leaves_a_whole_state().await;
+    suite.an_idle_transaction_frees_its_row().await;
 }
 
 struct Suite<D> {
@@ -79,6 +87,8 @@ impl<D: SinkDatabase> Suite<D> {
         let key = self.key("orders");
         let keys = [
             SinkKey { consumer: format!("{}'s", key.consumer).into(), ..key.clone() },
+            SinkKey { consumer: key.consumer.to_uppercase().into(), ..key.clone() },
+            SinkKey { shard: key.shard().to_uppercase().as_str().into(), ..key.clone() },
             SinkKey { stream: "Orders".into(), ..key.clone() },
             self.key(&format!("arn:aws:kinesis:us-east-1:000000000000:stream/{}", "o".repeat(128))),
             SinkKey { shard: "shardId-000000000001".into(), ..key.clone() },
@@ -160,6 +170,25 @@ impl<D: SinkDatabase> Suite<D> {
         let late = "a dropped commit takes effect after a later claim: the row must stay locked until it has ended";
         assert_eq!(works("a claim", self.first.claim_row(key, 1).await).epoch, 3, "{late}");
     }
+
+    async fn an_idle_transaction_frees_its_row(&self) {
+        let (key, other) = (self.key("idle"), self.key("beside-idle"));
+        works("a claim", self.first.claim_row(&key, 1).await);
+        works("a claim", self.first.claim_row(&other, 1).await);
+        let (_idle, _) = works("locking a row", self.first.open(&key, IDLE_TIMEOUT).await);
+        if !is_free(&self.second, &other).await {
+            return;
+        }
+        let deadline = Instant::now() + IDLE_LIMIT;
+        while !is_free(&self.second, &key).await {
+            assert!(
+                Instant::now() < deadline,
+                "a transaction with a timeout of {IDLE_TIMEOUT:?} still locks its row after {IDLE_LIMIT:?}, as that of \
+                 a dead host would: `begin` must have the server end a transaction that is idle for its timeout"
+            );
+            sleep(OVERTAKING).await;
+        }
+    }
 }
 
 /// Claims in a task of its own, since a call may block its thread. A claim that meets a conflict is repeated.
@@ -175,6 +204,12 @@ fn claim_in_task<D: SinkDatabase>(rows: &Rows<D>, key: &SinkKey, epoch: u64) -> 
         let claimed = ended.unwrap_or_else(|panic| Err(Fault::Unknown.because(panic)));
         works("a claim beside another transaction", claimed);
     })
+}
+
+/// Whether a row can be locked. This asks in a task of its own, since a call may block its thread.
+async fn is_free<D: SinkDatabase>(rows: &Rows<D>, key: &SinkKey) -> bool {
+    let (rows, key) = (rows.clone(), key.clone());
+    tokio::spawn(async move { rows.read(&key).await.is_ok() }).await.unwrap_or(false)
 }
 
 #[track_caller]
@@ -201,6 +236,8 @@ mod tests {
         StoreOutside,
         ShardAsKey,
         KeyIgnoresCase,
+        ConsumerIgnoresCase,
+        RowLocksWithoutTimeout,
         CreateResets,
         ShortColumn,
     }
@@ -208,7 +245,7 @@ mod tests {
     #[derive(Clone, Default)]
     struct Memory {
         states: Arc<Mutex<BTreeMap<String, String>>>,
-        table_lock: Arc<tokio::sync::Mutex<()>>,
+        locks: Arc<Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>>,
         flaw: Option<Flaw>,
     }
 
@@ -218,6 +255,7 @@ mod tests {
             match self.flaw {
                 Some(Flaw::ShardAsKey) => key.shard().into(),
                 Some(Flaw::KeyIgnoresCase) => whole.to_lowercase(),
+                Some(Flaw::ConsumerIgnoresCase) => whole.replace(key.consumer(), &key.consumer().to_lowercase()),
                 _ => whole,
             }
         }
@@ -242,7 +280,10 @@ mod tests {
 
         async fn lock(&self, open: &mut Self::Transaction, key: &SinkKey) -> Result<Option<String>, Infallible> {
             if self.flaw != Some(Flaw::NoLock) {
-                open.0 = Some(Arc::clone(&self.table_lock).lock_owned().await);
+                let locked =
+                    if self.flaw == Some(Flaw::RowLocksWithoutTimeout) { self.name(key) } else { "all".into() };
+                let locked = Arc::clone(lock(&self.locks).entry(locked).or_default());
+                open.0 = Some(locked.lock_owned().await);
             }
             Ok(lock(&self.states).get(&self.name(key)).cloned())
         }
@@ -280,6 +321,8 @@ mod tests {
             (Flaw::StoreOutside, "`store` must use the transaction"),
             (Flaw::ShardAsKey, "must use consumer, stream and shard"),
             (Flaw::KeyIgnoresCase, "their case matters"),
+            (Flaw::ConsumerIgnoresCase, "their case matters"),
+            (Flaw::RowLocksWithoutTimeout, "`begin` must"),
             (Flaw::CreateResets, "`create` must leave a row"),
             (Flaw::ShortColumn, "4,000 bytes"),
         ];

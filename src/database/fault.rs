@@ -7,6 +7,8 @@ use crate::{
 
 /// What an error of a [`SinkDatabase`](crate::SinkDatabase) means, and so what becomes of the batch.
 ///
+/// Whatever its fault, a batch is halved if it fails twice in a row while `begin` and `lock` work.
+///
 /// ```
 /// use std::io::{Error, ErrorKind};
 ///
@@ -35,6 +37,11 @@ impl DatabaseFault {
     /// Another transaction was in the way, as in a deadlock. The batch is retried, and the sink writes less at once. No
     /// attempt is spent.
     pub const CONFLICT: Self = Self::of(Fault::Conflict);
+
+    /// The batch exceeds a limit of size or time, such as MySQL's `max_allowed_packet`. It is halved, and no attempt is
+    /// spent. If a single record keeps failing so, the write ends with [`Lasting`](crate::KinesisError::Lasting) after
+    /// the [`patience`](crate::KinesisStream::patience).
+    pub const TOO_LARGE: Self = Self::of(Fault::TooLarge);
 
     /// The database is unavailable. Delivery pauses, and the batch is retried. No attempt is spent.
     pub const OUTAGE: Self = Self::of(Fault::Outage);
@@ -93,15 +100,17 @@ pub(crate) fn without_connection(fault: Fault) -> Fault {
 /// Unlike the message of an error, the name of its routine is the same in each language.
 fn of_code(code: &str, routine: &str) -> Fault {
     match (code, code.get(..2).unwrap_or_default()) {
-        // Cancelled, idle in the transaction for too long, or out of disk, memory, locks or temporary files.
-        ("57014" | "25P03" | "53100" | "53200" | "53400", _) => Fault::TooLarge,
+        // Cancelled, idle or in the transaction for too long, or out of disk, memory, locks or temporary files.
+        ("57014" | "25P03" | "25P04" | "53100" | "53200" | "53400", _) => Fault::TooLarge,
         ("40001" | "40P01" | "55P03", _) => Fault::Conflict,
         ("21000", _) => Fault::KeyTwice,
         ("23505" | "23P01", _) => Fault::KeyTaken,
         ("23503", _) => Fault::Dangling,
         ("23514", _) if routine == "ExecFindPartition" => Fault::Unplaced,
-        // A missing grant is no fault of a value. Row-level security and a malformed `tsquery` have these codes, too.
-        ("42501" | "42601", _) if !routine.starts_with("aclcheck_error") => Fault::RowOrSetup,
+        // A missing grant is no fault of a value, but row-level security and `RAISE` have this code, too.
+        ("42501", _) if matches!(routine, "ExecWithCheckOptions" | "exec_stmt_raise" | "") => Fault::RowOrSetup,
+        // A malformed `tsquery` has the code of a malformed statement.
+        ("42601", _) => Fault::RowOrSetup,
         // The function went on after an error, whose code is lost. Extensions have one code for any error.
         ("25P02" | "XX000", _) => Fault::Unknown,
         // Parameters or a binary `COPY` that do not fit, and a sequence at its end. A pooler also reports an outage as
@@ -154,7 +163,7 @@ mod tests {
         let table = [
             (Fault::Outage, "08006 26000 40003 42P05 53300 55006 57P01 57P03 58030 XX001"),
             (Fault::Conflict, "40001 40P01 55P03"),
-            (Fault::TooLarge, "25P03 53100 53200 53400 57014"),
+            (Fault::TooLarge, "25P03 25P04 53100 53200 53400 57014"),
             (Fault::Row, "22001 22003 22021 22P02 23502 23514 44000 54000 P0001"),
             (Fault::KeyTwice, "21000"),
             (Fault::KeyTaken, "23505 23P01"),
@@ -170,6 +179,9 @@ mod tests {
             }
         }
         assert_eq!(of_code("23514", "ExecFindPartition"), Fault::Unplaced);
-        assert_eq!(of_code("42501", "aclcheck_error_col"), Fault::Setup);
+        for routine in ["aclcheck_error_col", "nextval_internal", "do_setval", "check_enable_rls"] {
+            assert_eq!(of_code("42501", routine), Fault::Setup, "{routine}");
+        }
+        assert_eq!(of_code("42501", "ExecWithCheckOptions"), Fault::RowOrSetup);
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct RowState {
     pub(crate) writer: Option<String>,
     pub(crate) arn: Option<String>,
     pub(crate) progress: Progress,
+    /// The [mark](super::mark) of a transaction. Release 0.1.4 ignores and drops it.
+    pub(crate) open: Option<String>,
 }
 
 impl RowState {
@@ -57,20 +59,26 @@ impl RowState {
             writer: field("writer")?.map(Into::into),
             arn: arn.map(Into::into),
             progress: Progress::parse(position, field("marks")?.unwrap_or_default()),
+            open: fields["open"].as_str().map(Into::into),
         })
     }
 
     pub(crate) fn text(&self) -> String {
-        let Self { epoch, writer, arn, progress } = self;
+        let Self { epoch, writer, arn, progress, open } = self;
         let (position, marks) = (progress.position.as_ref().map(ToString::to_string), progress.marks());
-        json!({"format": FORMAT, "epoch": epoch, "writer": writer, "arn": arn, "position": position, "marks": marks})
-            .to_string()
+        let mut fields = json!({
+            "format": FORMAT, "epoch": epoch, "writer": writer, "arn": arn, "position": position, "marks": marks
+        });
+        if let Some(open) = open {
+            fields["open"] = open.as_str().into();
+        }
+        fields.to_string()
     }
 
     /// The state after a claim. None if the row holds a higher epoch.
     pub(super) fn claimed(&self, key: &SinkKey, epoch: u64, writer: &str) -> Option<Self> {
         let (writer, arn) = (Some(writer.into()), key.arn.as_deref().map(Into::into));
-        (self.epoch <= epoch).then(|| Self { epoch, writer, arn, progress: self.progress.clone() })
+        (self.epoch <= epoch).then(|| Self { epoch, writer, arn, ..self.clone() })
     }
 
     pub(super) fn is_claimed(&self, epoch: u64, writer: &str) -> bool {
@@ -87,6 +95,18 @@ impl RowState {
 impl From<RowState> for SinkClaim {
     fn from(state: RowState) -> Self {
         Self { epoch: Some(state.epoch), progress: state.progress }
+    }
+}
+
+/// A state of any content is refused, or survives being written and read again.
+#[cfg(fuzzing)]
+pub(crate) fn fuzz(text: &str) {
+    let key = SinkKey { consumer: "c".into(), stream: "s".into(), arn: Some("a".into()), shard: "a".into() };
+    let around = json!({"format": FORMAT, "epoch": 1, "writer": null, "arn": null, "position": null, "marks": text});
+    for text in [text, &around.to_string()] {
+        if let Ok(state) = RowState::parse(text, &key) {
+            assert_eq!(RowState::parse(&state.text(), &key), Ok(state));
+        }
     }
 }
 
@@ -110,6 +130,15 @@ mod tests {
         let fields = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         assert_eq!(fields(&state.text()), fields(VERSION_1));
         assert_eq!(RowState::parse("", &key()), Ok(RowState::default()));
+    }
+
+    // Z6
+    #[test]
+    fn a_mark_adds_a_field_to_version_1_and_changes_no_other() {
+        let marked = VERSION_1.replace(r#""position""#, r#""open":"me.7.","position""#);
+        let expected = RowState { open: Some("me.7.".into()), ..RowState::parse(VERSION_1, &key()).unwrap() };
+        assert_eq!(RowState::parse(&marked, &key()).as_ref(), Ok(&expected));
+        assert_eq!(expected.text().parse::<Value>().unwrap(), marked.parse::<Value>().unwrap());
     }
 
     // Z6

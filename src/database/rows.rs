@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use futures::{FutureExt, TryFutureExt};
 use uuid::Uuid;
 
-use super::{SinkDatabase, row_state::RowState};
+use super::{SinkDatabase, mark::Marking, row_state::RowState};
 use crate::{
     adapters::blame::{Failed, Fault},
     error::service::{StoreError, StoreErrorKind},
@@ -34,17 +34,28 @@ pub(super) struct Rows<D> {
     /// The random name of the sink.
     pub(super) writer: Arc<str>,
     pub(super) survey: Option<Survey<D>>,
+    pub(super) marking: Arc<Marking>,
 }
 
 impl<D> Clone for Rows<D> {
     fn clone(&self) -> Self {
-        Self { database: Arc::clone(&self.database), writer: Arc::clone(&self.writer), survey: self.survey }
+        Self {
+            database: Arc::clone(&self.database),
+            writer: Arc::clone(&self.writer),
+            survey: self.survey,
+            marking: Arc::clone(&self.marking),
+        }
     }
 }
 
 impl<D: SinkDatabase> Rows<D> {
     pub(super) fn new(database: D) -> Self {
-        Self { database: Arc::new(database), writer: Uuid::new_v4().simple().to_string().into(), survey: None }
+        Self {
+            database: Arc::new(database),
+            writer: Uuid::new_v4().simple().to_string().into(),
+            survey: None,
+            marking: Arc::default(),
+        }
     }
 
     pub(super) fn judge(&self, error: D::Error) -> Failed {

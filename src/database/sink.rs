@@ -91,8 +91,9 @@ impl<D: SinkDatabase> DatabaseSink<D> {
         Ok(Self { batch_size: most, ..self })
     }
 
-    /// How long your function and the commit may take; 10 s by default. A batch that exceeds it is halved.
-    /// [`begin`](SinkDatabase::begin) may take as long, and [`lock`](SinkDatabase::lock) half as long.
+    /// How long your function may take; 10 s by default. A batch that exceeds it is halved.
+    /// [`begin`](SinkDatabase::begin) and the commit may each take as long, and [`lock`](SinkDatabase::lock) half as
+    /// long.
     ///
     /// # Errors
     ///
@@ -127,8 +128,8 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     ///
     /// - The first error of `items`, after running transactions have ended. Without
     ///   [dead letters](KinesisStream::dead_letter), a bad row is one.
-    /// - [`KinesisError::Invalid`] if the setup is wrong before any transaction has succeeded, or if an item's
-    ///   subscription was not made with [`resume`](Self::resume).
+    /// - [`KinesisError::Invalid`] if the setup is wrong before any transaction has succeeded, if `insert` has ended
+    ///   its transaction, or if an item's subscription was not made with [`resume`](Self::resume).
     /// - [`KinesisError::Lasting`] if the setup becomes wrong later, or a single record times out, and that lasts for
     ///   the [`patience`](KinesisStream::patience).
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
@@ -177,8 +178,10 @@ impl<D: SinkDatabase> DatabaseSink<D> {
 
 #[cfg(feature = "postgres")]
 impl<D: Clone> DatabaseSink<D> {
-    pub(crate) fn with_survey(mut self, survey: super::rows::Survey<D>) -> Self {
+    /// For a database that can list its rows, and that notices itself if the function has ended a transaction.
+    pub(crate) fn with_survey_and_own_check(mut self, survey: super::rows::Survey<D>) -> Self {
         self.rows.survey = Some(survey);
+        self.rows.marking = super::mark::Marking::off().into();
         self
     }
 

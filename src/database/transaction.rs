@@ -2,26 +2,41 @@
 //!
 //! **The state is stored last.** In PostgreSQL, a commit succeeds without effect after an error that the user's
 //! function has ignored, while that statement fails.
+//!
+//! **A batch counts as written only after a commit has returned.** Rows that a retry finds may be of a commit that no
+//! standby has confirmed. So the retry commits too, although it has nothing to add.
 
 use std::{panic::AssertUnwindSafe, time::Duration};
 
 use futures::FutureExt;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use super::{SinkDatabase, fault::without_connection, rows::Rows};
+use super::{
+    SinkDatabase,
+    fault::without_connection,
+    mark::{Mark, Marked},
+    row_state::RowState,
+    rows::Rows,
+};
 use crate::{
     adapters::{
         blame::{Failed, Fault},
-        transactions::BatchWrite,
+        transactions::{BatchWrite, FailedWrite},
     },
     delivery::{Delivery, holder::reason_of_panic},
+    position::resume::SinkKey,
 };
 
-/// How a transaction has ended that has not failed before its commit.
-enum Ending {
-    Done,
-    /// The commit has failed, and may have taken effect.
-    InDoubt(Failed),
+/// A transaction that has locked the row of its shard.
+struct Locked<'a, D: SinkDatabase, T> {
+    rows: &'a Rows<D>,
+    key: &'a SinkKey,
+    write: &'a BatchWrite<T>,
+    limit: Duration,
+    transaction: D::Transaction,
+    /// The records of a test subscription have no state: they are new each time.
+    state: Option<RowState>,
+    mark: Option<Mark<'a, D>>,
 }
 
 pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
@@ -29,54 +44,109 @@ pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
     limit: Duration,
     write: BatchWrite<T>,
     insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
-) -> Result<(), Failed> {
-    let (key, write) = (&write.shard.sink_key(), &write);
-    // The records of a test subscription have no state: they are new each time.
-    let (mut transaction, state) = if write.shard.is_ephemeral() {
-        (rows.call(limit, rows.database.begin(limit)).await?, None)
-    } else {
-        let (transaction, state) = rows.open(key, limit).await?;
-        let deleted = "the sink's row of the shard was deleted, so its records are written again as for a new sink";
-        let state = Some(state.ok_or_else(|| Fault::Stale.because(deleted))?);
-        let state = state.filter(|state| state.is_claimed(write.to.epoch(), &rows.writer));
-        let overtaken = || Fault::Stale.because("the sink no longer holds the claim of this instance");
-        (transaction, Some(state.ok_or_else(overtaken)?))
-    };
-    let missing = write.rows(state.as_ref().map_or(&write.committed, |state| &state.progress.position).as_ref())?;
-    let finish = async move {
-        if let Some(first) = missing.first() {
-            let inserting = AssertUnwindSafe(async { insert(&mut transaction, missing).await });
-            let inserted = match inserting.catch_unwind().await {
-                Ok(inserted) => inserted.map_err(|error| rows.judge(error)),
-                Err(panic) => Err(Fault::Panicked.because(reason_of_panic(first, missing.last(), panic))),
+) -> Result<(), FailedWrite> {
+    let key = write.shard.sink_key();
+    let locked = Locked::open(rows, &key, &write, limit).await.map_err(FailedWrite::before_lock)?;
+    locked.finish(insert).await.map_err(FailedWrite::after_lock)
+}
+
+impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
+    async fn open(
+        rows: &'a Rows<D>,
+        key: &'a SinkKey,
+        write: &'a BatchWrite<T>,
+        limit: Duration,
+    ) -> Result<Self, Failed> {
+        if write.shard.is_ephemeral() {
+            let transaction = rows.call(limit, rows.database.begin(limit)).await?;
+            return Ok(Self { rows, key, write, limit, transaction, state: None, mark: None });
+        }
+        loop {
+            let began = Instant::now();
+            let (transaction, state) = rows.open(key, limit).await?;
+            let deleted = "the sink's row of the shard was deleted, so its records are written again as for a new sink";
+            let state = state.ok_or_else(|| Fault::Stale.because(deleted))?;
+            if !state.is_claimed(write.to.epoch(), &rows.writer) {
+                return Err(Fault::Stale.because("the sink no longer holds the claim of this instance"));
+            }
+            let (transaction, mark) = match Mark::store(rows, key, transaction, &state, began).await? {
+                Marked::With(transaction, mark) => (transaction, Some(mark)),
+                Marked::Without(transaction) => (transaction, None),
+                Marked::RolledBack => continue,
             };
-            if let Err(Failed { fault, error }) = inserted {
-                let is_connected = rows.roll_back(transaction).await.is_ok();
-                return Err(Failed { fault: if is_connected { fault } else { without_connection(fault) }, error });
+            return Ok(Self { rows, key, write, limit, transaction, state: Some(state), mark });
+        }
+    }
+
+    async fn finish(
+        mut self,
+        insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
+    ) -> Result<(), Failed> {
+        let Self { rows, write, limit, .. } = self;
+        let stored = self.state.as_ref().map_or(&write.committed, |state| &state.progress.position);
+        let missing = write.rows(stored.as_ref())?;
+        let late = |_| {
+            Fault::TooLarge
+                .because(format_args!("the transaction took more than {limit:?}: raise timeout(), or make it faster"))
+        };
+        if let Err(Failed { fault, error }) = timeout(limit, self.insert(missing, insert)).await.map_err(late)? {
+            let is_connected = rows.roll_back(self.transaction).await.is_ok();
+            return Err(Failed { fault: if is_connected { fault } else { without_connection(fault) }, error });
+        }
+        if write.is_trial {
+            return rows.roll_back(self.transaction).await;
+        }
+        let broken = match &self.mark {
+            Some(mark) => mark.find_committed(limit / 4).await,
+            None => None,
+        };
+        // The rows of a function that has committed are all there, so they get their position.
+        let committed = self.commit(!missing.is_empty()).await;
+        broken.map_or(committed, Err)
+    }
+
+    /// Calls the user's function, and checks that it has not lost the transaction.
+    async fn insert(
+        &mut self,
+        missing: &[Delivery<T>],
+        insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
+    ) -> Result<(), Failed> {
+        let Some(first) = missing.first() else { return Ok(()) };
+        let inserting = AssertUnwindSafe(async { insert(&mut self.transaction, missing).await });
+        match inserting.catch_unwind().await {
+            Ok(inserted) => inserted.map_err(|error| self.rows.judge(error))?,
+            Err(panic) => return Err(Fault::Panicked.because(reason_of_panic(first, missing.last(), panic))),
+        }
+        match &self.mark {
+            Some(mark) => mark.check(&mut self.transaction).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Stores the state, with the position of the batch if the transaction has rows, and commits.
+    async fn commit(self, has_rows: bool) -> Result<(), Failed> {
+        let Self { rows, key, write, limit, mut transaction, state, .. } = self;
+        if let Some(mut state) = state {
+            state.open = None;
+            if has_rows {
+                state.progress.position = Some(write.to.clone());
+            }
+            rows.call(limit, rows.database.store(&mut transaction, key, &state.text())).await?;
+        }
+        let failed = match timeout(limit, rows.database.commit(transaction)).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => rows.judge(error),
+            Err(_) => Fault::Outage.because(format_args!(
+                "the commit gave no response in {limit:?}: check the network, the load, and any synchronous standby"
+            )),
+        };
+        // A record must not become a dead letter beside its row, even if the fault is misjudged.
+        if failed.fault.may_be_of_row() && !write.shard.is_ephemeral() {
+            let stored = rows.read(key).await?.and_then(|state| state.progress.position);
+            if !has_rows || stored.is_some_and(|stored| stored.covers(&write.to)) {
+                return Err(Failed { fault: Fault::Outage, ..failed });
             }
         }
-        if missing.is_empty() || write.is_trial {
-            return rows.roll_back(transaction).await.map(|()| Ending::Done);
-        }
-        if let Some(mut state) = state {
-            state.progress.position = Some(write.to.clone());
-            let stored = rows.database.store(&mut transaction, key, &state.text()).await;
-            stored.map_err(|error| rows.judge_own(error))?;
-        }
-        let committed = rows.database.commit(transaction).await;
-        Ok(committed.map_or_else(|error| Ending::InDoubt(rows.judge(error)), |()| Ending::Done))
-    };
-    let late = |_| {
-        Fault::TooLarge
-            .because(format_args!("the transaction took more than {limit:?}: raise timeout(), or make it faster"))
-    };
-    match timeout(limit, finish).await.map_err(late)?? {
-        Ending::Done => Ok(()),
-        // A record must not become a dead letter beside its row, even if the fault is misjudged.
-        Ending::InDoubt(failed) if failed.fault.may_be_of_row() && !write.shard.is_ephemeral() => {
-            let stored = rows.read(key).await?.and_then(|state| state.progress.position);
-            if stored.is_some_and(|stored| stored.covers(&write.to)) { Ok(()) } else { Err(failed) }
-        }
-        Ending::InDoubt(failed) => Err(failed),
+        Err(failed)
     }
 }

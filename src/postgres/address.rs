@@ -1,16 +1,18 @@
 //! Reads a connection string as libpq does: pure.
 //!
-//! `tokio-postgres` parses most of it. This takes out what that parser refuses or misreads: the options of TLS, and a
-//! `port` in the query of a URL.
+//! [`options`](super::options) splits the string, because the parser of `tokio-postgres` finds other hosts than libpq
+//! does. That parser only reads the values.
 //!
 //! **No error quotes a value.** In a malformed string, any part may be the password.
 
-use std::{borrow::Cow, error::Error as StdError, fmt::Display};
+use std::{collections::BTreeMap, error::Error as StdError, fmt::Display};
 
-use percent_encoding::percent_decode_str;
 use tokio_postgres::{Config, Error};
 
-use super::ssl_options::{Roots, SslMode, SslOptions};
+use super::{
+    options::{self, MALFORMED, Pair},
+    ssl_options::{Roots, SslMode, SslOptions},
+};
 use crate::error::KinesisError;
 
 /// The options of libpq that are not supported. An error may name them wherever they stand.
@@ -22,98 +24,48 @@ const UNSUPPORTED: &str = "client_encoding fallback_application_name gssdelegati
 /// Where a database is, and how its connections are encrypted.
 pub(crate) struct Address {
     pub(super) config: Config,
-    /// The ports that replace those of `config`.
-    pub(super) ports: Option<Vec<u16>>,
     pub(super) ssl: SslOptions,
 }
 
 impl From<Config> for Address {
     fn from(config: Config) -> Self {
-        Self { ssl: SslOptions::of(config.get_ssl_mode()), config, ports: None }
+        Self { ssl: SslOptions::of(config.get_ssl_mode()), config }
     }
-}
-
-/// One option of a connection string.
-struct Pair<'a> {
-    key: Cow<'a, str>,
-    value: Cow<'a, str>,
-    /// Both, as they were written.
-    text: &'a str,
 }
 
 impl Address {
     pub(crate) fn parse(connection: &str) -> Result<Self, KinesisError> {
-        let is_url = connection.starts_with("postgres://") || connection.starts_with("postgresql://");
-        let split = if is_url { split_url(connection) } else { split_pairs(connection).map(|pairs| ("", pairs)) };
-        let (head, pairs) = split.ok_or_else(|| malformed("malformed"))?;
+        let pairs = options::split(connection).map_err(malformed)?;
         check_names(&pairs)?;
-        let last = |key: &str| pairs.iter().rfind(|pair| pair.key == key).map(|pair| &*pair.value);
-        // Beside a `host` in the query, a `port` is that host's own.
-        let ports = last("port").filter(|_| is_url && last("host").is_none());
-        let is_taken = |key: &str| key == "sslmode" || key == "sslrootcert" || key == "port" && ports.is_some();
-        let rest: Vec<_> = pairs.iter().filter(|pair| !is_taken(&pair.key)).map(|pair| pair.text).collect();
-        let rest = if is_url { format!("{head}?{}", rest.join("&")) } else { rest.join(" ") };
-        let ports = ports.map(|ports| ports.split(',').map(str::parse).collect::<Result<_, _>>()).transpose();
-        Ok(Self {
-            config: rest.parse().map_err(|error| refused(&error))?,
-            ports: ports.map_err(|_| malformed("invalid value for option `port`"))?,
-            ssl: ssl_options(last("sslmode"), last("sslrootcert").filter(|roots| !roots.is_empty()))?,
-        })
-    }
-}
-
-/// What precedes the query of a URL, and the options in the query.
-fn split_url(url: &str) -> Option<(&str, Vec<Pair<'_>>)> {
-    // As in `tokio-postgres`, a password may hold a `?`.
-    let host = url.find('@').unwrap_or_default();
-    let Some(mark) = url[host..].find('?').map(|mark| host + mark) else { return Some((url, Vec::new())) };
-    let decode = |text| percent_decode_str(text).decode_utf8().ok();
-    let pair = |text| {
-        let (key, value) = str::split_once(text, '=')?;
-        Some(Pair { key: decode(key)?, value: decode(value)?, text })
-    };
-    Some((&url[..mark], url[mark + 1..].split_terminator('&').map(pair).collect::<Option<_>>()?))
-}
-
-/// The options of `key=value key='a value'`.
-fn split_pairs(connection: &str) -> Option<Vec<Pair<'_>>> {
-    let (mut pairs, mut rest) = (Vec::new(), connection.trim_start());
-    while !rest.is_empty() {
-        let (key, after) = rest.split_once('=')?;
-        let (value, after) = split_value(after.trim_start())?;
-        pairs.push(Pair { key: key.trim_end().into(), value: value.into(), text: &rest[..rest.len() - after.len()] });
-        rest = after.trim_start();
-    }
-    Some(pairs)
-}
-
-/// The value at the start of this text, without its quotes and backslashes, and what follows it.
-fn split_value(text: &str) -> Option<(String, &str)> {
-    let is_quoted = text.starts_with('\'');
-    let (mut letters, mut value) = (text[usize::from(is_quoted)..].chars(), String::new());
-    loop {
-        match letters.next() {
-            None if is_quoted => return None,
-            None => return Some((value, "")),
-            Some('\'') if is_quoted => return Some((value, letters.as_str())),
-            Some(space) if space.is_whitespace() && !is_quoted => return Some((value, letters.as_str())),
-            Some('\\') => value.extend(letters.next()),
-            Some(letter) => value.push(letter),
+        let mut last: BTreeMap<_, _> = pairs.into_iter().map(|Pair { key, value }| (key, value)).collect();
+        // An empty value means the default.
+        last.retain(|key, value| !value.is_empty() || key == "sslmode");
+        let password = last.remove("password");
+        let texts = last.iter().map(|(key, value)| Ok((key.as_str(), str::from_utf8(value)?)));
+        let mut texts: BTreeMap<_, _> =
+            texts.collect::<Result<_, std::str::Utf8Error>>().map_err(|_| malformed(MALFORMED))?;
+        let ssl = ssl_options(texts.remove("sslmode"), texts.remove("sslrootcert"))?;
+        let quoted = |(key, value): (_, &str)| format!("{key}='{}'", value.replace('\\', r"\\").replace('\'', r"\'"));
+        let rest: Vec<_> = texts.into_iter().map(quoted).collect();
+        let mut config: Config = rest.join(" ").parse().map_err(|error| refused(&error))?;
+        if let Some(password) = password {
+            config.password(password);
         }
+        Ok(Self { config, ssl })
     }
 }
 
 /// Refuses an option that is not supported, and names it unless it may be a piece of a password.
-fn check_names(pairs: &[Pair<'_>]) -> Result<(), KinesisError> {
+fn check_names(pairs: &[Pair]) -> Result<(), KinesisError> {
     let is_unknown = |error: Error| cause(&error).starts_with("unknown option");
-    for (index, Pair { key, .. }) in pairs.iter().enumerate() {
+    for (index, Pair { key, value }) in pairs.iter().enumerate() {
         if key.is_empty() || key.len() > 64 || !key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-            return Err(malformed("malformed"));
+            return Err(malformed(MALFORMED));
         }
         if key == "sslrootcert" || !format!("{key}=1").parse::<Config>().is_err_and(is_unknown) {
             continue;
         }
-        let may_be_secret = index > 0 && pairs[index - 1].key == "password" || pairs[index].text.contains('@');
+        let may_be_secret = index > 0 && pairs[index - 1].key == "password" || value.contains(&b'@');
         if may_be_secret && !UNSUPPORTED.split(' ').any(|known| known == key) {
             return Err(malformed("malformed, or with an unknown option behind the password"));
         }
@@ -154,7 +106,10 @@ fn cause(error: &Error) -> String {
 fn refused(error: &Error) -> KinesisError {
     // This cause names a known option. The others quote the string.
     let cause = cause(error);
-    malformed(if cause.starts_with("invalid value for option") { &cause } else { "malformed" })
+    if cause.contains("`port`") {
+        return malformed(&format!("{cause}, or a password with a `/`, which a URL needs as `%2F`"));
+    }
+    malformed(if cause.starts_with("invalid value for option") { &cause } else { MALFORMED })
 }
 
 fn malformed(cause: &str) -> KinesisError {
@@ -166,6 +121,19 @@ fn malformed(cause: &str) -> KinesisError {
 pub(super) fn invalid(problem: impl Display) -> KinesisError {
     KinesisError::invalid("PostgreSQL connection", problem.to_string())
 }
+
+/// A connection string of any content is refused, or has a host for each login.
+#[cfg(fuzzing)]
+pub(crate) fn fuzz(connection: &str) {
+    for connection in [connection, &format!("postgres://{connection}")] {
+        let Ok(address) = Address::parse(connection) else { continue };
+        let has_host = !address.config.get_hosts().is_empty() || !address.config.get_hostaddrs().is_empty();
+        assert!(super::connector::Login::new(address).is_err() || has_host);
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod as_libpq;
 
 #[cfg(test)]
 mod tests {
@@ -180,13 +148,13 @@ mod tests {
             ("postgresql://u:p?w@h?sslrootcert=system&dbname=d&", SslMode::VerifyFull, Roots::System),
             ("postgres://u:p?w@h/d?sslmode=disable&sslmode=allow&sslrootcert=", SslMode::Allow, Roots::Default),
             (
-                r"user=u sslmode = verify-ca password='p?w' sslrootcert='\'a b'host=h port=5432 dbname=d",
+                r"user=u sslmode = verify-ca password='p?w' sslrootcert='\'a b'host=h dbname=d",
                 SslMode::VerifyCa,
                 file("'a b"),
             ),
-            (r" sslrootcert=a\ b user=u password=p?w host=h port=5432 dbname=d ", SslMode::Prefer, file("a b")),
+            (r" sslrootcert=a\ b user=u password=p?w host=h dbname=d ", SslMode::Prefer, file("a b")),
         ];
-        let rest: Config = "user=u password=p?w host=h port=5432 dbname=d".parse().unwrap();
+        let rest: Config = "user=u password=p?w host=h dbname=d".parse().unwrap();
         for (connection, mode, roots) in table {
             let Address { config, ssl, .. } = Address::parse(connection).unwrap();
             assert_eq!((&config, ssl.mode, ssl.roots), (&rest, mode, roots), "{connection}");

@@ -104,8 +104,11 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    pub(crate) fn new(Address { config, ports, ssl }: Address) -> Result<Self, KinesisError> {
-        let hosts = by_host(&config, ports.as_deref().unwrap_or(config.get_ports())).map_err(address::invalid)?;
+    pub(crate) fn new(Address { config, mut ssl }: Address) -> Result<Self, KinesisError> {
+        let hosts = by_host(&config).map_err(address::invalid)?;
+        if hosts.iter().all(is_socket) {
+            ssl.mode = ssl_options::SslMode::Disable;
+        }
         Ok(Self { hosts: hosts.into(), preferred: Arc::default(), ssl, transport: None, password: None })
     }
 
@@ -178,7 +181,8 @@ impl Login {
         }
         let limit = host.get_connect_timeout().copied().unwrap_or_default();
         let limit = if self.hosts.len() == 1 { limit.max(LOGIN_TIMEOUT) } else { limit };
-        let (first, second) = self.ssl.tries(cfg!(feature = "postgres-tls") && self.transport.is_none());
+        let is_built_in = cfg!(feature = "postgres-tls") && self.transport.is_none();
+        let (first, second) = if is_socket(&host) { (SslMode::Disable, None) } else { self.ssl.tries(is_built_in) };
         let connect = |mode: SslMode| transport.connect(host.clone().ssl_mode(mode).to_owned());
         let both = async {
             match (connect(first).await, second) {
@@ -204,11 +208,16 @@ fn built_in(_: SslOptions) -> std::future::Ready<Result<Arc<dyn Transport>, Fail
     std::future::ready(Ok(Arc::new(NoTls)))
 }
 
+/// Whether the one host of this configuration is a Unix socket, for which libpq ignores `sslmode`.
+fn is_socket(host: &Config) -> bool {
+    host.get_hostaddrs().is_empty() && !matches!(host.get_hosts(), [Host::Tcp(_)])
+}
+
 /// A configuration for each host. Of several, only one that accepts writes is of use.
-fn by_host(all: &Config, ports: &[u16]) -> Result<Vec<Config>, &'static str> {
-    let (hosts, addresses) = (all.get_hosts(), all.get_hostaddrs());
+fn by_host(all: &Config) -> Result<Vec<Config>, &'static str> {
+    let (hosts, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
     let count = hosts.len().max(addresses.len());
-    if count == 0 {
+    if count == 0 || addresses.is_empty() && hosts.contains(&Host::Tcp(String::new())) {
         return Err("it names no host");
     }
     if hosts.iter().any(|host| matches!(host, Host::Tcp(name) if name.contains('@'))) {
@@ -307,8 +316,7 @@ mod tests {
     use super::*;
 
     fn hosts(connection: &str) -> Result<Vec<Config>, &'static str> {
-        let Address { config, ports, .. } = Address::parse(connection).unwrap();
-        by_host(&config, ports.as_deref().unwrap_or(config.get_ports()))
+        by_host(&Address::parse(connection).unwrap().config)
     }
 
     #[test]
@@ -346,7 +354,7 @@ mod tests {
             ("postgres://a:1,b:2/db?port=6432", &[6432, 6432]),
             ("postgres://a,b/db?port=1,2", &[1, 2]),
             ("postgres:///db?host=a&port=6432", &[6432]),
-            ("postgres://a:1/db?host=b&port=2", &[1, 2]),
+            ("postgres://a:1/db?host=b&port=2", &[2]),
         ];
         for (url, ports) in table {
             let found: Vec<_> = hosts(url).unwrap().iter().flat_map(|host| host.get_ports().to_vec()).collect();

@@ -19,6 +19,9 @@ const NO_DATABASE: &str = "there is no such database: create it, or correct the 
 const READ_ONLY: &str = "the server is read-only: connect to the primary, or list all hosts in the connection string";
 const NO_PRIMARY: &str = "no host accepts writes: some are read-only, and the others cannot be reached";
 const DISK_FULL: &str = "the disk of the server is full: free some space, or add more";
+const NO_STANDBY: &str = "commits wait for a synchronous standby: restore the standby, or take it out of \
+                          synchronous_standby_names";
+const TOO_MANY_CLIENTS: &str = "PgBouncer has too many clients: raise max_client_conn";
 const TOO_MANY: &str = "the server has too many connections: lower max_connections(), or use PgBouncer";
 
 /// What a table is for, and the remedies that depend on that.
@@ -44,6 +47,7 @@ pub(crate) enum Failure {
     Roots(String),
     Connect(Error),
     NoPrimary,
+    NoStandby,
     Pool(Box<dyn StdError + Send + Sync>),
     Statement(Error),
     Timeout(Late),
@@ -55,6 +59,11 @@ impl Failure {
     /// Whether the server refused the statement with one of these codes.
     pub(crate) fn is(&self, codes: &[SqlState]) -> bool {
         matches!(self, Self::Statement(error) if error.code().is_some_and(|code| codes.contains(code)))
+    }
+
+    /// Whether the server has refused a connection because it, the role or the database has too many.
+    pub(super) fn is_one_too_many(&self) -> bool {
+        matches!(self.of_login(), Some((_, TOO_MANY | TOO_MANY_CLIENTS)))
     }
 
     fn of_login(&self) -> Option<Diagnosis> {
@@ -83,6 +92,7 @@ impl Failure {
             }
             (_, Self::Roots(problem)) => said((Unusable, &problem)),
             (_, Self::NoPrimary) => said((Temporary, NO_PRIMARY)),
+            (_, Self::NoStandby) => said((Temporary, NO_STANDBY)),
             (_, Self::Timeout(late)) => {
                 let advice = Some(late.advice()).filter(|advice| !advice.is_empty());
                 let advice = advice.unwrap_or(": check the network, the load, and locks on the table");
@@ -129,7 +139,7 @@ fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
         "08P01" if says(&["unsupported startup parameter"]) => {
             (Unusable, "PgBouncer refuses a parameter of the connection string: remove `options`")
         }
-        "08P01" if says(&["max_client_conn"]) => (Temporary, "PgBouncer has too many clients: raise max_client_conn"),
+        "08P01" if says(&["max_client_conn"]) => (Temporary, TOO_MANY_CLIENTS),
         "" if says(&["password missing"]) => {
             (Credentials, "the server demands a password: put it into the connection string, or call password()")
         }
@@ -137,12 +147,39 @@ fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
             (Unusable, "TLS needs the cargo feature postgres-tls, or a connector in tls()")
         }
         "" if says(&["does not support TLS"]) => (Unusable, "the server offers no TLS: enable it, or change sslmode"),
-        "" if says(&["certificate"]) => {
-            (Unusable, "a certificate is not accepted: check the host name, and set sslrootcert or the roots of tls()")
+        "" if says(&["did not use channel binding"]) => (
+            Unusable,
+            "channel_binding=require needs TLS and a login with scram-sha-256: enable both, or remove the option",
+        ),
+        "" if says(&["weak sslmode"]) => (Unusable, "sslnegotiation=direct needs sslmode=require or a stricter mode"),
+        "" if says(&["unsupported authentication method", "unsupported SASL mechanism"]) => {
+            (Unusable, "the server demands a kind of login that is not supported: allow scram-sha-256 in pg_hba.conf")
         }
+        "" if says(&["certificate", "invalid dns name"]) => (Unusable, why_not_accepted(text)),
         "" if says(&["does not allow writes"]) => (Temporary, READ_ONLY),
         _ => return None,
     })
+}
+
+/// Why a certificate is not accepted, by the words of rustls.
+fn why_not_accepted(text: &str) -> &'static str {
+    let reasons = [
+        ("Revoked", "root.crl revokes the certificate of the server: give the server a new one"),
+        ("UnsupportedCertVersion", "the certificate of the server has X.509 version 1: issue it again with version 3"),
+        ("CaUsedAsEndEntity", "the certificate of the server is marked as an authority: issue it again with CA:FALSE"),
+        (
+            "not valid for name",
+            "the certificate does not name the host: correct the host, or use sslmode=verify-ca. A wildcard or an IP \
+             address counts only as a subject alternative name",
+        ),
+        (
+            "invalid dns name",
+            "the host is neither a DNS name nor an IP address, and TLS needs one: give the address of the server as \
+             the host, with sslmode=verify-ca",
+        ),
+    ];
+    let other = "a certificate is not accepted: check the host name, and set sslrootcert or the roots of tls()";
+    reasons.into_iter().find(|(words, _)| text.contains(words)).map_or(other, |(_, reason)| reason)
 }
 
 /// What the code of a refused statement means, if a person has to act.
@@ -154,7 +191,7 @@ fn diagnose_statement(code: &str, table: &TableKind) -> Option<Diagnosis> {
         "22021" | "22P05" => (Unusable, "the name of a consumer, stream or owner has a character that it cannot store"),
         "25006" => (Temporary, READ_ONLY),
         "53100" => (Temporary, DISK_FULL),
-        "55P03" => (Temporary, "a row is locked: end the open transaction that has changed it"),
+        "55P03" => (Temporary, "a row is locked, or the whole table: end the open transaction that holds the lock"),
         code if code.starts_with("42") || code.starts_with("23") => (Unusable, table.if_different),
         // PgBouncer logs in to the server only when a statement needs it.
         code => return diagnose_login(code, ""),

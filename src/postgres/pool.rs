@@ -1,6 +1,18 @@
 //! The connections, and what becomes of one whose work fails or is abandoned.
+//!
+//! **A commit is never cancelled.** If it waits for a synchronous standby, a cancellation ends only that wait, and
+//! others then see rows that no standby has.
+//!
+//! **After a failure, no work begins while a commit waits for a standby.** Each abandoned commit keeps a process of the
+//! server, and retries for many shards would take all its connections.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use deadpool::managed::{self, Object, PoolError};
 use tokio::{
@@ -12,9 +24,10 @@ use tokio_postgres::{Client, Error, Transaction};
 use super::{
     connector::{Connector, Login},
     failure::Failure,
+    places::{Place, Places},
     session::Session,
 };
-use crate::{error::KinesisError, util::queued::in_queue};
+use crate::error::KinesisError;
 
 const LARGEST_SIZE: usize = 1_000;
 
@@ -25,23 +38,35 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// crashes if a client disconnects while its cancellation is being forwarded.
 const CANCEL_MARGIN: Duration = Duration::from_millis(100);
 
+/// Has a row if a commit of this role has waited for a standby for longer than any working one needs.
+const WAITING_COMMITS: &str = "SELECT FROM pg_catalog.pg_stat_activity WHERE wait_event = 'SyncRep' AND \
+                               usename = session_user AND query = 'COMMIT' AND query_start < now() - interval '1 s' LIMIT 1";
+
 /// Clones share the connections.
 #[derive(Clone)]
-pub(crate) struct Pool(managed::Pool<Connector>);
+pub(crate) struct Pool(Arc<PoolState>);
+
+struct PoolState {
+    connections: managed::Pool<Connector>,
+    places: Places,
+    /// Work has failed or was abandoned, perhaps for a missing standby.
+    is_in_doubt: AtomicBool,
+}
 
 impl Pool {
     pub(super) fn new(login: Login, size: usize) -> Self {
         let builder = managed::Pool::builder(Connector::new(login)).max_size(size);
-        Self(builder.build().expect("only a pool with timeouts can fail to build"))
+        let connections = builder.build().expect("only a pool with timeouts can fail to build");
+        Self(Arc::new(PoolState { connections, places: Places::new(size), is_in_doubt: false.into() }))
     }
 
     pub(crate) fn max_size(&self) -> usize {
-        self.0.status().max_size
+        self.0.connections.status().max_size
     }
 
     /// A new pool that logs in differently.
     pub(crate) fn with_login(&self, change: impl FnOnce(Login) -> Login) -> Self {
-        Self::new(change(self.0.manager().login.clone()), self.max_size())
+        Self::new(change(self.0.connections.manager().login.clone()), self.max_size())
     }
 
     pub(crate) fn with_size(&self, size: usize) -> Result<Self, KinesisError> {
@@ -51,25 +76,49 @@ impl Pool {
                 format!("expected 1 to {LARGEST_SIZE}; given: {size}"),
             ));
         }
-        Ok(Self::new(self.0.manager().login.clone(), size))
+        Ok(Self::new(self.0.connections.manager().login.clone(), size))
     }
 
     /// Waits for a connection, without a limit.
     pub(crate) async fn acquire(&self) -> Result<Busy, Failure> {
-        let status = self.0.status();
-        // A caller whose connection is still being opened counts as waiting, and has a place.
-        let is_full = status.size - status.available + status.waiting >= status.max_size;
-        match if is_full { in_queue(self.0.get()).await } else { self.0.get().await } {
-            Ok(connection) => Ok(Busy { pool: self.clone(), connection: Some(connection) }),
-            Err(PoolError::Backend(failure)) => Err(failure),
-            Err(_) => Err(Failure::Pool("the pool is closed".into())),
+        let mut busy = self.connect().await?;
+        if self.0.is_in_doubt.load(Relaxed) {
+            // A server that does not show its sessions shows no standby.
+            if busy.client().query_typed(WAITING_COMMITS, &[]).await.is_ok_and(|waiting| !waiting.is_empty()) {
+                busy.end(true);
+                return Err(Failure::NoStandby);
+            }
+            self.0.is_in_doubt.store(false, Relaxed);
+        }
+        Ok(busy)
+    }
+
+    async fn connect(&self) -> Result<Busy, Failure> {
+        loop {
+            let place = self.0.places.take().await;
+            match self.0.connections.get().await {
+                Ok(connection) => {
+                    return Ok(Busy {
+                        pool: self.clone(),
+                        connection: Some((connection, place)),
+                        is_committing: false,
+                    });
+                }
+                Err(PoolError::Backend(failure)) => {
+                    if !(failure.is_one_too_many() && self.0.places.close(place)) {
+                        return Err(failure);
+                    }
+                }
+                Err(_) => return Err(Failure::Pool("the pool is closed".into())),
+            }
         }
     }
 
-    /// Closes the idle connections. After a failover they lead to a host that is gone or read-only, and each would cost
-    /// another call.
-    fn close_idle(&self) {
-        drop(self.0.retain(|_, _| false));
+    /// Notes that work has failed or was abandoned, and closes the idle connections. After a failover they lead to a
+    /// host that is gone or read-only, and each would cost another call.
+    fn doubt(&self) {
+        self.0.is_in_doubt.store(true, Relaxed);
+        drop(self.0.connections.retain(|_, _| false));
     }
 }
 
@@ -77,12 +126,13 @@ impl Pool {
 pub(crate) struct Busy {
     pool: Pool,
     /// None once the work has ended.
-    connection: Option<Object<Connector>>,
+    connection: Option<(Object<Connector>, Place)>,
+    is_committing: bool,
 }
 
 impl Busy {
     fn session(&mut self) -> &mut Session {
-        &mut self.connection.as_mut().expect("only `end` and the drop take the connection").session
+        &mut self.connection.as_mut().expect("only `end` and the drop take the connection").0.session
     }
 
     pub(super) fn client(&mut self) -> &Client {
@@ -95,11 +145,16 @@ impl Busy {
         Ok((self.session().transaction().expect("the session was just made transactional"), has_begun))
     }
 
+    /// Notes that a `COMMIT` is sent next, so that the work is no longer cancelled.
+    pub(crate) fn begin_commit(&mut self) {
+        self.is_committing = true;
+    }
+
     /// The work has ended. Only a connection that is known to be sound goes back into the pool.
     pub(crate) fn end(mut self, is_sound: bool) {
-        if let Some(failed) = self.connection.take().filter(|_| !is_sound) {
+        if let Some((failed, _place)) = self.connection.take().filter(|_| !is_sound) {
             drop(Object::take(failed));
-            self.pool.close_idle();
+            self.pool.doubt();
         }
     }
 }
@@ -108,10 +163,13 @@ impl Busy {
 /// one more of its processes waiting.
 impl Drop for Busy {
     fn drop(&mut self) {
-        let Some(connection) = self.connection.take() else { return };
-        self.pool.close_idle();
+        let Some((connection, place)) = self.connection.take() else { return };
+        self.pool.doubt();
         let cancel = connection.cancel();
-        let connection = Doomed(Some(connection));
+        let connection = Doomed { connection: Some(connection), _place: place };
+        if self.is_committing {
+            return;
+        }
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(timeout(CANCEL_TIMEOUT, async move {
                 // The statement has ended when the connection responds.
@@ -128,16 +186,19 @@ impl Drop for Busy {
 }
 
 /// A connection that is closed when it is dropped, also if its task never ran.
-struct Doomed(Option<Object<Connector>>);
+struct Doomed {
+    connection: Option<Object<Connector>>,
+    _place: Place,
+}
 
 impl Doomed {
     fn client(&self) -> Option<&Client> {
-        self.0.as_ref()?.session.client()
+        self.connection.as_ref()?.session.client()
     }
 }
 
 impl Drop for Doomed {
     fn drop(&mut self) {
-        drop(self.0.take().map(Object::take));
+        drop(self.connection.take().map(Object::take));
     }
 }

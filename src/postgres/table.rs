@@ -1,4 +1,7 @@
 //! A table of the library, and statements on it that are a transaction each.
+//!
+//! **A write is sent together with its `BEGIN` and its `COMMIT`,** in one round trip. Its limits then hold before it
+//! asks for any lock, so it ends by itself, and is never [cancelled](super::pool).
 
 use std::{
     sync::{
@@ -8,8 +11,9 @@ use std::{
     time::Duration,
 };
 
+use futures::future::join3;
 use tokio_postgres::{
-    Row,
+    Client, Error, Row,
     error::SqlState,
     types::{ToSql, Type},
 };
@@ -35,18 +39,19 @@ const TRIES: u32 = 10;
 
 /// An expression that makes the commit of this transaction durable. Every other value of the setting is durable
 /// already, and `remote_apply` is stricter than `on`.
-macro_rules! be_durable {
-    () => {
-        "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
-    };
-}
-pub(crate) const BE_DURABLE: &str = be_durable!();
+pub(crate) const BE_DURABLE: &str =
+    "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
 
-/// The condition of each write, which always holds. It makes the write durable, and limits the wait for a locked row in
-/// this transaction alone. The limit is below the default renewal interval, so an error names the cause. It also works
-/// through PgBouncer, which may drop a cancellation.
-pub(crate) const AS_WRITE: &str =
-    concat!("concat(set_config('lock_timeout', '2s', true), ", be_durable!(), ") IS NOT NULL");
+/// The limits of a write. The wait for a lock is below the default renewal interval, so an error names the cause.
+const LIMITS: &str = "set_config('lock_timeout', '2s', true), set_config('statement_timeout', '10s', true), \
+                      set_config('idle_in_transaction_session_timeout', '2s', true)";
+
+/// What a statement does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
 
 /// A value and its type. With types, a statement needs no preparation.
 pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
@@ -75,13 +80,18 @@ impl PooledTable {
     }
 
     /// Runs a statement. If the table is missing and may be created, creates it and runs the statement again.
-    pub(crate) async fn query(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, StoreError> {
+    pub(crate) async fn query(
+        &self,
+        access: Access,
+        sql: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<Row>, StoreError> {
         // Read first: a concurrent statement may create the table and succeed meanwhile.
         let may_create = self.create_if_missing && !self.existed.load(Ordering::Relaxed);
-        let mut rows = self.run(sql, parameters).await;
+        let mut rows = self.run(access, sql, parameters).await;
         if may_create && rows.as_ref().is_err_and(|failure| failure.is(&[SqlState::UNDEFINED_TABLE])) {
             self.create().await.map_err(|failure| self.error(failure))?;
-            rows = self.run(sql, parameters).await;
+            rows = self.run(access, sql, parameters).await;
         }
         let rows = rows.map_err(|failure| self.error(failure))?;
         self.existed.store(true, Ordering::Relaxed);
@@ -97,25 +107,46 @@ impl PooledTable {
         tracing::info!(table = %self.name, "creating the {}", self.kind.what);
         // `IF NOT EXISTS` does not cover a table that another instance creates at the same time.
         let exists = [SqlState::UNIQUE_VIOLATION, SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_OBJECT];
-        match self.run(&format!("CREATE TABLE IF NOT EXISTS {} {}", self.name, self.kind.definition), &[]).await {
+        match self
+            .run(Access::Write, &format!("CREATE TABLE IF NOT EXISTS {} {}", self.name, self.kind.definition), &[])
+            .await
+        {
             Err(failure) if !failure.is(&exists) => Err(failure),
             _ => Ok(()),
         }
     }
 
-    async fn run(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
+    async fn run(&self, access: Access, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
         let run = async {
             let mut connection = self.pool.acquire().await?;
-            let mut rows = connection.client().query_typed(sql, parameters).await;
+            if access == Access::Write {
+                connection.begin_commit();
+            }
+            let mut rows = send(connection.client(), access, sql, parameters).await;
             for _ in 1..TRIES {
                 if !rows.as_ref().is_err_and(|error| error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {
                     break;
                 }
-                rows = connection.client().query_typed(sql, parameters).await;
+                rows = send(connection.client(), access, sql, parameters).await;
             }
             connection.end(rows.is_ok());
             rows.map_err(Failure::Statement)
         };
         within(STATEMENT_TIMEOUT, run).await.map_err(Failure::Timeout)?
     }
+}
+
+async fn send(client: &Client, access: Access, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
+    let statement = client.query_typed(sql, parameters);
+    if access == Access::Read {
+        return statement.await;
+    }
+    let begin = format!("BEGIN; SELECT {LIMITS}, {BE_DURABLE}");
+    // After a failure, the `COMMIT` rolls back.
+    let (opened, rows, committed) =
+        join3(client.batch_execute(&begin), statement, client.batch_execute("COMMIT")).await;
+    opened?;
+    let rows = rows?;
+    committed?;
+    Ok(rows)
 }

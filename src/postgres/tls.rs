@@ -31,7 +31,10 @@ use x509_cert::{
     },
 };
 
-use super::ssl_options::{Roots, SslMode, SslOptions};
+use super::{
+    revoked::Revoked,
+    ssl_options::{Roots, SslMode, SslOptions},
+};
 
 /// How much of a certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,14 +58,20 @@ fn check(options: &SslOptions, has_roots: bool) -> Option<Check> {
 
 /// The connector for these options. This blocks while it reads files. The error names cause and remedy.
 pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, String> {
-    let certificates = read_roots(options)?;
+    let mut certificates = read_roots(options)?;
     let check = check(options, !certificates.is_empty()).ok_or(
         "there are no roots to verify the certificate of the server: set sslrootcert to a file of them, or to `system`",
     )?;
+    let revoked = match default_file("root.crl") {
+        Some(file) if check != Check::Nothing && options.roots != Roots::System => Revoked::read(&file)?,
+        _ => Revoked::default(),
+    };
+    certificates.retain(|root| !fields(root).is_ok_and(|root| revoked.contains(&root)));
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let verifier = Verifier { check, roots, certificates, algorithms: provider.signature_verification_algorithms };
+    let verifier =
+        Verifier { check, roots, certificates, revoked, algorithms: provider.signature_verification_algorithms };
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| error.to_string())?.dangerous();
     let mut config = config.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
@@ -77,7 +86,7 @@ fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, Stri
         Roots::System => Ok(of_system()),
         Roots::File(file) => read_file(file, "the file of sslrootcert"),
         Roots::Default => {
-            let file = default_file().filter(|file| file.exists());
+            let file = default_file("root.crt");
             let mut roots = file.map_or(Ok(Vec::new()), |file| read_file(&file, &file.display().to_string()))?;
             roots.extend(options.always_verifies.then(of_system).into_iter().flatten());
             Ok(roots)
@@ -85,13 +94,14 @@ fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, Stri
     }
 }
 
-fn default_file() -> Option<PathBuf> {
+/// A file in the user's folder for PostgreSQL, if it exists.
+fn default_file(name: &str) -> Option<PathBuf> {
     let folder = if cfg!(windows) {
         PathBuf::from(env::var_os("APPDATA")?).join("postgresql")
     } else {
         env::home_dir()?.join(".postgresql")
     };
-    Some(folder.join("root.crt"))
+    Some(folder.join(name)).filter(|file| file.exists())
 }
 
 fn read_file(file: &Path, name: &str) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -111,6 +121,7 @@ struct Verifier {
     roots: RootCertStore,
     /// The certificates of the roots.
     certificates: Vec<CertificateDer<'static>>,
+    revoked: Revoked,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -125,6 +136,13 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         if self.check == Check::Nothing {
             return Ok(ServerCertVerified::assertion());
+        }
+        if !self.revoked.is_empty() {
+            for certificate in [own].into_iter().chain(intermediates) {
+                if self.revoked.contains(&fields(certificate)?) {
+                    return Err(CertificateError::Revoked.into());
+                }
+            }
         }
         let parsed = ParsedCertificate::try_from(own)?;
         if !(self.certificates.contains(own) && is_valid_at(&fields(own)?, now)) {

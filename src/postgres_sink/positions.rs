@@ -30,7 +30,7 @@ use crate::{
     postgres::{
         address::Address,
         failure::{Failure, TableKind},
-        table::{AS_WRITE, BE_DURABLE, Parameter, PooledTable},
+        table::{Access, BE_DURABLE, Parameter, PooledTable},
     },
     types::sink_position::SinkPosition,
     util::cut::cut,
@@ -73,7 +73,7 @@ impl PositionTable {
              SET epoch = held.epoch, writer = held.writer, arn = held.arn, position = held.position",
             self.table.name
         );
-        self.table.query(&check, &[]).await.map(drop).map_err(verdict::of_positions)
+        self.table.query(Access::Read, &check, &[]).await.map(drop).map_err(verdict::of_positions)
     }
 
     /// What the table holds besides the row of this key.
@@ -87,7 +87,7 @@ impl PositionTable {
                 self.table.name
             );
             let mut elsewhere = Elsewhere::default();
-            for row in self.table.query(&others, &KeyValues::of(key).parameters()).await? {
+            for row in self.table.query(Access::Read, &others, &KeyValues::of(key).parameters()).await? {
                 let writer = self.text(&row, "writer")?;
                 match self.text(&row, "holder")? {
                     None => elsewhere.began = Progress::parse(None, writer.unwrap_or_default()).began,
@@ -120,6 +120,7 @@ impl PositionTable {
             writer: writer.and_then(|writer| writer.split(';').next()).map(Into::into),
             arn: arn?.map(Into::into),
             progress: Progress::parse(position, writer.unwrap_or_default()),
+            open: None,
         })
     }
 
@@ -130,7 +131,7 @@ impl PositionTable {
             // This still fails after an error that the user's function has ignored.
             return transaction.batch_execute("SELECT").await;
         };
-        let RowState { epoch, writer, arn, progress } = &**stored;
+        let RowState { epoch, writer, arn, progress, .. } = &**stored;
         let advance = format!(
             "WITH moved AS (UPDATE {} SET epoch = $4, writer = $5, arn = $6, position = $7 WHERE {HAS_KEY} \
              AND current_setting('{IS_LOCKED}', true) = 'on' RETURNING 1) SELECT 1 / count(*) FROM moved",
@@ -177,11 +178,15 @@ impl SinkDatabase for PositionTable {
 
     async fn create(&self, key: &SinkKey) -> Result<(), Failed> {
         let create = format!(
-            "INSERT INTO {} (consumer, stream, shard, format, epoch) SELECT $1, $2, $3, {FORMAT}, 0 WHERE {AS_WRITE} \
+            "INSERT INTO {} (consumer, stream, shard, format, epoch) SELECT $1, $2, $3, {FORMAT}, 0 \
              ON CONFLICT (consumer, stream, shard) DO NOTHING",
             self.table.name
         );
-        self.table.query(&create, &KeyValues::of(key).parameters()).await.map(drop).map_err(verdict::of_positions)
+        self.table
+            .query(Access::Write, &create, &KeyValues::of(key).parameters())
+            .await
+            .map(drop)
+            .map_err(verdict::of_positions)
     }
 
     async fn begin(&self, timeout: Duration) -> Result<OpenTransaction, Failed> {
@@ -217,6 +222,7 @@ impl SinkDatabase for PositionTable {
     /// Advances the position and commits. If the former fails, the `COMMIT` rolls back.
     async fn commit(&self, open: OpenTransaction) -> Result<(), Failed> {
         let OpenTransaction { mut connection, stage, .. } = open;
+        connection.begin_commit();
         let (transaction, _) = connection.transaction().await.map_err(|error| self.own(Failure::Statement(error)))?;
         let committed = match join(self.advance(transaction, &stage), transaction.batch_execute("COMMIT")).await {
             (Ok(()), committed) => committed.map_err(|error| verdict::of_commit(&error)),

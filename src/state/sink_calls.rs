@@ -90,9 +90,13 @@ impl SinkCalls {
     }
 }
 
-/// The answer without the end of a shard of a deleted stream of the same name (H7).
+/// The answer, in which the progress in a deleted stream of the same name finishes no shard (H7).
+///
+/// The position stays, and Kinesis refuses it. An instance that has not yet noticed the new stream may have stored a
+/// position of that one.
 pub(crate) fn of_this_stream(mut claim: SinkClaim, family: &Family) -> SinkClaim {
     claim.progress.end.take_if(|end| !is_same_stream(end.created, family.created));
+    claim.progress.is_of_deleted_stream = !is_same_stream(claim.progress.created, family.created);
     claim
 }
 

@@ -220,8 +220,8 @@ impl KinesisStream {
     /// ```
     ///
     /// Stop the old instances first: the sink repeats what one of them writes after taking a shard back. Remove the
-    /// setting at the next deploy. It cannot tell a new sink from one that was emptied, and would not fill that one
-    /// again.
+    /// setting at the next deploy. If the sink is later emptied, or restored from before the migration, the
+    /// subscription ends with [`Invalid`](KinesisError::Invalid), because the checkpoints would skip records.
     pub fn adopt_checkpoints(mut self) -> Self {
         self.settings.new_sink = NewSink::AdoptsCheckpoints;
         self

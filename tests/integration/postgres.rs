@@ -13,15 +13,18 @@ use kinesis_stream_support::{chain, unique};
 use tokio::time::{Duration, sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
+mod addresses;
 mod anywhere;
 mod conflicts;
 mod format;
 mod job;
+mod limits;
 mod log;
 mod logins;
 mod round_trips;
 mod servers;
 mod settings;
+mod standby;
 mod tls;
 mod wire;
 

@@ -4,6 +4,7 @@ use std::{cell::Cell, env, time::Duration};
 
 use kinesis_stream_support::{Rng, programs::connect_postgres};
 use kinesis_stream_testing::Emulator;
+use mysql_async::prelude::Queryable;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::{join, process::Child, time::sleep};
@@ -84,4 +85,15 @@ async fn sqlx_writes_each_order_once() {
         rows.iter().map(|row| row.get(0)).collect()
     };
     storm(&kinesis, || folder.command("sqlx", &kinesis).env("DATABASE_URL", &url).spawn().unwrap(), rows).await;
+}
+
+// Z6
+#[tokio::test]
+#[ignore = "needs `.ci/build-copied-example mysql`, and a server from .ci/with-mariadb"]
+async fn mysql_writes_each_order_once() {
+    let (kinesis, folder, url) = (Emulator::start(), Folder::new(), env::var("DATABASE_URL").unwrap());
+    let connect = async || mysql_async::Conn::from_url(&url).await.unwrap();
+    connect().await.query_drop("CREATE TABLE orders (id bigint CHECK (id >= 0), customer bigint)").await.unwrap();
+    let rows = async || connect().await.query("SELECT id FROM orders ORDER BY id").await.unwrap();
+    storm(&kinesis, || folder.command("mysql", &kinesis).env("DATABASE_URL", &url).spawn().unwrap(), rows).await;
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 const QUICKSTART: &str = include_str!("../../examples/quickstart.rs");
 const PAGER: &str = include_str!("../../examples/pager.rs");
-const EXAMPLES: [(&str, &str); 8] = [
+const EXAMPLES: [(&str, &str); 9] = [
     ("quickstart", QUICKSTART),
     ("pager", PAGER),
     ("logs_to_files", include_str!("../../examples/logs_to_files.rs")),
+    ("mysql", include_str!("../../examples/mysql.rs")),
     ("postgres", include_str!("../../examples/postgres.rs")),
     ("sqlite", include_str!("../../examples/sqlite.rs")),
     ("sqlx", include_str!("../../examples/sqlx.rs")),
@@ -35,8 +36,8 @@ fn imports(example: &str) -> BTreeSet<String> {
     ];
     let tables = manifests.into_iter().flat_map(|manifest| manifest.split("\n["));
     let tables = tables.filter(|table| table.starts_with("dependencies]") || table.starts_with("dev-dependencies]"));
-    // No member of the workspace depends on sqlx.
-    let available = crates(tables.flat_map(str::lines).chain(["sqlx = "]));
+    // These manifests have neither driver.
+    let available = crates(tables.flat_map(str::lines).chain(["mysql_async = ", "sqlx = "]));
     let code: Vec<&str> = example.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let mut named = BTreeSet::new();
     for statement in code.join(" ").split(';') {
@@ -110,11 +111,12 @@ fn imports_are_found_in_paths_and_attributes_but_not_in_comments_or_re_exports()
 }
 
 #[test]
-fn each_program_has_at_most_80_lines_and_50_more_for_a_database() {
+fn each_program_has_at_most_80_lines_and_50_more_for_a_database_and_20_for_its_errors() {
     for (name, example) in EXAMPLES {
         let example = example.split("#[tokio::test").next().unwrap();
-        let database = example.lines().skip_while(|line| !line.starts_with("impl SinkDatabase"));
-        let database = database.take_while(|line| *line != "}").count();
-        assert!(database <= 50 && example.lines().count() - database <= 80, "{name}");
+        let lines_of =
+            |item| example.lines().skip_while(|line| !line.starts_with(item)).take_while(|line| *line != "}");
+        let [database, errors] = ["impl SinkDatabase", "fn fault_of"].map(|item| lines_of(item).count());
+        assert!(database <= 50 && errors <= 20 && example.lines().count() - database - errors <= 80, "{name}");
     }
 }

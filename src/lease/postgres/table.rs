@@ -12,7 +12,7 @@ use crate::{
     postgres::{
         address::Address,
         failure::{Failure, TableKind},
-        table::{AS_WRITE, Parameter, PooledTable},
+        table::{Access, Parameter, PooledTable},
     },
     types::id::ShardId,
 };
@@ -53,7 +53,7 @@ impl SqlTable {
     pub(super) async fn read(&self, consumer: &str, streams: &[Arc<str>]) -> Result<Vec<Leases>, StoreError> {
         let names: Vec<&str> = streams.iter().map(AsRef::as_ref).collect();
         let select = format!("SELECT {COLUMNS} FROM {} WHERE consumer = $1 AND stream = ANY($2)", self.0.name);
-        let rows = self.0.query(&select, &[(&consumer, Type::TEXT), (&names, Type::TEXT_ARRAY)]).await?;
+        let rows = self.0.query(Access::Read, &select, &[(&consumer, Type::TEXT), (&names, Type::TEXT_ARRAY)]).await?;
         let (consumer, mut by_stream) = (Arc::<str>::from(consumer), BTreeMap::<&str, Leases>::new());
         for row in &rows {
             let stream = self.text(row, "stream")?;
@@ -65,13 +65,17 @@ impl SqlTable {
     }
 
     pub(super) async fn consumers(&self) -> Result<Vec<(String, String)>, StoreError> {
-        let rows =
-            self.0.query(&format!("SELECT DISTINCT consumer, stream FROM {} ORDER BY 1, 2", self.0.name), &[]).await?;
+        let rows = self
+            .0
+            .query(Access::Read, &format!("SELECT DISTINCT consumer, stream FROM {} ORDER BY 1, 2", self.0.name), &[])
+            .await?;
         rows.iter().map(|row| Ok((self.text(row, "consumer")?.into(), self.text(row, "stream")?.into()))).collect()
     }
 
     pub(super) async fn find(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
-        let row = self.on_row(&format!("SELECT {COLUMNS} FROM {} WHERE {IS_ROW}", self.0.name), key, &[]).await?;
+        let row = self
+            .on_row(Access::Read, &format!("SELECT {COLUMNS} FROM {} WHERE {IS_ROW}", self.0.name), key, &[])
+            .await?;
         row.map(|row| row::lease(&self.0.name, key, &row)).transpose()
     }
 
@@ -83,7 +87,7 @@ impl SqlTable {
             format!(
                 "INSERT INTO {table} (consumer, stream, shard, format, counter, owner, epoch, checkpoint, parents, \
                  stream_created, ttl_millis, weight) SELECT $1, $2, $3, {FORMAT}, 1, $6, $7, $8, $9, $10, $11, $12 \
-                 WHERE {AS_WRITE} ON CONFLICT (consumer, stream, shard) DO NOTHING RETURNING {COLUMNS}"
+                 ON CONFLICT (consumer, stream, shard) DO NOTHING RETURNING {COLUMNS}"
             )
         } else {
             self.update(
@@ -160,7 +164,7 @@ impl SqlTable {
         values: &[Parameter<'_>],
     ) -> Result<Write<Row>, StoreError> {
         let seen: [Parameter<'_>; 2] = [(&bigint(seen.epoch), Type::INT8), (&bigint(seen.counter), Type::INT8)];
-        Ok(match self.on_row(statement, key, &[&seen, values].concat()).await? {
+        Ok(match self.on_row(Access::Write, statement, key, &[&seen, values].concat()).await? {
             Some(row) => Write::Applied(row),
             // A second statement: the snapshot of the write lacks the concurrent write that it waited for.
             None => Write::Refused(self.find(key).await?),
@@ -168,10 +172,16 @@ impl SqlTable {
     }
 
     /// Runs a statement whose first three parameters are the key.
-    async fn on_row(&self, sql: &str, key: &LeaseKey, more: &[Parameter<'_>]) -> Result<Option<Row>, StoreError> {
+    async fn on_row(
+        &self,
+        access: Access,
+        sql: &str,
+        key: &LeaseKey,
+        more: &[Parameter<'_>],
+    ) -> Result<Option<Row>, StoreError> {
         let key: [Parameter<'_>; 3] =
             [(&&*key.consumer, Type::TEXT), (&&*key.stream, Type::TEXT), (&key.shard.as_str(), Type::TEXT)];
-        Ok(self.0.query(sql, &[&key, more].concat()).await?.pop())
+        Ok(self.0.query(access, sql, &[&key, more].concat()).await?.pop())
     }
 
     /// A column of the key.
@@ -183,5 +193,5 @@ impl SqlTable {
 /// Makes a write conditional on the row being as seen, and of this format.
 fn as_seen(write: &str, condition: &str) -> String {
     let is_as_seen = format!("epoch = $4 AND counter = $5 AND format = {FORMAT} AND {condition}");
-    format!("{write} WHERE {IS_ROW} AND {is_as_seen} AND {AS_WRITE} RETURNING {COLUMNS}")
+    format!("{write} WHERE {IS_ROW} AND {is_as_seen} RETURNING {COLUMNS}")
 }

@@ -191,8 +191,8 @@ impl<'a> Walk<'a> {
         let was_open = family.was_only_claimed(shard, answers)?;
         let lacks_end = match basis {
             _ if above.is_awaited || !place.is_end() => true,
-            // Opening the shard stores the end, which then outlasts the setting.
-            Basis::Adoption => true,
+            // Opening the shard stores the end, which then outlasts the setting, or says what the sink has lost.
+            Basis::Adoption | Basis::LostRows => true,
             _ => was_open && !family.takes_notes,
         };
         let is_left = records.row.is_none_or(Checkpoint::is_end);

@@ -2,7 +2,7 @@
 
 use super::{
     place::{Basis, InitialKind, Records, Setup},
-    progress::{Note, Progress},
+    progress::Note,
 };
 use crate::{
     position::{Checkpoint, marks::Move},
@@ -74,9 +74,14 @@ impl<'a> Opening<'a> {
         }
     }
 
-    /// What a sink of the library stores before the first record of this lease, if it has nothing of the shard yet.
-    pub(crate) fn first_note(&self, shard: &ShardId, epoch: u64) -> Option<Note> {
-        let Progress { position: None, began: None, .. } = self.records.sink else { return None };
+    /// What a sink of the library stores before the first record of this lease, if it has nothing of the shard yet, or
+    /// does not know that the shard is of the stream that was `created` then.
+    pub(crate) fn first_note(&self, shard: &ShardId, epoch: u64, created: Option<i64>) -> Option<Note> {
+        let sink = self.records.sink;
+        if sink.position.is_some() || sink.began.is_some() {
+            let is_news = created.is_some() && (sink.created.is_none() || sink.is_of_deleted_stream);
+            return is_news.then(|| Note { epoch, created, ..Note::default() });
+        }
         let front = match &self.place {
             place if place.is_end() || self.is_row_foreign() => return None,
             // The position precedes every delivery of this lease.
@@ -85,6 +90,6 @@ impl<'a> Opening<'a> {
             }
             _ => None,
         };
-        Some(Note { epoch, front, began: Some(self.began().unwrap_or(0)), ..Note::default() })
+        Some(Note { epoch, front, began: Some(self.began().unwrap_or(0)), created, ..Note::default() })
     }
 }

@@ -56,6 +56,8 @@ pub(crate) enum Basis {
     Beginning,
     Checkpoint,
     Initial,
+    /// The checkpoint would decide, but the sink has lost rows from before it. The shard must not be read.
+    LostRows,
 }
 
 impl Basis {
@@ -70,6 +72,7 @@ impl Basis {
             Self::Beginning => "the first start of the consumer, since the sink has no position",
             Self::Checkpoint => "the checkpoint, since the sink has no position",
             Self::Initial => "the initial position, since the sink has no position",
+            Self::LostRows => "nothing, since the sink has lost rows",
         }
     }
 }
@@ -85,6 +88,7 @@ impl<'a> Records<'a> {
     pub(crate) fn has_begun(self) -> bool {
         match self.moved() {
             Some(moved) => !matches!(moved.place, Checkpoint::Since(..=0)),
+            None if self.sink.is_of_deleted_stream => false,
             None => self.sink.position.is_some() || self.sink.began.is_some() || self.sink.has_end(),
         }
     }
@@ -96,7 +100,15 @@ impl<'a> Records<'a> {
 
     /// Where the shard opens. It is finished if that is its end.
     pub(crate) fn place(self, setup: &Setup) -> (Checkpoint, Basis) {
-        self.resumes().unwrap_or_else(|| self.begins(setup))
+        let has_written = self.marks.front > Some(Order::NONE);
+        match self.resumes().unwrap_or_else(|| self.begins(setup)) {
+            (place @ (Checkpoint::After(_) | Checkpoint::ShardEnd), Basis::Adoption | Basis::Checkpoint)
+                if has_written =>
+            {
+                (place, Basis::LostRows)
+            }
+            decided => decided,
+        }
     }
 
     fn resumes(self) -> Option<(Checkpoint, Basis)> {
@@ -211,6 +223,22 @@ mod tests {
         for (front, sink, expected) in table {
             let (place, _) = place("after 20", &Marks { front, ..Marks::default() }, sink, &setup("horizon"));
             assert_eq!(place, checkpoint(expected), "{front:?}, {sink}");
+        }
+    }
+
+    // Z1
+    #[test]
+    fn an_empty_sink_does_not_begin_at_a_checkpoint_up_to_which_a_sink_has_written() {
+        let table = [
+            ("horizon adopts", "after 20", Basis::LostRows),
+            ("latest adopts", "end", Basis::LostRows),
+            ("latest", "after 20", Basis::LostRows),
+            ("horizon adopts", "at 10", Basis::Adoption),
+            ("horizon", "after 20", Basis::Initial),
+        ];
+        let written = Marks { front: Some(Order { epoch: 3, delivery: 40 }), ..Marks::default() };
+        for (name, row, basis) in table {
+            assert_eq!(place(row, &written, "", &setup(name)).1, basis, "{name}, {row}");
         }
     }
 

@@ -1,17 +1,18 @@
-//! What a sink holds for one shard: its position, and in the sinks of the library up to two marks.
+//! What a sink holds for one shard: its position, and in the sinks of the library up to three marks.
 //!
 //! | mark | says |
 //! |---|---|
 //! | `began/1 MILLISECONDS` | The ancestors of the shard are finished, and its records are owed from this time on. |
 //! | `end/1 EPOCH.DELIVERY CREATED` | No row follows this position, in the stream that was created then (or `-`). |
+//! | `stream/1 CREATED` | The shard was last read in the stream that was created then. |
 //!
-//! The marks share one text, separated by `; `. Each only spares a question or a read, so a release that drops them
-//! loses no record, and an unknown one is ignored.
+//! The marks share one text, separated by `; `. A release that does not know a mark ignores and drops it.
 
 use crate::types::sink_position::{Order, SinkPosition};
 
 const BEGAN: &str = "began/1";
 const END: &str = "end/1";
+const STREAM: &str = "stream/1";
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +21,10 @@ pub(crate) struct Progress {
     /// In Unix milliseconds; 0 is the oldest record.
     pub(crate) began: Option<i64>,
     pub(crate) end: Option<End>,
+    /// When the stream was created in which the shard was last read.
+    pub(crate) created: Option<i64>,
+    /// That stream was deleted, and another one has its name (H7). This is not stored.
+    pub(crate) is_of_deleted_stream: bool,
 }
 
 /// The end of a shard.
@@ -38,6 +43,7 @@ impl Progress {
         for mark in marks.split(';') {
             match mark.split_whitespace().collect::<Vec<_>>()[..] {
                 [BEGAN, millis] => progress.began = millis.parse().ok(),
+                [STREAM, millis] => progress.created = millis.parse().ok(),
                 [END, stamp, created] => {
                     progress.end = Order::parse(stamp).map(|stamp| End { stamp, created: created.parse().ok() });
                 }
@@ -53,7 +59,11 @@ impl Progress {
             Some(created) => format!("{END} {stamp} {created}"),
             None => format!("{END} {stamp} -"),
         };
-        let marks = [self.began.map(|millis| format!("{BEGAN} {millis}")), self.end.map(end)];
+        let marks = [
+            self.began.map(|millis| format!("{BEGAN} {millis}")),
+            self.end.map(end),
+            self.created.map(|millis| format!("{STREAM} {millis}")),
+        ];
         marks.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
@@ -97,7 +107,8 @@ impl Note {
     pub(crate) fn apply(&self, stored: &Progress) -> Option<Progress> {
         let front = self.front.clone().filter(|front| stored.position.is_none() || stored.order() < front.order());
         let position = front.or_else(|| stored.position.clone());
-        let mut noted = Progress { position, began: stored.began.or(self.began), end: stored.end };
+        let (began, created) = (stored.began.or(self.began), self.created.or(stored.created));
+        let mut noted = Progress { position, began, created, ..stored.clone() };
         if self.is_end {
             noted.end = Some(End { stamp: noted.stamp(), created: self.created });
         }
@@ -116,6 +127,7 @@ mod tests {
         let table = [
             ("", "", None, false),
             ("", "began/1 1767225600000", Some(1_767_225_600_000), false),
+            ("", "began/1 7; stream/1 1767225600000", Some(7), false),
             ("", "end/1 0.0 -", None, true),
             ("a.3.40.9.0", "began/1 0; end/1 3.40 1767225600000", Some(0), true),
             ("a.3.39.8.0", "end/1 3.40 -", None, false),

@@ -6,7 +6,7 @@
 //! **Without an answer nothing is read.** A reader that began elsewhere could repeat records that took effect. The
 //! lease is kept meanwhile, because another instance would have to ask the same sink.
 
-use std::sync::Arc;
+use std::{future::pending, sync::Arc};
 
 use tokio::time::{Instant, sleep};
 
@@ -29,6 +29,7 @@ use crate::{
         shard::ShardCounts,
         sink_calls::{SinkCalls, of_this_stream},
     },
+    types::id::ShardId,
     util::backoff::doubled,
 };
 
@@ -144,6 +145,11 @@ impl Reader {
             setup.line = ancestors.line;
         }
         let opening = Opening::new(records, setup);
+        if opening.basis == Basis::LostRows {
+            self.context.fail(lost_rows(&id));
+            // The row keeps its marks, so that each start ends here.
+            return pending().await;
+        }
         if !ancestors.unfinished.is_empty() {
             let unfinished: Vec<_> = ancestors.unfinished.iter().map(|(shard, _)| shard.as_str()).collect();
             tracing::info!(?unfinished, "the sink lacks the end of an ancestor of the shard, which is opened first");
@@ -151,7 +157,7 @@ impl Reader {
             self.shard.await_ancestors(generation, ancestors.unfinished);
             return Ok(Asked::Left);
         }
-        if let Some(note) = opening.first_note(&self.shard.id, epoch).filter(|_| family.takes_notes) {
+        if let Some(note) = opening.first_note(&self.shard.id, epoch, family.created).filter(|_| family.takes_notes) {
             let stored = calls.note(&note).await?.ok_or("the sink no longer holds the claim of this instance")?;
             self.shard.claimed_in_sink(epoch, &stored);
         }
@@ -214,6 +220,16 @@ impl Reader {
         }
         is_refused
     }
+}
+
+fn lost_rows(shard: &ShardId) -> KinesisError {
+    let problem = format!(
+        "it has no position for shard {shard}, although the lease row says that a sink has written up to its \
+         checkpoint. The sink was restored or emptied, so the checkpoint would skip records. `reset` the shard to \
+         where the rows of the sink end, or remove `adopt_checkpoints` and set `initial_position` to that time or to \
+         `horizon()`"
+    );
+    KinesisError::invalid("sink", problem)
 }
 
 /// Logs that the sink holds the epoch `held`, which is not below that of the lease.

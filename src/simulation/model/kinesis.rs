@@ -37,6 +37,9 @@ mod shown;
 /// The service's time when the model is made, in Unix milliseconds.
 pub(crate) const EPOCH: i64 = 1_700_000_000_000;
 
+/// When the first stream was created.
+pub(crate) const CREATED: i64 = EPOCH + 123;
+
 type Answer<T> = Result<T, FailureKind>;
 
 /// The stream, which all instances of a test share.
@@ -109,7 +112,7 @@ impl Kinesis {
         let state = State {
             exists: true,
             statuses: VecDeque::new(),
-            created: EPOCH + 123,
+            created: CREATED,
             older: 0,
             retention: None,
             max_record_kib: None,

@@ -144,6 +144,33 @@ async fn commits_that_a_failover_has_lost_cost_no_attempt() {
     assert_eq!((table.rows(), dead(&harness).len()), (range("a", 0..60), 0));
 }
 
+// Z6
+#[tokio::test(start_paused = true)]
+async fn a_database_whose_second_lock_waits_for_the_first_is_written_without_marks() {
+    let (harness, mut table) = (Harness::new(&["a", "b"]), Sink::default());
+    table.waits_for_itself = true;
+    let table = Transactions::on(&table);
+    harness.kinesis.put("a", 5_000);
+    harness.kinesis.put("b", 10);
+    to_end(table.write(items(backfill(&harness, &table).await), |_| Ok(()))).await.unwrap();
+    assert_eq!(tally(&table.rows(), &[range("a", 0..5_000), range("b", 0..10)].concat()), EACH_ONCE);
+    assert!(harness.millis() < 5_000, "{} ms", harness.millis());
+}
+
+// Z6
+#[tokio::test(start_paused = true)]
+async fn a_batch_that_looks_like_an_outage_is_halved_until_it_fits() {
+    let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+    harness.kinesis.put("a", 5_000);
+    let written = table.sink.write(items(backfill(&harness, &table).await), async |pending, rows| {
+        pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
+        if rows.len() > 10 { Err(Fault::Outage.because("the connection is closed")) } else { Ok(()) }
+    });
+    to_end(written).await.unwrap();
+    assert_eq!((table.rows(), dead(&harness).len()), (range("a", 0..5_000), 0));
+    assert!(harness.millis() < 15_000, "{} ms", harness.millis());
+}
+
 // Z1, A13
 #[tokio::test(start_paused = true)]
 async fn a_dead_letter_becomes_no_row_after_a_stop_or_a_kill_that_loses_the_leases() {

@@ -581,3 +581,54 @@ async fn without_the_setting_a_sink_begins_at_the_initial_position_with_a_warnin
         assert_eq!(logs.with("`adopt_checkpoints`").len(), 1, "{kind}");
     }
 }
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_sink_that_has_lost_what_followed_the_adoption_skips_nothing() {
+    let streams: [fn() -> KinesisStream; 3] =
+        [|| horizon().adopt_checkpoints(), || latest().adopt_checkpoints(), latest];
+    for (stream, splits) in streams.into_iter().flat_map(|stream| [(stream, false), (stream, true)]) {
+        for (kind, target) in Target::all().into_iter().enumerate() {
+            let (harness, restored) = (Harness::new(&["a"]), target.backup());
+            harness.kinesis.put("a", 10);
+            let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
+            old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+            sleep(seconds(5)).await;
+            harness.kinesis.put("a", 10);
+            if splits {
+                harness.kinesis.split("a", ["b", "c"]);
+            }
+            target.serve(&harness, stream().adopt_checkpoints(), || (), plain).await.unwrap();
+            for start in 0..3 {
+                let failed = restored.serve(&harness, stream(), || (), plain).await;
+                let is_refused = failed.as_ref().is_err_and(|error| error.to_string().contains("restored"));
+                assert!(is_refused, "{kind}, start {start}, splits: {splits}, {:?}: {failed:?}", stream());
+            }
+            restored.serve(&harness, horizon(), || (), plain).await.unwrap();
+            assert_eq!(restored.tally(&[range("a", 0..20)]).await, EACH_ONCE, "{kind}");
+        }
+    }
+}
+
+// Z1, H7
+#[tokio::test(start_paused = true)]
+async fn what_a_sink_has_of_a_deleted_stream_finishes_no_parent_in_the_new_one() {
+    for old_records in [0, 10] {
+        for (kind, target) in Target::of_the_library().into_iter().enumerate() {
+            let harness = Harness::new(&["a", "b", "c"]);
+            let kinesis = &harness.kinesis;
+            target.serve(&forgetting(&harness), latest(), || kinesis.put("b", old_records), plain).await.unwrap();
+            kinesis.recreate(&["a"]);
+            target.serve(&forgetting(&harness), latest(), || kinesis.put("a", 10), plain).await.unwrap();
+            kinesis.put("a", 10);
+            kinesis.split("a", ["b", "c"]);
+            kinesis.put("b", 5);
+            sleep(seconds(60)).await;
+            for _ in 0..2 {
+                target.serve(&forgetting(&harness), latest(), || (), plain).await.unwrap();
+            }
+            let expected = [range("b", 0..old_records), range("a'", 0..20), range("b'", 0..5)];
+            assert_eq!(target.tally(&expected).await, EACH_ONCE, "{kind}, {old_records}");
+        }
+    }
+}

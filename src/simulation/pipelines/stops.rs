@@ -420,3 +420,24 @@ async fn a_start_after_a_kill_says_that_it_waits_for_the_old_leases() {
     sleep(seconds(60)).await;
     assert_eq!((logs.with("waits for").len(), harness.owner("a").await.as_str()), (1, "new"));
 }
+
+// L9
+#[tokio::test(start_paused = true)]
+async fn a_signal_ends_a_sink_although_a_step_hangs_for_a_record_that_a_seek_has_superseded() {
+    let (harness, archive, listener) = (Harness::new(&["a"]), Bucket::default().archive(), StopListener::new());
+    harness.kinesis.put("a", 1);
+    let context = harness.instance("me").context(archive.resume(horizon()));
+    listener.add(&context);
+    let records = start(context).await.unwrap();
+    let seeker = records.seeker();
+    let script = async {
+        sleep(seconds(5)).await;
+        seeker.seek(crate::KinesisPosition::latest()).await.unwrap();
+        listener.hear_signal();
+        harness.millis()
+    };
+    let (written, begun) =
+        join(to_end(archive.write(look_up(items(records), 8, |_| seconds(900)), files(1))), script).await;
+    written.unwrap();
+    assert!(harness.millis() - begun <= DEADLINE, "{} ms", harness.millis() - begun);
+}

@@ -13,6 +13,10 @@ use crate::{
     util::backoff::doubled,
 };
 
+/// The front of a row whose sink has records beyond the checkpoint. No position has this stamp, so the mark says only
+/// that a sink has written.
+const BEYOND_CHECKPOINT: Order = Order::first_of(u64::MAX);
+
 /// What outlasts a lease of the questions to the sink.
 #[derive(Debug, Default)]
 pub(super) struct Inquiry {
@@ -137,7 +141,13 @@ impl SinkLedger {
     /// See [`Marks::front`]. The checkpoint covers the records before `next`, of which `is_first` says that there is
     /// none in this generation.
     pub(super) fn front(&self, checkpoint: &Checkpoint, next: Order, is_first: bool) -> Option<Order> {
-        self.needs.filter(|needs| checkpoint.is_end() || *needs < next && !(is_first && self.is_row_foreign))
+        match self.needs? {
+            needs if checkpoint.is_end() => Some(needs),
+            _ if is_first && self.is_row_foreign => None,
+            needs if needs < next => Some(needs),
+            Order::NONE => None,
+            _ => Some(BEYOND_CHECKPOINT),
+        }
     }
 
     /// Whether a note is due now.
@@ -217,7 +227,10 @@ mod tests {
         let (mut ledger, order) = (SinkLedger::default(), |delivery| Order { epoch: 1, delivery });
         let checkpoint = Checkpoint::parse("after 9").unwrap();
         ledger.written(order(5));
-        assert_eq!([5, 6].map(|next| ledger.front(&checkpoint, order(next), false)), [None, Some(order(5))]);
+        assert_eq!(
+            [5, 6].map(|next| ledger.front(&checkpoint, order(next), false)),
+            [Some(BEYOND_CHECKPOINT), Some(order(5))]
+        );
         ledger.resumed(Order::NONE, true);
         assert_eq!(
             [true, false].map(|is_first| ledger.front(&checkpoint, order(1), is_first)),

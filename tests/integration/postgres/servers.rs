@@ -4,7 +4,7 @@ use std::{
     env, fs,
     net::{TcpListener, TcpStream},
     os::unix::fs::PermissionsExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{self, Child, Command, Stdio},
     sync::atomic::{AtomicU32, Ordering::Relaxed},
 };
@@ -15,25 +15,29 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use crate::wire::eventually;
 
 /// A folder that the user of the servers can write. They refuse to run as root.
-struct Home(PathBuf);
+struct Home {
+    folder: PathBuf,
+    /// The folder of PostgreSQL's programs.
+    programs: PathBuf,
+}
 
 impl Home {
     fn new() -> Self {
         let home = env::temp_dir().join(unique("postgres"));
         fs::create_dir(&home).unwrap();
         fs::set_permissions(&home, fs::Permissions::from_mode(0o777)).unwrap();
-        Self(home)
+        let versions = fs::read_dir("/usr/lib/postgresql").expect("apt install postgresql");
+        let newest = versions.map(|version| version.unwrap().path().join("bin")).max().unwrap();
+        Self { folder: home, programs: newest }
     }
 
     fn command(&self, program: &str) -> Command {
-        let versions = fs::read_dir("/usr/lib/postgresql").expect("apt install postgresql");
-        let newest = versions.map(|version| version.unwrap().path().join("bin")).max().unwrap();
         let mut command = Command::new(if geteuid().is_root() { "setpriv" } else { "env" });
         if geteuid().is_root() {
             command.args(["--reuid=postgres", "--regid=postgres", "--init-groups"]);
         }
-        command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/bin", newest.display())).env("HOME", &self.0);
-        command.arg(program).current_dir(&self.0).stdout(Stdio::null());
+        command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/bin", self.programs.display())).env("HOME", &self.folder);
+        command.arg(program).current_dir(&self.folder).stdout(Stdio::null());
         command
     }
 
@@ -44,7 +48,7 @@ impl Home {
 
 impl Drop for Home {
     fn drop(&mut self) {
-        drop(fs::remove_dir_all(&self.0));
+        drop(fs::remove_dir_all(&self.folder));
     }
 }
 
@@ -70,11 +74,21 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn primary() -> Self {
-        let home = Home::new();
+        Self::create(Home::new())
+    }
+
+    /// A primary of another version, whose programs are in this folder.
+    pub(super) fn of_programs(programs: &Path) -> Self {
+        let mut home = Home::new();
+        home.programs = programs.into();
+        Self::create(home)
+    }
+
+    fn create(home: Home) -> Self {
         home.run("initdb", "--pgdata=data --username=postgres --auth=trust --encoding=UTF8 --no-locale --no-sync");
         let access = "host all guarded 127.0.0.1/32 scram-sha-256\nhost all,replication postgres 127.0.0.1/32 trust\n\
                       hostssl all encrypted 127.0.0.1/32 trust\n";
-        fs::write(home.0.join("data/pg_hba.conf"), access).unwrap();
+        fs::write(home.folder.join("data/pg_hba.conf"), access).unwrap();
         Self::start(home)
     }
 
@@ -89,16 +103,18 @@ impl Server {
         for command in commands {
             server.openssl(command);
         }
-        let folder = server.home.0.display();
+        let folder = server.home.folder.display();
         let tls = format!("ssl = on\nssl_cert_file = '{folder}/server.crt'\nssl_key_file = '{folder}/server.key'\n");
         fs::write(server.file("data/postgresql.auto.conf"), tls).unwrap();
         server.admit(rule);
         server
     }
 
-    pub(super) fn openssl(&self, arguments: &str) {
-        let output = self.home.command("openssl").args(arguments.split(' ')).output().unwrap();
+    /// Returns what it prints.
+    pub(super) fn openssl(&self, arguments: &str) -> String {
+        let output = self.home.command("openssl").stdout(Stdio::piped()).args(arguments.split(' ')).output().unwrap();
         assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
     }
 
     /// Restarts it with one rule in `pg_hba.conf`, of this type.
@@ -113,7 +129,7 @@ impl Server {
     }
 
     pub(super) fn file(&self, name: &str) -> String {
-        self.home.0.join(name).display().to_string()
+        self.home.folder.join(name).display().to_string()
     }
 
     pub(super) fn standby(&self) -> Self {
@@ -124,9 +140,11 @@ impl Server {
 
     fn start(home: Home) -> Self {
         let port = free_port();
-        let settings =
-            format!("listen_addresses = '127.0.0.1'\nport = {port}\nunix_socket_directories = ''\nfsync = off\n");
-        fs::write(home.0.join("data/postgresql.conf"), settings).unwrap();
+        let sockets = home.folder.display();
+        let settings = format!(
+            "listen_addresses = '127.0.0.1'\nport = {port}\nunix_socket_directories = '{sockets}'\nfsync = off\n"
+        );
+        fs::write(home.folder.join("data/postgresql.conf"), settings).unwrap();
         let server = Self { home, port };
         server.control("start");
         server
@@ -150,7 +168,7 @@ impl Server {
 
     /// Sends a signal to the server and its children.
     pub(super) fn signal(&self, signal: Signal) {
-        let Ok(file) = fs::read_to_string(self.home.0.join("data/postmaster.pid")) else { return };
+        let Ok(file) = fs::read_to_string(self.home.folder.join("data/postmaster.pid")) else { return };
         let send = |pid: &str| _ = kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), signal);
         let parent = file.lines().next().unwrap();
         send(parent);
@@ -181,8 +199,8 @@ impl Bouncer {
              listen_port = {port}\nunix_socket_dir =\npool_mode = transaction\nauth_file = users\n{settings}\n",
             behind.port
         );
-        fs::write(home.0.join("pgbouncer.ini"), settings).unwrap();
-        fs::write(home.0.join("users"), "\"guarded\" \"right\"\n").unwrap();
+        fs::write(home.folder.join("pgbouncer.ini"), settings).unwrap();
+        fs::write(home.folder.join("users"), "\"guarded\" \"right\"\n").unwrap();
         let process = home.command("pgbouncer").arg("pgbouncer.ini").stderr(Stdio::null()).spawn().unwrap();
         let bouncer = Self { process, port, _home: home };
         eventually("PgBouncer listens", async || TcpStream::connect(("127.0.0.1", port)).is_ok()).await;

@@ -1,6 +1,6 @@
 //! `sslmode` and `sslrootcert`, against servers that admit only TLS. `psql` says what libpq does in each case.
 
-use std::{fs, process::Command};
+use std::{env, fs, process::Command};
 
 use kinesis_stream::{LeaseStore, PostgresLeaseStore, StoreErrorKind};
 use kinesis_stream_support::chain;
@@ -90,4 +90,72 @@ async fn the_certificates_of_the_manual_of_postgresql_are_accepted() {
         "x509 -req -in server.csr -days 2 -signkey server.key -out server.crt",
     ];
     check_as_libpq(&Server::with_only_tls(&version_1), &[("localhost", "sslmode=require", None)]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL's programs"]
+async fn a_certificate_that_only_libpq_accepts_is_refused_with_the_true_reason() {
+    let signed = |more| {
+        let certificate = "req -x509 -newkey rsa:2048 -nodes -days 2 -keyout server.key -out server.crt";
+        vec![format!("{certificate} -CA root.crt -CAkey root.key {more}")]
+    };
+    let version_1 = vec![
+        "req -new -newkey rsa:2048 -nodes -subj /CN=localhost -keyout server.key -out server.csr".to_owned(),
+        "x509 -req -in server.csr -days 2 -CA root.crt -CAkey root.key -out server.crt".to_owned(),
+    ];
+    let plain = "-addext basicConstraints=critical,CA:FALSE";
+    let table = [
+        (version_1, "localhost", "version 1"),
+        (signed("-subj /CN=localhost".to_owned()), "localhost", "marked as an authority"),
+        (signed(format!("-subj /CN=*.db.test {plain}")), "one.db.test", "subject alternative name"),
+        (signed(format!("-subj /CN=project:instance {plain}")), "project%3Ainstance", "neither a DNS name"),
+    ];
+    for (commands, host, reason) in table {
+        let commands: Vec<_> = [OWN_AUTHORITY[0]].into_iter().chain(commands.iter().map(String::as_str)).collect();
+        let server = Server::with_only_tls(&commands);
+        // Newer versions of OpenSSL make no certificate of version 1.
+        if reason == "version 1" && !server.openssl("x509 -in server.crt -text").contains("Version: 1 ") {
+            continue;
+        }
+        let options = "hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={home}/root.crt";
+        assert!(check(&server, host, options, Some(reason)).await, "libpq: {reason}");
+    }
+}
+
+/// The variable that gives a child process its port.
+const PORT_OF_CHILD: &str = "KINESIS_STREAM_REVOKED_PORT";
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL's programs"]
+async fn a_certificate_that_root_crl_revokes_is_refused() {
+    let url = |port| format!("postgres://postgres@localhost:{port}/postgres?sslmode=verify-full");
+    if let Ok(port) = env::var(PORT_OF_CHILD) {
+        let store = PostgresLeaseStore::new(&url(port), "leases").unwrap().create_if_missing();
+        println!("{:?}", store.leases("default", "stream").await.map_err(|error| (error.kind(), chain(&error))));
+        return;
+    }
+    // Without `crlnumber`, a list has version 1.
+    for numbering in ["", "crlnumber = number"] {
+        let server = Server::with_only_tls(&OWN_AUTHORITY);
+        let settings = format!("[ca]\ndefault_ca = own\n[own]\ndatabase = index\ndefault_md = sha256\n{numbering}\n");
+        for (file, text) in [("ca.conf", settings.as_str()), ("index", ""), ("number", "01\n")] {
+            fs::write(server.file(file), text).unwrap();
+        }
+        fs::create_dir(server.file(".postgresql")).unwrap();
+        fs::copy(server.file("root.crt"), server.file(".postgresql/root.crt")).unwrap();
+        let authority = "ca -config ca.conf -keyfile root.key -cert root.crt";
+        for is_revoked in [false, true] {
+            if is_revoked {
+                server.openssl(&format!("{authority} -revoke server.crt"));
+            }
+            fs::write(server.file(".postgresql/root.crl"), server.openssl(&format!("{authority} -gencrl -crldays 2")))
+                .unwrap();
+            let mut child = Command::new(env::current_exe().unwrap());
+            child.args(["--ignored", "--nocapture", "a_certificate_that_root_crl_revokes_is_refused"]);
+            let output = child.env("HOME", server.file("")).env(PORT_OF_CHILD, server.port.to_string()).output();
+            let said = String::from_utf8(output.unwrap().stdout).unwrap();
+            let expected = if is_revoked { ["Unusable", "root.crl revokes"] } else { ["Ok([])", "1 passed"] };
+            assert!(expected.iter().all(|words| said.contains(words)), "{said}");
+        }
+    }
 }

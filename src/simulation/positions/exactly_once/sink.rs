@@ -43,6 +43,8 @@ struct Tables {
 pub(crate) struct Sink {
     tables: Arc<Mutex<Tables>>,
     pub(super) flaw: Option<LeftOut>,
+    /// A second `lock` of a transaction waits for the first, as on a mutex.
+    pub(crate) waits_for_itself: bool,
 }
 
 impl Sink {
@@ -61,7 +63,7 @@ impl Sink {
 
     /// A copy of all that it holds.
     pub(crate) fn backup(&self) -> Self {
-        Self { tables: Arc::new(Mutex::new(lock(&self.tables).clone())), flaw: self.flaw }
+        Self { tables: Arc::new(Mutex::new(lock(&self.tables).clone())), ..*self }
     }
 
     /// Loses all that was written since a backup, as in a failover.
@@ -144,6 +146,8 @@ impl Sink {
 pub(crate) struct Pending {
     pub(crate) rows: Vec<String>,
     state: Option<(ShardId, String)>,
+    /// How many rows it has locked.
+    locks: u32,
     /// The commit takes effect, and returns this error.
     pub(crate) lost_response: Option<Failed>,
 }
@@ -161,7 +165,11 @@ impl SinkDatabase for Sink {
         Ok(Pending::default())
     }
 
-    async fn lock(&self, _: &mut Pending, key: &SinkKey) -> Result<Option<String>, Failed> {
+    async fn lock(&self, pending: &mut Pending, key: &SinkKey) -> Result<Option<String>, Failed> {
+        pending.locks += 1;
+        if self.waits_for_itself && pending.locks > 1 {
+            return std::future::pending().await;
+        }
         Ok(lock(&self.tables).states.get(&key.shard).cloned())
     }
 

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use kinesis_stream_seeds::Rng;
 
-use super::item::RecordId;
+use super::item::{RECORDS_OF_A_STREAM, RecordId};
 use crate::{
-    DeadLetter,
+    Checkpoint, DeadLetter, ExtendedSequenceNumber, ShardId,
     simulation::model::{clock::Clock, kinesis::Kinesis},
 };
 
@@ -16,6 +16,12 @@ pub(super) struct Content {
     /// The open shards, each with the number of its user records.
     open: BTreeMap<u64, u64>,
     shards: u64,
+    /// The parents of each child.
+    lineage: BTreeMap<u64, Vec<u64>>,
+    /// The last user record of each shard of the first stream.
+    last: BTreeMap<u64, ExtendedSequenceNumber>,
+    /// The index of the first record of each shard.
+    first: u64,
     /// How many dead letters were collected.
     collected: usize,
 }
@@ -33,7 +39,31 @@ impl Content {
         if rng.one_in(2) {
             kinesis.name_children();
         }
-        Self { kinesis, stream, open: (1..=shards).map(|shard| (shard, 0)).collect(), shards, collected: 0 }
+        let open = (1..=shards).map(|shard| (shard, 0)).collect();
+        Self { kinesis, stream, open, shards, lineage: BTreeMap::new(), last: BTreeMap::new(), first: 0, collected: 0 }
+    }
+
+    /// Deletes the stream, and creates one with a single shard.
+    pub(super) fn recreate(&mut self) {
+        self.kinesis.recreate(&["1-"]);
+        self.first += RECORDS_OF_A_STREAM;
+        self.shards = 1;
+        self.open = [(1, self.first)].into();
+        self.lineage.clear();
+    }
+
+    /// The lease rows of a consumer that has read all there is: each shard, its parents and its checkpoint.
+    pub(super) fn all_read(&self) -> Vec<(ShardId, Vec<ShardId>, Checkpoint)> {
+        let id = |shard: &u64| ShardId::from(shard_id(*shard).as_str());
+        let row = |shard| {
+            let parents = self.lineage.get(&shard).into_iter().flatten().map(id).collect();
+            let checkpoint = match self.open.get(&shard) {
+                Some(_) => self.last.get(&shard).cloned().map_or(Checkpoint::Since(0), Checkpoint::After),
+                None => Checkpoint::ShardEnd,
+            };
+            (id(&shard), parents, checkpoint)
+        };
+        (1..=self.shards).map(row).collect()
     }
 
     pub(super) fn open_shards(&self) -> Vec<u64> {
@@ -48,6 +78,7 @@ impl Content {
         }
         let count = self.open.get_mut(&shard).unwrap();
         let before = std::mem::replace(count, *count + user_records as u64);
+        self.last.insert(shard, ExtendedSequenceNumber::new(format!("{shard}-{before}"), *count - before - 1));
         (before..*count).map(|index| RecordId { stream: self.stream, shard, index }).collect()
     }
 
@@ -65,7 +96,8 @@ impl Content {
         }
         self.shards += children.len() as u64;
         self.open.retain(|shard, _| !parents.contains(shard));
-        self.open.extend(children.iter().map(|child| (*child, 0)));
+        self.open.extend(children.iter().map(|child| (*child, self.first)));
+        self.lineage.extend(children.iter().map(|child| (*child, parents.clone())));
         format!("shards {parents:?} of stream {} become {children:?}", self.stream)
     }
 

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use super::{
     item::{Flow, Item, items, shards},
     oracle::Place,
+    plan::Weather,
     world::{Failure, World},
 };
 use crate::{
@@ -14,7 +15,14 @@ use crate::{
     util::mutex::lock,
 };
 
-pub(super) struct DrawnDatabase(pub(super) Arc<World>);
+/// The second field says whether `lock` returns what its transaction has stored.
+pub(super) struct DrawnDatabase(Arc<World>, bool);
+
+impl DrawnDatabase {
+    pub(super) fn new(world: &Arc<World>) -> Self {
+        Self(Arc::clone(world), world.below(3) > 0)
+    }
+}
 
 #[derive(Default)]
 pub(super) struct Changes {
@@ -68,6 +76,9 @@ impl SinkDatabase for DrawnDatabase {
     }
 
     async fn lock(&self, changes: &mut Changes, key: &SinkKey) -> Result<Option<String>, Failed> {
+        if self.1 && !changes.state.is_empty() {
+            return Ok(Some(changes.state.clone()));
+        }
         changes.key = name(key);
         changes.read = lock(&self.0.table.0).states.get(&changes.key).cloned();
         Ok(changes.read.clone())
@@ -112,6 +123,12 @@ pub(super) async fn write(
     let written = sink.write(flow, async |changes, rows| {
         changes.rows = items(rows);
         world.may_panic(&changes.rows);
+        // Only a transaction with a mark can show that.
+        if !changes.state.is_empty() && world.plan.weather != Weather::Calm && world.fails(60) {
+            world.oracle().note("the function goes on after a deadlock");
+            *changes = Changes::default();
+            return Ok(());
+        }
         world.admit(&shards(&changes.rows)).map_err(|failure| judge(world, failure, &changes.rows))
     });
     written.await

@@ -10,6 +10,9 @@ use crate::{Delivery, KinesisError, types::extended_sequence_number::ExtendedSeq
 /// The names of the streams. Their shards have the same names.
 pub(super) const STREAMS: [&str; 2] = ["s", "t"];
 
+/// The records of a recreated stream are numbered from a multiple of this.
+pub(super) const RECORDS_OF_A_STREAM: u64 = 1_000_000;
+
 /// The most steps of a pipeline.
 pub(super) const MOST_STEPS: usize = 4;
 
@@ -22,10 +25,12 @@ pub(super) struct RecordId {
 }
 
 impl RecordId {
-    /// The model names a record after its shard and the number of user records before it.
+    /// The model names a record after its shard and the number of user records before it, with an apostrophe
+    /// for each earlier stream.
     pub(super) fn new(stream: usize, number: &ExtendedSequenceNumber) -> Self {
         let (shard, before) = number.sequence_number().as_str().split_once('-').unwrap();
-        let index = before.parse::<u64>().unwrap() + number.sub_sequence_number();
+        let first = before.matches('\'').count() as u64 * RECORDS_OF_A_STREAM;
+        let index = first + before.trim_start_matches('\'').parse::<u64>().unwrap() + number.sub_sequence_number();
         Self { stream, shard: shard.parse().unwrap(), index }
     }
 }

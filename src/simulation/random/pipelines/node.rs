@@ -178,7 +178,10 @@ impl Program {
             lock(&self.run).get_or_insert_default().push(Arc::clone(&context));
             match start(context).await {
                 Ok(subscription) => return subscription,
-                Err(error) => self.world.oracle().note(&format!("{} does not start: {error}", self.owner)),
+                Err(error) => {
+                    self.world.note_lost_rows(&error);
+                    self.world.oracle().note(&format!("{} does not start: {error}", self.owner));
+                }
             }
             sleep(seconds(1)).await;
         }
@@ -188,7 +191,7 @@ impl Program {
     async fn run(&self) {
         let world = &self.world;
         let archive = matches!(world.plan.sink, Sink::Archive(_)).then(|| archive::open(world));
-        let database = DatabaseSink::new(DrawnDatabase(Arc::clone(world)));
+        let database = DatabaseSink::new(DrawnDatabase::new(world));
         let (mut flows, mut handles) = (Vec::new(), Vec::new());
         for index in 0..self.links.len() {
             let subscription = self.subscribe(index, archive.as_ref(), &database).await;

@@ -165,6 +165,19 @@ impl Oracle {
         self.history = mem::take(&mut self.owed).into_keys().map(|(item, _)| item).collect();
     }
 
+    /// Notes that the operator has asked for the records from before the first start.
+    pub(super) fn reads_history(&mut self) {
+        self.history.clear();
+    }
+
+    /// Notes that a stream is deleted with all its records.
+    pub(super) fn deleted(&mut self, stream: usize) {
+        self.owed.retain(|(item, _), _| item.record.stream != stream);
+        for (_, put) in self.arrived.iter_mut().filter(|(item, _)| item.record.stream == stream) {
+            *put = None;
+        }
+    }
+
     /// How many rows the sink has got.
     pub(super) fn rows(&self) -> usize {
         self.arrived.len()

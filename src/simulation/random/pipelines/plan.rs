@@ -30,6 +30,10 @@ pub(super) struct Starts {
     pub(super) leases: Leases,
     /// Now and then all processes stop, and the sink may be restored.
     pub(super) stops: bool,
+    /// The leases hold the checkpoints of a consumer without a sink, and `adopt_checkpoints` stays set.
+    pub(super) adopts: bool,
+    /// A stream may be deleted and created again while nothing runs.
+    pub(super) recreates: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -247,8 +251,10 @@ impl Plan {
             };
             if plan.resumes() && plan.weather != Weather::Calm && rng.one_in(2) {
                 let initial = *rng.pick(&[Initial::Horizon, Initial::Latest, Initial::Latest, Initial::Ago]);
-                plan.starts =
-                    Starts { initial, leases: *rng.pick(&[Leases::Kept, Leases::Lost, Leases::InMemory]), stops: true };
+                let leases = *rng.pick(&[Leases::Kept, Leases::Lost, Leases::InMemory]);
+                let adopts = leases == Leases::Kept && rng.one_in(2);
+                plan.starts = Starts { initial, leases, stops: true, adopts, recreates: false };
+                plan.starts.recreates = !plan.may_forget_its_beginning() && rng.one_in(2);
             }
             if plan.is_valid() {
                 return plan;
@@ -319,14 +325,23 @@ impl Plan {
         match error {
             KinesisError::Invalid { what: "pipeline", .. } => self.has_chunks() || is_run,
             KinesisError::Invalid { what: "initial_position", .. } => self.may_forget_its_beginning(),
+            KinesisError::Invalid { what: "sink", problem } if problem.contains("restored") => self.starts.adopts,
+            KinesisError::Invalid { what: "sink", problem } => {
+                problem.contains("deadlock") && self.weather != Weather::Calm
+            }
+            KinesisError::StreamRecreated { .. } | KinesisError::CheckpointLost { .. } => self.starts.recreates,
             _ => false,
         }
     }
 
     /// Whether only the leases know where the consumer began, and may not last (Z1).
     pub(super) fn may_forget_its_beginning(&self) -> bool {
-        let is_users = !matches!(self.sink, Sink::Archive(_) | Sink::Transactions(_));
-        is_users && self.starts.initial != Initial::Horizon && self.starts.leases != Leases::Kept
+        !self.has_own_sink() && self.starts.initial != Initial::Horizon && self.starts.leases != Leases::Kept
+    }
+
+    /// Whether the sink is an exactly-once sink of the library.
+    pub(super) fn has_own_sink(&self) -> bool {
+        matches!(self.sink, Sink::Archive(_) | Sink::Transactions(_))
     }
 
     /// Whether the sink says where a shard resumes.

@@ -51,6 +51,9 @@ pub(super) fn settings(
         .max_buffered_bytes(if world.below(3) == 0 { 32 << 10 } else { 64 << 20 })
         .checkpoint_interval(if world.below(4) == 0 { seconds(20) } else { seconds(1) })
         .drain_timeout(if world.fails(3) { seconds(2) } else { seconds(20) });
+    if world.plan.starts.adopts && !world.reads_history.load(Ordering::Relaxed) {
+        stream = stream.adopt_checkpoints();
+    }
     for setting in &source.options {
         stream = match setting {
             Setting::FanOut => stream.fan_out(FanOut::registered("pipelines")),
@@ -183,6 +186,7 @@ impl Watch {
         if let KinesisError::Invalid { what: "initial_position", .. } = error {
             self.world.reads_history.store(true, Ordering::Relaxed);
         }
+        self.world.note_lost_rows(error);
         if error.class() != ErrorClass::Lasting && !self.world.plan.explains(error) {
             self.world.oracle().violate(format!("error: {}", Chain(error)));
         }

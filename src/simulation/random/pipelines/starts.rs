@@ -1,6 +1,8 @@
 //! The starts of a consumer whose sink stores positions (Z1): where it first begins, and what it finds after all its
-//! processes have stopped. Meanwhile records arrive and shards split, the leases may be lost, and the sink may be
-//! restored from a backup.
+//! processes have stopped. Meanwhile records arrive and shards split, a stream may be recreated, the leases may be
+//! lost, and the sink may be restored from a backup.
+
+use std::sync::atomic::Ordering;
 
 use futures::FutureExt;
 
@@ -12,7 +14,9 @@ use super::{
     plan::{Initial, Leases},
     table::Rows,
 };
-use crate::{Lease, LeaseStore, MemoryLeaseStore, util::mutex::lock};
+use crate::{
+    Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Take, simulation::model::kinesis::CREATED, util::mutex::lock,
+};
 
 /// By then, in milliseconds, the last call of a dead process has reached the sink.
 pub(super) const SINK_DELAY: u64 = 16_000;
@@ -42,6 +46,9 @@ impl Fleet {
     /// Starts the first process. Under `latest` and `ago` the streams have a history that nobody is to read, and the
     /// first start is over once the lease rows say where it has begun.
     pub(super) fn start_first(&mut self) {
+        if self.world.plan.starts.adopts {
+            return self.migrate();
+        }
         if self.world.plan.starts.initial == Initial::Horizon {
             self.put();
             return self.join();
@@ -61,6 +68,25 @@ impl Fleet {
             }
             self.pass(1_000);
         }
+    }
+
+    /// Starts the first process behind a consumer without a sink, which has read all there is.
+    fn migrate(&mut self) {
+        self.change_streams();
+        for (stream, content) in STREAMS.iter().zip(&self.world.streams) {
+            for (shard, parents, checkpoint) in lock(content).all_read() {
+                let key = LeaseKey::new("test", *stream, shard);
+                let take = Take::new(key.clone(), "old").with_parents(parents).with_stream_created(Some(CREATED));
+                let held = Held::new(key, "old", 1);
+                self.leases.take(&take).now_or_never().unwrap().unwrap();
+                self.leases.checkpoint(&held, &checkpoint).now_or_never().unwrap().unwrap();
+                self.leases.release(&held).now_or_never().unwrap().unwrap();
+            }
+        }
+        self.world.oracle().begins();
+        self.back_up();
+        self.put();
+        self.join();
     }
 
     fn change_streams(&mut self) {
@@ -91,12 +117,21 @@ impl Fleet {
         self.leaving.clear();
         self.change_streams();
         self.pass(SINK_DELAY + 1);
+        if self.world.plan.starts.recreates && self.rng.one_in(3) {
+            let stream = self.rng.index(self.world.streams.len());
+            self.note(&format!("stream {stream} is recreated"));
+            self.world.oracle().deleted(stream);
+            lock(&self.world.streams[stream]).recreate();
+            lock(&self.world.complete).clear();
+            self.change_streams();
+        }
         if self.world.plan.starts.leases == Leases::Lost && self.rng.one_in(2) {
             self.note("the leases are lost");
             forget(&self.leases);
         }
         if let Some(Backup { table, bucket, rows }) = self.backup.take_if(|_| self.rng.one_in(2)) {
             self.note("the sink is restored");
+            self.world.was_restored.store(true, Ordering::Relaxed);
             self.world.table.restore(table);
             self.world.bucket.restore(bucket);
             self.world.oracle().restored(rows);

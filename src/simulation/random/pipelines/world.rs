@@ -25,6 +25,7 @@ use super::{
     table::Table,
 };
 use crate::{
+    KinesisError,
     simulation::model::{clock::Clock, harness::millis, network::Network},
     util::mutex::lock,
 };
@@ -68,6 +69,7 @@ pub(super) struct World {
     pub(super) is_repaired: AtomicBool,
     /// The program was given `horizon()`, after a start had asked for that.
     pub(super) reads_history: AtomicBool,
+    pub(super) was_restored: AtomicBool,
     pub(super) faults_are_over: AtomicBool,
     /// How many calls have panicked.
     panics: AtomicU64,
@@ -89,6 +91,7 @@ impl World {
             obstructed: Mutex::default(),
             is_repaired: AtomicBool::new(false),
             reads_history: AtomicBool::new(false),
+            was_restored: AtomicBool::new(false),
             faults_are_over: AtomicBool::new(false),
             panics: AtomicU64::new(0),
             oracle: Mutex::new(Oracle::new(plan.clone(), clock.clone())),
@@ -137,6 +140,19 @@ impl World {
         } else {
             self.oracle().blame(items);
         }
+    }
+
+    /// Does what the error asks for, if it says that the sink has lost rows since it adopted the checkpoints.
+    pub(super) fn note_lost_rows(&self, error: &KinesisError) {
+        if !matches!(error, KinesisError::Invalid { what: "sink", problem } if problem.contains("restored")) {
+            return;
+        }
+        // A sink of the user's has no position after records that were acknowledged without a row.
+        if self.plan.has_own_sink() && !self.was_restored.load(Ordering::Relaxed) {
+            self.oracle().violate(format!("error: no sink was restored, and yet: {error}"));
+        }
+        self.reads_history.store(true, Ordering::Relaxed);
+        self.oracle().reads_history();
     }
 
     /// Takes a few milliseconds, and now and then `slow`.

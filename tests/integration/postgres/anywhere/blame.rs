@@ -258,3 +258,21 @@ async fn a_write_that_is_dropped_in_a_transaction_spends_no_attempt() {
     timeout(PATIENCE, sink.write(records, write)).await.unwrap().unwrap();
     assert_eq!((job.rows().await, job.letters()), ((0..20).collect(), vec![]));
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_missing_grant_on_a_sequence_that_only_some_records_need_is_a_wrong_setup() {
+    let job = Job::new(1, 0..100).await;
+    job.sql("CREATE TABLE {table}_tenths (id serial); CREATE ROLE {table}").await;
+    job.sql("GRANT INSERT ON {table}, {table}_tenths TO {table}").await;
+    let tenth = format!("SET LOCAL ROLE {0}; INSERT INTO {0}_tenths DEFAULT VALUES; RESET ROLE", job.table);
+    let written = job.backfill(job.sink(), async |transaction, rows| {
+        if rows.iter().any(|row| row.payload() % 10 == 9) {
+            transaction.batch_execute(&tenth).await?;
+        }
+        insert(&job.table, transaction, rows).await
+    });
+    let error = written.await.unwrap_err();
+    assert!(matches!(error, KinesisError::Invalid { .. }) && error.to_string().contains("for sequence"), "{error}");
+    assert_eq!(job.letters(), []);
+}

@@ -12,7 +12,7 @@ use crate::{
         job::{Job, STREAM, insert, numbers},
         log::Log,
     },
-    wire::{eventually, quick, reading},
+    wire::{eventually, instance, quick, reading},
 };
 
 const FIRST_SHARD: &str = "shardId-000000000000";
@@ -173,4 +173,45 @@ async fn a_warning_names_the_consumer_that_a_migration_has_put_into_the_table() 
     records.close().await;
     let warnings = log.with(&["WARN", "order-table"]);
     assert!(warnings.first().is_some_and(|line| line.contains("default")), "{warnings:?}");
+}
+
+// Z1
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_backup_from_before_the_adoption_ends_each_start() {
+    let job = Job::new(1, 0..100).await;
+    let old = reading(&job.kinesis, &job.leases, quick(STREAM).stop_at_tip()).await;
+    let closer = old.closer();
+    old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+    closer.close().await;
+    job.publish(STREAM, 100..200).await;
+    let adopting = || job.stream(STREAM).adopt_checkpoints();
+    catch_up(&job, adopting()).await;
+    job.sql("TRUNCATE {table}; DROP TABLE {table}_positions").await;
+    for _ in 0..3 {
+        let sink = job.sink();
+        let broker = instance(&job.kinesis, &job.leases).await;
+        let ended = match broker.subscribe(sink.resume(adopting().stop_at_tip())).await {
+            Ok(records) => job.spawn(sink, records).ended().await,
+            Err(error) => Err(error),
+        };
+        assert!(ended.unwrap_err().to_string().contains("restored"));
+    }
+}
+
+// Z1, H7
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn the_states_of_a_deleted_stream_do_not_hide_the_rest_of_a_parent() {
+    let job = Job::new(4, 0..0).await;
+    serve_without_leases(&job, 0..100).await;
+    job.kinesis.delete_stream(STREAM).await;
+    // The emulator tells the time of the creation in seconds.
+    sleep(Duration::from_secs(3)).await;
+    job.kinesis.create_stream(STREAM, 1).await;
+    serve_without_leases(&job, 100..200).await;
+    job.publish(STREAM, 200..300).await;
+    job.kinesis.split(STREAM, FIRST_SHARD).await;
+    sleep(Duration::from_secs(3)).await;
+    serve_without_leases(&job, 300..400).await;
 }

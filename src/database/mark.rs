@@ -1,0 +1,154 @@
+//! The mark that shows whether the user's function has ended its transaction (Z6).
+//!
+//! MySQL commits a transaction at `CREATE TABLE`, and rolls it back at a deadlock. Later statements then succeed one by
+//! one. So a transaction stores a mark in its state before the function, and the new position replaces it.
+//!
+//! | the mark is | so the transaction was |
+//! |---|---|
+//! | gone after the function | rolled back |
+//! | found by another transaction | committed |
+//!
+//! **Not every `lock` returns what its transaction has stored:** an implementation may send its writes with the commit.
+//! The first transaction of a sink finds that out, and such a database gets no marks.
+
+use std::{
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::time::{Instant, timeout};
+
+use super::{
+    SinkDatabase,
+    row_state::RowState,
+    rows::{Rows, STATE_TIMEOUT},
+};
+use crate::{
+    adapters::blame::{Failed, Fault},
+    position::resume::SinkKey,
+};
+
+/// How long a second `lock` may take besides ten times the first one. After that it waits for its own transaction.
+const SELF_LOCK_WAIT: Duration = Duration::from_secs(1);
+
+/// How long the first transaction stays open after its function, so that another one can look for its mark.
+const LOOK_WAIT: Duration = Duration::from_millis(250);
+
+const ROLLED_BACK: &str = "its function has gone on after the transaction was rolled back, as by a deadlock, so later \
+                           statements may have taken effect alone; return each error of the database from it";
+
+const COMMITTED: &str = "its function has committed the transaction, so rows may be stored without their position; \
+                         remove COMMIT from it, and each statement that commits, such as CREATE TABLE in MySQL";
+
+/// What a sink and its clones know about marks.
+#[derive(Debug, Default)]
+pub(super) struct Marking {
+    /// Whether transactions get marks. Not set before that is known.
+    is_on: OnceLock<bool>,
+    /// Another transaction has looked for a mark.
+    has_looked: AtomicBool,
+    count: AtomicU64,
+}
+
+impl Marking {
+    /// For a database that checks its transactions itself.
+    #[cfg(feature = "postgres")]
+    pub(super) fn off() -> Self {
+        Self { is_on: false.into(), ..Self::default() }
+    }
+}
+
+/// The mark of one transaction: the name of the sink, and a number.
+pub(super) struct Mark<'a, D> {
+    rows: &'a Rows<D>,
+    key: &'a SinkKey,
+    text: String,
+}
+
+/// What has become of a transaction that was to get a mark.
+pub(super) enum Marked<'a, D: SinkDatabase> {
+    With(D::Transaction, Mark<'a, D>),
+    Without(D::Transaction),
+    /// The database cannot have marks. The transaction that has shown this is rolled back.
+    RolledBack,
+}
+
+impl<'a, D: SinkDatabase> Mark<'a, D> {
+    /// Stores a mark in a transaction that has locked this state. The lock was asked for at `began`.
+    pub(super) async fn store(
+        rows: &'a Rows<D>,
+        key: &'a SinkKey,
+        mut transaction: D::Transaction,
+        state: &RowState,
+        began: Instant,
+    ) -> Result<Marked<'a, D>, Failed> {
+        if state.open.as_ref().is_some_and(|left| left.starts_with(&*rows.writer)) {
+            // The mark is removed, so that a write with another function can follow.
+            rows.replace(transaction, key, &RowState { open: None, ..state.clone() }).await?;
+            return Err(Fault::Broken.because(COMMITTED));
+        }
+        if state.open.is_some() {
+            tracing::warn!(
+                stream = key.stream(),
+                shard = key.shard(),
+                "the function of an earlier process has committed its transaction: the rows of one batch may be \
+                 written twice"
+            );
+        }
+        let is_on = rows.marking.is_on.get().copied();
+        if is_on == Some(false) {
+            return Ok(Marked::Without(transaction));
+        }
+        let text = format!("{}.{}.", rows.writer, rows.marking.count.fetch_add(1, Relaxed));
+        let marked = RowState { open: Some(text.clone()), ..state.clone() }.text();
+        let mark = Self { rows, key, text };
+        let wait = SELF_LOCK_WAIT + 10 * began.elapsed();
+        rows.call(STATE_TIMEOUT, rows.database.store(&mut transaction, key, &marked)).await?;
+        if is_on == Some(true) {
+            return Ok(Marked::With(transaction, mark));
+        }
+        match timeout(wait.min(STATE_TIMEOUT), mark.is_in(&mut transaction)).await {
+            Ok(Ok(true)) => {
+                _ = rows.marking.is_on.set(true);
+                return Ok(Marked::With(transaction, mark));
+            }
+            Ok(Err(failed)) if matches!(failed.fault, Fault::Outage | Fault::Conflict) => return Err(failed),
+            _ => {}
+        }
+        // If the connection has stalled, the rollback fails, and nothing is concluded.
+        rows.roll_back(transaction).await?;
+        if rows.marking.is_on.set(false).is_ok() {
+            tracing::info!(
+                "`lock` does not return what its transaction has stored, so the sink cannot check that its function \
+                 leaves the transaction open"
+            );
+        }
+        Ok(Marked::RolledBack)
+    }
+
+    async fn is_in(&self, transaction: &mut D::Transaction) -> Result<bool, Failed> {
+        let state = self.rows.database.lock(transaction, self.key).await.map_err(|error| self.rows.judge_own(error))?;
+        Ok(state.is_some_and(|state| state.contains(&self.text)))
+    }
+
+    /// Fails if the transaction was rolled back.
+    pub(super) async fn check(&self, transaction: &mut D::Transaction) -> Result<(), Failed> {
+        if self.is_in(transaction).await? { Ok(()) } else { Err(Fault::Broken.because(ROLLED_BACK)) }
+    }
+
+    /// The failure of a transaction that was committed. Only the first call of a sink looks for that, and waits at most
+    /// `limit`: if the transaction is open, the other one waits for its lock.
+    pub(super) async fn find_committed(&self, limit: Duration) -> Option<Failed> {
+        if self.rows.marking.has_looked.swap(true, Relaxed) {
+            return None;
+        }
+        let (rows, key) = (self.rows.clone(), self.key.clone());
+        // In a task of its own, since a call may block its thread.
+        let look = tokio::spawn(async move { rows.read(&key).await.ok()??.open });
+        let found = timeout(limit.min(LOOK_WAIT), look).await.ok()?.ok()??;
+        (found == self.text).then(|| Fault::Broken.because(COMMITTED))
+    }
+}

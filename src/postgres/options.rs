@@ -1,0 +1,108 @@
+//! Splits a connection string into its options, by the rules of libpq: pure.
+//!
+//! Two things that libpq refuses in a URL have only one meaning, and are accepted: a `=` in a value of the query, and a
+//! `%` without two digits.
+
+use percent_encoding::percent_decode_str;
+
+/// One option of a connection string. A password need not be UTF-8.
+#[derive(Debug)]
+pub(super) struct Pair {
+    pub(super) key: String,
+    pub(super) value: Vec<u8>,
+}
+
+/// What is wrong with a connection string. The text quotes no part of it.
+type Problem = &'static str;
+
+pub(super) const MALFORMED: Problem = "malformed";
+
+/// The options in their order. Of several with one key, the last one counts.
+pub(super) fn split(connection: &str) -> Result<Vec<Pair>, Problem> {
+    let url = connection.strip_prefix("postgres://").or_else(|| connection.strip_prefix("postgresql://"));
+    let pairs = match url {
+        Some(url) => split_url(url)?,
+        None => split_pairs(connection).ok_or(MALFORMED)?,
+    };
+    if pairs.iter().any(|pair| pair.value.contains(&0)) { Err(MALFORMED) } else { Ok(pairs) }
+}
+
+/// The options of `user:password@host:port,host:port/database?key=value&key=value`.
+fn split_url(url: &str) -> Result<Vec<Pair>, Problem> {
+    let (login, rest) = url.split_once('@').filter(|(login, _)| !login.contains('/')).unwrap_or(("", url));
+    // libpq would take the end of such a password for the host.
+    if login.split_once('?').is_some_and(|(_, query)| query.contains("password=") || query.contains("user=")) {
+        return Err("malformed: put a `/` before the `?`, or write the `@` in the query as `%40`");
+    }
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let (hosts, ports, rest) = split_hosts(rest).ok_or(MALFORMED)?;
+    let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let database = path.strip_prefix('/').unwrap_or(path);
+    let named = [("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)];
+    let mut pairs = Vec::new();
+    for (key, value) in named.into_iter().filter(|(_, value)| !value.is_empty()) {
+        pairs.push(Pair { key: key.into(), value: percent_decode_str(value).collect() });
+    }
+    for option in query.split_terminator('&') {
+        let (key, value) = option.split_once('=').ok_or(MALFORMED)?;
+        let key = percent_decode_str(key).decode_utf8().map_err(|_| MALFORMED)?;
+        pairs.push(Pair { key: key.into(), value: percent_decode_str(value).collect() });
+    }
+    Ok(pairs)
+}
+
+/// The hosts and the ports at the start of this text, each as a list with commas, and what follows them.
+fn split_hosts(mut text: &str) -> Option<(String, String, &str)> {
+    let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+    loop {
+        let (host, rest) = match text.strip_prefix('[') {
+            Some(address) => address.split_once(']').filter(|(address, _)| !address.is_empty())?,
+            None => split_before(text, &[':', '/', '?', ',']),
+        };
+        let (port, rest) = rest.strip_prefix(':').map_or(("", rest), |port| split_before(port, &['/', '?', ',']));
+        hosts.push(host);
+        ports.push(port);
+        match rest.chars().next() {
+            Some(',') => text = &rest[1..],
+            Some('/' | '?') | None => return Some((hosts.join(","), ports.join(","), rest)),
+            Some(_) => return None,
+        }
+    }
+}
+
+fn split_before<'a>(text: &'a str, ends: &[char]) -> (&'a str, &'a str) {
+    text.split_at(text.find(ends).unwrap_or(text.len()))
+}
+
+/// The options of `key=value key='a value'`.
+fn split_pairs(connection: &str) -> Option<Vec<Pair>> {
+    let (mut pairs, mut rest) = (Vec::new(), connection.trim_start_matches(is_space));
+    while !rest.is_empty() {
+        let (key, after) = rest.split_once('=')?;
+        let (value, after) = split_value(after.trim_start_matches(is_space))?;
+        pairs.push(Pair { key: key.trim_end_matches(is_space).into(), value: value.into() });
+        rest = after.trim_start_matches(is_space);
+    }
+    Some(pairs)
+}
+
+/// The value at the start of this text, without its quotes and backslashes, and what follows it.
+fn split_value(text: &str) -> Option<(String, &str)> {
+    let is_quoted = text.starts_with('\'');
+    let (mut letters, mut value) = (text[usize::from(is_quoted)..].chars(), String::new());
+    loop {
+        match letters.next() {
+            None if is_quoted => return None,
+            None => return Some((value, "")),
+            Some('\'') if is_quoted => return Some((value, letters.as_str())),
+            Some(space) if is_space(space) && !is_quoted => return Some((value, letters.as_str())),
+            Some('\\') => value.extend(letters.next()),
+            Some(letter) => value.push(letter),
+        }
+    }
+}
+
+/// As `isspace` of C.
+fn is_space(letter: char) -> bool {
+    matches!(letter, ' ' | '\t'..='\r')
+}

@@ -1,0 +1,55 @@
+//! The certificates that `root.crl` revokes.
+//!
+//! **rustls cannot read a list of version 1,** which `openssl ca` writes by default. So the lists are read here. Their
+//! signatures are not checked: the file is trusted as `root.crt` is, and can only refuse a server.
+
+use std::{fs, path::Path};
+
+use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject};
+use x509_cert::{
+    TbsCertificate,
+    crl::RevokedCert,
+    der::{Any, Decode, Encode, Tag, Tagged},
+    name::Name,
+};
+
+/// Each issuer, with the certificates that it has revoked.
+#[derive(Debug, Default)]
+pub(super) struct Revoked(Vec<(Name, Vec<RevokedCert>)>);
+
+impl Revoked {
+    /// This blocks while it reads the file. The error names cause and remedy.
+    pub(super) fn read(file: &Path) -> Result<Self, String> {
+        let name = file.display();
+        let text =
+            fs::read(file).map_err(|error| format!("{name} cannot be read: {error}. Correct its permissions"))?;
+        Self::parse(&text).ok_or_else(|| {
+            format!("{name} is malformed: it must hold lists in PEM format, each from -----BEGIN X509 CRL-----")
+        })
+    }
+
+    fn parse(text: &[u8]) -> Option<Self> {
+        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+        let lists = CertificateRevocationListDer::pem_slice_iter(text).map(|list| parse_list(&list.ok()?));
+        let lists: Vec<_> = lists.collect::<Option<_>>()?;
+        (!lists.is_empty() || text.trim_ascii().is_empty()).then_some(Self(lists))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.iter().all(|(_, revoked)| revoked.is_empty())
+    }
+
+    pub(super) fn contains(&self, certificate: &TbsCertificate) -> bool {
+        let of_issuer = self.0.iter().filter(|(issuer, _)| *issuer == certificate.issuer);
+        of_issuer.flat_map(|(_, revoked)| revoked).any(|revoked| revoked.serial_number == certificate.serial_number)
+    }
+}
+
+/// The sequences in a list are its algorithm, its issuer and, if there are any, the revoked certificates (RFC 5280).
+fn parse_list(list: &[u8]) -> Option<(Name, Vec<RevokedCert>)> {
+    let fields: Vec<Any> = Vec::<Any>::from_der(list).ok()?.first()?.decode_as().ok()?;
+    let mut sequences = fields.iter().filter(|field| field.tag() == Tag::Sequence).skip(1);
+    let issuer = Name::from_der(&sequences.next()?.to_der().ok()?).ok()?;
+    let revoked = sequences.next().map_or(Ok(Vec::new()), Any::decode_as).ok()?;
+    Some((issuer, revoked))
+}

@@ -1,0 +1,270 @@
+//! `DatabaseSink` on MariaDB, with the `SinkDatabase` of the example. `.ci/run copied` runs these tests.
+
+#![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
+
+use kinesis_stream::{DatabaseFault, DatabaseSink, SinkDatabase, SinkKey, contract, prelude::*};
+use kinesis_stream_testing::{Emulator, unique};
+use mysql_async::{Error, Opts, OptsBuilder, Pool, Result, Transaction, Value, prelude::Queryable};
+use tokio::time::{sleep, timeout};
+
+use self::example::MySql;
+
+#[expect(dead_code, reason = "this needs only the database of that program")]
+#[path = "../examples/mysql.rs"]
+mod example;
+
+/// The database of the example, with one change.
+struct Changed(MySql, Change);
+
+#[derive(Clone, Copy, Debug)]
+enum Change {
+    None,
+    IgnoresTimeout,
+    /// Each error has this fault.
+    Judges(DatabaseFault),
+}
+
+impl SinkDatabase for Changed {
+    type Transaction = Transaction<'static>;
+    type Error = Error;
+
+    async fn create(&self, key: &SinkKey) -> Result<()> {
+        self.0.create(key).await
+    }
+
+    async fn begin(&self, timeout: Duration) -> Result<Self::Transaction> {
+        let mut transaction = self.0.begin(timeout).await?;
+        if let Change::IgnoresTimeout = self.1 {
+            transaction.query_drop("SET SESSION wait_timeout = DEFAULT").await?;
+        }
+        Ok(transaction)
+    }
+
+    async fn lock(&self, transaction: &mut Self::Transaction, key: &SinkKey) -> Result<Option<String>> {
+        self.0.lock(transaction, key).await
+    }
+
+    async fn store(&self, transaction: &mut Self::Transaction, key: &SinkKey, state: &str) -> Result<()> {
+        self.0.store(transaction, key, state).await
+    }
+
+    async fn commit(&self, transaction: Self::Transaction) -> Result<()> {
+        self.0.commit(transaction).await
+    }
+
+    async fn rollback(&self, transaction: Self::Transaction) -> Result<()> {
+        self.0.rollback(transaction).await
+    }
+
+    fn fault(&self, error: &Error) -> DatabaseFault {
+        match self.1 {
+            Change::Judges(fault) => fault,
+            _ => self.0.fault(error),
+        }
+    }
+}
+
+/// A database of its own, and a stream whose keys are the numbers from 0.
+struct Site {
+    options: Opts,
+    kinesis: Emulator,
+}
+
+impl Site {
+    async fn new(records: usize, bytes: usize) -> Self {
+        let name = unique("shop").replace('-', "_");
+        let tables = format!(
+            "CREATE DATABASE {name}; CREATE TABLE {name}.sink_states LIKE sink_states;
+             CREATE TABLE {name}.numbers (n bigint, data mediumblob)"
+        );
+        example::connect().await.unwrap().0.get_conn().await.unwrap().query_drop(tables).await.unwrap();
+        let options = Opts::from_url(&std::env::var("DATABASE_URL").unwrap()).unwrap();
+        let kinesis = Emulator::start();
+        kinesis.create_stream("numbers", 1).await;
+        for first in (0..records).step_by(100) {
+            kinesis
+                .put_all("numbers", (first..records.min(first + 100)).map(|n| (n.to_string(), vec![b'.'; bytes])))
+                .await;
+        }
+        Self { options: OptsBuilder::from_opts(options).db_name(Some(name)).into(), kinesis }
+    }
+
+    fn database(&self, change: Change) -> Changed {
+        Changed(MySql(Pool::new(self.options.clone())), change)
+    }
+
+    async fn connect(&self) -> mysql_async::Conn {
+        mysql_async::Conn::new(self.options.clone()).await.unwrap()
+    }
+
+    async fn sql(&self, statements: &str) {
+        self.connect().await.query_drop(statements).await.unwrap();
+    }
+
+    async fn rows(&self) -> Vec<usize> {
+        self.connect().await.query("SELECT n FROM numbers ORDER BY n").await.unwrap()
+    }
+
+    /// Writes all that the stream has. A record that is given up is dropped.
+    async fn backfill(
+        &self,
+        change: Change,
+        insert: impl AsyncFnOnce(&mut Transaction<'static>, &[Delivery]) -> Result<()> + Clone + Send,
+    ) -> std::result::Result<(), KinesisError> {
+        let broker = KinesisBroker::new().endpoint(self.kinesis.endpoint()).region("us-east-1").test_credentials();
+        let broker = broker.connect().await.unwrap();
+        let stream = KinesisStream::new("numbers").initial_position(KinesisPosition::horizon()).stop_at_tip();
+        let stream = stream.max_attempts(1).dead_letter_with(|_| future::ok::<_, KinesisError>(()));
+        let sink = DatabaseSink::new(self.database(change));
+        let records = broker.subscribe(sink.resume(stream)).await.unwrap();
+        let written = timeout(Duration::from_mins(1), sink.write(records.tolerant(), insert)).await;
+        broker.shutdown().await;
+        written.expect("the write ends")
+    }
+
+    /// The message with which the suite fails.
+    async fn verdict(&self, change: Change) -> String {
+        let suite = tokio::spawn(contract::run_database(self.database(change), self.database(change)));
+        *suite.await.expect_err("the suite fails").into_panic().downcast().unwrap()
+    }
+}
+
+async fn insert(transaction: &mut Transaction<'static>, rows: &[Delivery]) -> Result<()> {
+    let values = |row: &Delivery| [Value::from(row.partition_key()), Value::from(row.payload().to_vec())];
+    let statement = format!("INSERT INTO numbers VALUES {}", vec!["(?, ?)"; rows.len()].join(", "));
+    transaction.exec_drop(statement, rows.iter().flat_map(values).collect::<Vec<_>>()).await
+}
+
+fn assert_ended(written: std::result::Result<(), KinesisError>, cause: &str) {
+    let error = written.expect_err("the write fails");
+    assert!(matches!(error, KinesisError::Invalid { .. }) && error.to_string().contains(cause), "{error}");
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_beyond_max_allowed_packet_is_halved_whatever_its_fault() {
+    for change in [Change::None, Change::Judges(DatabaseFault::UNKNOWN), Change::Judges(DatabaseFault::OUTAGE)] {
+        let site = Site::new(1_200, 25_000).await;
+        let largest = AtomicUsize::new(0);
+        let insert_as_text = async |transaction: &mut Transaction<'static>, rows: &[Delivery]| {
+            // The first transaction is slow, so that a full batch waits behind it.
+            if largest.fetch_max(rows.len(), Relaxed) == 0 {
+                sleep(Duration::from_secs(8)).await;
+            }
+            let row =
+                |row: &Delivery| format!("({}, '{}')", row.partition_key().unwrap(), row.payload().escape_ascii());
+            let rows: Vec<_> = rows.iter().map(row).collect();
+            transaction.query_drop(format!("INSERT INTO numbers VALUES {}", rows.join(", "))).await
+        };
+        site.backfill(change, insert_as_text).await.unwrap();
+        assert!(largest.into_inner() * 25_000 > 16 << 20);
+        assert_eq!(site.rows().await, (0..1_200).collect::<Vec<_>>(), "{change:?}");
+    }
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_that_goes_on_after_a_deadlock_loses_no_row() {
+    let site = Site::new(100, 1).await;
+    site.sql("CREATE TABLE totals (id int PRIMARY KEY, n int); INSERT INTO totals SELECT seq, 0 FROM seq_1_to_2000")
+        .await;
+    // The server ends the transaction that has changed fewer rows.
+    let mut rival = site.connect().await;
+    rival.query_drop("BEGIN; UPDATE totals SET n = 1 WHERE id > 2").await.unwrap();
+    let (is_waiting, has_deadlocked) = (AtomicBool::new(false), AtomicBool::new(false));
+    let repeating = async |transaction: &mut Transaction<'static>, rows: &[Delivery]| {
+        insert(transaction, rows).await?;
+        transaction.query_drop("UPDATE totals SET n = 2 WHERE id = 1").await?;
+        is_waiting.store(true, Relaxed);
+        loop {
+            match transaction.query_drop("UPDATE totals SET n = 2 WHERE id = 3").await {
+                Err(Error::Server(error)) if error.code == 1213 => has_deadlocked.store(true, Relaxed),
+                updated => return updated,
+            }
+        }
+    };
+    let deadlock = async {
+        while !is_waiting.load(Relaxed) {
+            sleep(Duration::from_millis(10)).await;
+        }
+        rival.query_drop("UPDATE totals SET n = 1 WHERE id = 1; COMMIT").await.unwrap();
+    };
+    let (written, ()) = tokio::join!(site.backfill(Change::None, repeating), deadlock);
+    assert!(has_deadlocked.load(Relaxed));
+    assert_ended(written, "deadlock");
+    site.backfill(Change::None, insert).await.unwrap();
+    assert_eq!(site.rows().await, (0..100).collect::<Vec<_>>());
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_that_commits_ends_the_write_at_its_first_batch() {
+    let committing = async |transaction: &mut Transaction<'static>, rows: &[Delivery]| {
+        transaction.query_drop("CREATE TABLE IF NOT EXISTS numbers (n bigint)").await?;
+        for row in rows.chunks(1) {
+            insert(transaction, row).await?;
+        }
+        Ok(())
+    };
+    let site = Site::new(100, 1).await;
+    site.sql("ALTER TABLE numbers ADD CHECK (n <> 50)").await;
+    assert_ended(site.backfill(Change::None, committing).await, "CREATE TABLE");
+    assert_eq!(site.rows().await, (0..50).collect::<Vec<_>>());
+
+    let site = Site::new(1_100, 1).await;
+    assert_ended(site.backfill(Change::None, committing).await, "CREATE TABLE");
+    assert!(site.rows().await.len() <= 1_000);
+    site.backfill(Change::None, insert).await.unwrap();
+    assert_eq!(site.rows().await, (0..1_100).collect::<Vec<_>>());
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+async fn the_suite_fails_a_begin_that_ignores_its_timeout() {
+    let verdict = Site::new(0, 0).await.verdict(Change::IgnoresTimeout).await;
+    assert!(verdict.contains("`begin` must"), "{verdict}");
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+async fn the_suite_fails_each_column_of_the_key_that_ignores_case() {
+    for column in ["consumer", "stream", "shard"] {
+        let site = Site::new(0, 0).await;
+        site.sql(&format!("ALTER TABLE sink_states MODIFY {column} varchar(255)")).await;
+        let verdict = site.verdict(Change::None).await;
+        assert!(verdict.contains("their case matters"), "{column}: {verdict}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_example_knows_the_errors_of_the_server() {
+    let site = Site::new(0, 0).await;
+    site.sql(
+        "CREATE TABLE parents (id int PRIMARY KEY); INSERT INTO parents VALUES (1);
+         CREATE TABLE items (id tinyint PRIMARY KEY CHECK (id > 0), name char(1), parent int REFERENCES parents (id))",
+    )
+    .await;
+    let table = [
+        ("INSERT INTO parents VALUES (1)", DatabaseFault::BAD_ROW),
+        ("INSERT INTO items (id) VALUES (0)", DatabaseFault::BAD_ROW),
+        ("INSERT INTO items (id) VALUES (999)", DatabaseFault::BAD_ROW),
+        ("INSERT INTO items (id) VALUES (NULL)", DatabaseFault::BAD_ROW),
+        ("INSERT INTO items (id) VALUES ('one')", DatabaseFault::BAD_ROW),
+        ("INSERT INTO items (id, name) VALUES (1, 'long')", DatabaseFault::BAD_ROW),
+        ("INSERT INTO items (id, parent) VALUES (1, 2)", DatabaseFault::UNKNOWN),
+        ("INSERT INTO items (name) VALUES ('a')", DatabaseFault::SETUP),
+        ("INSERT INTO items VALUES (1)", DatabaseFault::SETUP),
+        ("INSERT INTO missing VALUES (1)", DatabaseFault::SETUP),
+        ("SET STATEMENT max_statement_time = 0.01 FOR SELECT 1 FROM parents WHERE sleep(1)", DatabaseFault::TOO_LARGE),
+        ("START TRANSACTION READ ONLY; DELETE FROM parents", DatabaseFault::OUTAGE),
+    ];
+    for (statement, fault) in table {
+        let error = site.connect().await.query_drop(statement).await.unwrap_err();
+        assert_eq!(site.database(Change::None).fault(&error), fault, "{error}");
+    }
+}
