@@ -39,10 +39,11 @@ impl SinkDatabase for MySql {
 
     async fn begin(&self, timeout: Duration) -> Result<Self::Transaction> {
         let mut transaction = self.0.start_transaction(TxOpts::default()).await?;
-        // The server would keep the locks of a dead host for 8 hours. The pool resets both settings after each use.
+        // The server would keep the locks of a dead host for 8 hours. With `autocommit`, a statement after a deadlock
+        // would take effect alone. The pool resets the settings after each use.
         let idle = timeout.as_millis().div_ceil(1_000);
-        let limits = format!("SET SESSION wait_timeout = {idle}, innodb_lock_wait_timeout = {}", idle.div_ceil(3));
-        transaction.query_drop(limits).await?;
+        let limits = format!("wait_timeout = {idle}, innodb_lock_wait_timeout = {}", idle.div_ceil(3));
+        transaction.query_drop(format!("SET SESSION autocommit = 0, {limits}")).await?;
         Ok(transaction)
     }
 
@@ -68,8 +69,10 @@ impl SinkDatabase for MySql {
         match error {
             Error::Server(refusal) => fault_of(refusal.code, &refusal.state),
             Error::Driver(DriverError::StmtParamsNumberExceedsLimit { .. }) => DatabaseFault::TOO_LARGE,
-            Error::Driver(DriverError::StmtParamsMismatch { .. } | DriverError::Params(_)) => DatabaseFault::SETUP,
-            _ => DatabaseFault::OUTAGE,
+            Error::Io(_) | Error::Driver(DriverError::ConnectionClosed | DriverError::PacketOutOfOrder) => {
+                DatabaseFault::OUTAGE
+            }
+            _ => DatabaseFault::SETUP,
         }
     }
 }
@@ -82,12 +85,13 @@ fn fault_of(number: u16, sqlstate: &str) -> DatabaseFault {
         (1153 | 1197 | 1206 | 1390 | 1969 | 3024, _) => DatabaseFault::TOO_LARGE,
         // A foreign key, whose parent row may still come.
         (1216 | 1452, _) => DatabaseFault::UNKNOWN,
-        // An ambiguous column, a wrong number of columns, a column without a default, a refused login, or the schema.
-        (1052 | 1136 | 1364, _) | (_, "28" | "42") if !matches!(number, 1203 | 1226) => DatabaseFault::SETUP,
-        // A truncated or incorrect value, `SIGNAL`, a `CHECK` of MySQL, and all other errors of data and constraints.
-        (1265 | 1366 | 1644 | 3819, _) | (_, "22" | "23") => DatabaseFault::BAD_ROW,
-        // This includes a read-only server, a full disk, and too many connections of one user (1203, 1226).
-        _ => DatabaseFault::OUTAGE,
+        // A full disk, too many connections, a server that is read-only or stops, a killed statement or connection.
+        (1021 | 1114 | 1203 | 1226 | 1290 | 1792 | 1836 | 4031, _) | (_, "08" | "70") => DatabaseFault::OUTAGE,
+        // An ambiguous column has the SQLSTATE of a constraint.
+        (1052, _) => DatabaseFault::SETUP,
+        // A subquery with several rows, a value that is refused, a view's check option, `SIGNAL`, a constraint.
+        (1242 | 1265 | 1267 | 1366 | 1369 | 1411 | 1644 | 3819, _) | (_, "22" | "23") => DatabaseFault::BAD_ROW,
+        _ => DatabaseFault::SETUP,
     }
 }
 

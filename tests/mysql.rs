@@ -9,7 +9,7 @@ use std::{
 
 use kinesis_stream::{DatabaseFault, DatabaseSink, SinkDatabase, SinkKey, contract, prelude::*};
 use kinesis_stream_testing::{Emulator, unique};
-use mysql_async::{Error, Opts, OptsBuilder, Pool, Result, Transaction, Value, prelude::Queryable};
+use mysql_async::{Error, Opts, OptsBuilder, Pool, Result, Transaction, TxOpts, Value, prelude::Queryable};
 use tokio::time::{sleep, timeout};
 
 use self::example::MySql;
@@ -25,6 +25,8 @@ struct Changed(MySql, Change);
 enum Change {
     None,
     IgnoresTimeout,
+    /// A statement after the end of the transaction takes effect alone.
+    Autocommits,
     /// Each error has this fault.
     Judges(DatabaseFault),
 }
@@ -38,6 +40,9 @@ impl SinkDatabase for Changed {
     }
 
     async fn begin(&self, timeout: Duration) -> Result<Self::Transaction> {
+        if let Change::Autocommits = self.1 {
+            return self.0.0.start_transaction(TxOpts::default()).await;
+        }
         let mut transaction = self.0.begin(timeout).await?;
         if let Change::IgnoresTimeout = self.1 {
             transaction.query_drop("SET SESSION wait_timeout = DEFAULT").await?;
@@ -119,7 +124,10 @@ impl Site {
         let broker = KinesisBroker::new().endpoint(self.kinesis.endpoint()).region("us-east-1").test_credentials();
         let broker = broker.connect().await.unwrap();
         let stream = KinesisStream::new("numbers").initial_position(KinesisPosition::horizon()).stop_at_tip();
-        let stream = stream.max_attempts(1).dead_letter_with(|_| future::ok::<_, KinesisError>(()));
+        let stream = stream
+            .patience(Duration::from_secs(5))
+            .max_attempts(1)
+            .dead_letter_with(|_| future::ok::<_, KinesisError>(()));
         let sink = DatabaseSink::new(self.database(change));
         let records = broker.subscribe(sink.resume(stream)).await.unwrap();
         let written = timeout(Duration::from_mins(1), sink.write(records.tolerant(), insert)).await;
@@ -194,7 +202,7 @@ async fn a_function_that_goes_on_after_a_deadlock_loses_no_row() {
         }
         rival.query_drop("UPDATE totals SET n = 1 WHERE id = 1; COMMIT").await.unwrap();
     };
-    let (written, ()) = tokio::join!(site.backfill(Change::None, repeating), deadlock);
+    let (written, ()) = tokio::join!(site.backfill(Change::Autocommits, repeating), deadlock);
     assert!(has_deadlocked.load(Relaxed));
     assert_ended(written, "deadlock");
     site.backfill(Change::None, insert).await.unwrap();
@@ -211,16 +219,30 @@ async fn a_function_that_commits_ends_the_write_at_its_first_batch() {
         }
         Ok(())
     };
-    let site = Site::new(100, 1).await;
-    site.sql("ALTER TABLE numbers ADD CHECK (n <> 50)").await;
-    assert_ended(site.backfill(Change::None, committing).await, "CREATE TABLE");
-    assert_eq!(site.rows().await, (0..50).collect::<Vec<_>>());
+    for (change, left_behind) in [(Change::Autocommits, 50), (Change::None, 0)] {
+        let site = Site::new(100, 1).await;
+        site.sql("ALTER TABLE numbers ADD CHECK (n <> 50)").await;
+        assert_ended(site.backfill(change, committing).await, "CREATE TABLE");
+        assert_eq!(site.rows().await, (0..left_behind).collect::<Vec<_>>());
 
-    let site = Site::new(1_100, 1).await;
-    assert_ended(site.backfill(Change::None, committing).await, "CREATE TABLE");
-    assert!(site.rows().await.len() <= 1_000);
-    site.backfill(Change::None, insert).await.unwrap();
-    assert_eq!(site.rows().await, (0..1_100).collect::<Vec<_>>());
+        let site = Site::new(1_100, 1).await;
+        assert_ended(site.backfill(change, committing).await, "CREATE TABLE");
+        assert!(site.rows().await.len() <= 1_000);
+        site.backfill(change, insert).await.unwrap();
+        assert_eq!(site.rows().await, (0..1_100).collect::<Vec<_>>());
+    }
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_record_that_always_closes_the_connection_is_no_outage() {
+    let site = Site::new(1, 1).await;
+    let too_large = async |transaction: &mut Transaction<'static>, _: &[Delivery]| {
+        transaction.query_drop(format!("DO '{}'", ".".repeat(17 << 20))).await
+    };
+    let error = site.backfill(Change::Judges(DatabaseFault::OUTAGE), too_large).await.unwrap_err();
+    let text = kinesis_stream_support::chain(&error);
+    assert!(matches!(error, KinesisError::Lasting { .. }) && text.contains("max_allowed_packet"), "{text}");
 }
 
 // Z6
@@ -256,6 +278,8 @@ async fn the_example_knows_the_errors_of_the_server() {
         ("INSERT INTO items (id) VALUES (NULL)", DatabaseFault::BAD_ROW),
         ("INSERT INTO items (id) VALUES ('one')", DatabaseFault::BAD_ROW),
         ("INSERT INTO items (id, name) VALUES (1, 'long')", DatabaseFault::BAD_ROW),
+        ("INSERT INTO items (id, name) VALUES (1, str_to_date('x', '%Y'))", DatabaseFault::BAD_ROW),
+        ("KILL QUERY connection_id()", DatabaseFault::OUTAGE),
         ("INSERT INTO items (id, parent) VALUES (1, 2)", DatabaseFault::UNKNOWN),
         ("INSERT INTO items (name) VALUES ('a')", DatabaseFault::SETUP),
         ("INSERT INTO items VALUES (1)", DatabaseFault::SETUP),

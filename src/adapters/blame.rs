@@ -169,6 +169,11 @@ pub(super) struct History {
 
 impl History {
     pub(super) const FIRST: Self = Self { failures: 1, keeps_failing: false, witness: Witness::None };
+
+    /// Whether the batch has failed too often, with a database that responds, for an outage to explain that.
+    pub(super) fn is_no_outage(self) -> bool {
+        self.keeps_failing && self.failures > TRIES
+    }
 }
 
 /// The failures of one generation of a shard.

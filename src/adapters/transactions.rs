@@ -34,6 +34,9 @@ use crate::{
     util::mutex::lock,
 };
 
+const LOSES_CONNECTION: &str = "the connection is lost each time that one record is written, so that may exceed a \
+                                limit of the server, such as max_allowed_packet";
+
 /// The work of one transaction.
 pub(crate) struct BatchWrite<T> {
     batch: Arc<Batch<T>>,
@@ -60,17 +63,22 @@ impl<T> BatchWrite<T> {
 /// Why the work of a transaction is not done.
 pub(crate) struct FailedWrite {
     failed: Failed,
-    /// The database has begun the transaction and locked the row.
-    is_after_lock: bool,
+    reached: Reached,
 }
 
-impl FailedWrite {
-    pub(crate) fn before_lock(failed: Failed) -> Self {
-        Self { failed, is_after_lock: false }
-    }
+/// How far a transaction has come that has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reached {
+    Nothing,
+    /// The database has begun it and locked the row.
+    Lock,
+    /// After that, the user's function has lost the connection.
+    Disconnect,
+}
 
-    pub(crate) fn after_lock(failed: Failed) -> Self {
-        Self { failed, is_after_lock: true }
+impl Reached {
+    pub(crate) fn with(self, failed: Failed) -> FailedWrite {
+        FailedWrite { failed, reached: self }
     }
 }
 
@@ -167,18 +175,22 @@ impl Writes {
         shard: &ShardHandle,
         this: &Try,
         items: usize,
-        FailedWrite { failed, is_after_lock }: FailedWrite,
+        FailedWrite { failed, reached }: FailedWrite,
     ) -> Result<BatchFailures, Reason> {
-        let (fault, reason, begun) = (failed.fault, failed.reason(), self.begun);
+        let (mut fault, mut reason, begun) = (failed.fault, failed.reason(), self.begun);
         if fault == Fault::Conflict {
             self.throttle.conflicted(this.number, begun, Instant::now());
             *lock(&self.limits) = self.throttle.limits();
         }
         self.advise(shard, fault, &reason);
-        let known = self.of(shard).map(|known| known.failures.failed(this, fault, is_after_lock, begun));
+        let known = self.of(shard).map(|known| known.failures.failed(this, fault, reached != Reached::Nothing, begun));
         let history = known.unwrap_or(History::FIRST);
         let has_max_attempts = shard.settings().retries.max_attempts.is_some();
         let (is_alone, has_written) = (this.first == this.last, self.last_success > 0);
+        if fault == Fault::Outage && reached == Reached::Disconnect && is_alone && history.is_no_outage() {
+            fault = Fault::TooLarge;
+            reason = Reason::because(format!("{LOSES_CONNECTION}: {reason}"));
+        }
         let mut answer = BatchFailures::unavailable(&reason);
         match remedy(fault, Signs { is_alone, history, has_written, has_max_attempts }) {
             Remedy::Halve if fault == Fault::Panicked => answer = BatchFailures::panicked(reason),

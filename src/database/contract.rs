@@ -31,8 +31,8 @@ const IDLE_LIMIT: Duration = Duration::from_secs(10);
 /// server, such as SQLite, whose locks end with their process.
 ///
 /// `first` and `second` lead to the same table, as in two processes: they should share no connection and no lock. The
-/// suite leaves rows of consumers whose names begin with `contract`, and can run again on the same table. Call it on a
-/// tokio runtime with several threads.
+/// suite leaves rows of consumers whose names begin with `contract` or `CONTRACT`, and can run again on the same table.
+/// Call it on a tokio runtime with several threads.
 ///
 /// ```
 /// # use kinesis_stream::SinkDatabase;

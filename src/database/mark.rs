@@ -9,17 +9,22 @@
 //! | found by another transaction | committed |
 //!
 //! **Not every `lock` returns what its transaction has stored:** an implementation may send its writes with the commit.
-//! The first transaction of a sink finds that out, and such a database gets no marks.
+//! The first transactions of a sink find that out, and such a database gets no marks.
 
 use std::{
+    pin::pin,
     sync::{
         OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use tokio::time::{Instant, timeout};
+use futures::future::poll_immediate;
+use tokio::{
+    runtime::Handle,
+    time::{Instant, timeout},
+};
 
 use super::{
     SinkDatabase,
@@ -31,8 +36,11 @@ use crate::{
     position::resume::SinkKey,
 };
 
-/// How long a second `lock` may take besides ten times the first one. After that it waits for its own transaction.
+/// How long a second `lock` may take besides ten times the first one. After that it may wait for its own transaction.
 const SELF_LOCK_WAIT: Duration = Duration::from_secs(1);
+
+/// A database in which the second `lock` has failed so often, one after another, cannot lock a row twice.
+const TRIES: u32 = 3;
 
 /// How long the first transaction stays open after its function, so that another one can look for its mark.
 const LOOK_WAIT: Duration = Duration::from_millis(250);
@@ -48,6 +56,10 @@ const COMMITTED: &str = "its function has committed the transaction, so rows may
 pub(super) struct Marking {
     /// Whether transactions get marks. Not set before that is known.
     is_on: OnceLock<bool>,
+    /// How often a second `lock` has failed while that was not known.
+    failures: AtomicU32,
+    /// A `lock` has waited without blocking its thread.
+    has_yielded: AtomicBool,
     /// Another transaction has looked for a mark.
     has_looked: AtomicBool,
     count: AtomicU64,
@@ -61,18 +73,19 @@ impl Marking {
     }
 }
 
-/// The mark of one transaction: the name of the sink, and a number.
+/// The mark of one transaction.
 pub(super) struct Mark<'a, D> {
     rows: &'a Rows<D>,
     key: &'a SinkKey,
-    text: String,
+    /// The state with the mark, which is the name of the sink and a number.
+    state: RowState,
 }
 
 /// What has become of a transaction that was to get a mark.
 pub(super) enum Marked<'a, D: SinkDatabase> {
-    With(D::Transaction, Mark<'a, D>),
+    With(D::Transaction, Box<Mark<'a, D>>),
     Without(D::Transaction),
-    /// The database cannot have marks. The transaction that has shown this is rolled back.
+    /// The transaction has not returned its mark, and is rolled back. The next one knows more.
     RolledBack,
 }
 
@@ -102,39 +115,48 @@ impl<'a, D: SinkDatabase> Mark<'a, D> {
         if is_on == Some(false) {
             return Ok(Marked::Without(transaction));
         }
-        let text = format!("{}.{}.", rows.writer, rows.marking.count.fetch_add(1, Relaxed));
-        let marked = RowState { open: Some(text.clone()), ..state.clone() }.text();
-        let mark = Self { rows, key, text };
-        let wait = SELF_LOCK_WAIT + 10 * began.elapsed();
-        rows.call(STATE_TIMEOUT, rows.database.store(&mut transaction, key, &marked)).await?;
+        let open = format!("{}.{}", rows.writer, rows.marking.count.fetch_add(1, Relaxed));
+        let mark = Box::new(Self { rows, key, state: RowState { open: Some(open), ..state.clone() } });
+        let wait = (SELF_LOCK_WAIT + 10 * began.elapsed()).min(STATE_TIMEOUT);
+        rows.call(STATE_TIMEOUT, rows.database.store(&mut transaction, key, &mark.state.text())).await?;
         if is_on == Some(true) {
             return Ok(Marked::With(transaction, mark));
         }
-        match timeout(wait.min(STATE_TIMEOUT), mark.is_in(&mut transaction)).await {
+        let failures = rows.marking.failures.load(Relaxed);
+        let is_off = match timeout(wait, mark.is_in(&mut transaction)).await {
             Ok(Ok(true)) => {
                 _ = rows.marking.is_on.set(true);
                 return Ok(Marked::With(transaction, mark));
             }
-            Ok(Err(failed)) if matches!(failed.fault, Fault::Outage | Fault::Conflict) => return Err(failed),
-            _ => {}
-        }
+            Ok(Ok(false)) => true,
+            Ok(Err(_)) | Err(_) => failures + 1 >= TRIES,
+        };
         // If the connection has stalled, the rollback fails, and nothing is concluded.
         rows.roll_back(transaction).await?;
-        if rows.marking.is_on.set(false).is_ok() {
+        // The transactions that fail at the same time count as one.
+        rows.marking.failures.fetch_max(failures + 1, Relaxed);
+        if is_off && rows.marking.is_on.set(false).is_ok() {
             tracing::info!(
-                "`lock` does not return what its transaction has stored, so the sink cannot check that its function \
-                 leaves the transaction open"
+                "a second `lock` does not return what its transaction has stored, so the sink cannot check that its \
+                 function leaves the transaction open"
             );
         }
         Ok(Marked::RolledBack)
     }
 
     async fn is_in(&self, transaction: &mut D::Transaction) -> Result<bool, Failed> {
-        let state = self.rows.database.lock(transaction, self.key).await.map_err(|error| self.rows.judge_own(error))?;
-        Ok(state.is_some_and(|state| state.contains(&self.text)))
+        let mut lock = pin!(self.rows.database.lock(transaction, self.key));
+        let text = if let Some(text) = poll_immediate(&mut lock).await {
+            text
+        } else {
+            self.rows.marking.has_yielded.store(true, Relaxed);
+            lock.await
+        };
+        let text = text.map_err(|error| self.rows.judge_own(error))?;
+        Ok(text.is_some_and(|text| RowState::parse(&text, self.key).as_ref() == Ok(&self.state)))
     }
 
-    /// Fails if the transaction was rolled back.
+    /// Fails if the transaction was rolled back, or another one has changed the row.
     pub(super) async fn check(&self, transaction: &mut D::Transaction) -> Result<(), Failed> {
         if self.is_in(transaction).await? { Ok(()) } else { Err(Fault::Broken.because(ROLLED_BACK)) }
     }
@@ -142,13 +164,18 @@ impl<'a, D: SinkDatabase> Mark<'a, D> {
     /// The failure of a transaction that was committed. Only the first call of a sink looks for that, and waits at most
     /// `limit`: if the transaction is open, the other one waits for its lock.
     pub(super) async fn find_committed(&self, limit: Duration) -> Option<Failed> {
-        if self.rows.marking.has_looked.swap(true, Relaxed) {
+        // A driver that blocks the only thread would wait for a transaction that cannot go on.
+        let may_block = !self.rows.marking.has_yielded.load(Relaxed) && Handle::current().metrics().num_workers() == 1;
+        if may_block || self.rows.marking.has_looked.swap(true, Relaxed) {
             return None;
         }
         let (rows, key) = (self.rows.clone(), self.key.clone());
-        // In a task of its own, since a call may block its thread.
-        let look = tokio::spawn(async move { rows.read(&key).await.ok()??.open });
+        let look = tokio::spawn(async move {
+            let (transaction, state) = rows.open(&key, STATE_TIMEOUT).await.ok()?;
+            rows.roll_back(transaction).await.ok()?;
+            state
+        });
         let found = timeout(limit.min(LOOK_WAIT), look).await.ok()?.ok()??;
-        (found == self.text).then(|| Fault::Broken.because(COMMITTED))
+        (found.open == self.state.open).then(|| Fault::Broken.because(COMMITTED))
     }
 }

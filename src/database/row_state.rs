@@ -102,8 +102,8 @@ impl From<RowState> for SinkClaim {
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(text: &str) {
     let key = SinkKey { consumer: "c".into(), stream: "s".into(), arn: Some("a".into()), shard: "a".into() };
-    let around = json!({"format": FORMAT, "epoch": 1, "writer": null, "arn": null, "position": null, "marks": text});
-    for text in [text, &around.to_string()] {
+    let marked = json!({"format": FORMAT, "epoch": 1, "writer": null, "arn": null, "position": null, "marks": text});
+    for text in [text, &marked.to_string()] {
         if let Ok(state) = RowState::parse(text, &key) {
             assert_eq!(RowState::parse(&state.text(), &key), Ok(state));
         }

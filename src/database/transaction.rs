@@ -21,7 +21,7 @@ use super::{
 use crate::{
     adapters::{
         blame::{Failed, Fault},
-        transactions::{BatchWrite, FailedWrite},
+        transactions::{BatchWrite, FailedWrite, Reached},
     },
     delivery::{Delivery, holder::reason_of_panic},
     position::resume::SinkKey,
@@ -36,7 +36,7 @@ struct Locked<'a, D: SinkDatabase, T> {
     transaction: D::Transaction,
     /// The records of a test subscription have no state: they are new each time.
     state: Option<RowState>,
-    mark: Option<Mark<'a, D>>,
+    mark: Option<Box<Mark<'a, D>>>,
 }
 
 pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
@@ -46,8 +46,8 @@ pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
     insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
 ) -> Result<(), FailedWrite> {
     let key = write.shard.sink_key();
-    let locked = Locked::open(rows, &key, &write, limit).await.map_err(FailedWrite::before_lock)?;
-    locked.finish(insert).await.map_err(FailedWrite::after_lock)
+    let locked = Locked::open(rows, &key, &write, limit).await.map_err(|failed| Reached::Nothing.with(failed))?;
+    locked.finish(insert).await
 }
 
 impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
@@ -81,20 +81,23 @@ impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
     async fn finish(
         mut self,
         insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), FailedWrite> {
         let Self { rows, write, limit, .. } = self;
+        let locked = |failed| Reached::Lock.with(failed);
         let stored = self.state.as_ref().map_or(&write.committed, |state| &state.progress.position);
-        let missing = write.rows(stored.as_ref())?;
-        let late = |_| {
-            Fault::TooLarge
-                .because(format_args!("the transaction took more than {limit:?}: raise timeout(), or make it faster"))
+        let missing = write.rows(stored.as_ref()).map_err(locked)?;
+        let Ok(inserted) = timeout(limit, self.insert(missing, insert)).await else {
+            let late = format!("the transaction took more than {limit:?}: raise timeout(), or make it faster");
+            return Err(locked(Fault::TooLarge.because(late)));
         };
-        if let Err(Failed { fault, error }) = timeout(limit, self.insert(missing, insert)).await.map_err(late)? {
-            let is_connected = rows.roll_back(self.transaction).await.is_ok();
-            return Err(Failed { fault: if is_connected { fault } else { without_connection(fault) }, error });
+        if let Err(failed) = inserted {
+            if rows.roll_back(self.transaction).await.is_ok() {
+                return Err(locked(failed));
+            }
+            return Err(Reached::Disconnect.with(Failed { fault: without_connection(failed.fault), ..failed }));
         }
         if write.is_trial {
-            return rows.roll_back(self.transaction).await;
+            return rows.roll_back(self.transaction).await.map_err(locked);
         }
         let broken = match &self.mark {
             Some(mark) => mark.find_committed(limit / 4).await,
@@ -102,7 +105,7 @@ impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
         };
         // The rows of a function that has committed are all there, so they get their position.
         let committed = self.commit(!missing.is_empty()).await;
-        broken.map_or(committed, Err)
+        broken.map_or(committed, Err).map_err(locked)
     }
 
     /// Calls the user's function, and checks that it has not lost the transaction.
@@ -111,12 +114,14 @@ impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
         missing: &[Delivery<T>],
         insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
     ) -> Result<(), Failed> {
-        let Some(first) = missing.first() else { return Ok(()) };
-        let inserting = AssertUnwindSafe(async { insert(&mut self.transaction, missing).await });
-        match inserting.catch_unwind().await {
-            Ok(inserted) => inserted.map_err(|error| self.rows.judge(error))?,
-            Err(panic) => return Err(Fault::Panicked.because(reason_of_panic(first, missing.last(), panic))),
+        if let Some(first) = missing.first() {
+            let inserting = AssertUnwindSafe(async { insert(&mut self.transaction, missing).await });
+            match inserting.catch_unwind().await {
+                Ok(inserted) => inserted.map_err(|error| self.rows.judge(error))?,
+                Err(panic) => return Err(Fault::Panicked.because(reason_of_panic(first, missing.last(), panic))),
+            }
         }
+        // Also without rows: a database without locks may compare each `store` with the `lock` before it.
         match &self.mark {
             Some(mark) => mark.check(&mut self.transaction).await,
             None => Ok(()),

@@ -211,8 +211,8 @@ impl Sources {
     }
 
     /// Ready once the caller has to cancel its work and end: the subscriptions have closed
-    /// [past their drain](Self::is_past_drain), and it `has_calls`, or some step still held deliveries. Without a signal,
-    /// an idle caller goes on, because another subscription may follow.
+    /// [past their drain](Self::is_past_drain), and it `has_calls`, or some step still held deliveries. Without a
+    /// signal, an idle caller goes on, because another subscription may follow.
     pub(crate) fn poll_overdue(&mut self, has_calls: bool, cx: &mut Context<'_>) -> Poll<()> {
         let is_registered = self.registered.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
         if is_registered && self.are_all_running() {

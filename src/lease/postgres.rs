@@ -85,8 +85,8 @@ const TRIES: u32 = 5;
 ///
 /// A write, and a read of all streams of a consumer, are one round trip each. A holder needs up to three after a
 /// failure, or after another instance has asked for the shard. A round trip times out after 10 s, and the wait of a
-/// write for a lock after 2 s. A read that times out or is abandoned is cancelled on the server. PgBouncer may drop that
-/// cancellation: there, set `lock_timeout` for the role, or reads pile up while the whole table is locked.
+/// write for a lock after 2 s. A read that times out or is abandoned is cancelled on the server. PgBouncer may drop
+/// that cancellation: there, set `lock_timeout` for the role, or reads pile up while the whole table is locked.
 ///
 /// A write is never cancelled, because it may be waiting for a synchronous standby. While one does, calls fail with an
 /// error that says so. The first call after any failure takes another round trip to find that out.

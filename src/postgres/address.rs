@@ -132,7 +132,8 @@ pub(crate) fn fuzz(connection: &str) {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod as_libpq;
 
 #[cfg(test)]

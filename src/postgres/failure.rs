@@ -21,6 +21,8 @@ const NO_PRIMARY: &str = "no host accepts writes: some are read-only, and the ot
 const DISK_FULL: &str = "the disk of the server is full: free some space, or add more";
 const NO_STANDBY: &str = "commits wait for a synchronous standby: restore the standby, or take it out of \
                           synchronous_standby_names";
+const LOCKED: &str = "a row is locked, or the whole table: end the open transaction that holds the lock. If that is a \
+                      commit that waits for a synchronous standby, restore the standby";
 const TOO_MANY_CLIENTS: &str = "PgBouncer has too many clients: raise max_client_conn";
 const TOO_MANY: &str = "the server has too many connections: lower max_connections(), or use PgBouncer";
 
@@ -191,7 +193,7 @@ fn diagnose_statement(code: &str, table: &TableKind) -> Option<Diagnosis> {
         "22021" | "22P05" => (Unusable, "the name of a consumer, stream or owner has a character that it cannot store"),
         "25006" => (Temporary, READ_ONLY),
         "53100" => (Temporary, DISK_FULL),
-        "55P03" => (Temporary, "a row is locked, or the whole table: end the open transaction that holds the lock"),
+        "55P03" => (Temporary, LOCKED),
         code if code.starts_with("42") || code.starts_with("23") => (Unusable, table.if_different),
         // PgBouncer logs in to the server only when a statement needs it.
         code => return diagnose_login(code, ""),

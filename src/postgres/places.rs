@@ -26,6 +26,7 @@ pub(super) type Place = OwnedSemaphorePermit;
 
 #[derive(Debug)]
 pub(super) struct Places {
+    count: usize,
     free: Arc<Semaphore>,
     /// The places that are not closed.
     open: Arc<AtomicUsize>,
@@ -34,15 +35,16 @@ pub(super) struct Places {
 
 impl Places {
     pub(super) fn new(count: usize) -> Self {
-        Self { free: Arc::new(Semaphore::new(count)), open: Arc::new(count.into()), has_warned: false.into() }
+        Self { count, free: Arc::new(Semaphore::new(count)), open: Arc::new(count.into()), has_warned: false.into() }
     }
 
     /// Waits for a place, without a limit.
     pub(super) async fn take(&self) -> Place {
-        match Arc::clone(&self.free).try_acquire_owned() {
-            Ok(place) => place,
-            Err(_) => in_queue(Arc::clone(&self.free).acquire_owned()).await.expect("the semaphore is never closed"),
-        }
+        let is_full = self.free.available_permits() == 0;
+        let place = Arc::clone(&self.free).acquire_owned();
+        // A wait in the queue gets the advice to raise `max_connections`, which is wrong while places are closed.
+        let place = if is_full && self.open.load(Relaxed) == self.count { in_queue(place).await } else { place.await };
+        place.expect("the semaphore is never closed")
     }
 
     /// Closes a place whose connection was refused. False if it is the last one, which stays open.

@@ -3,8 +3,8 @@
 //! **A commit is never cancelled.** If it waits for a synchronous standby, a cancellation ends only that wait, and
 //! others then see rows that no standby has.
 //!
-//! **After a failure, no work begins while a commit waits for a standby.** Each abandoned commit keeps a process of the
-//! server, and retries for many shards would take all its connections.
+//! **After a failure, no work begins while a commit of this pool waits for a standby.** Each abandoned commit keeps a
+//! process of the server, and retries for many shards would take all its connections.
 
 use std::{
     sync::{
@@ -19,7 +19,8 @@ use tokio::{
     runtime::Handle,
     time::{sleep, timeout},
 };
-use tokio_postgres::{Client, Error, Transaction};
+use tokio_postgres::{Client, Error, Transaction, types::Type};
+use uuid::Uuid;
 
 use super::{
     connector::{Connector, Login},
@@ -38,9 +39,9 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// crashes if a client disconnects while its cancellation is being forwarded.
 const CANCEL_MARGIN: Duration = Duration::from_millis(100);
 
-/// Has a row if a commit of this role has waited for a standby for longer than any working one needs.
-const WAITING_COMMITS: &str = "SELECT FROM pg_catalog.pg_stat_activity WHERE wait_event = 'SyncRep' AND \
-                               usename = session_user AND query = 'COMMIT' AND query_start < now() - interval '1 s' LIMIT 1";
+/// Has a row if a commit with this text has waited for a standby for a second.
+const WAITING_COMMITS: &str = "SELECT FROM pg_catalog.pg_stat_activity WHERE wait_event = 'SyncRep' AND query = $1 \
+                               AND query_start < now() - interval '1 s' LIMIT 1";
 
 /// Clones share the connections.
 #[derive(Clone)]
@@ -49,6 +50,8 @@ pub(crate) struct Pool(Arc<PoolState>);
 struct PoolState {
     connections: managed::Pool<Connector>,
     places: Places,
+    /// `COMMIT`, with a comment that tells the commits of this pool from all others.
+    commit: Arc<str>,
     /// Work has failed or was abandoned, perhaps for a missing standby.
     is_in_doubt: AtomicBool,
 }
@@ -57,7 +60,8 @@ impl Pool {
     pub(super) fn new(login: Login, size: usize) -> Self {
         let builder = managed::Pool::builder(Connector::new(login)).max_size(size);
         let connections = builder.build().expect("only a pool with timeouts can fail to build");
-        Self(Arc::new(PoolState { connections, places: Places::new(size), is_in_doubt: false.into() }))
+        let commit = format!("COMMIT /* {} */", Uuid::new_v4().simple()).into();
+        Self(Arc::new(PoolState { connections, commit, places: Places::new(size), is_in_doubt: false.into() }))
     }
 
     pub(crate) fn max_size(&self) -> usize {
@@ -84,7 +88,8 @@ impl Pool {
         let mut busy = self.connect().await?;
         if self.0.is_in_doubt.load(Relaxed) {
             // A server that does not show its sessions shows no standby.
-            if busy.client().query_typed(WAITING_COMMITS, &[]).await.is_ok_and(|waiting| !waiting.is_empty()) {
+            let waiting = busy.client().query_typed(WAITING_COMMITS, &[(&&*self.0.commit, Type::TEXT)]).await;
+            if waiting.is_ok_and(|waiting| !waiting.is_empty()) {
                 busy.end(true);
                 return Err(Failure::NoStandby);
             }
@@ -145,9 +150,10 @@ impl Busy {
         Ok((self.session().transaction().expect("the session was just made transactional"), has_begun))
     }
 
-    /// Notes that a `COMMIT` is sent next, so that the work is no longer cancelled.
-    pub(crate) fn begin_commit(&mut self) {
+    /// Notes that a `COMMIT` is sent next, so that the work is no longer cancelled. Returns the statement to send.
+    pub(crate) fn begin_commit(&mut self) -> Arc<str> {
         self.is_committing = true;
+        Arc::clone(&self.pool.0.commit)
     }
 
     /// The work has ended. Only a connection that is known to be sound goes back into the pool.

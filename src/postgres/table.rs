@@ -13,7 +13,7 @@ use std::{
 
 use futures::future::join3;
 use tokio_postgres::{
-    Client, Error, Row,
+    Error, Row,
     error::SqlState,
     types::{ToSql, Type},
 };
@@ -23,7 +23,7 @@ use super::{
     connector::Login,
     failure::{Failure, TableKind},
     name::TableName,
-    pool::Pool,
+    pool::{Busy, Pool},
 };
 use crate::{
     error::{KinesisError, service::StoreError},
@@ -119,15 +119,12 @@ impl PooledTable {
     async fn run(&self, access: Access, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
         let run = async {
             let mut connection = self.pool.acquire().await?;
-            if access == Access::Write {
-                connection.begin_commit();
-            }
-            let mut rows = send(connection.client(), access, sql, parameters).await;
+            let mut rows = send(&mut connection, access, sql, parameters).await;
             for _ in 1..TRIES {
                 if !rows.as_ref().is_err_and(|error| error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {
                     break;
                 }
-                rows = send(connection.client(), access, sql, parameters).await;
+                rows = send(&mut connection, access, sql, parameters).await;
             }
             connection.end(rows.is_ok());
             rows.map_err(Failure::Statement)
@@ -136,15 +133,21 @@ impl PooledTable {
     }
 }
 
-async fn send(client: &Client, access: Access, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
-    let statement = client.query_typed(sql, parameters);
+async fn send(
+    connection: &mut Busy,
+    access: Access,
+    sql: &str,
+    parameters: &[Parameter<'_>],
+) -> Result<Vec<Row>, Error> {
     if access == Access::Read {
-        return statement.await;
+        return connection.client().query_typed(sql, parameters).await;
     }
+    let commit = connection.begin_commit();
+    let client = connection.client();
+    let statement = client.query_typed(sql, parameters);
     let begin = format!("BEGIN; SELECT {LIMITS}, {BE_DURABLE}");
     // After a failure, the `COMMIT` rolls back.
-    let (opened, rows, committed) =
-        join3(client.batch_execute(&begin), statement, client.batch_execute("COMMIT")).await;
+    let (opened, rows, committed) = join3(client.batch_execute(&begin), statement, client.batch_execute(&commit)).await;
     opened?;
     let rows = rows?;
     committed?;

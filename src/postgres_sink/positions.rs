@@ -222,9 +222,9 @@ impl SinkDatabase for PositionTable {
     /// Advances the position and commits. If the former fails, the `COMMIT` rolls back.
     async fn commit(&self, open: OpenTransaction) -> Result<(), Failed> {
         let OpenTransaction { mut connection, stage, .. } = open;
-        connection.begin_commit();
+        let commit = connection.begin_commit();
         let (transaction, _) = connection.transaction().await.map_err(|error| self.own(Failure::Statement(error)))?;
-        let committed = match join(self.advance(transaction, &stage), transaction.batch_execute("COMMIT")).await {
+        let committed = match join(self.advance(transaction, &stage), transaction.batch_execute(&commit)).await {
             (Ok(()), committed) => committed.map_err(|error| verdict::of_commit(&error)),
             (Err(error), Ok(())) => Err(self.not_advanced(error)),
             (Err(error), Err(_)) => {

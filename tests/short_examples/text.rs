@@ -115,7 +115,7 @@ fn each_program_has_at_most_80_lines_and_50_more_for_a_database_and_20_for_its_e
     for (name, example) in EXAMPLES {
         let example = example.split("#[tokio::test").next().unwrap();
         let lines_of =
-            |item| example.lines().skip_while(|line| !line.starts_with(item)).take_while(|line| *line != "}");
+            |item| example.lines().skip_while(move |line| !line.starts_with(item)).take_while(|line| *line != "}");
         let [database, errors] = ["impl SinkDatabase", "fn fault_of"].map(|item| lines_of(item).count());
         assert!(database <= 50 && errors <= 20 && example.lines().count() - database - errors <= 80, "{name}");
     }

@@ -225,9 +225,10 @@ impl Reader {
 fn lost_rows(shard: &ShardId) -> KinesisError {
     let problem = format!(
         "it has no position for shard {shard}, although the lease row says that a sink has written up to its \
-         checkpoint. The sink was restored or emptied, so the checkpoint would skip records. `reset` the shard to \
+         checkpoint. If the sink was restored or emptied, the checkpoint would skip records: `reset` the shard to \
          where the rows of the sink end, or remove `adopt_checkpoints` and set `initial_position` to that time or to \
-         `horizon()`"
+         `horizon()`. If it replaces another sink, or has acknowledged records without storing a position, `reset` \
+         the shard to its checkpoint"
     );
     KinesisError::invalid("sink", problem)
 }

@@ -15,7 +15,7 @@ use crate::{
             script::Rule,
             scripted_service::ServiceOp,
         },
-        positions::exactly_once::sink::Sink,
+        positions::exactly_once::sink::{SecondLock, Sink},
         sinks::database::{dead, during},
     },
     util::mutex::lock,
@@ -27,6 +27,12 @@ fn fails_once(fault: Fault, is_chosen: fn(usize) -> bool) -> impl Fn(&Item) -> R
     move |row| {
         if is_chosen(index(row)) && lock(&failed).insert(index(row)) { Err(fault.because("once")) } else { Ok(()) }
     }
+}
+
+fn table_with(second_lock: SecondLock) -> Transactions {
+    let mut table = Sink::default();
+    table.second_lock = second_lock;
+    Transactions::on(&table)
 }
 
 /// Subscribes to all that the stream has, with a single attempt for each record.
@@ -146,15 +152,41 @@ async fn commits_that_a_failover_has_lost_cost_no_attempt() {
 
 // Z6
 #[tokio::test(start_paused = true)]
-async fn a_database_whose_second_lock_waits_for_the_first_is_written_without_marks() {
-    let (harness, mut table) = (Harness::new(&["a", "b"]), Sink::default());
-    table.waits_for_itself = true;
-    let table = Transactions::on(&table);
-    harness.kinesis.put("a", 5_000);
-    harness.kinesis.put("b", 10);
-    to_end(table.write(items(backfill(&harness, &table).await), |_| Ok(()))).await.unwrap();
-    assert_eq!(tally(&table.rows(), &[range("a", 0..5_000), range("b", 0..10)].concat()), EACH_ONCE);
-    assert!(harness.millis() < 5_000, "{} ms", harness.millis());
+async fn a_database_that_cannot_lock_twice_is_written_without_marks() {
+    for second_lock in [SecondLock::MissesStore, SecondLock::Hangs, SecondLock::Conflicts] {
+        let (harness, table) = (Harness::new(&["a", "b"]), table_with(second_lock));
+        harness.kinesis.put("a", 5_000);
+        harness.kinesis.put("b", 10);
+        to_end(table.write(items(backfill(&harness, &table).await), |_| Ok(()))).await.unwrap();
+        assert_eq!(tally(&table.rows(), &[range("a", 0..5_000), range("b", 0..10)].concat()), EACH_ONCE);
+        assert!(harness.millis() < 6_000, "{second_lock:?}: {} ms", harness.millis());
+    }
+}
+
+// Z6
+#[tokio::test(start_paused = true)]
+async fn one_slow_lock_leaves_the_marks_on() {
+    let (harness, table) = (Harness::new(&["a"]), table_with(SecondLock::IsSlowOnce));
+    harness.kinesis.put("a", 10);
+    let written = table.sink.write(items(backfill(&harness, &table).await), async |pending, _| {
+        pending.state = None;
+        Ok(())
+    });
+    assert!(to_end(written).await.unwrap_err().to_string().contains("rolled back"));
+}
+
+// Z6
+#[tokio::test(start_paused = true)]
+async fn the_commit_that_confirms_a_lost_response_locks_before_each_store() {
+    let (harness, table) = (Harness::new(&["a"]), table_with(SecondLock::IsSlowOnce));
+    harness.kinesis.put("a", 10);
+    let written = table.sink.write(items(backfill(&harness, &table).await), async |pending, rows| {
+        pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
+        pending.lost_response = Some(Fault::Outage.because("the connection was reset"));
+        Ok(())
+    });
+    to_end(written).await.unwrap();
+    assert_eq!(table.rows(), range("a", 0..10));
 }
 
 // Z6

@@ -600,6 +600,11 @@ async fn a_sink_that_has_lost_what_followed_the_adoption_skips_nothing() {
             }
             target.serve(&harness, stream().adopt_checkpoints(), || (), plain).await.unwrap();
             for start in 0..3 {
+                if start == 2 && !splits {
+                    // A start that would fill the sink again leaves the evidence, as long as it writes nothing.
+                    let fail = |items: Items| items.and_then(|_| ready(Err(KinesisError::invalid("table", "missing"))));
+                    restored.serve(&harness, horizon(), || (), |items| fail(items).boxed()).await.unwrap_err();
+                }
                 let failed = restored.serve(&harness, stream(), || (), plain).await;
                 let is_refused = failed.as_ref().is_err_and(|error| error.to_string().contains("restored"));
                 assert!(is_refused, "{kind}, start {start}, splits: {splits}, {:?}: {failed:?}", stream());

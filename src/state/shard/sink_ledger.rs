@@ -13,9 +13,9 @@ use crate::{
     util::backoff::doubled,
 };
 
-/// The front of a row whose sink has records beyond the checkpoint. No position has this stamp, so the mark says only
-/// that a sink has written.
-const BEYOND_CHECKPOINT: Order = Order::first_of(u64::MAX);
+/// The front of a row whose sink has records beyond the checkpoint, or has lost those before it. No position has this
+/// stamp, so the mark says only that a sink has written.
+const HAS_WRITTEN: Order = Order::first_of(u64::MAX);
 
 /// What outlasts a lease of the questions to the sink.
 #[derive(Debug, Default)]
@@ -65,6 +65,8 @@ pub(super) struct SinkLedger {
     letter: Option<Order>,
     /// The checkpoint of the row is not where reading began, until a record is settled.
     is_row_foreign: bool,
+    /// The front of the row at its take.
+    taken_front: Option<Order>,
     /// See [`Marks::began`].
     pub(super) began: Option<i64>,
     /// See [`Marks::is_tentative`].
@@ -79,7 +81,13 @@ pub(super) struct SinkLedger {
 impl SinkLedger {
     /// Keeps what the row says, until the sink has answered.
     pub(super) fn of_row(marks: &Marks) -> Self {
-        Self { needs: marks.front, began: marks.began, is_tentative: marks.is_tentative, ..Self::default() }
+        Self {
+            needs: marks.front,
+            taken_front: marks.front,
+            began: marks.began,
+            is_tentative: marks.is_tentative,
+            ..Self::default()
+        }
     }
 
     /// Notes the answer to the claim.
@@ -143,10 +151,10 @@ impl SinkLedger {
     pub(super) fn front(&self, checkpoint: &Checkpoint, next: Order, is_first: bool) -> Option<Order> {
         match self.needs? {
             needs if checkpoint.is_end() => Some(needs),
-            _ if is_first && self.is_row_foreign => None,
+            _ if is_first && self.is_row_foreign => (self.taken_front > Some(Order::NONE)).then_some(HAS_WRITTEN),
             needs if needs < next => Some(needs),
             Order::NONE => None,
-            _ => Some(BEYOND_CHECKPOINT),
+            _ => Some(HAS_WRITTEN),
         }
     }
 
@@ -229,7 +237,7 @@ mod tests {
         ledger.written(order(5));
         assert_eq!(
             [5, 6].map(|next| ledger.front(&checkpoint, order(next), false)),
-            [Some(BEYOND_CHECKPOINT), Some(order(5))]
+            [Some(HAS_WRITTEN), Some(order(5))]
         );
         ledger.resumed(Order::NONE, true);
         assert_eq!(

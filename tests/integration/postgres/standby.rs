@@ -95,3 +95,19 @@ async fn writes_of_leases_are_neither_cancelled_nor_piled_up() {
     name_standby(&server, "").await;
     site.store.renew(&leases[0]).await.unwrap();
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL's programs"]
+async fn a_waiting_commit_of_another_program_refuses_no_call() {
+    let server = Server::primary();
+    let site = Site::at(&format!("{}?options=-csynchronous_commit%3Dlocal", server.url())).await;
+    let held = taken(&site.store, Take::new(key("a"), "one")).await;
+    name_standby(&server, "away").await;
+    let other = connect_to(&server.url()).await;
+    other.batch_execute("BEGIN; CREATE TABLE other ()").await.unwrap();
+    timeout(Duration::from_millis(100), other.batch_execute("COMMIT")).await.unwrap_err();
+    site.run("BEGIN; LOCK TABLE {table}").await;
+    site.store.renew(&held).await.unwrap_err();
+    site.run("ROLLBACK").await;
+    site.store.renew(&held).await.unwrap();
+}

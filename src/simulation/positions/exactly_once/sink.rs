@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     DatabaseFault, SinkClaim, SinkDatabase, SinkKey,
-    adapters::blame::Failed,
+    adapters::blame::{Failed, Fault},
     subscription::descriptor::KinesisStream,
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,
@@ -36,6 +36,7 @@ struct Tables {
     writes: usize,
     /// How many claims fail next.
     failing: u32,
+    was_slow: bool,
 }
 
 /// A sink that instances share.
@@ -43,8 +44,20 @@ struct Tables {
 pub(crate) struct Sink {
     tables: Arc<Mutex<Tables>>,
     pub(super) flaw: Option<LeftOut>,
-    /// A second `lock` of a transaction waits for the first, as on a mutex.
-    pub(crate) waits_for_itself: bool,
+    pub(crate) second_lock: SecondLock,
+}
+
+/// What a `lock` does in a transaction that has made one before.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum SecondLock {
+    /// It returns the committed state.
+    #[default]
+    MissesStore,
+    /// It waits for the first one, as on a mutex.
+    Hangs,
+    Conflicts,
+    /// It returns what was stored, the first time after 2 s. Each `store` needs a `lock` before it.
+    IsSlowOnce,
 }
 
 impl Sink {
@@ -145,9 +158,10 @@ impl Sink {
 #[derive(Default)]
 pub(crate) struct Pending {
     pub(crate) rows: Vec<String>,
-    state: Option<(ShardId, String)>,
+    pub(crate) state: Option<(ShardId, String)>,
     /// How many rows it has locked.
     locks: u32,
+    stores: u32,
     /// The commit takes effect, and returns this error.
     pub(crate) lost_response: Option<Failed>,
 }
@@ -167,13 +181,28 @@ impl SinkDatabase for Sink {
 
     async fn lock(&self, pending: &mut Pending, key: &SinkKey) -> Result<Option<String>, Failed> {
         pending.locks += 1;
-        if self.waits_for_itself && pending.locks > 1 {
-            return std::future::pending().await;
+        match self.second_lock {
+            _ if pending.locks == 1 => {}
+            SecondLock::MissesStore => {}
+            SecondLock::Hangs => std::future::pending().await,
+            SecondLock::Conflicts => return Err(Fault::Conflict.because("the row is locked")),
+            SecondLock::IsSlowOnce => {
+                if !std::mem::replace(&mut lock(&self.tables).was_slow, true) {
+                    tokio::time::sleep(Duration::from_secs(2)).await;
+                }
+                if let Some((_, state)) = &pending.state {
+                    return Ok(Some(state.clone()));
+                }
+            }
         }
         Ok(lock(&self.tables).states.get(&key.shard).cloned())
     }
 
     async fn store(&self, pending: &mut Pending, key: &SinkKey, state: &str) -> Result<(), Failed> {
+        pending.stores += 1;
+        if self.second_lock == SecondLock::IsSlowOnce && pending.stores > pending.locks {
+            return Err(Fault::Conflict.because("the row has changed since it was read"));
+        }
         pending.state = Some((key.shard.clone(), state.into()));
         Ok(())
     }

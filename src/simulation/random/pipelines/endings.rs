@@ -2,7 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{fleet::Fleet, node::Node, obstruction, plan::Setting, world::World};
+use super::{
+    fleet::Fleet,
+    node::Node,
+    obstruction,
+    plan::{Obstruction, Setting},
+    world::World,
+};
 use crate::{simulation::model::harness::millis, util::mutex::lock};
 
 /// Without faults, nothing makes no progress for longer than this, in milliseconds: a lease expires, a call times out,
@@ -14,6 +20,9 @@ const UNSETTLED: u64 = 300_000;
 
 /// How long an operator watches a stall before repairing the program.
 const REPAIR_AFTER: u64 = 30_000;
+
+/// The longest `checkpoint_interval` that is drawn, and a read of the leases.
+const CHECKPOINTS_WITHIN: u64 = 26_000;
 
 impl Fleet {
     pub(super) fn finish(&mut self) {
@@ -30,6 +39,11 @@ impl Fleet {
         } else {
             if let Some(obstruction) = self.world.plan.obstruction {
                 self.until_healthy();
+                if matches!(obstruction, Obstruction::Holds { .. }) && !self.world.plan.resumes() {
+                    // No alarm is allowed then. An earlier owner reports its last failure until the checkpoint moves.
+                    self.pass(CHECKPOINTS_WITHIN);
+                    self.until_healthy();
+                }
                 obstruction::play(self, obstruction);
                 self.until_all_has_arrived();
                 self.until_healthy();

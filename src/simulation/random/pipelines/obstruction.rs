@@ -75,8 +75,8 @@ impl Obstructed {
         })
     }
 
-    /// Notes a delivery to a sink without positions. A process that hands the shard over before the victim has failed
-    /// repeatedly has seen nothing to report, so the time then counts from the next owner. That is excused once.
+    /// Notes a delivery. If a process hands the shard over early, the time until the stall is logged counts from the
+    /// next owner. That is excused once.
     pub(super) fn delivered(&mut self, record: RecordId, owner: &Arc<str>, now: u64) {
         let before = self.owners.insert((record.stream, record.shard), Arc::clone(owner));
         let is_early = |victim: &mut Victim| victim.shard == record.shard && now < victim.hits[0] + REPEATS_WITHIN;

@@ -12,7 +12,7 @@ use super::{
     database::DrawnDatabase,
     item::{Flow, Item, Payload, RecordId, STREAMS, generation},
     oracle::MAX_AGE,
-    plan::{Initial, Letters, Setting, Sink},
+    plan::{Initial, Letters, Obstruction, Setting, Sink},
     starts::AGO,
     world::{Failure, STOP, World},
 };
@@ -147,7 +147,7 @@ impl Watch {
     /// Names a delivery, and checks that the pipeline holds no more of its shard than a resequencer admits.
     fn delivered(&mut self, delivery: Delivery) -> Delivery<Payload> {
         let record = RecordId::new(self.index, &delivery.extended_sequence_number());
-        if !self.world.plan.resumes() {
+        if !self.world.plan.resumes() || matches!(self.world.plan.obstruction, Some(Obstruction::Sink { .. })) {
             lock(&self.world.obstructed).delivered(record, &self.owner, self.world.clock.millis());
         }
         let (mut oracle, payload) = (self.world.oracle(), Payload { item: Item::whole(record), held: Arc::new(()) });
