@@ -90,30 +90,29 @@ impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
             let late = format!("the transaction took more than {limit:?}: raise timeout(), or make it faster");
             return Err(locked(Fault::TooLarge.because(late)));
         };
-        if let Err(failed) = inserted {
-            if rows.roll_back(self.transaction).await.is_ok() {
-                return Err(locked(failed));
+        let broken = match inserted {
+            Ok(broken) => broken,
+            Err(failed) => {
+                if rows.roll_back(self.transaction).await.is_ok() {
+                    return Err(locked(failed));
+                }
+                return Err(Reached::Disconnect.with(Failed { fault: without_connection(failed.fault), ..failed }));
             }
-            return Err(Reached::Disconnect.with(Failed { fault: without_connection(failed.fault), ..failed }));
-        }
+        };
         if write.is_trial {
             return rows.roll_back(self.transaction).await.map_err(locked);
         }
-        let broken = match &self.mark {
-            Some(mark) => mark.find_committed(limit / 4).await,
-            None => None,
-        };
-        // The rows of a function that has committed are all there, so they get their position.
         let committed = self.commit(!missing.is_empty()).await;
         broken.map_or(committed, Err).map_err(locked)
     }
 
-    /// Calls the user's function, and checks that it has not lost the transaction.
+    /// Calls the user's function, and checks that it has not lost the transaction. If it has committed, the rows are
+    /// there, and the value is the failure to report once they have their position.
     async fn insert(
         &mut self,
         missing: &[Delivery<T>],
         insert: impl AsyncFnOnce(&mut D::Transaction, &[Delivery<T>]) -> Result<(), D::Error>,
-    ) -> Result<(), Failed> {
+    ) -> Result<Option<Failed>, Failed> {
         if let Some(first) = missing.first() {
             let inserting = AssertUnwindSafe(async { insert(&mut self.transaction, missing).await });
             match inserting.catch_unwind().await {
@@ -121,11 +120,12 @@ impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
                 Err(panic) => return Err(Fault::Panicked.because(reason_of_panic(first, missing.last(), panic))),
             }
         }
+        let Some(mark) = &self.mark else { return Ok(None) };
+        // This comes first, because the check would lock the row again.
+        let broken = if self.write.is_trial { None } else { mark.find_committed(self.limit / 4).await };
         // Also without rows: a database without locks may compare each `store` with the `lock` before it.
-        match &self.mark {
-            Some(mark) => mark.check(&mut self.transaction).await,
-            None => Ok(()),
-        }
+        mark.check(&mut self.transaction).await?;
+        Ok(broken)
     }
 
     /// Stores the state, with the position of the batch if the transaction has rows, and commits.
