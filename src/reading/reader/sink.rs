@@ -139,7 +139,9 @@ impl Reader {
             elsewhere = calls.elsewhere().await?;
             let own_time = records.row.unwrap_or(&setup.initial).time().filter(|_| setup.kind == InitialKind::Relative);
             setup.earlier = elsewhere.began.filter(|began| Some(*began) < own_time);
-            let mut answers = Answers { earlier: setup.earlier, ..calls.answers() };
+            // All records of a recreated stream are owed (H7).
+            let earlier = if progress.is_of_deleted_stream { Some(0) } else { setup.earlier };
+            let mut answers = Answers { earlier, ..calls.answers() };
             answers.shards.insert(id.clone(), claim);
             ancestors = calls.gather(family, &mut answers, |answers| family.ancestors(&id, answers)).await?;
             setup.line = ancestors.line;
@@ -153,7 +155,11 @@ impl Reader {
         if !ancestors.unfinished.is_empty() {
             let unfinished: Vec<_> = ancestors.unfinished.iter().map(|(shard, _)| shard.as_str()).collect();
             tracing::info!(?unfinished, "the sink lacks the end of an ancestor of the shard, which is opened first");
-            _ = self.shard.resume(generation, opening.resumption());
+            // With the time of the earlier start in the row, the next opening would take that start for its own, and
+            // pass over the ancestors.
+            if opening.setup.earlier.is_none() {
+                _ = self.shard.resume(generation, opening.resumption());
+            }
             self.shard.await_ancestors(generation, ancestors.unfinished);
             return Ok(Asked::Left);
         }

@@ -15,7 +15,10 @@ use crate::{
     Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore, Subscription,
     error::chain::Chain,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, latest, millis, range, seconds},
+        model::{
+            harness::{CapturedLogs, Harness, horizon, latest, millis, range, seconds},
+            script::{Fault, Rule},
+        },
         positions::exactly_once::sink::Sink,
         sinks::database::{during, produce},
     },
@@ -635,5 +638,39 @@ async fn what_a_sink_has_of_a_deleted_stream_finishes_no_parent_in_the_new_one()
             let expected = [range("b", 0..old_records), range("a'", 0..20), range("b'", 0..5)];
             assert_eq!(target.tally(&expected).await, EACH_ONCE, "{kind}, {old_records}");
         }
+    }
+}
+
+// Z1, H7
+#[tokio::test(start_paused = true)]
+async fn a_parent_without_a_state_is_read_although_a_start_has_ended_just_before_it() {
+    for (recreates, stops_after) in [false, true].into_iter().flat_map(|all| (0..20).map(move |step| (all, step * 25)))
+    {
+        let (harness, target) = (Harness::new(&["a", "b"]), Target::Table(Sink::default()));
+        let kinesis = &harness.kinesis;
+        if recreates {
+            kinesis.forget("b");
+            kinesis.split("a", ["c", "d"]);
+            kinesis.forget("a");
+        }
+        let first = if recreates { horizon() } else { latest().max_leases(1) };
+        sleep(seconds(5)).await;
+        target.serve(&forgetting(&harness), first, || (), plain).await.unwrap();
+        let parents = if recreates { &["a"][..] } else { &["a", "b"] };
+        if recreates {
+            kinesis.recreate(parents);
+        }
+        parents.iter().for_each(|parent| kinesis.put(parent, 5));
+        kinesis.split(parents[parents.len() - 1], ["c", "d"]);
+        sleep(seconds(60)).await;
+        let Target::Table(sink) = &target else { unreachable!() };
+        let instance = harness.instance("brief");
+        instance.table.script.plan(Rule::everything(), Fault::Delay(millis(50)));
+        let brief = async { instance.subscribe(Transactions::on(sink).resumes(latest())).await.count().await };
+        _ = timeout(millis(stops_after), Box::pin(brief)).await;
+        sleep(seconds(60)).await;
+        target.serve(&harness, latest(), || (), plain).await.unwrap();
+        let expected = if recreates { vec![range("a'", 0..5)] } else { vec![range("a", 0..5), range("b", 0..5)] };
+        assert_eq!(target.tally(&expected).await, EACH_ONCE, "recreates: {recreates}, {stops_after} ms");
     }
 }

@@ -325,7 +325,9 @@ impl Plan {
         match error {
             KinesisError::Invalid { what: "pipeline", .. } => self.has_chunks() || is_run,
             KinesisError::Invalid { what: "initial_position", .. } => self.may_forget_its_beginning(),
-            KinesisError::Invalid { what: "sink", problem } if problem.contains("restored") => self.starts.adopts,
+            KinesisError::Invalid { what: "sink", problem } if problem.contains("restored") => {
+                self.starts.adopts || self.starts.recreates && self.starts.initial != Initial::Horizon
+            }
             KinesisError::Invalid { what: "sink", problem } => {
                 problem.contains("deadlock") && self.weather != Weather::Calm
             }

@@ -129,7 +129,9 @@ impl Fleet {
             self.note("the leases are lost");
             forget(&self.leases);
         }
-        if let Some(Backup { table, bucket, rows }) = self.backup.take_if(|_| self.rng.one_in(2)) {
+        // Z1: a sink of the user's cannot say that the positions in a backup are of a deleted stream.
+        let may_restore = self.world.plan.has_own_sink() || !self.world.plan.starts.recreates;
+        if let Some(Backup { table, bucket, rows }) = self.backup.take_if(|_| may_restore && self.rng.one_in(2)) {
             self.note("the sink is restored");
             self.world.was_restored.store(true, Ordering::Relaxed);
             self.world.table.restore(table);
