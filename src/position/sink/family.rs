@@ -183,7 +183,8 @@ impl<'a> Walk<'a> {
         let (member, records) = (family.member(shard), family.records(shard, answers)?);
         let above = if records.has_begun() { Standing::default() } else { self.parents(shard)? };
         let mut setup = Setup { line: above.line, earlier: answers.earlier, ..family.setup(shard, Ancestry::Root) };
-        if records.row.is_none() {
+        // A shard without a row was passed over, unless the sink knows a shard above it.
+        if records.row.is_none() && setup.line.is_none() {
             setup.initial = Checkpoint::ShardEnd;
         }
         let (place, basis) = records.place(&setup);
@@ -261,6 +262,7 @@ mod tests {
             (Latest, "a=end z<a", "", "None open: lost: asked:a"),
             (Horizon, "a=end z<a", "", "None open:a lost: asked:az"),
             (Horizon, "a=end b<a=end z<b", "a:position", "Some(0) open:ab lost: asked:abz"),
+            (Horizon, "a=end b<a z<b", "a:end", "Some(0) open:b lost: asked:abz"),
             (Horizon, "a<b=end b<a=end z<b", "", "None open:ab lost: asked:abz"),
         ];
         for (position, shards, sink, expected) in table {

@@ -139,9 +139,7 @@ impl Reader {
             elsewhere = calls.elsewhere().await?;
             let own_time = records.row.unwrap_or(&setup.initial).time().filter(|_| setup.kind == InitialKind::Relative);
             setup.earlier = elsewhere.began.filter(|began| Some(*began) < own_time);
-            // All records of a recreated stream are owed (H7).
-            let earlier = if progress.is_of_deleted_stream { Some(0) } else { setup.earlier };
-            let mut answers = Answers { earlier, ..calls.answers() };
+            let mut answers = Answers { earlier: setup.earlier, ..calls.answers() };
             answers.shards.insert(id.clone(), claim);
             ancestors = calls.gather(family, &mut answers, |answers| family.ancestors(&id, answers)).await?;
             setup.line = ancestors.line;

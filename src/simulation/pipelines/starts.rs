@@ -651,11 +651,9 @@ async fn a_parent_without_a_state_is_read_although_a_start_has_ended_just_before
         if recreates {
             kinesis.forget("b");
             kinesis.split("a", ["c", "d"]);
-            kinesis.forget("a");
         }
-        let first = if recreates { horizon() } else { latest().max_leases(1) };
         sleep(seconds(5)).await;
-        target.serve(&forgetting(&harness), first, || (), plain).await.unwrap();
+        target.serve(&forgetting(&harness), latest().max_leases(1), || (), plain).await.unwrap();
         let parents = if recreates { &["a"][..] } else { &["a", "b"] };
         if recreates {
             kinesis.recreate(parents);

@@ -326,7 +326,7 @@ impl Plan {
             KinesisError::Invalid { what: "pipeline", .. } => self.has_chunks() || is_run,
             KinesisError::Invalid { what: "initial_position", .. } => self.may_forget_its_beginning(),
             KinesisError::Invalid { what: "sink", problem } if problem.contains("restored") => {
-                self.starts.adopts || self.starts.recreates && self.starts.initial != Initial::Horizon
+                self.starts.adopts || self.starts.initial != Initial::Horizon
             }
             KinesisError::Invalid { what: "sink", problem } => {
                 problem.contains("deadlock") && self.weather != Weather::Calm

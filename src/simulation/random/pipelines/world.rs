@@ -148,7 +148,8 @@ impl World {
             return;
         }
         // A sink of the user's has no position after records that were acknowledged without a row.
-        if self.plan.has_own_sink() && !self.was_restored.load(Ordering::Relaxed) {
+        let may_be_in_doubt = self.plan.starts.adopts && !self.plan.has_own_sink();
+        if !may_be_in_doubt && !self.was_restored.load(Ordering::Relaxed) {
             self.oracle().violate(format!("error: no sink was restored, and yet: {error}"));
         }
         self.reads_history.store(true, Ordering::Relaxed);
