@@ -133,5 +133,5 @@ pub fn sink_state(state: &[u8]) {
 /// If it is accepted without one.
 #[cfg(feature = "postgres")]
 pub fn connection_string(connection: &[u8]) {
-    crate::postgres::address::fuzz(&String::from_utf8_lossy(connection));
+    crate::postgres::connector::fuzz(&String::from_utf8_lossy(connection));
 }

@@ -4,6 +4,9 @@
 //! connection opens) with [`address`], [`ssl_options`] and `tls`, [`session`], [`failure`] and [`name`].
 
 pub(crate) mod address;
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod as_libpq;
 pub(crate) mod connector;
 pub(crate) mod failure;
 pub(crate) mod name;

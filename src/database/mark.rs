@@ -11,14 +11,7 @@
 //! **Not every `lock` returns what its transaction has stored:** an implementation may send its writes with the commit.
 //! The first transactions of a sink find that out, and such a database gets no marks.
 
-use std::{
-    pin::pin,
-    sync::{
-        OnceLock,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use futures::future::poll_immediate;
 use tokio::{
@@ -50,28 +43,6 @@ const ROLLED_BACK: &str = "its function has gone on after the transaction was ro
 
 const COMMITTED: &str = "its function has committed the transaction, so rows may be stored without their position; \
                          remove COMMIT from it, and each statement that commits, such as CREATE TABLE in MySQL";
-
-/// What a sink and its clones know about marks.
-#[derive(Debug, Default)]
-pub(super) struct Marking {
-    /// Whether transactions get marks. Not set before that is known.
-    is_on: OnceLock<bool>,
-    /// How often a second `lock` has failed while that was not known.
-    failures: AtomicU32,
-    /// A `lock` has waited without blocking its thread.
-    has_yielded: AtomicBool,
-    /// Another transaction has looked for a mark.
-    has_looked: AtomicBool,
-    count: AtomicU64,
-}
-
-impl Marking {
-    /// For a database that checks its transactions itself.
-    #[cfg(feature = "postgres")]
-    pub(super) fn off() -> Self {
-        Self { is_on: false.into(), ..Self::default() }
-    }
-}
 
 /// The mark of one transaction.
 pub(super) struct Mark<'a, D> {

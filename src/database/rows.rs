@@ -3,12 +3,18 @@
 //! **The row `*` of a stream keeps when its consumer first began.** A start that has ended before it came to a shard
 //! has left nothing in the row of that shard, and the trait has no way to list the others.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU32, AtomicU64},
+    },
+    time::Duration,
+};
 
 use futures::{FutureExt, TryFutureExt};
 use uuid::Uuid;
 
-use super::{SinkDatabase, mark::Marking, row_state::RowState};
+use super::{SinkDatabase, row_state::RowState};
 use crate::{
     adapters::blame::{Failed, Fault},
     error::service::{StoreError, StoreErrorKind},
@@ -27,6 +33,28 @@ const TRIES: u32 = 10;
 
 /// A query over all rows of a table, which makes the row `*` needless.
 pub(crate) type Survey<D> = for<'a> fn(&'a D, &'a SinkKey) -> SinkFuture<'a, Elsewhere>;
+
+/// What a sink and its clones know about [marks](super::mark).
+#[derive(Debug, Default)]
+pub(super) struct Marking {
+    /// Whether transactions get marks. Not set before that is known.
+    pub(super) is_on: OnceLock<bool>,
+    /// How often a second `lock` has failed while that was not known.
+    pub(super) failures: AtomicU32,
+    /// A `lock` has waited without blocking its thread.
+    pub(super) has_yielded: AtomicBool,
+    /// Another transaction has looked for a mark.
+    pub(super) has_looked: AtomicBool,
+    pub(super) count: AtomicU64,
+}
+
+impl Marking {
+    /// For a database that checks its transactions itself.
+    #[cfg(feature = "postgres")]
+    pub(super) fn off() -> Self {
+        Self { is_on: false.into(), ..Self::default() }
+    }
+}
 
 /// A database, as one sink and its clones use it.
 pub(super) struct Rows<D> {

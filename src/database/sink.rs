@@ -181,7 +181,7 @@ impl<D: Clone> DatabaseSink<D> {
     /// For a database that can list its rows, and that notices itself if the function has ended a transaction.
     pub(crate) fn with_survey_and_own_check(mut self, survey: super::rows::Survey<D>) -> Self {
         self.rows.survey = Some(survey);
-        self.rows.marking = super::mark::Marking::off().into();
+        self.rows.marking = super::rows::Marking::off().into();
         self
     }
 

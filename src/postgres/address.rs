@@ -122,20 +122,6 @@ pub(super) fn invalid(problem: impl Display) -> KinesisError {
     KinesisError::invalid("PostgreSQL connection", problem.to_string())
 }
 
-/// A connection string of any content is refused, or has a host for each login.
-#[cfg(fuzzing)]
-pub(crate) fn fuzz(connection: &str) {
-    for connection in [connection, &format!("postgres://{connection}")] {
-        let Ok(address) = Address::parse(connection) else { continue };
-        let has_host = !address.config.get_hosts().is_empty() || !address.config.get_hostaddrs().is_empty();
-        assert!(super::connector::Login::new(address).is_err() || has_host);
-    }
-}
-
-#[cfg(test)]
-#[cfg(target_os = "linux")]
-mod as_libpq;
-
 #[cfg(test)]
 mod tests {
     use super::*;

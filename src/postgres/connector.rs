@@ -311,6 +311,16 @@ impl Manager for Connector {
     }
 }
 
+/// A connection string of any content is refused, or has a host for each login.
+#[cfg(fuzzing)]
+pub(crate) fn fuzz(connection: &str) {
+    for connection in [connection, &format!("postgres://{connection}")] {
+        let Ok(address) = Address::parse(connection) else { continue };
+        let has_host = !address.config.get_hosts().is_empty() || !address.config.get_hostaddrs().is_empty();
+        assert!(Login::new(address).is_err() || has_host);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

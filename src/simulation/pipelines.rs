@@ -22,5 +22,6 @@ mod starts;
 mod steps;
 mod stops;
 mod table;
+mod targets;
 mod two_sinks;
 pub(super) mod windows;

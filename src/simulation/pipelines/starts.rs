@@ -8,11 +8,10 @@ use futures::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::steps::{
-    Bucket, EACH_ONCE, Item, Items, Tally, Transactions, files, index, into_table, items, take_out, tally, to_end,
-};
+use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, index, items, take_out, to_end};
+use super::targets::{Target, forgetting, plain};
 use crate::{
-    Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore, Subscription,
+    Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, Subscription,
     error::chain::Chain,
     simulation::{
         model::{
@@ -23,101 +22,6 @@ use crate::{
         sinks::database::{during, produce},
     },
 };
-
-/// A sink, as each process finds it.
-enum Target {
-    Table(Sink),
-    Archive(Bucket),
-    /// A `resume_from` that keeps the protocol.
-    User(Sink),
-    /// A `resume_from` that answers with its position alone.
-    UserWithoutEpochs(Sink),
-}
-
-impl Target {
-    fn all() -> [Self; 4] {
-        let ([table, archive], [user, without_epochs]) = (Self::of_the_library(), Self::of_users());
-        [table, archive, user, without_epochs]
-    }
-
-    fn of_the_library() -> [Self; 2] {
-        [Self::Table(Sink::default()), Self::Archive(Bucket::default())]
-    }
-
-    fn of_users() -> [Self; 2] {
-        [Self::User(Sink::default()), Self::UserWithoutEpochs(Sink::default())]
-    }
-
-    fn backup(&self) -> Self {
-        match self {
-            Self::Table(sink) => Self::Table(sink.backup()),
-            Self::Archive(bucket) => Self::Archive(bucket.backup()),
-            Self::User(sink) => Self::User(sink.backup()),
-            Self::UserWithoutEpochs(sink) => Self::UserWithoutEpochs(sink.backup()),
-        }
-    }
-
-    async fn tally(&self, expected: &[Vec<String>]) -> Tally {
-        let rows = match self {
-            Self::Archive(bucket) => bucket.rows().await,
-            Self::Table(sink) | Self::User(sink) | Self::UserWithoutEpochs(sink) => sink.rows(),
-        };
-        tally(&rows, &expected.concat())
-    }
-
-    /// Runs one process until its pipeline ends.
-    async fn run(
-        &self,
-        harness: &Harness,
-        stream: KinesisStream,
-        steps: impl FnOnce(Subscription) -> Items,
-    ) -> Result<(), KinesisError> {
-        let subscribe = async |stream| steps(harness.instance(&harness.millis().to_string()).subscribe(stream).await);
-        let written = match self {
-            Self::Table(sink) => {
-                let table = Transactions::on(sink);
-                table.write(subscribe(table.resumes(stream)).await, |_| Ok(())).await
-            }
-            Self::Archive(bucket) => {
-                let archive = bucket.archive();
-                archive.write(subscribe(archive.resume(stream)).await, files(1)).await
-            }
-            Self::User(sink) => into_table(subscribe(sink.resumes(stream)).await, 100, sink).await,
-            Self::UserWithoutEpochs(sink) => {
-                let claims = sink.clone();
-                let claim =
-                    move |shard, epoch| ready(Ok::<_, KinesisError>(claims.claim(&shard, epoch).into_position()));
-                into_table(subscribe(stream.resume_from(claim)).await, 100, sink).await
-            }
-        };
-        sleep(seconds(5)).await;
-        written
-    }
-
-    /// Runs a process for half a minute. `arrive` runs once it has subscribed.
-    async fn serve(
-        &self,
-        harness: &Harness,
-        stream: KinesisStream,
-        arrive: impl FnOnce(),
-        steps: impl FnOnce(Items) -> Items,
-    ) -> Result<(), KinesisError> {
-        let begin = |subscription: Subscription| {
-            arrive();
-            steps(items(subscription.close_on(sleep(seconds(30)))))
-        };
-        to_end(self.run(harness, stream, begin)).await
-    }
-}
-
-fn plain(items: Items) -> Items {
-    items
-}
-
-/// The stream with a new lease store in memory, as a process without one has it.
-fn forgetting(harness: &Harness) -> Harness {
-    harness.with_table(MemoryLeaseStore::new())
-}
 
 /// A stream whose shards have records from before the consumer.
 async fn with_history(shards: &[&str]) -> Harness {
@@ -658,7 +562,9 @@ async fn a_parent_without_a_state_is_read_although_a_start_has_ended_just_before
         if recreates {
             kinesis.recreate(parents);
         }
-        parents.iter().for_each(|parent| kinesis.put(parent, 5));
+        for parent in parents {
+            kinesis.put(parent, 5);
+        }
         kinesis.split(parents[parents.len() - 1], ["c", "d"]);
         sleep(seconds(60)).await;
         let Target::Table(sink) = &target else { unreachable!() };

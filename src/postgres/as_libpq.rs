@@ -9,8 +9,7 @@ use std::{
 use kinesis_stream_seeds::Rng;
 use tokio_postgres::config::Host;
 
-use super::{Address, SslMode};
-use crate::postgres::connector::Login;
+use super::{address::Address, connector::Login, ssl_options::SslMode};
 
 type Options = BTreeMap<String, String>;
 
@@ -72,7 +71,7 @@ fn draw(seed: u64) -> String {
 
 fn ask_libpq(connections: &[String]) -> Vec<Options> {
     let mut python = Command::new("python3");
-    python.args(["-c", include_str!("libpq.py")]).env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+    python.args(["-c", include_str!("as_libpq/parse.py")]).env_clear().env("PATH", std::env::var_os("PATH").unwrap());
     let python = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     for connection in connections {
         writeln!(python.stdin.as_ref().unwrap(), "{}", serde_json::to_string(connection).unwrap()).unwrap();
