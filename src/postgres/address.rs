@@ -1,6 +1,6 @@
 //! Reads a connection string as libpq does: pure.
 //!
-//! [`options`](super::options) splits the string, because the parser of `tokio-postgres` finds other hosts than libpq
+//! [`options`] splits the string, because the parser of `tokio-postgres` finds other hosts than libpq
 //! does. That parser only reads the values.
 //!
 //! **No error quotes a value.** In a malformed string, any part may be the password.
