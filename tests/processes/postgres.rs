@@ -1,7 +1,7 @@
 //! The fleet with its leases in PostgreSQL. `.ci/run postgres` runs it.
 //!
-//! A trigger reports each write as a notice. A proxy in front of the server passes one statement at a time, and enters
-//! the notices into the history before the writer gets its response.
+//! A trigger reports each write as a notice. A proxy in front of the server passes one transaction at a time, and
+//! enters the notices into the history before the writer gets its response.
 
 use std::{env, io, net::SocketAddr, sync::Arc};
 
@@ -66,8 +66,8 @@ impl Watched {
     }
 }
 
-/// Serves a connection until it ends. A statement is forwarded only when it is whole, and then runs to its end even if
-/// its writer is stopped or killed.
+/// Serves a connection until it ends. A transaction is forwarded only when it is whole, and then runs to its end even
+/// if its writer is stopped or killed.
 async fn pass(mut client: TcpStream, server: SocketAddr, turn: Turn) -> io::Result<()> {
     let mut server = TcpStream::connect(server).await?;
     client.set_nodelay(true)?;
@@ -76,20 +76,39 @@ async fn pass(mut client: TcpStream, server: SocketAddr, turn: Turn) -> io::Resu
     let mut startup = Vec::new();
     read_body(&mut client, &mut startup).await?;
     server.write_all(&startup).await?;
-    client.write_all(&read_up_to(&mut server, b'Z').await?.0).await?;
+    client.write_all(&read_responses(&mut server, 1).await?.0).await?;
     loop {
-        let (statement, _) = read_up_to(&mut client, b'S').await?;
+        let (transaction, requests) = read_transaction(&mut client).await?;
         let enter = turn.lock().await;
-        server.write_all(&statement).await?;
-        let (response, lines) = read_up_to(&mut server, b'Z').await?;
+        server.write_all(&transaction).await?;
+        let (response, lines) = read_responses(&mut server, requests).await?;
         lines.iter().for_each(&*enter);
         drop(enter);
         client.write_all(&response).await?;
     }
 }
 
-/// The messages up to one of this type, and the notices among them unless an error has undone the write.
-async fn read_up_to(from: &mut TcpStream, last: u8) -> io::Result<(Vec<u8>, Vec<Value>)> {
+/// The messages of one statement, or those from `BEGIN` to `COMMIT`, and how many responses they get.
+async fn read_transaction(from: &mut TcpStream) -> io::Result<(Vec<u8>, usize)> {
+    let (mut bytes, mut requests, mut is_open) = (Vec::new(), 0, false);
+    loop {
+        let kind = from.read_u8().await?;
+        bytes.push(kind);
+        let body = read_body(from, &mut bytes).await?;
+        if kind == b'Q' {
+            is_open = body.starts_with(b"BEGIN");
+        }
+        if matches!(kind, b'Q' | b'S') {
+            requests += 1;
+            if !is_open {
+                return Ok((bytes, requests));
+            }
+        }
+    }
+}
+
+/// The messages of so many responses, and the notices among them unless an error has undone the write.
+async fn read_responses(from: &mut TcpStream, mut count: usize) -> io::Result<(Vec<u8>, Vec<Value>)> {
     let (mut bytes, mut lines) = (Vec::new(), Vec::new());
     loop {
         let kind = from.read_u8().await?;
@@ -101,7 +120,8 @@ async fn read_up_to(from: &mut TcpStream, last: u8) -> io::Result<(Vec<u8>, Vec<
                 lines.push(serde_json::from_slice(text.unwrap()).unwrap());
             }
             b'E' => lines.clear(),
-            _ if kind == last => return Ok((bytes, lines)),
+            b'Z' if count == 1 => return Ok((bytes, lines)),
+            b'Z' => count -= 1,
             _ => {}
         }
     }
