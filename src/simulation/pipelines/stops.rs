@@ -441,3 +441,19 @@ async fn a_signal_ends_a_sink_although_a_step_hangs_for_a_record_that_a_seek_has
     written.unwrap();
     assert!(harness.millis() - begun <= DEADLINE, "{} ms", harness.millis() - begun);
 }
+
+// L9, B1
+#[tokio::test(start_paused = true)]
+async fn a_closing_step_starts_no_record_behind_those_that_it_has_given_back() {
+    let (harness, handled) = (Harness::new(&["a"]), AtomicUsize::new(0));
+    harness.kinesis.put("a", 6);
+    let records = harness.instance("me").subscribe(horizon()).await.close_on(sleep(millis(500)));
+    let looked_up = look_up(items(records), 64, |item| seconds(if index(item) == 5 { 3 } else { 0 }));
+    let notified = looked_up.handle(2, async |_| {
+        handled.fetch_add(1, Relaxed);
+        sleep(seconds(1)).map(Ok::<_, Infallible>).await
+    });
+    to_end(notified).await.unwrap();
+    let rest = harness.instance("next").subscribe(horizon().stop_at_tip()).await;
+    assert_eq!(handled.into_inner() + rest.map_ok(Delivery::ack).count().await, 6);
+}
