@@ -107,8 +107,12 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
 #[inline]
 fn begins<T>(delivery: &Delivery<T>, was_running: bool) -> bool {
     let shard = delivery.handle();
-    if !shard.is_running() && (!shard.can_settle() || was_running && shard.is_asked_to_close()) {
-        return false;
+    if !shard.is_running() {
+        let is_too_late = !shard.can_settle() || was_running && shard.is_asked_to_close();
+        if is_too_late || shard.follows_one_left_without_call() {
+            shard.note_left_without_call();
+            return false;
+        }
     }
     // The parts of a record may have waited in `split_each` for long.
     !delivery.is_part() || !is_void(delivery)

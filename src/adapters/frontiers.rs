@@ -15,11 +15,7 @@ use crate::delivery::{
 
 /// How far work has begun in each shard, by serial number.
 #[derive(Debug, Default)]
-pub(super) struct Frontiers {
-    shards: BTreeMap<usize, Frontier>,
-    /// A record of some shard was refused because its shard was leaving.
-    has_refused: bool,
-}
+pub(super) struct Frontiers(BTreeMap<usize, Frontier>);
 
 #[derive(Debug)]
 struct Frontier {
@@ -30,33 +26,25 @@ struct Frontier {
 impl Frontiers {
     /// Treats this record as begun, so that it and the earlier ones of its shard count as gaps.
     pub(super) fn advance_to(&mut self, record: RecordKey) {
-        let frontier = self.shards.entry(record.shard).or_insert(Frontier { last_begun: record, fills_until: None });
+        let frontier = self.0.entry(record.shard).or_insert(Frontier { last_begun: record, fills_until: None });
         if frontier.last_begun.precedes(&record) {
             *frontier = Frontier { last_begun: record, fills_until: None };
         }
     }
 
-    /// Whether a record that need not wait has to ask if it [begins](Self::begins): an earlier one may be refused.
-    #[inline]
-    pub(super) fn may_follow_a_gap<T>(&self, delivery: &Delivery<T>) -> bool {
-        self.has_refused && !delivery.handle().assignment().starts_work()
-    }
-
     /// Whether work on this record begins.
     pub(super) fn begins<T>(&mut self, delivery: &Delivery<T>) -> bool {
         let record = delivery.handle().key();
-        let entry = self.shards.entry(record.shard);
+        let entry = self.0.entry(record.shard);
         let is_begun = matches!(&entry, Entry::Occupied(frontier) if frontier.get().last_begun == record);
         let frontier = entry.or_insert(Frontier { last_begun: record, fills_until: None });
         let is_gap = is_begun || record.precedes(&frontier.last_begun);
         let assignment = delivery.handle().assignment();
         if !assignment.starts_work() {
             let (now, drain) = (Instant::now(), delivery.handle().settings().drain_timeout);
-            let begins = (is_gap || delivery.handle().is_cut_off())
+            return (is_gap || delivery.handle().is_cut_off())
                 && assignment == Assignment::Draining
                 && now < *frontier.fills_until.get_or_insert(now + drain / 2);
-            self.has_refused |= !begins;
-            return begins;
         }
         if !is_gap {
             *frontier = Frontier { last_begun: record, fills_until: None };

@@ -306,7 +306,6 @@ impl<T, Fut> KeyedWork<T, Fut> {
                     self.sources.note(delivery.handle());
                     if has_room
                         && !has_queues
-                        && !self.frontiers.may_follow_a_gap(&delivery)
                         && let Some(shard) = self.slots.last_index(delivery.handle())
                     {
                         self.start(shard, delivery, Start::Keyless, f);
@@ -470,6 +469,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Start::InQueue(queue) => Some(delivery.settlement(&self.watch, queue)),
             Start::Retry(_, queue) => queue,
         };
+        delivery.handle().note_left_without_call();
         delivery.nack_unseen();
         self.slots.remove_if_idle(shard);
         if let Some(settlement) = queue {
@@ -495,12 +495,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     fn accept_keyless(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
         let shard = self.slots.enter(delivery.handle());
-        if !self.may_start_at_once(shard) {
-            self.wait_for_slot(shard, Ready::new(delivery, Start::Keyless));
-        } else if self.frontiers.may_follow_a_gap(&delivery) {
-            self.start_or_nack(shard, Ready::new(delivery, Start::Keyless), f);
-        } else {
+        if self.may_start_at_once(shard) {
             self.start(shard, delivery, Start::Keyless, f);
+        } else {
+            self.wait_for_slot(shard, Ready::new(delivery, Start::Keyless));
         }
     }
 

@@ -23,7 +23,7 @@ use crate::{
         id::{SequenceNumber, ShardId},
         sink_position::SinkPosition,
     },
-    util::{flush::FlushRequests, linger},
+    util::{flush::FlushRequests, linger, mutex::lock},
 };
 
 /// One generation of a shard, seen from one of its records. A clone has no duty to settle.
@@ -241,6 +241,21 @@ impl ShardHandle {
     /// Whether the program or a signal has asked the subscription to close.
     pub(crate) fn is_asked_to_close(&self) -> bool {
         self.state.context.lifecycle.request().is_some()
+    }
+
+    /// Notes that this record gets no call. After a request to close, the checkpoint cannot pass it any more.
+    pub(crate) fn note_left_without_call(&self) {
+        if self.is_asked_to_close() {
+            let (mut first, ticket) = (lock(&self.state.first_left), self.key().ticket);
+            *first = Some(first.map_or(ticket, |first| first.min(ticket)));
+        }
+    }
+
+    /// Whether this record follows one that was [left without a call](Self::note_left_without_call), so that the next
+    /// start would repeat its call.
+    pub(crate) fn follows_one_left_without_call(&self) -> bool {
+        let ticket = self.key().ticket;
+        lock(&self.state.first_left).is_some_and(|first| first.generation() == ticket.generation() && first < ticket)
     }
 
     /// Whether the subscription closes because a step has ended the input of `handle` (B9).

@@ -47,6 +47,8 @@ pub(crate) struct Shard {
     pub(crate) halvings: AtomicU32,
     /// Its reader waits for a turn to catch up (B10).
     pub(crate) awaits_turn: AtomicBool,
+    /// The first record that a step has left to the next start without a call, because the subscription closes.
+    pub(crate) first_left: Mutex<Option<Ticket>>,
     /// How many adapters hold the shard's new records back.
     pub(crate) backpressure: AtomicUsize,
     pub(crate) calls: CallCounts,
@@ -168,6 +170,7 @@ impl Shard {
             returned_bytes,
             halvings: AtomicU32::new(0),
             awaits_turn: AtomicBool::new(false),
+            first_left: Mutex::new(None),
             backpressure: AtomicUsize::new(0),
             calls: CallCounts::default(),
             failed_parts: AtomicUsize::new(0),
