@@ -116,15 +116,19 @@ pub(super) enum Witness {
 pub(super) struct Signs {
     /// The batch is one record.
     pub(super) is_alone: bool,
-    pub(super) history: History,
+    pub(super) history: EarlierFailures,
     /// Any transaction of the sink has succeeded.
     pub(super) has_written: bool,
     pub(super) has_max_attempts: bool,
 }
 
 pub(super) fn remedy(fault: Fault, signs: Signs) -> Remedy {
-    let Signs { is_alone, history: History { failures, keeps_failing, witness }, has_written, has_max_attempts } =
-        signs;
+    let Signs {
+        is_alone,
+        history: EarlierFailures { failures, keeps_failing, witness },
+        has_written,
+        has_max_attempts,
+    } = signs;
     match fault {
         Fault::Broken => Remedy::End,
         Fault::Stale => Remedy::Rewind,
@@ -159,7 +163,7 @@ pub(super) struct Try {
 
 /// What the earlier failures of a shard say about a new one.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct History {
+pub(super) struct EarlierFailures {
     /// How often in a row the batch has failed like this, with this time.
     pub(super) failures: u32,
     /// Its records have failed like this before, and the database has begun and locked both times.
@@ -167,7 +171,7 @@ pub(super) struct History {
     pub(super) witness: Witness,
 }
 
-impl History {
+impl EarlierFailures {
     pub(super) const FIRST: Self = Self { failures: 1, keeps_failing: false, witness: Witness::None };
 
     /// Whether the batch has failed too often, with a database that responds, for an outage to explain that.
@@ -191,7 +195,7 @@ pub(super) struct ShardFailures {
 
 impl ShardFailures {
     /// Notes a failure at a time when this many transactions have begun.
-    pub(super) fn failed(&mut self, failed: &Try, fault: Fault, is_after_lock: bool, begun: u64) -> History {
+    pub(super) fn failed(&mut self, failed: &Try, fault: Fault, is_after_lock: bool, begun: u64) -> EarlierFailures {
         // After a conflict, the batch is cut.
         let this = (failed.first, if fault == Fault::Conflict { failed.first } else { failed.last }, fault);
         let failures = self.last.filter(|(last, _)| *last == this).map_or(0, |(_, times)| times).saturating_add(1);
@@ -202,7 +206,7 @@ impl ShardFailures {
         let (.., since) = *self.search.get_or_insert((failed.last, fault, begun));
         let witness = if failed.last_success > since { Witness::Other } else { Witness::None };
         let is_later = std::mem::take(&mut self.has_later_witness) && failures > 1;
-        History { failures, keeps_failing, witness: if is_later { Witness::Later } else { witness } }
+        EarlierFailures { failures, keeps_failing, witness: if is_later { Witness::Later } else { witness } }
     }
 
     pub(super) fn trial_succeeded(&mut self) {
@@ -217,13 +221,14 @@ mod tests {
     use super::*;
     use crate::delivery::holder::Ticket;
 
-    const ALONE: Signs = Signs { is_alone: true, history: History::FIRST, has_written: true, has_max_attempts: true };
+    const ALONE: Signs =
+        Signs { is_alone: true, history: EarlierFailures::FIRST, has_written: true, has_max_attempts: true };
 
     // Z6
     #[test]
     fn a_record_is_blamed_only_if_code_and_evidence_point_at_it() {
         let (each, newest) = (Some(Trial::Each), Some(Trial::Newest));
-        let after = |failures, witness| History { failures, witness, ..History::FIRST };
+        let after = |failures, witness| EarlierFailures { failures, witness, ..EarlierFailures::FIRST };
         let cases = [
             Signs { is_alone: false, ..ALONE },
             ALONE,

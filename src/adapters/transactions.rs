@@ -15,7 +15,7 @@ use super::{
     batch::Batch,
     batch_failures::BatchFailures,
     batch_parts::WriteLimits,
-    blame::{Failed, Fault, History, Remedy, ShardFailures, Signs, Try, remedy},
+    blame::{EarlierFailures, Failed, Fault, Remedy, ShardFailures, Signs, Try, remedy},
     delivery_stream_ext::DeliveryStreamExt,
     throttle::Throttle,
 };
@@ -184,7 +184,7 @@ impl Writes {
         }
         self.advise(shard, fault, &reason);
         let known = self.of(shard).map(|known| known.failures.failed(this, fault, reached != Reached::Nothing, begun));
-        let history = known.unwrap_or(History::FIRST);
+        let history = known.unwrap_or(EarlierFailures::FIRST);
         let has_max_attempts = shard.settings().retries.max_attempts.is_some();
         let (is_alone, has_written) = (this.first == this.last, self.last_success > 0);
         if fault == Fault::Outage && reached == Reached::Disconnect && is_alone && history.is_no_outage() {

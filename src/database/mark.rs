@@ -45,7 +45,7 @@ const COMMITTED: &str = "its function has committed the transaction, so rows may
                          remove COMMIT from it, and each statement that commits, such as CREATE TABLE in MySQL";
 
 /// The mark of one transaction.
-pub(super) struct Mark<'a, D> {
+pub(super) struct TransactionMark<'a, D> {
     rows: &'a Rows<D>,
     key: &'a SinkKey,
     /// The state with the mark, which is the name of the sink and a number.
@@ -53,14 +53,14 @@ pub(super) struct Mark<'a, D> {
 }
 
 /// What has become of a transaction that was to get a mark.
-pub(super) enum Marked<'a, D: SinkDatabase> {
-    With(D::Transaction, Box<Mark<'a, D>>),
+pub(super) enum MarkOutcome<'a, D: SinkDatabase> {
+    With(D::Transaction, Box<TransactionMark<'a, D>>),
     Without(D::Transaction),
     /// The transaction has not returned its mark, and is rolled back. The next one knows more.
     RolledBack,
 }
 
-impl<'a, D: SinkDatabase> Mark<'a, D> {
+impl<'a, D: SinkDatabase> TransactionMark<'a, D> {
     /// Stores a mark in a transaction that has locked this state. The lock was asked for at `began`.
     pub(super) async fn store(
         rows: &'a Rows<D>,
@@ -68,7 +68,7 @@ impl<'a, D: SinkDatabase> Mark<'a, D> {
         mut transaction: D::Transaction,
         state: &RowState,
         began: Instant,
-    ) -> Result<Marked<'a, D>, Failed> {
+    ) -> Result<MarkOutcome<'a, D>, Failed> {
         if state.open.as_ref().is_some_and(|left| left.starts_with(&*rows.writer)) {
             // The mark is removed, so that a write with another function can follow.
             rows.replace(transaction, key, &RowState { open: None, ..state.clone() }).await?;
@@ -84,20 +84,20 @@ impl<'a, D: SinkDatabase> Mark<'a, D> {
         }
         let is_on = rows.marking.is_on.get().copied();
         if is_on == Some(false) {
-            return Ok(Marked::Without(transaction));
+            return Ok(MarkOutcome::Without(transaction));
         }
         let open = format!("{}.{}", rows.writer, rows.marking.count.fetch_add(1, Relaxed));
         let mark = Box::new(Self { rows, key, state: RowState { open: Some(open), ..state.clone() } });
         let wait = (SELF_LOCK_WAIT + 10 * began.elapsed()).min(STATE_TIMEOUT);
         rows.call(STATE_TIMEOUT, rows.database.store(&mut transaction, key, &mark.state.text())).await?;
         if is_on == Some(true) {
-            return Ok(Marked::With(transaction, mark));
+            return Ok(MarkOutcome::With(transaction, mark));
         }
         let failures = rows.marking.failures.load(Relaxed);
         let is_off = match timeout(wait, mark.is_in(&mut transaction)).await {
             Ok(Ok(true)) => {
                 _ = rows.marking.is_on.set(true);
-                return Ok(Marked::With(transaction, mark));
+                return Ok(MarkOutcome::With(transaction, mark));
             }
             Ok(Ok(false)) => true,
             Ok(Err(_)) | Err(_) => failures + 1 >= TRIES,
@@ -112,7 +112,7 @@ impl<'a, D: SinkDatabase> Mark<'a, D> {
                  function leaves the transaction open"
             );
         }
-        Ok(Marked::RolledBack)
+        Ok(MarkOutcome::RolledBack)
     }
 
     async fn is_in(&self, transaction: &mut D::Transaction) -> Result<bool, Failed> {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::{
     SinkDatabase,
     fault::without_connection,
-    mark::{Mark, Marked},
+    mark::{MarkOutcome, TransactionMark},
     row_state::RowState,
     rows::Rows,
 };
@@ -36,7 +36,7 @@ struct Locked<'a, D: SinkDatabase, T> {
     transaction: D::Transaction,
     /// The records of a test subscription have no state: they are new each time.
     state: Option<RowState>,
-    mark: Option<Box<Mark<'a, D>>>,
+    mark: Option<Box<TransactionMark<'a, D>>>,
 }
 
 pub(super) async fn run<D: SinkDatabase, T: Send + Sync>(
@@ -69,10 +69,10 @@ impl<'a, D: SinkDatabase, T: Send + Sync> Locked<'a, D, T> {
             if !state.is_claimed(write.to.epoch(), &rows.writer) {
                 return Err(Fault::Stale.because("the sink no longer holds the claim of this instance"));
             }
-            let (transaction, mark) = match Mark::store(rows, key, transaction, &state, began).await? {
-                Marked::With(transaction, mark) => (transaction, Some(mark)),
-                Marked::Without(transaction) => (transaction, None),
-                Marked::RolledBack => continue,
+            let (transaction, mark) = match TransactionMark::store(rows, key, transaction, &state, began).await? {
+                MarkOutcome::With(transaction, mark) => (transaction, Some(mark)),
+                MarkOutcome::Without(transaction) => (transaction, None),
+                MarkOutcome::RolledBack => continue,
             };
             return Ok(Self { rows, key, write, limit, transaction, state: Some(state), mark });
         }

@@ -48,7 +48,7 @@ const LIMITS: &str = "set_config('lock_timeout', '2s', true), set_config('statem
 
 /// What a statement does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum StatementKind {
     Read,
     Write,
 }
@@ -82,16 +82,16 @@ impl PooledTable {
     /// Runs a statement. If the table is missing and may be created, creates it and runs the statement again.
     pub(crate) async fn query(
         &self,
-        access: Access,
+        kind: StatementKind,
         sql: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, StoreError> {
         // Read first: a concurrent statement may create the table and succeed meanwhile.
         let may_create = self.create_if_missing && !self.existed.load(Ordering::Relaxed);
-        let mut rows = self.run(access, sql, parameters).await;
+        let mut rows = self.run(kind, sql, parameters).await;
         if may_create && rows.as_ref().is_err_and(|failure| failure.is(&[SqlState::UNDEFINED_TABLE])) {
             self.create().await.map_err(|failure| self.error(failure))?;
-            rows = self.run(access, sql, parameters).await;
+            rows = self.run(kind, sql, parameters).await;
         }
         let rows = rows.map_err(|failure| self.error(failure))?;
         self.existed.store(true, Ordering::Relaxed);
@@ -108,7 +108,11 @@ impl PooledTable {
         // `IF NOT EXISTS` does not cover a table that another instance creates at the same time.
         let exists = [SqlState::UNIQUE_VIOLATION, SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_OBJECT];
         match self
-            .run(Access::Write, &format!("CREATE TABLE IF NOT EXISTS {} {}", self.name, self.kind.definition), &[])
+            .run(
+                StatementKind::Write,
+                &format!("CREATE TABLE IF NOT EXISTS {} {}", self.name, self.kind.definition),
+                &[],
+            )
             .await
         {
             Err(failure) if !failure.is(&exists) => Err(failure),
@@ -116,15 +120,15 @@ impl PooledTable {
         }
     }
 
-    async fn run(&self, access: Access, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
+    async fn run(&self, kind: StatementKind, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
         let run = async {
             let mut connection = self.pool.acquire().await?;
-            let mut rows = send(&mut connection, access, sql, parameters).await;
+            let mut rows = send(&mut connection, kind, sql, parameters).await;
             for _ in 1..TRIES {
                 if !rows.as_ref().is_err_and(|error| error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {
                     break;
                 }
-                rows = send(&mut connection, access, sql, parameters).await;
+                rows = send(&mut connection, kind, sql, parameters).await;
             }
             connection.end(rows.is_ok());
             rows.map_err(Failure::Statement)
@@ -135,11 +139,11 @@ impl PooledTable {
 
 async fn send(
     connection: &mut Busy,
-    access: Access,
+    kind: StatementKind,
     sql: &str,
     parameters: &[Parameter<'_>],
 ) -> Result<Vec<Row>, Error> {
-    if access == Access::Read {
+    if kind == StatementKind::Read {
         return connection.client().query_typed(sql, parameters).await;
     }
     let commit = connection.begin_commit();

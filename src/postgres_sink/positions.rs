@@ -30,7 +30,7 @@ use crate::{
     postgres::{
         address::Address,
         failure::{Failure, TableKind},
-        table::{Access, BE_DURABLE, Parameter, PooledTable},
+        table::{BE_DURABLE, Parameter, PooledTable, StatementKind},
     },
     types::sink_position::SinkPosition,
     util::cut::cut,
@@ -73,7 +73,7 @@ impl PositionTable {
              SET epoch = held.epoch, writer = held.writer, arn = held.arn, position = held.position",
             self.table.name
         );
-        self.table.query(Access::Read, &check, &[]).await.map(drop).map_err(verdict::of_positions)
+        self.table.query(StatementKind::Read, &check, &[]).await.map(drop).map_err(verdict::of_positions)
     }
 
     /// What the table holds besides the row of this key.
@@ -87,7 +87,7 @@ impl PositionTable {
                 self.table.name
             );
             let mut elsewhere = Elsewhere::default();
-            for row in self.table.query(Access::Read, &others, &KeyValues::of(key).parameters()).await? {
+            for row in self.table.query(StatementKind::Read, &others, &KeyValues::of(key).parameters()).await? {
                 let writer = self.text(&row, "writer")?;
                 match self.text(&row, "holder")? {
                     None => elsewhere.began = Progress::parse(None, writer.unwrap_or_default()).began,
@@ -183,7 +183,7 @@ impl SinkDatabase for PositionTable {
             self.table.name
         );
         self.table
-            .query(Access::Write, &create, &KeyValues::of(key).parameters())
+            .query(StatementKind::Write, &create, &KeyValues::of(key).parameters())
             .await
             .map(drop)
             .map_err(verdict::of_positions)

@@ -12,7 +12,7 @@ use crate::{
     postgres::{
         address::Address,
         failure::{Failure, TableKind},
-        table::{Access, Parameter, PooledTable},
+        table::{Parameter, PooledTable, StatementKind},
     },
     types::id::ShardId,
 };
@@ -53,7 +53,8 @@ impl SqlTable {
     pub(super) async fn read(&self, consumer: &str, streams: &[Arc<str>]) -> Result<Vec<Leases>, StoreError> {
         let names: Vec<&str> = streams.iter().map(AsRef::as_ref).collect();
         let select = format!("SELECT {COLUMNS} FROM {} WHERE consumer = $1 AND stream = ANY($2)", self.0.name);
-        let rows = self.0.query(Access::Read, &select, &[(&consumer, Type::TEXT), (&names, Type::TEXT_ARRAY)]).await?;
+        let rows =
+            self.0.query(StatementKind::Read, &select, &[(&consumer, Type::TEXT), (&names, Type::TEXT_ARRAY)]).await?;
         let (consumer, mut by_stream) = (Arc::<str>::from(consumer), BTreeMap::<&str, Leases>::new());
         for row in &rows {
             let stream = self.text(row, "stream")?;
@@ -67,14 +68,18 @@ impl SqlTable {
     pub(super) async fn consumers(&self) -> Result<Vec<(String, String)>, StoreError> {
         let rows = self
             .0
-            .query(Access::Read, &format!("SELECT DISTINCT consumer, stream FROM {} ORDER BY 1, 2", self.0.name), &[])
+            .query(
+                StatementKind::Read,
+                &format!("SELECT DISTINCT consumer, stream FROM {} ORDER BY 1, 2", self.0.name),
+                &[],
+            )
             .await?;
         rows.iter().map(|row| Ok((self.text(row, "consumer")?.into(), self.text(row, "stream")?.into()))).collect()
     }
 
     pub(super) async fn find(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
         let row = self
-            .on_row(Access::Read, &format!("SELECT {COLUMNS} FROM {} WHERE {IS_ROW}", self.0.name), key, &[])
+            .on_row(StatementKind::Read, &format!("SELECT {COLUMNS} FROM {} WHERE {IS_ROW}", self.0.name), key, &[])
             .await?;
         row.map(|row| row::lease(&self.0.name, key, &row)).transpose()
     }
@@ -164,7 +169,7 @@ impl SqlTable {
         values: &[Parameter<'_>],
     ) -> Result<Write<Row>, StoreError> {
         let seen: [Parameter<'_>; 2] = [(&bigint(seen.epoch), Type::INT8), (&bigint(seen.counter), Type::INT8)];
-        Ok(match self.on_row(Access::Write, statement, key, &[&seen, values].concat()).await? {
+        Ok(match self.on_row(StatementKind::Write, statement, key, &[&seen, values].concat()).await? {
             Some(row) => Write::Applied(row),
             // A second statement: the snapshot of the write lacks the concurrent write that it waited for.
             None => Write::Refused(self.find(key).await?),
@@ -174,14 +179,14 @@ impl SqlTable {
     /// Runs a statement whose first three parameters are the key.
     async fn on_row(
         &self,
-        access: Access,
+        kind: StatementKind,
         sql: &str,
         key: &LeaseKey,
         more: &[Parameter<'_>],
     ) -> Result<Option<Row>, StoreError> {
         let key: [Parameter<'_>; 3] =
             [(&&*key.consumer, Type::TEXT), (&&*key.stream, Type::TEXT), (&key.shard.as_str(), Type::TEXT)];
-        Ok(self.0.query(access, sql, &[&key, more].concat()).await?.pop())
+        Ok(self.0.query(kind, sql, &[&key, more].concat()).await?.pop())
     }
 
     /// A column of the key.
