@@ -6,7 +6,9 @@
 //! anyhow = "1"
 //! kinesis-stream = { path = "../kinesis-stream", features = ["contract", "json"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.9", default-features = false, features = ["postgres", "runtime-tokio", "tls-rustls-aws-lc-rs"] }
+//! sqlx = { version = "0.9.1", default-features = false, features = [
+//!     "postgres", "runtime-tokio", "tls-rustls-aws-lc-rs",
+//! ] }
 //! tokio = { version = "1", features = ["full"] }
 //! tracing-subscriber = "0.3"
 //! ```
@@ -18,7 +20,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use kinesis_stream::{DatabaseFault, DatabaseSink, SinkDatabase, SinkKey, payload, prelude::*};
-use sqlx::{AssertSqlSafe, Error, PgPool, PgTransaction, Result, postgres::PgDatabaseError};
+use sqlx::postgres::{PgDatabaseError, PgPoolOptions};
+use sqlx::{AssertSqlSafe, Connection, Error, PgConnection, PgPool, PgTransaction, Result};
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS orders (id bigint NOT NULL CHECK (id >= 0), customer bigint NOT NULL);
@@ -89,8 +92,15 @@ async fn insert(transaction: &mut PgTransaction<'static>, orders: &[Delivery<Ord
     insert.bind(ids).bind(customers).execute(&mut **transaction).await.map(drop)
 }
 
+/// The pool's own test of a returned connection has no timeout, so dead connections would fill it after a failover.
+async fn is_alive(connection: &mut PgConnection) -> Result<bool> {
+    tokio::time::timeout(Duration::from_secs(5), connection.ping()).await.map_err(std::io::Error::from)??;
+    Ok(true)
+}
+
 async fn connect() -> anyhow::Result<Postgres> {
-    let pool = PgPool::connect(&std::env::var("DATABASE_URL").context("set DATABASE_URL")?).await?;
+    let pool = PgPoolOptions::new().after_release(|connection, _| is_alive(connection).boxed());
+    let pool = pool.connect(&std::env::var("DATABASE_URL").context("set DATABASE_URL")?).await?;
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
     Ok(Postgres(pool))
 }

@@ -209,7 +209,8 @@ impl KinesisBroker {
 
     /// Stops at Ctrl-C or SIGTERM, from this call on. A signal [closes](crate::Closer::close) every subscription of
     /// this broker, so their streams end and the pipelines finish. On Windows the signals are Ctrl-C, Ctrl-Break, the
-    /// closing of the console and the shutdown of the system. Not set by default.
+    /// closing of the console and the shutdown of the system. Windows ends a process 5 s after its console was closed,
+    /// which can cut the drain short. Not set by default.
     ///
     /// ```no_run
     /// use kinesis_stream::prelude::*;

@@ -41,7 +41,7 @@
 //!
 //! The package and the repository have a manual, whose pages the README lists. Begin with these:
 //!
-//! - `docs/cookbook.md`: recipes for concurrency, batches, per-key order and retries;
+//! - `docs/cookbook.md`: recipes for a handler with a client, two streams, batches and per-key order;
 //! - `docs/production.md`: a whole service, with a lease store, graceful shutdown and a health check;
 //! - `docs/semantics.md`: what the library guarantees, rule by rule.
 //!

@@ -61,7 +61,10 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// The error may be any `std::error::Error`, that of `anyhow`, a `Box<dyn Error>` or a text. A
     /// [part of a record](Delivery::split) that fails is retried alone, as in [`map_retrying`](Self::map_retrying).
     ///
-    /// `f` may borrow. A clone of it is called for each item, so let a closure borrow what is large or not `Clone`.
+    /// To give your function a client or state, pass an async closure that borrows them, as in
+    /// `async |quake| notify(&client, quake).await`. A plain closure that returns the future does not compile. A clone
+    /// of `f` is called for each item, so do not `move` what is large or not `Clone` into it.
+    ///
     /// Calls run in any order unless you add [`in_key_order`](Handle::in_key_order), and for any time unless you add a
     /// [`timeout`](Handle::timeout).
     ///
@@ -90,6 +93,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # Cancel safety
     ///
     /// Dropping the future nacks the items in its calls, whatever [`on_drop`](crate::KinesisStream::on_drop) says.
+    /// `try_join!` and `select!` drop it when another branch ends. Nothing then waits for the last checkpoints, so
+    /// await [`shutdown`](crate::ConnectedKinesisBroker::shutdown) before `main` returns.
     ///
     /// # Panics
     ///

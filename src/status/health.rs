@@ -196,12 +196,13 @@ impl SubscriptionStats {
     /// How the subscription is, by the default [`HealthLimits`]. If several things are wrong, it names the one that
     /// most needs a person, in this order: ended, denied, stalled, behind, paused. A paused shard is never behind.
     ///
-    /// Use the health for a readiness page and for alerts. Do not let an orchestrator restart the process because of
-    /// it: a restart fixes neither a missing permission nor a lag, and makes leases change owners.
+    /// Use the health for alerts and status pages. As a readiness probe, it would take a service out of its load
+    /// balancer whenever the consumer lags. As a liveness probe, it would cause restarts, which fix neither a missing
+    /// permission nor a lag, and make leases change owners.
     ///
     /// ```
     /// # use kinesis_stream::StatsHandle;
-    /// fn ready(stats: &StatsHandle) -> (u16, String) {
+    /// fn consumer_health(stats: &StatsHandle) -> (u16, String) {
     ///     let health = stats.snapshot().health();
     ///     (if health.is_ok() { 200 } else { 503 }, health.to_string())
     /// }

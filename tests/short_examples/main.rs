@@ -3,6 +3,7 @@
 #![cfg(unix)]
 #![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
 
+mod failover;
 mod mixed;
 mod pager;
 mod process;
