@@ -93,8 +93,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # Cancel safety
     ///
     /// Dropping the future nacks the items in its calls, whatever [`on_drop`](crate::KinesisStream::on_drop) says.
-    /// `try_join!` and `select!` drop it when another branch ends. Nothing then waits for the last checkpoints, so
-    /// await [`shutdown`](crate::ConnectedKinesisBroker::shutdown) before `main` returns.
+    /// `try_join!` drops it when another branch fails, and `select!` when another one ends. Nothing then waits for the
+    /// last checkpoints, so await [`shutdown`](crate::ConnectedKinesisBroker::shutdown) before `main` returns.
     ///
     /// # Panics
     ///
