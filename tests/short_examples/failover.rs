@@ -83,5 +83,5 @@ async fn sqlx_writes_on_after_as_many_connections_as_its_pool_holds_went_silent(
     eventually("the connections are silent", async || inserters.load(Ordering::Relaxed) >= POOL).await;
     eventually("all orders are written", async || rows().await.len() >= 200).await;
     assert!(stop(running, Signal::TERM).await.success());
-    assert_eq!(rows().await, Vec::from_iter(0..200));
+    assert_eq!(rows().await, (0..200).collect::<Vec<_>>());
 }
