@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
     slice,
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use aws_sdk_dynamodb::types::AttributeValue;
@@ -30,6 +30,7 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 pub(crate) mod fixed_stream;
+pub(crate) mod recreated;
 pub(crate) mod sinks;
 pub(crate) mod split;
 
@@ -54,6 +55,12 @@ fn json<T: DeserializeOwned>(release: &str, file: &str) -> T {
 fn stored(release: &str, file: &str) -> BTreeMap<String, Vec<u8>> {
     let texts: BTreeMap<String, String> = json(release, file);
     texts.into_iter().map(|(key, text)| (key, aws_smithy_types::base64::decode(text).expect("Base64"))).collect()
+}
+
+/// As [`stored`], for a file that has the data as text.
+fn stored_as_text(release: &str, file: &str) -> BTreeMap<String, Vec<u8>> {
+    let texts: BTreeMap<String, String> = json(release, file);
+    texts.into_iter().map(|(key, text)| (key, text.into_bytes())).collect()
 }
 
 /// What each release published, in the order of the keys.
@@ -140,6 +147,32 @@ async fn dead_letters_give_back_their_originals() {
             assert_eq!((letter.record().stream(), letter.record().shard().as_str()), (STREAM, &*shard(0)));
             assert!(letter.record().arrived_at().is_some() && !letter.is_rejected());
         }
+    }
+}
+
+// A7
+#[test]
+fn dead_letters_without_a_payload_name_their_records() {
+    let letters = stored_as_text(recreated::RELEASE, "letters-reference.json");
+    // The key, the record, its place in an aggregate, its hash key, the attempts, and whether it was rejected.
+    let table = [
+        ("plain", 1, None, None, 1, true),
+        ("headers", 2, None, None, 2, false),
+        ("part", 3, Some(1), Some("7"), 1, true),
+    ];
+    assert_eq!(letters.len(), table.len());
+    for (key, number, part, hash_key, attempts, is_rejected) in table {
+        let letter = DeadLetter::parse(key, letters[key].clone()).unwrap();
+        assert_eq!((letter.consumer(), letter.reason()), ("default", "no good"), "{key}");
+        assert_eq!((letter.attempts(), letter.is_rejected()), (attempts, is_rejected), "{key}");
+        let record = letter.record();
+        assert!(!letter.has_payload() && record.payload().is_empty() && record.headers().is_empty(), "{key}");
+        assert_eq!((record.stream(), record.shard().as_str()), ("large", &*shard(0)), "{key}");
+        assert_eq!(record.sequence_number().as_str(), format!("{}000{number}", fixed_stream::NUMBER_PREFIX));
+        assert_eq!(record.sub_sequence_number(), part, "{key}");
+        assert_eq!((record.partition_key(), record.explicit_hash_key()), (Some(key), hash_key));
+        let arrived_at = SystemTime::UNIX_EPOCH + Duration::from_secs(fixed_stream::arrival(number));
+        assert_eq!(record.arrived_at(), Some(arrived_at), "{key}");
     }
 }
 

@@ -88,6 +88,32 @@ async fn redrive_reads_the_dead_letters_of_every_release() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_journal_of_a_release_says_which_letters_without_a_payload_are_published() {
+    let release = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/data/releases/9549157");
+    let site = Site::new(1).await;
+    site.kinesis.create_stream("dead", 1).await;
+    let letters = fs::read(format!("{release}/letters-reference.json")).unwrap();
+    for (key, letter) in serde_json::from_slice::<BTreeMap<String, String>>(&letters).unwrap() {
+        site.kinesis.put("dead", &key, letter).await;
+    }
+    // The ids in a journal depend on when the stream of the letters was created.
+    site.kinesis.faults().on(Op::DescribeStreamSummary).edit(|answer| {
+        answer["StreamDescriptionSummary"]["StreamCreationTimestamp"] = 1_767_225_600.into();
+    });
+    let endpoint = site.kinesis.endpoint();
+    let command = format!("redrive dead --json --endpoint {endpoint} --state \"{release}/redrive-dead.log\"");
+
+    let published = run(words(&format!("{command} --key plain"))).await.json();
+    assert_eq!(fields(&published, "done_before"), [1]);
+    let all = run(words(&command)).await;
+    assert!(all.err.contains("too large for 2 dead letters"), "{all:?}");
+    let counts = Ended { err: String::new(), ..all }.json();
+    assert_eq!(fields(&counts, "stream"), ["large"]);
+    assert_eq!(fields(&counts, "letters"), [3]);
+    assert_eq!(fields(&counts, "pending"), [2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn redrive_names_what_it_cannot_read_and_guards_its_file() {
     let served = Served::start("orders:1 dead:1").await;
     let records = [r#"{"format":"kinesis-dead-letter/99"}"#.to_owned(), "other".to_owned(), letter(1, "k", "late")];

@@ -12,6 +12,7 @@ use super::{PATIENCE, Site, key, taken, url};
 use crate::releases::{
     self,
     fixed_stream::{self, Shards},
+    recreated,
     sinks::{MISSING_BY_THE_MARKS, RecordId, missing_from_the_sink},
     split,
 };
@@ -102,7 +103,7 @@ async fn of_release() -> Site {
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn each_kind_of_checkpoint_of_a_release_opens_with_every_column() {
-    let number = fixed_stream::sequence_number(0, 1);
+    let number = Shards::Open(5).sequence_number(0, 1);
     let row = |shard, counter, checkpoint| {
         Lease::new(LeaseKey::new("kinds", "stream", shard), Seen::new(1, counter))
             .with_checkpoint(checkpoint)
@@ -130,6 +131,7 @@ async fn resumed(site: Site, shards: Shards) -> Vec<RecordId> {
     let sink = PostgresSink::new(&url(), &format!("{}_positions", site.name)).unwrap();
     let (_server, broker) = fixed_stream::start(shards, site.store).await;
     let records = broker.subscribe(sink.resume(KinesisStream::new("stream").stop_at_tip())).await.unwrap();
+    let records = records.tolerant_with(move |error| shards.assert_expected(error));
     let written = Mutex::new(Vec::new());
     let writing = sink.write(records.decode_each(payload::json::<RecordId>), async |_, rows| {
         written.lock().unwrap().extend(rows.iter().map(|row| *row.payload()));
@@ -180,6 +182,15 @@ async fn the_marks_in_a_lease_table_resume_sinks_of_the_user_after_a_split() {
         restore(&site, split::RELEASE, "leases", "{table}").await;
         start.check(site.store, "postgres-leases.sql").await;
     }
+}
+
+// H7, Z1
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn the_table_of_a_sink_says_which_positions_are_of_a_deleted_stream() {
+    let site = Site::new().await;
+    restore(&site, recreated::RELEASE, "positions", "{table}_positions").await;
+    assert_eq!(resumed(site, Shards::Recreated).await, recreated::MISSING);
 }
 
 // X3

@@ -26,13 +26,13 @@ impl io::Write for Text {
 }
 
 /// Collects lines until it is dropped.
-pub(super) struct Log {
+pub(crate) struct Log {
     text: Text,
     _guard: DefaultGuard,
 }
 
 impl Log {
-    pub(super) fn capture() -> Self {
+    pub(crate) fn capture() -> Self {
         LazyLock::force(&SECOND_SUBSCRIBER);
         let text = Text::default();
         let writer = text.clone();
@@ -40,7 +40,7 @@ impl Log {
     }
 
     /// The lines that have all of these words.
-    pub(super) fn with(&self, words: &[&str]) -> Vec<String> {
+    pub(crate) fn with(&self, words: &[&str]) -> Vec<String> {
         let text = String::from_utf8(self.text.0.lock().unwrap().clone()).unwrap();
         text.lines().filter(|line| words.iter().all(|word| line.contains(word))).map(String::from).collect()
     }

@@ -83,6 +83,7 @@ pub(super) async fn archived(old: BTreeMap<String, Vec<u8>>, shards: Shards) -> 
     let (_server, broker) = fixed_stream::start(shards, MemoryLeaseStore::new()).await;
     let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
     let records = broker.subscribe(archive.resume(KinesisStream::new(STREAM).stop_at_tip())).await.unwrap();
+    let records = records.tolerant_with(move |error| shards.assert_expected(error));
     let writing = archive.write(records.decode_each(payload::json::<RecordId>), Files::new(JsonLines::plain));
     timeout(PATIENCE, writing).await.unwrap().unwrap();
 

@@ -16,7 +16,7 @@ use super::{
     fixed_stream::{self, Shards},
     items, json, shard,
     sinks::{RecordId, archived, delivered},
-    table, unpacked,
+    stored_as_text, table, unpacked,
 };
 
 pub(crate) const RELEASE: &str = "c217853";
@@ -92,9 +92,7 @@ async fn the_marks_in_a_lease_table_resume_sinks_of_the_user() {
 // Z1
 #[tokio::test]
 async fn an_archive_resumes_without_a_lease_store() {
-    let texts: BTreeMap<String, String> = json(RELEASE, "archive.json");
-    let objects = texts.into_iter().map(|(path, text)| (path, text.into_bytes())).collect();
-    assert_eq!(archived(objects, Shards::SplitAndDone).await, missing());
+    assert_eq!(archived(stored_as_text(RELEASE, "archive.json"), Shards::SplitAndDone).await, missing());
 }
 
 /// The states by `consumer/stream/shard`, and the records that were written.
@@ -148,18 +146,23 @@ impl SinkDatabase for Database {
     }
 }
 
-/// The records that are written to a database with these states.
-async fn written(states: BTreeMap<String, String>) -> Vec<RecordId> {
+/// The records that are written to a database with these states, in the order of their commits.
+pub(super) async fn committed(states: BTreeMap<String, String>, shards: Shards) -> Vec<RecordId> {
     let tables = Arc::new(Mutex::new(Tables { states, rows: Vec::new() }));
     let sink = DatabaseSink::new(Database(Arc::clone(&tables)));
-    let (_server, broker) = fixed_stream::start(Shards::SplitAndDone, MemoryLeaseStore::new()).await;
+    let (_server, broker) = fixed_stream::start(shards, MemoryLeaseStore::new()).await;
     let records = broker.subscribe(sink.resume(KinesisStream::new(STREAM).stop_at_tip())).await.unwrap();
+    let records = records.tolerant_with(move |error| shards.assert_expected(error));
     let writing = sink.write(records.decode_each(payload::json::<RecordId>), async |transaction, rows| {
         transaction.changed.rows.extend(rows.iter().map(|row| *row.payload()));
         Ok(())
     });
     timeout(PATIENCE, writing).await.unwrap().unwrap();
-    let mut rows = tables.lock().await.rows.clone();
+    tables.lock().await.rows.clone()
+}
+
+async fn written(states: BTreeMap<String, String>) -> Vec<RecordId> {
+    let mut rows = committed(states, Shards::SplitAndDone).await;
     rows.sort_unstable();
     rows
 }
