@@ -12,6 +12,9 @@
 //! The parts share one text, so that no store needs another column and 0.1.2 still reads the row. A release ignores a
 //! text with a part that it does not know. So the last three, which 0.1.3 lacks, never stand beside a move of an open
 //! shard.
+//!
+//! The text may begin with a second front, `front/1 0.0 CHECKPOINT`: see [`Marks::empty_front`]. For 0.1.4 and 0.1.5,
+//! the `front/1` or `sink/1` that follows replaces it.
 
 use std::fmt;
 
@@ -58,7 +61,10 @@ impl QuietMark {
     pub(crate) fn new(epoch: u64, checkpoint: Option<&Checkpoint>, marks: &Marks) -> Self {
         let (quiet, front) = (marks.quiet_until.zip(checkpoint), marks.front.zip(checkpoint));
         let has_room = marks.moved.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
+        let has_written = front.is_some_and(|(needs, _)| needs > Order::NONE);
+        let empty_front = marks.empty_front.as_ref().filter(|_| has_written && marks.moved.is_none());
         let parts = [
+            empty_front.map(|at| format!("{FRONT} {} {at}", Order::NONE)),
             quiet.map(|(until, checkpoint)| format!("{QUIET} {epoch} {until} {checkpoint}")),
             quiet.and(marks.front).map(|needs| format!("{SINK} {needs}")),
             marks.moved.as_ref().map(|Move { from, place }| format!("{MOVE} {from} {place}")),
@@ -114,13 +120,19 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
             }
             (FRONT, rest) => {
                 let (needs, checkpoint) = rest.split_once(' ')?;
-                marks.front = is_rows(checkpoint).then_some(Order::parse(needs)?);
+                let needs = Order::parse(needs)?;
+                marks.front = is_rows(checkpoint).then_some(needs);
+                if needs == Order::NONE {
+                    marks.empty_front = Checkpoint::parse(checkpoint);
+                }
             }
             (BEGAN, millis) => marks.began = Some(millis.parse().ok()?),
             (TENTATIVE, checkpoint) => marks.is_tentative = is_rows(checkpoint),
             _ => return None,
         }
     }
+    // Without a later front that counts, another program may have moved the checkpoint since.
+    marks.empty_front.take_if(|_| marks.front <= Some(Order::NONE));
     Some(marks)
 }
 
@@ -151,6 +163,26 @@ mod tests {
             let checkpoint = Checkpoint::After(ExtendedSequenceNumber::new("49", 0));
             assert_eq!(marked.with_checkpoint(Some(checkpoint)).quiet_until(), until, "{text}");
         }
+    }
+
+    // Z1. Rows hold these texts, too.
+    #[test]
+    fn the_front_of_an_empty_sink_precedes_the_front_that_replaces_it_for_older_releases() {
+        let checkpoint = Checkpoint::parse("after 49");
+        let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_checkpoint(checkpoint.clone());
+        let read = |text: &str| marks(&row.clone().with_quiet(Some(text.into())));
+        let table = [
+            (None, "front/1 0.0 after 8; front/1 3.41 after 49"),
+            (Some(7), "front/1 0.0 after 8; quiet/1 3 7 after 49; sink/1 3.41"),
+        ];
+        for (quiet_until, text) in table {
+            let front = Some(Order { epoch: 3, delivery: 41 });
+            let marks = Marks { quiet_until, front, empty_front: Checkpoint::parse("after 8"), ..Marks::default() };
+            assert_eq!(QuietMark::new(3, checkpoint.as_ref(), &marks).as_str(), text);
+            assert_eq!(read(text), marks);
+        }
+        assert_eq!(read("front/1 0.0 after 8"), Marks::default());
+        assert_eq!(read("front/1 0.0 after 49"), Marks { front: Some(Order::NONE), ..Marks::default() });
     }
 
     // R14, Z1. Rows hold these texts, too.

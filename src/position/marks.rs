@@ -32,6 +32,9 @@ pub(crate) struct Marks {
     pub(crate) quiet_until: Option<i64>,
     /// A sink whose position has this stamp lacks nothing up to the checkpoint: the later records had no rows.
     pub(crate) front: Option<Order>,
+    /// An earlier checkpoint up to which a sink without a position lacks nothing. It is kept until the sink is seen to
+    /// have a position, because an acknowledged record may have had no row.
+    pub(crate) empty_front: Option<Checkpoint>,
     pub(crate) moved: Option<Move>,
     /// When a consumer began whose initial position counts from its first start, in Unix milliseconds.
     pub(crate) began: Option<i64>,

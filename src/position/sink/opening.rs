@@ -34,6 +34,8 @@ pub(crate) struct Resumption {
     pub(crate) moved: Option<Move>,
     /// See [`Marks::began`](crate::position::marks::Marks::began).
     pub(crate) began: Option<i64>,
+    /// See [`Marks::empty_front`](crate::position::marks::Marks::empty_front).
+    pub(crate) empty_front: Option<Checkpoint>,
 }
 
 impl<'a> Opening<'a> {
@@ -63,6 +65,13 @@ impl<'a> Opening<'a> {
         self.place.time().or(self.records.began())
     }
 
+    /// The place, if the sink has no position and nothing else would tell the next start where it began.
+    fn empty_front(&self) -> Option<Checkpoint> {
+        let is_unknown = self.setup.kind != InitialKind::Fixed && self.began().is_none();
+        let is_needed = is_unknown && !self.setup.adopts && self.records.sink.position.is_none();
+        (is_needed && !self.place.is_end()).then(|| self.place.clone())
+    }
+
     pub(crate) fn resumption(&self) -> Resumption {
         Resumption {
             // The end goes to the row only once the sink has it.
@@ -71,6 +80,7 @@ impl<'a> Opening<'a> {
             stamp: self.records.sink.stamp(),
             moved: self.records.moved().cloned(),
             began: self.began().filter(|_| self.setup.kind != InitialKind::Fixed),
+            empty_front: self.empty_front(),
         }
     }
 

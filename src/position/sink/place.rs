@@ -105,7 +105,11 @@ impl<'a> Records<'a> {
             (place @ (Checkpoint::After(_) | Checkpoint::ShardEnd), Basis::Adoption | Basis::Checkpoint)
                 if has_written =>
             {
-                (place, Basis::LostRows)
+                match &self.marks.empty_front {
+                    // The records since then had no rows, or the sink has lost them. Reading them again suits both.
+                    Some(first) if !setup.adopts => (first.clone(), Basis::Beginning),
+                    _ => (place, Basis::LostRows),
+                }
             }
             decided => decided,
         }
@@ -239,6 +243,22 @@ mod tests {
         let written = Marks { front: Some(Order { epoch: 3, delivery: 40 }), ..Marks::default() };
         for (name, row, basis) in table {
             assert_eq!(place(row, &written, "", &setup(name)).1, basis, "{name}, {row}");
+        }
+    }
+
+    // Z1
+    #[test]
+    fn an_empty_sink_returns_to_the_checkpoint_up_to_which_it_lacks_nothing() {
+        let table = [
+            ("latest", "", "after 5", Basis::Beginning),
+            ("latest", "a.3.39.9.0", "after 9", Basis::Position),
+            ("latest adopts", "", "after 20", Basis::LostRows),
+            ("horizon", "", "since 0 ms", Basis::Initial),
+        ];
+        let front = Some(Order { epoch: 3, delivery: 40 });
+        let marks = Marks { front, empty_front: checkpoint("after 5"), ..Marks::default() };
+        for (name, sink, expected, basis) in table {
+            assert_eq!(place("after 20", &marks, sink, &setup(name)), (checkpoint(expected), basis), "{name}, {sink}");
         }
     }
 

@@ -1,6 +1,6 @@
 //! Where the shards of a stream begin and resume, for each kind of sink that stores positions (Z1, Z7).
 
-use std::future::ready;
+use std::{future::ready, sync::Mutex};
 
 use futures::{
     FutureExt, StreamExt, TryStreamExt,
@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, index, items, take_out, to_end};
 use super::targets::{Target, forgetting, plain};
 use crate::{
-    Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, Subscription,
+    Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, SinkPosition, Subscription,
     error::chain::Chain,
     simulation::{
         model::{
@@ -518,6 +518,85 @@ async fn a_sink_that_has_lost_what_followed_the_adoption_skips_nothing() {
             }
             restored.serve(&harness, horizon(), || (), plain).await.unwrap();
             assert_eq!(restored.tally(&[range("a", 0..20)]).await, EACH_ONCE, "{kind}");
+        }
+    }
+}
+
+/// A consumer without a sink has read ten records of `a`.
+async fn with_checkpoint() -> Harness {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 10);
+    let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
+    old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+    sleep(seconds(60)).await;
+    harness
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_users_sink_that_has_had_no_rows_starts_again_at_its_first_checkpoint() {
+    let ago = || latest().initial_position(KinesisPosition::ago(seconds(10)));
+    // A long run leaves a quiet mark.
+    for (stream, lasts) in [latest, ago].into_iter().flat_map(|stream| [(stream, 10), (stream, 200)]) {
+        for arrivals in [[5, 5, 0, 5], [0, 5, 5, 5]] {
+            let harness = with_checkpoint().await;
+            let mut tip = 10;
+            for records in arrivals {
+                harness.kinesis.put("a", records);
+                tip += records;
+                let stream = stream().resume_from(|_, _| ready(Ok::<Option<SinkPosition>, KinesisError>(None)));
+                let subscription = harness.instance(&harness.millis().to_string()).subscribe(stream).await;
+                let batches = items(subscription.close_on(sleep(seconds(lasts)))).batches(100).unwrap();
+                let seen = Mutex::new(Vec::new());
+                let without_rows = batches.process(4, |batch| {
+                    seen.lock().unwrap().extend(batch.iter().map(|item| item.payload().clone()));
+                    ready(Ok::<_, KinesisError>(()))
+                });
+                to_end(without_rows.in_order()).await.unwrap();
+                assert_eq!(*seen.lock().unwrap(), range("a", 10..tip), "{lasts} s, {arrivals:?}");
+                sleep(seconds(5)).await;
+            }
+        }
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_users_sink_that_has_lost_rows_of_which_the_library_never_knew_gets_them_again() {
+    for splits in [false, true] {
+        for (kind, target) in Target::of_users().into_iter().enumerate() {
+            let harness = with_checkpoint().await;
+            let restored = target.backup();
+            harness.kinesis.put("a", 10);
+            target.serve(&harness, latest(), || (), plain).await.unwrap();
+            harness.kinesis.put("a", 10);
+            if splits {
+                harness.kinesis.split("a", ["b", "c"]);
+            }
+            let fail = |items: Items| items.and_then(|_| ready(Err(KinesisError::invalid("table", "missing")))).boxed();
+            restored.serve(&harness, latest(), || (), fail).await.unwrap_err();
+            restored.serve(&harness, latest(), || (), plain).await.unwrap();
+            assert_eq!(restored.tally(&[range("a", 10..30)]).await, EACH_ONCE, "{kind}, splits: {splits}");
+        }
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_sink_that_has_lost_a_position_that_it_once_returned_skips_nothing_without_adoption_too() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = with_checkpoint().await;
+        let restored = target.backup();
+        for _ in 0..2 {
+            target.serve(&harness, latest(), || harness.kinesis.put("a", 10), plain).await.unwrap();
+        }
+        let served = restored.serve(&harness, latest(), || (), plain).await;
+        if matches!(target, Target::Table(_) | Target::Archive(_)) {
+            // The second start has copied the mark `began/1 0` from the sink to the lease row.
+            served.unwrap();
+            assert_eq!(restored.tally(&[range("a", 0..30)]).await, EACH_ONCE, "{kind}");
+        } else {
+            assert!(served.unwrap_err().to_string().contains("restored"), "{kind}");
         }
     }
 }

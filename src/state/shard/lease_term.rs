@@ -192,10 +192,14 @@ impl LeaseTerm {
     }
 
     /// Owes the row what the answer of the sink has decided.
-    pub(crate) fn resume(&mut self, Resumption { place, is_row_foreign, stamp, moved, began }: Resumption) {
+    pub(crate) fn resume(
+        &mut self,
+        Resumption { place, is_row_foreign, stamp, moved, began, empty_front }: Resumption,
+    ) {
         self.checkpointer.resume(place, moved);
         self.sink.resumed(stamp, is_row_foreign);
         self.sink.began = began;
+        self.sink.empty_front = empty_front;
     }
 
     /// Owes the row a checkpoint that is no longer tentative: the same one, or the oldest record if the sink has known
@@ -375,7 +379,8 @@ impl LeaseTerm {
         let front = row.and_then(|(checkpoint, upto)| self.sink.front(checkpoint, next(upto), upto == 0));
         let (moved, SinkLedger { began, is_tentative, .. }) = (self.checkpointer.moved().cloned(), &self.sink);
         let marks = if settings.sink_decides() {
-            Marks { quiet_until, front, moved, began: *began, is_tentative: *is_tentative }
+            let empty_front = self.sink.empty_front.clone().filter(|_| self.sink.holds() == Order::NONE);
+            Marks { quiet_until, front, empty_front, moved, began: *began, is_tentative: *is_tentative }
         } else {
             Marks { quiet_until, ..Marks::default() }
         };

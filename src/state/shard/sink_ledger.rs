@@ -67,6 +67,8 @@ pub(super) struct SinkLedger {
     is_row_foreign: bool,
     /// The front of the row at its take.
     taken_front: Option<Order>,
+    /// See [`Marks::empty_front`].
+    pub(super) empty_front: Option<Checkpoint>,
     /// See [`Marks::began`].
     pub(super) began: Option<i64>,
     /// See [`Marks::is_tentative`].
@@ -84,6 +86,7 @@ impl SinkLedger {
         Self {
             needs: marks.front,
             taken_front: marks.front,
+            empty_front: marks.empty_front.clone(),
             began: marks.began,
             is_tentative: marks.is_tentative,
             ..Self::default()
@@ -104,6 +107,7 @@ impl SinkLedger {
     pub(super) fn moved_to(&mut self, place: &Checkpoint) {
         (self.needs, self.is_row_foreign, self.has_end) = ((!place.is_end()).then_some(Order::NONE), false, false);
         (self.began, self.is_tentative) = (self.began.and(place.time()), false);
+        self.empty_front = None;
     }
 
     /// Notes that a record was acknowledged, and not skipped.
