@@ -78,7 +78,8 @@ const TRIES: u32 = 5;
 ///
 /// Connections open on demand, and again after the server restarted. They hold no state: no prepared statement,
 /// setting, lock or open transaction. So PgBouncer works in transaction mode. RDS Proxy pins them, because each write
-/// calls `set_config`.
+/// calls `set_config`. In statement mode, each write fails with an error that says so. The first write of a store takes
+/// another round trip to find that out.
 ///
 /// If the connection string lists several hosts, the store uses one that accepts writes, and begins with the one that
 /// did so last. `connect_timeout` then limits the whole login on each host.

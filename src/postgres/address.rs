@@ -1,4 +1,4 @@
-//! Reads a connection string as libpq does: pure.
+//! Reads a connection string as libpq does: pure, but for the warning of a replaced host.
 //!
 //! [`options`] splits the string, because the parser of `tokio-postgres` finds other hosts than libpq
 //! does. That parser only reads the values.
@@ -25,18 +25,21 @@ const UNSUPPORTED: &str = "client_encoding fallback_application_name gssdelegati
 pub(crate) struct Address {
     pub(super) config: Config,
     pub(super) ssl: SslOptions,
+    /// The name of the database may be the end of a password, so no error may show it.
+    pub(super) hides_database: bool,
 }
 
 impl From<Config> for Address {
     fn from(config: Config) -> Self {
-        Self { ssl: SslOptions::of(config.get_ssl_mode()), config }
+        Self { ssl: SslOptions::of(config.get_ssl_mode()), config, hides_database: false }
     }
 }
 
 impl Address {
     pub(crate) fn parse(connection: &str) -> Result<Self, KinesisError> {
         let pairs = options::split(connection).map_err(malformed)?;
-        check_names(&pairs)?;
+        check_names(&pairs, options::without_scheme(connection).is_some())?;
+        let replaced = replaced_host(&pairs);
         let mut last: BTreeMap<_, _> = pairs.into_iter().map(|Pair { key, value }| (key, value)).collect();
         // An empty value means the default.
         last.retain(|key, value| !value.is_empty() || key == "sslmode");
@@ -51,12 +54,30 @@ impl Address {
         if let Some(password) = password {
             config.password(password);
         }
-        Ok(Self { config, ssl })
+        if let Some(option) = replaced {
+            tracing::warn!(
+                option,
+                "a later host replaces an earlier one in the PostgreSQL connection string: to use both, list them with \
+                 commas, as in `host=a,b port=5432,5433`, or else remove the earlier one"
+            );
+        }
+        Ok(Self { config, ssl, hides_database: options::may_have_password_in_path(connection) })
     }
 }
 
+/// The option that is repeated so that a server is left out. The same host with another port is another server.
+fn replaced_host(pairs: &[Pair]) -> Option<&'static str> {
+    let values = |key: &'static str| {
+        let all = pairs.iter().filter(move |pair| pair.key == key).map(|pair| &pair.value);
+        // A list of empty names, as in `postgres://:1,:2`, names no server.
+        all.skip_while(|list| list.iter().all(|byte| *byte == b','))
+    };
+    let differ = |key| values(key).min() != values(key).max();
+    ["host", "hostaddr"].into_iter().find(|&key| differ(key) || values(key).count() > 1 && differ("port"))
+}
+
 /// Refuses an option that is not supported, and names it unless it may be a piece of a password.
-fn check_names(pairs: &[Pair]) -> Result<(), KinesisError> {
+fn check_names(pairs: &[Pair], is_url: bool) -> Result<(), KinesisError> {
     let is_unknown = |error: Error| cause(&error).starts_with("unknown option");
     for (index, Pair { key, value }) in pairs.iter().enumerate() {
         if key.is_empty() || key.len() > 64 || !key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
@@ -65,7 +86,9 @@ fn check_names(pairs: &[Pair]) -> Result<(), KinesisError> {
         if key == "sslrootcert" || !format!("{key}=1").parse::<Config>().is_err_and(is_unknown) {
             continue;
         }
-        let may_be_secret = index > 0 && pairs[index - 1].key == "password" || value.contains(&b'@');
+        let has_at_sign = |pair: &Pair| pair.key.contains('@') || pair.value.contains(&b'@');
+        let precedes_at_sign = value.contains(&b'@') || is_url && pairs[index..].iter().any(has_at_sign);
+        let may_be_secret = index > 0 && pairs[index - 1].key == "password" || precedes_at_sign;
         if may_be_secret && !UNSUPPORTED.split(' ').any(|known| known == key) {
             return Err(malformed("malformed, or with an unknown option behind the password"));
         }
@@ -145,6 +168,37 @@ mod tests {
         for (connection, mode, roots) in table {
             let Address { config, ssl, .. } = Address::parse(connection).unwrap();
             assert_eq!((&config, ssl.mode, ssl.roots), (&rest, mode, roots), "{connection}");
+        }
+    }
+
+    #[test]
+    fn a_raw_slash_is_part_of_the_password_where_libpq_finds_no_port() {
+        let passwords = "a/b a/ a//b/c a/b?c a?b/c a/b?c=d&e a,b/c a/b,c a:b/c :/a 1:2/a 1,a:b/c a,[b/c 65536/a 0/a \
+                         -1/a 1a/b+c== a/#% /a?b 1/a?b ?/a";
+        let places = ["h", "h/d", "h:1,[::1]:2/d?sslmode=require", "/d?host=/run", "h/d?application_name=a@b"];
+        for (password, place) in passwords.split(' ').flat_map(|password| places.map(|place| (password, place))) {
+            let mut expected = Address::parse(&format!("postgres://u@{place}")).unwrap().config;
+            expected.password(password);
+            let found = Address::parse(&format!("postgres://u:{password}@{place}")).map(|address| address.config);
+            assert_eq!(found.ok(), Some(expected), "{password}@{place}");
+        }
+    }
+
+    #[test]
+    fn a_slash_ends_the_hosts_where_libpq_finds_a_port() {
+        let table = [
+            ("h/a@b", "host=h dbname=a@b"),
+            ("h:/a@b", "host=h dbname=a@b"),
+            ("h:%31/a@b", "host=h port=1 dbname=a@b"),
+            ("h:0,i/a@b", "host=h,i port=0,5432 dbname=a@b"),
+            ("h:x/a@b?port=1", "host=h port=1 dbname=a@b"),
+            ("h:1/d?application_name=a@b", "host=h port=1 dbname=d application_name=a@b"),
+        ];
+        for (url, pairs) in table {
+            assert_eq!(Address::parse(&format!("postgres://{url}")).unwrap().config, pairs.parse().unwrap(), "{url}");
+        }
+        for mistyped in ["h:1/a@b?port=x", "h:1/d?usr=a@b", "h:x/d?user=a@b", "[::1]:x/a@b", "h/d?a@b"] {
+            assert!(Address::parse(&format!("postgres://{mistyped}")).is_err(), "{mistyped}");
         }
     }
 

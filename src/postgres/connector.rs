@@ -29,6 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{
     address::{self, Address},
     failure::{self, Failure},
+    options::DEFAULT_PORT,
     session::Session,
     ssl_options::{self, SslOptions},
 };
@@ -42,8 +43,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The limit of the password function, and of the login on a single host.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-
-const DEFAULT_PORT: u16 = 5432;
 
 /// A client, and the task that drives its socket.
 pub(crate) struct OpenClient {
@@ -104,7 +103,7 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    pub(crate) fn new(Address { config, mut ssl }: Address) -> Result<Self, KinesisError> {
+    pub(crate) fn new(Address { config, mut ssl, .. }: Address) -> Result<Self, KinesisError> {
         let hosts = by_host(&config).map_err(address::invalid)?;
         if hosts.iter().all(is_socket) {
             ssl.mode = ssl_options::SslMode::Disable;

@@ -25,6 +25,10 @@ const LOCKED: &str = "a row is locked, or the whole table: end the open transact
                       commit that waits for a synchronous standby, restore the standby";
 const TOO_MANY_CLIENTS: &str = "PgBouncer has too many clients: raise max_client_conn";
 const TOO_MANY: &str = "the server has too many connections: lower max_connections(), or use PgBouncer";
+const STATEMENT_MODE: &str = "PgBouncer is in statement mode, which refuses the transaction that each write needs: set \
+                              its pool_mode to transaction or session";
+const AT_SIGN_IN_PATH: &str = "The database in the URL has an `@`, so it may be the end of a password, and no message \
+                               of the server is shown: write `/` in a password as `%2F`, and `@` as `%40`";
 
 /// What a table is for, and the remedies that depend on that.
 #[derive(Debug)]
@@ -74,17 +78,27 @@ impl Failure {
     }
 
     /// The error of a call on this table.
-    pub(super) fn on(self, name: &TableName, table: &TableKind) -> StoreError {
+    pub(super) fn on(self, name: &TableName, table: &TableKind, hides_database: bool) -> StoreError {
         let said = |(kind, what): (_, &str)| {
             let error = StoreError::new(format!("PostgreSQL table {name}: {what}")).with_kind(kind);
-            error.lasting_if([READ_ONLY, DISK_FULL].contains(&what))
+            error.lasting_if([READ_ONLY, DISK_FULL].iter().any(|lasting| what.starts_with(lasting)))
+        };
+        let refused = |(kind, what): Diagnosis, error: Error, may_show_password: bool| {
+            if !may_show_password {
+                return said((kind, what)).caused_by(error);
+            }
+            let hinted = said((kind, &format!("{what}. {AT_SIGN_IN_PATH}")));
+            if error.as_db_error().is_some() { hinted } else { hinted.caused_by(error) }
         };
         let unreachable = "cannot connect: check that the server runs, the connection string, and the settings of TLS";
         match (self.of_login(), self) {
-            (found, Self::Connect(error)) => said(found.unwrap_or((Temporary, unreachable))).caused_by(error),
+            (found, Self::Connect(error)) => refused(found.unwrap_or((Temporary, unreachable)), error, hides_database),
             (_, Self::Statement(error)) => {
-                let found = error.code().and_then(|code| diagnose_statement(code.code(), table));
-                said(found.unwrap_or((Temporary, "a statement failed"))).caused_by(error)
+                let found =
+                    error.as_db_error().and_then(|of| diagnose_statement(of.code().code(), of.message(), table));
+                // Behind PgBouncer, a statement can get the refusal of a login.
+                let names_database = error.as_db_error().is_some_and(|of| of.message().contains("database"));
+                refused(found.unwrap_or((Temporary, "a statement failed")), error, hides_database && names_database)
             }
             (_, Self::Password(error)) => {
                 said((Credentials, "the password function failed")).caused_by(io::Error::other(error))
@@ -184,9 +198,10 @@ fn why_not_accepted(text: &str) -> &'static str {
     reasons.into_iter().find(|(words, _)| text.contains(words)).map_or(other, |(_, reason)| reason)
 }
 
-/// What the code of a refused statement means, if a person has to act.
-fn diagnose_statement(code: &str, table: &TableKind) -> Option<Diagnosis> {
+/// What a refused statement means, if a person has to act.
+fn diagnose_statement(code: &str, text: &str, table: &TableKind) -> Option<Diagnosis> {
     Some(match code {
+        "08P01" if text.contains("statement pooling mode") => (Unusable, STATEMENT_MODE),
         "3F000" => (Unusable, "there is no such schema: create it"),
         "42P01" => (Unusable, table.if_missing),
         "42501" => (Unusable, table.if_denied),
@@ -203,6 +218,21 @@ fn diagnose_statement(code: &str, table: &TableKind) -> Option<Diagnosis> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    // X2
+    #[test]
+    fn statement_mode_is_told_from_an_outage_behind_pgbouncer() {
+        let kind =
+            TableKind { what: "", definition: "", connections: 1, if_missing: "", if_different: "", if_denied: "" };
+        let table = [
+            ("transaction blocks not allowed in statement pooling mode", Some((Unusable, STATEMENT_MODE))),
+            ("server conn crashed?", None),
+            ("query_wait_timeout", None),
+        ];
+        for (text, expected) in table {
+            assert_eq!(diagnose_statement("08P01", text, &kind), expected, "{text}");
+        }
+    }
 
     // X2
     #[test]

@@ -1,7 +1,7 @@
 //! Splits a connection string into its options, by the rules of libpq: pure.
 //!
-//! Two things that libpq refuses in a URL have only one meaning, and are accepted: a `=` in a value of the query, and a
-//! `%` without two digits.
+//! Three things that libpq refuses in a URL are accepted: a `=` in a value of the query, a `%` without two digits, and
+//! a [`/` in the password](has_slash_in_password).
 
 use percent_encoding::percent_decode_str;
 
@@ -17,21 +17,74 @@ type Problem = &'static str;
 
 pub(super) const MALFORMED: Problem = "malformed";
 
+pub(super) const DEFAULT_PORT: u16 = 5432;
+
 /// The options in their order. Of several with one key, the last one counts.
 pub(super) fn split(connection: &str) -> Result<Vec<Pair>, Problem> {
-    let url = connection.strip_prefix("postgres://").or_else(|| connection.strip_prefix("postgresql://"));
-    let pairs = match url {
+    let pairs = match without_scheme(connection) {
         Some(url) => split_url(url)?,
         None => split_pairs(connection).ok_or(MALFORMED)?,
     };
     if pairs.iter().any(|pair| pair.value.contains(&0)) { Err(MALFORMED) } else { Ok(pairs) }
 }
 
+/// None if the string is no URL.
+pub(super) fn without_scheme(connection: &str) -> Option<&str> {
+    connection.strip_prefix("postgres://").or_else(|| connection.strip_prefix("postgresql://"))
+}
+
+/// Whether the database of a URL has a raw `@`, so that its name may be the end of a password.
+pub(super) fn may_have_password_in_path(connection: &str) -> bool {
+    let Some(url) = without_scheme(connection) else { return false };
+    let (_, rest) = split_login(url);
+    let (before_query, _) = split_before(rest, &['?']);
+    before_query.contains('@')
+}
+
+/// What precedes the `@` of a URL, and what follows it. The login is empty if there is none.
+fn split_login(url: &str) -> (&str, &str) {
+    let is_login = |login: &str| !login.contains('/') || has_slash_in_password(url, login);
+    url.split_once('@').filter(|(login, _)| is_login(login)).unwrap_or(("", url))
+}
+
+/// Whether the text before the first `@` is a login, although it has a `/`. libpq reads `user:pass/word@host` as the
+/// host `user` with the port `pass`. Its reading holds wherever it could connect.
+fn has_slash_in_password(url: &str, login: &str) -> bool {
+    let has_password = login.split_once(':').is_some_and(|(user, _)| !user.contains(['/', '[']));
+    if !has_password || has_login_in_query(login) {
+        return false;
+    }
+    let Some((_, ports, _)) = split_hosts(url) else { return true };
+    if are_ports(&percent_decode_str(&ports).collect::<Vec<_>>()) {
+        // libpq still refuses an `@` in the name of an option.
+        return login.split_once('?').is_some_and(|(_, query)| !query.contains('='));
+    }
+    // A `port` in the query replaces those of the hosts.
+    let as_libpq = url_options("", url).unwrap_or_default();
+    as_libpq.iter().rfind(|pair| pair.key == "port").is_none_or(|port| !are_ports(&port.value))
+}
+
+/// Whether a connection can use this list of ports. An empty one is the default.
+fn are_ports(list: &[u8]) -> bool {
+    let number = |port: &str| if port.is_empty() { Ok(DEFAULT_PORT) } else { port.trim_matches(is_space).parse() };
+    let ports: Result<Vec<u16>, _> = String::from_utf8_lossy(list).split(',').map(number).collect();
+    ports.is_ok_and(|ports| ports.iter().any(|port| *port > 0))
+}
+
+/// Whether the text before the first `@` ends in a query that names a user or a password.
+fn has_login_in_query(login: &str) -> bool {
+    login.split_once('?').is_some_and(|(_, query)| query.contains("password=") || query.contains("user="))
+}
+
 /// The options of `user:password@host:port,host:port/database?key=value&key=value`.
 fn split_url(url: &str) -> Result<Vec<Pair>, Problem> {
-    let (login, rest) = url.split_once('@').filter(|(login, _)| !login.contains('/')).unwrap_or(("", url));
+    let (login, rest) = split_login(url);
+    url_options(login, rest)
+}
+
+fn url_options(login: &str, rest: &str) -> Result<Vec<Pair>, Problem> {
     // libpq would take the end of such a password for the host.
-    if login.split_once('?').is_some_and(|(_, query)| query.contains("password=") || query.contains("user=")) {
+    if has_login_in_query(login) {
         return Err("malformed: put a `/` before the `?`, or write the `@` in the query as `%40`");
     }
     let (user, password) = login.split_once(':').unwrap_or((login, ""));

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::join3;
+use futures::future::{join, join3};
 use tokio_postgres::{
     Error, Row,
     error::SqlState,
@@ -65,10 +65,15 @@ pub(crate) struct PooledTable {
     pub(crate) create_if_missing: bool,
     /// A statement has succeeded, so the table exists. If it is missing later, someone dropped it on purpose.
     existed: Arc<AtomicBool>,
+    /// A transaction has been admitted, so no PgBouncer in statement mode is in the way.
+    admits_transactions: Arc<AtomicBool>,
+    /// See [`Address::hides_database`].
+    hides_database: bool,
 }
 
 impl PooledTable {
     pub(crate) fn new(kind: &'static TableKind, address: Address, name: &str) -> Result<Self, KinesisError> {
+        let hides_database = address.hides_database;
         let (name, login) = (TableName::parse(kind.what, name)?, Login::new(address)?);
         Ok(Self {
             kind,
@@ -76,6 +81,8 @@ impl PooledTable {
             pool: Pool::new(login, kind.connections),
             create_if_missing: false,
             existed: Arc::default(),
+            admits_transactions: Arc::default(),
+            hides_database,
         })
     }
 
@@ -100,7 +107,7 @@ impl PooledTable {
 
     /// The error of a call on this table.
     pub(crate) fn error(&self, failure: Failure) -> StoreError {
-        failure.on(&self.name, self.kind)
+        failure.on(&self.name, self.kind, self.hides_database)
     }
 
     async fn create(&self) -> Result<(), Failure> {
@@ -120,9 +127,27 @@ impl PooledTable {
         }
     }
 
+    /// Sends an empty transaction, until one has succeeded. PgBouncer in statement mode refuses a write only after it
+    /// has forwarded the `COMMIT`, so a start that fails would leave leases that the next one has to wait for.
+    async fn try_transaction(&self, connection: &mut Busy) -> Result<(), Error> {
+        if !self.admits_transactions.load(Ordering::Relaxed) {
+            let client = connection.client();
+            let (opened, ended) = join(client.batch_execute("BEGIN"), client.batch_execute("ROLLBACK")).await;
+            opened.and(ended)?;
+            self.admits_transactions.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
     async fn run(&self, kind: StatementKind, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Failure> {
         let run = async {
             let mut connection = self.pool.acquire().await?;
+            if kind == StatementKind::Write
+                && let Err(error) = self.try_transaction(&mut connection).await
+            {
+                connection.end(false);
+                return Err(Failure::Statement(error));
+            }
             let mut rows = send(&mut connection, kind, sql, parameters).await;
             for _ in 1..TRIES {
                 if !rows.as_ref().is_err_and(|error| error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {

@@ -73,7 +73,8 @@ impl PositionTable {
              SET epoch = held.epoch, writer = held.writer, arn = held.arn, position = held.position",
             self.table.name
         );
-        self.table.query(StatementKind::Read, &check, &[]).await.map(drop).map_err(verdict::of_positions)
+        // It is sent as a write, because PgBouncer in statement mode refuses only transactions.
+        self.table.query(StatementKind::Write, &check, &[]).await.map(drop).map_err(verdict::of_positions)
     }
 
     /// What the table holds besides the row of this key.

@@ -19,12 +19,13 @@ mod conflicts;
 mod format;
 mod job;
 mod limits;
-mod log;
+pub(crate) mod log;
 mod logins;
 mod round_trips;
 mod servers;
 mod settings;
 mod standby;
+mod statement_mode;
 mod tls;
 mod wire;
 
@@ -113,6 +114,10 @@ fn a_malformed_connection_string_is_refused_and_not_shown() {
         ("postgres://localhost/db?password=my&secret=word", "an unknown option"),
         ("postgres://user:m@y?secret=word@localhost/db", "an unknown option"),
         ("postgres://user:secret@localhost/db?port=secret", "invalid value for option `port`"),
+        ("postgres://user:1/a?secret=b&c=d@localhost/db", "an unknown option"),
+        ("postgres://user:secret/secret@secret@localhost/db", "write that as `%40`"),
+        ("postgres://user:secret/secret@localhost:x/db", "invalid value for option `port`"),
+        ("postgres://localhost:x/db?password=my@secret", "invalid value for option `port`"),
         ("postgres://user:secret@/db", "it names no host"),
         ("mysql://user:secret@localhost/db", "expected postgres://"),
         ("", "it names no host"),
