@@ -74,6 +74,7 @@ pub(crate) struct Pace {
     responses: VecDeque<Instant>,
     /// When the read under way was sent.
     sent_at: Option<Instant>,
+    round_trip: Duration,
     /// The end of the pause after the last outcome.
     pause_until: Option<Instant>,
     /// The lag of the last empty response that was at the tip or showed a change.
@@ -89,6 +90,7 @@ impl Pace {
             poll_interval,
             responses: VecDeque::new(),
             sent_at: None,
+            round_trip: Duration::ZERO,
             pause_until: None,
             empty_lag: None,
             share: QuotaShare::new(0),
@@ -105,6 +107,11 @@ impl Pace {
         let is_used_up = self.responses.len() == self.reads_per_second;
         let allowed = self.responses.front().filter(|_| is_used_up).map(|oldest| *oldest + SECOND);
         allowed.max(self.pause_until)
+    }
+
+    /// How long the last read with records has taken.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.round_trip
     }
 
     /// Notes that a read is sent.
@@ -130,6 +137,7 @@ impl Pace {
                     self.share.throttled(sent_at);
                 }
             }
+            ReadOutcome::Page { .. } => self.round_trip = at - sent_at.unwrap_or(at),
             ReadOutcome::Empty => self.empty_lag = Some(Duration::ZERO),
             ReadOutcome::Gap(lag) if !self.stands_still(lag) => self.empty_lag = Some(lag),
             _ => {}

@@ -30,7 +30,7 @@ const MOST_SHARED: f64 = 0.55;
 const LEAST_SHARED: f64 = 0.35;
 
 /// The parts of the quota at which a shard is filled so fast that these bounds rise, and by how much each rises with
-/// that part. Beyond this range, two readers cannot both keep up, whatever their shares.
+/// that part. Beyond this range they stay at their highest, which a lone reader of a full shard needs to catch up.
 const BUSY: Range<f64> = 0.25..0.47;
 const MOST_RISES_BY: f64 = 1.5;
 const LEAST_RISES_BY: f64 = 2.0;
@@ -43,7 +43,7 @@ const DECREASE: f64 = 0.7;
 const INCREASE: f64 = 0.15;
 
 /// How long after a throttle the reader still assumes another consumer, and a shard that counts strictly.
-const SHARED_FOR: Duration = Duration::from_mins(1);
+const SHARED_FOR: Duration = Duration::from_secs(15);
 const STRICT_FOR: Duration = Duration::from_mins(2);
 
 /// The bytes a second of a shard that counts strictly.
@@ -98,8 +98,9 @@ impl FillRate {
 
     /// The bounds of the share beside another consumer.
     fn bounds(&self) -> (f64, f64) {
-        let part = self.read / self.written;
-        let beyond = if BUSY.contains(&part) { part - BUSY.start } else { 0.0 };
+        // Before the second page, and for records that were all written at once, the pages show no rate.
+        let part = if self.written > 0.0 { self.read / self.written } else { 0.0 };
+        let beyond = part.clamp(BUSY.start, BUSY.end) - BUSY.start;
         (LEAST_SHARED + LEAST_RISES_BY * beyond, MOST_SHARED + MOST_RISES_BY * beyond)
     }
 }
@@ -250,9 +251,9 @@ mod tests {
 
     // R9
     #[test]
-    fn a_reader_takes_its_full_share_again_a_minute_after_the_last_throttle() {
+    fn a_reader_takes_its_full_share_again_15_s_after_the_last_throttle() {
         let played = play(&format!("xx{}", "p".repeat(150)), 600);
         let runs: Vec<usize> = played.split('|').map(str::len).collect();
-        assert!(runs[1..20].iter().all(|pages| *pages == 3) && runs[runs.len() - 2] >= 24, "{runs:?}");
+        assert!(runs[1..4] == [3; 3] && runs[6] >= 24, "{runs:?}");
     }
 }

@@ -5,7 +5,7 @@
 //! as many records as make a page of about 1 MiB, at the size that its last records had.
 //!
 //! **A user who allows fewer reads wants to leave room.** Each read then grows only to a fifth of the quota. A read of
-//! small records still asks for the usual 1,000, which is what producers may write in a second.
+//! small records still asks for what producers may write until the next read, which comes a second after the response.
 //!
 //! **Pages shrink while many shards hold one.** Behind a slow sink, every shard then has a page within
 //! `max_buffered_bytes`, and none waits for the others. The sink limits the rate in that case, not the reads.
@@ -13,6 +13,8 @@
 //! **A read of many small records reserves more than it expects.** A producer that turns on aggregation makes the
 //! records of all shards larger at once, and every read under way then brings 10 MiB. The larger reservation keeps such
 //! reads few.
+
+use std::time::Duration;
 
 use crate::{
     budget::{Forecast, LARGEST, RECORD_OVERHEAD},
@@ -26,6 +28,10 @@ const PAGE: usize = 1 << 20;
 const READS_PER_SECOND: u32 = 5;
 const FIFTH: usize = (2 << 20) / READS_PER_SECOND as usize;
 
+/// The records a second that a reader with few reads must be able to take: what producers may write to a shard, and a
+/// twentieth more to catch up.
+const KEEPING_UP: u32 = 1_050;
+
 /// A read reserves a third of what it would bring if its records had grown to this size.
 const GROWN_RECORD: usize = 10 << 10;
 
@@ -38,6 +44,8 @@ pub(crate) struct ReadSize {
     /// The bytes of the budget that one page may take.
     pub(crate) share: usize,
     pub(crate) reads_per_second: u32,
+    /// How long the last read with records has taken.
+    pub(crate) round_trip: Duration,
     /// The user's read limit or batch size.
     pub(crate) limit: Option<u32>,
     /// The most records that fit a small `max_buffered_bytes`.
@@ -62,12 +70,19 @@ impl ReadSize {
         };
         let Some(record) = self.record_bytes else { return USUAL_READ };
         let wanted = if self.reads_per_second < READS_PER_SECOND {
-            (FIFTH / record.max(1)).max(USUAL_READ as usize).min(self.page_at_quota().div_ceil(record.max(1)))
+            (FIFTH / record.max(1)).max(self.floor()).min(self.page_at_quota().div_ceil(record.max(1)))
         } else {
             PAGE.div_ceil(record.max(1))
         };
         let records = wanted.min(self.share / (record + RECORD_OVERHEAD));
         u32::try_from(records).unwrap_or(most).clamp(1, most)
+    }
+
+    /// The fewest records with which the allowed reads keep up. Each allowance takes a second and a round trip.
+    fn floor(self) -> usize {
+        let period = Duration::from_secs(1) + self.round_trip;
+        let records = (period * KEEPING_UP / self.reads_per_second.max(1)).as_secs();
+        usize::try_from(records).unwrap_or(usize::MAX).max(USUAL_READ as usize)
     }
 
     /// A page with which the allowed reads ask for a quarter more than the quota. A larger one would only take memory.
@@ -101,6 +116,7 @@ mod tests {
         record_bytes: Some(8),
         share: MUCH,
         reads_per_second: 5,
+        round_trip: Duration::from_millis(80),
         limit: None,
         fit: u32::MAX,
         halvings: 0,
@@ -118,7 +134,8 @@ mod tests {
             ("empty records", BEHIND, Some(0), MUCH, 5, 10_000),
             ("small records", BEHIND, Some(300), MUCH, 5, 3_496),
             ("records larger than a page", BEHIND, Some(10 << 20), MUCH, 5, 1),
-            ("one read a second", BEHIND, Some(1_024), MUCH, 1, 1_000),
+            ("one read a second", BEHIND, Some(1_024), MUCH, 1, 1_134),
+            ("two reads a second", BEHIND, Some(1_024), MUCH, 2, 1_000),
             ("one read a second of small records", BEHIND, Some(100), MUCH, 1, 4_194),
             ("one read a second of large records", BEHIND, Some(10_240), MUCH, 1, 256),
             ("four reads a second", BEHIND, Some(100), MUCH, 4, 4_194),

@@ -658,9 +658,9 @@ impl KinesisStream {
 
     /// The most reads of one shard in any second: at least 1, by default the 5 that the service allows
     /// ([limits](https://docs.aws.amazon.com/streams/latest/dev/service-sizes-and-limits.html)). Lower it if other
-    /// consumers read the stream, too: a read of a shard that lags then grows only to a fifth of 2 MiB, or to 1,000
-    /// records if those are more. Raise it for a local server; the 2 MiB a second at which a shard is read grow with
-    /// it.
+    /// consumers read the stream, too: a read of a shard that lags then grows only to a fifth of 2 MiB, or to the
+    /// records that keep up with 1,000 a second if those are more. Raise it for a local server; the 2 MiB a second at
+    /// which a shard is read grow with it.
     pub fn reads_per_second(mut self, reads: u32) -> Self {
         self.settings.reads_per_second = reads;
         self

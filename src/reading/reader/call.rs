@@ -100,6 +100,7 @@ impl Reader {
             record_bytes: self.shard.record_bytes(),
             share: self.context.budget.share(),
             reads_per_second: self.context.settings.reads_per_second,
+            round_trip: self.pace.round_trip(),
             limit: self.context.read_limit(),
             fit: self.shard.records_that_fit(),
             halvings: self.shard.halvings.load(Ordering::Relaxed),

@@ -190,11 +190,11 @@ async fn two_consumers_of_a_busy_shard_fall_no_further_behind_after_a_minute_of_
 
 // R7
 #[tokio::test(start_paused = true)]
-async fn fewer_reads_a_second_take_fewer_bytes_and_still_ask_for_1000_records() {
+async fn fewer_reads_a_second_take_fewer_bytes_and_still_keep_up_with_1000_records_a_second() {
     let percent = async |reads, bytes| {
         let scene = Scene::new(Meter::default(), bytes, 6);
         scene.percent(&scene.consume("backfill", horizon().reads_per_second(reads), 0, 10).await, 2..10)
     };
     let (small, usual) = join(percent(1, 200), percent(1, 1_000)).await;
-    assert!((17..=20).contains(&small) && (42..=48).contains(&usual), "{small} %, {usual} %");
+    assert!((17..=20).contains(&small) && (48..=53).contains(&usual), "{small} %, {usual} %");
 }
