@@ -147,7 +147,7 @@ impl Breaker {
         self.clock.0 += 1;
         let tick = self.clock;
         log.unexplained = Some((tick, now));
-        let streak = log.streak.get_or_insert_with(|| Streak::new(tick, now));
+        let streak = log.streak.get_or_insert_with(|| Streak::new(tick, self.grace, now));
         let is_in_streak = |earlier: FailureHistory| earlier.function == function && earlier.last >= streak.first;
         let is_counted = history.is_some_and(is_in_streak) || of_sibling.is_some_and(is_in_streak);
         history
@@ -165,7 +165,7 @@ impl Breaker {
         } else if streak.is_outage() {
             Some(Excuse::Outage(pause.max(until_probe).min(LONGEST_OUTAGE_PAUSE)))
         } else if is_last {
-            streak.spare(pause, self.grace, now).map(Excuse::NoEvidence)
+            streak.spare(pause, now).map(Excuse::NoEvidence)
         } else {
             None
         }
@@ -310,7 +310,9 @@ mod tests {
             (false, 0, None, 119, TIMEOUT, false, false),
             (false, 0, None, 120, TIMEOUT, true, false),
             (false, 0, later, 0, TIMEOUT, true, false),
-            (false, 9, None, 999, TIMEOUT, false, false),
+            (false, 9, None, 119, TIMEOUT, false, false),
+            (false, 9, None, 120, TIMEOUT, true, false),
+            (true, 9, None, 999, TIMEOUT, false, true),
         ];
         for row @ (infers, others, success, seconds, attempt, counts, is_open) in table {
             let (mut breaker, mut history, start) = (Breaker::new(infers, GRACE, 1), None, Instant::now());

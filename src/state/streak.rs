@@ -36,6 +36,8 @@ pub(super) struct Streak {
     /// How many different records have failed, and when the last of them first did.
     records: u64,
     grew_at: Instant,
+    /// For how long after `grew_at` a failure may be that of an outage, unless the circuit breaker is open.
+    grace: Duration,
     /// How many of these have panicked, and when they became too many.
     panics: u64,
     broken_at: Option<Instant>,
@@ -50,12 +52,13 @@ pub(super) struct Streak {
 }
 
 impl Streak {
-    pub(super) fn new(first: Tick, now: Instant) -> Self {
+    pub(super) fn new(first: Tick, grace: Duration, now: Instant) -> Self {
         Self {
             first,
             since: now,
             records: 0,
             grew_at: now,
+            grace,
             panics: 0,
             broken_at: None,
             failed_at: now,
@@ -95,8 +98,10 @@ impl Streak {
     }
 
     /// Whether the function is taken to be down. Timeouts alone do not pause delivery: the slots limit such calls.
+    /// They count as an outage only for the grace, or ten records that hang would keep a backfill from ending.
     pub(super) fn is_outage(&self) -> bool {
-        self.is_open() || self.symptom == Symptom::Timeout && self.records >= OUTAGE_RECORDS
+        let is_in_grace = self.failed_at - self.grew_at < self.grace;
+        self.is_open() || self.symptom == Symptom::Timeout && self.records >= OUTAGE_RECORDS && is_in_grace
     }
 
     /// Whether the last failure may be that of an outage rather than of its record.
@@ -115,9 +120,9 @@ impl Streak {
         self.opened.is_none_or(|(tick, at)| began >= tick || now - at < ONE_CALL)
     }
 
-    /// The pause of a record that keeps its last attempt. None once no new record has failed for the `grace`.
-    pub(super) fn spare(&mut self, usual: Duration, grace: Duration, now: Instant) -> Option<Duration> {
-        let pause = spared_pause(usual, now - self.grew_at, grace)?;
+    /// The pause of a record that keeps its last attempt. None once no new record has failed for the grace.
+    pub(super) fn spare(&mut self, usual: Duration, now: Instant) -> Option<Duration> {
+        let pause = spared_pause(usual, now - self.grew_at, self.grace)?;
         self.has_spared = true;
         Some(pause)
     }
@@ -170,7 +175,7 @@ mod tests {
     #[test]
     fn an_older_call_ends_an_outage_only_in_its_first_second() {
         let start = Instant::now();
-        let mut streak = Streak::new(Tick(5), start);
+        let mut streak = Streak::new(Tick(5), Duration::from_mins(2), start);
         streak.add(Symptom::Declared, 1, &Reason::Nacked, start);
         streak.open_if_due(false, Tick(5), start);
         // When the call began, the milliseconds since the failure, and whether its success ends the outage.
@@ -186,7 +191,7 @@ mod tests {
         let start = Instant::now();
         // The records that have panicked, those that have failed otherwise, the seconds since, and the verdict.
         for (panics, errors, seconds, is_broken) in [(10, 0, 15, true), (10, 0, 14, false), (9, 50, 999, false)] {
-            let mut streak = Streak::new(Tick(1), start);
+            let mut streak = Streak::new(Tick(1), Duration::from_mins(2), start);
             streak.add(Symptom::Error, errors, &Reason::Nacked, start);
             streak.add(Symptom::Panic, panics, &Reason::Nacked, start);
             streak.add(Symptom::Panic, 0, &Reason::Nacked, start);
