@@ -30,6 +30,7 @@ pub(crate) mod dead_letter_queue;
 pub(crate) mod distribution;
 pub(crate) mod events;
 pub(crate) mod evidence;
+pub(crate) mod input_end;
 pub(crate) mod intake;
 #[cfg(test)]
 mod interleavings;

@@ -23,7 +23,7 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        holder::{Assignment, Buffered, Notice, Panicked, ShardHandle, Stage},
+        holder::{Assignment, Buffered, Notice, Panicked, ShardHandle, Stage, StoppedShards},
     },
     util::flush::FlushRequests,
 };
@@ -66,9 +66,9 @@ impl<T> WaitingBatch<T> {
         runs.map(|run| run[0].handle())
     }
 
-    fn close(&mut self) {
+    fn close(&mut self, stopped: &StoppedShards) {
         self.is_closed = true;
-        self.buffered.hold.apply_backpressure(self.buffered.records[0].handle());
+        self.buffered.hold.stop_shard(self.buffered.records[0].handle(), stopped);
     }
 
     fn is_due(&self, max_wait: Duration, now: Instant) -> bool {
@@ -113,11 +113,22 @@ pub(super) struct BatchBuilder<T> {
     last: usize,
     /// How many batches have ended small, at a change of key.
     small_groups: u64,
+    stopped: StoppedShards,
 }
 
 impl<T> BatchBuilder<T> {
-    pub(super) fn new(size: usize, max_wait: Duration, grouping: Grouping) -> Self {
-        Self { size, max_wait, grouping, weights: None, keys: None, waiting: VecDeque::new(), last: 0, small_groups: 0 }
+    pub(super) fn new(size: usize, max_wait: Duration, grouping: Grouping, stopped: StoppedShards) -> Self {
+        Self {
+            size,
+            max_wait,
+            grouping,
+            weights: None,
+            keys: None,
+            waiting: VecDeque::new(),
+            last: 0,
+            small_groups: 0,
+            stopped,
+        }
     }
 
     /// Adds a record or a part. True if that closes a batch.
@@ -223,7 +234,8 @@ impl<T> BatchBuilder<T> {
                 first.handle().report(Notice::SmallGroups);
             }
         }
-        let displaced = place.or_else(|| self.oldest_at_the_bound()).inspect(|at| self.waiting[*at].close());
+        let displaced =
+            place.or_else(|| self.oldest_at_the_bound()).inspect(|at| self.waiting[*at].close(&self.stopped));
         self.last = self.waiting.len();
         let mut buffered = Buffered::default();
         buffered.hold.keep_read_open(first.handle());
@@ -237,7 +249,7 @@ impl<T> BatchBuilder<T> {
         let waiting = &mut self.waiting[self.last];
         waiting.weight = waiting.weight.saturating_add(weight);
         if waiting.len() >= self.size || waiting.weight >= most {
-            waiting.close();
+            waiting.close(&self.stopped);
         }
         waiting.is_closed
     }

@@ -177,7 +177,8 @@ impl<S, T, E> Batches<S, T, E> {
     }
 
     fn new(source: S, size: usize, grouping: Grouping, reads: Option<ReadControl>) -> Self {
-        let builder = BatchBuilder::new(size, MAX_WAIT, grouping);
+        let hold_back = HoldBack::default();
+        let builder = BatchBuilder::new(size, MAX_WAIT, grouping, hold_back.stopped.clone());
         let resequencer = Resequencer::new(Scope::Resumed);
         let filling = Filling {
             resequencer,
@@ -186,7 +187,7 @@ impl<S, T, E> Batches<S, T, E> {
             ended: false,
             timer: Timer::default(),
             reads,
-            hold_back: HoldBack::default(),
+            hold_back,
             has_steps_before: false,
             after_stop: None,
         };
@@ -329,6 +330,19 @@ impl<S, T, E> Batches<S, T, E>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
 {
+    /// Takes the parts into batches that an error has just overtaken in `split_each`. Those follow the error directly.
+    pub(super) fn take_overtaken_parts(mut self: Pin<&mut Self>, cx: &mut Context<'_>) {
+        while self.filling.resequencer.has_source() {
+            let this = self.as_mut().project();
+            match this.filling.hold_back.poll(true, cx, |cx| this.source.poll_next(cx)) {
+                Poll::Ready(Some(Ok(part))) if part.handle().precedes_an_error() => self.as_mut().retry(part),
+                Poll::Ready(Some(Ok(later))) => return later.nack_unseen(),
+                Poll::Ready(Some(Err(_)) | None) => this.filling.resequencer.stop(),
+                Poll::Pending => return,
+            }
+        }
+    }
+
     /// Lets the steps before the batches finish their calls after a [`stop`](Self::stop): they may hold what the last
     /// batches need. What they yield is nacked.
     pub(super) fn keep_moving(self: Pin<&mut Self>, cx: &mut Context<'_>) {
@@ -367,10 +381,13 @@ where
                     let closes = match record {
                         Passed::One(delivery) => {
                             filling.check(&delivery);
+                            // `split_each` holds back what the steps before it yield, which hides them.
+                            filling.has_steps_before |= delivery.is_part();
                             filling.builder.add(delivery)
                         }
                         Passed::Parts(parts) => {
                             filling.check(&parts[0]);
+                            filling.has_steps_before |= parts[0].is_part();
                             filling.builder.add_parts(parts)
                         }
                     };

@@ -3,7 +3,7 @@
 use std::{
     fmt,
     pin::Pin,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
     thread,
 };
 
@@ -78,11 +78,8 @@ impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
 }
 
 impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
-    pub(super) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self
-    where
-        S: Stream,
-    {
-        let work = KeyedWork::new(&source, queue_by, n);
+    pub(super) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self {
+        let work = KeyedWork::new(queue_by, n);
         Self { source, f, work, id: StepId::unique() }
     }
 
@@ -122,13 +119,14 @@ where
             let call = OwningCall::begin(*this.id, &mut delivery);
             KeyedCall { future: call.run(|| (this.f)(delivery)), call }
         };
-        while let Some((result, queue)) = ready!(this.work.poll_finished(&mut poll_source, &mut first_call, cx)?) {
+        while let Poll::Ready(finished) = this.work.poll_finished(&mut poll_source, &mut first_call, cx)? {
+            let Some((result, queue)) = finished else { return Poll::Ready(None) };
             this.work.release(queue);
             if result.is_some() {
                 return Poll::Ready(result);
             }
         }
-        Poll::Ready(None)
+        this.work.poll_standstill(0, cx).map(|()| None)
     }
 
     /// At least the running futures. Waiting deliveries may still be dropped without a result.

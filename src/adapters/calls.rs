@@ -146,17 +146,16 @@ pub(super) struct Calls<T, F, Fut> {
     id: StepId,
 }
 
-pub(super) fn calls<T, U, X, Kind, F, S: Stream>(
-    source: &S,
+pub(super) fn calls<T, U, X, Kind, F>(
     n: usize,
     f: F,
     in_place: InPlace,
-) -> Calls<T, F, impl Future<Output = Called<T, U>> + use<T, U, X, Kind, F, S>>
+) -> Calls<T, F, impl Future<Output = Called<T, U>> + use<T, U, X, Kind, F>>
 where
     F: AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     X: FunctionError<Kind>,
 {
-    let mut work = KeyedWork::new(source, QueueBy::Nothing, n);
+    let mut work = KeyedWork::new(QueueBy::Nothing, n);
     if in_place == InPlace::Parts {
         work.be_last_step();
     }
@@ -166,7 +165,7 @@ where
 impl<T, F, Fut> Calls<T, F, Fut> {
     pub(super) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = Some(timeout);
-        self.work.note_timeout();
+        self.work.note_timeout(timeout);
     }
 
     /// How many deliveries wait for a retry.
@@ -212,12 +211,15 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
                     }
                 }
                 Poll::Ready(None) if self.retries.is_empty() => return Poll::Ready(None),
-                Poll::Pending if self.retries.is_empty() => return Poll::Pending,
-                ended => {
-                    if ended.is_ready() {
+                idle => {
+                    if idle.is_ready() {
                         self.retries.source_ended();
                     }
-                    ready!(self.retries.poll_due(self.work.has_slot(), cx));
+                    if self.retries.is_empty() || self.retries.poll_due(self.work.has_slot(), cx).is_pending() {
+                        ready!(self.work.poll_standstill(self.retries.len(), cx));
+                        self.retries.give_back();
+                        return Poll::Ready(None);
+                    }
                 }
             }
         }

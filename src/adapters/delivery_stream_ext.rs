@@ -79,8 +79,9 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// dead letters that outlast the [`drain_timeout`](crate::KinesisStream::drain_timeout) are cancelled, and the next
     /// start delivers their records. Behind a channel, it knows only the subscriptions of which it has got an item.
     ///
-    /// The close also begins when a step such as `take_until` ends the stream. Items that wait for a call then still
-    /// get one in the first half of the drain. After `take`, the close begins only once each item has got its call.
+    /// If a step such as `take` or `take_until` ends the stream, this finishes all items that the step has let through,
+    /// and then closes. It cancels its calls, with a warning, only once no item has been finished for `drain_timeout`,
+    /// or for a longer [`timeout`](Handle::timeout). To stop within a deadline, use [`close_on`](Self::close_on).
     ///
     /// # Errors
     ///
@@ -110,7 +111,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         X: FunctionError<Kind>,
         E: Into<KinesisError>,
     {
-        let calls = calls(&self, n, f, InPlace::Parts);
+        let calls = calls(n, f, InPlace::Parts);
         Handle::new(self, calls)
     }
 
@@ -152,7 +153,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
         X: FunctionError<Kind>,
     {
-        let calls = calls(&self, n, f, InPlace::All);
+        let calls = calls(n, f, InPlace::All);
         MapRetrying::new(self, calls)
     }
 
@@ -357,6 +358,9 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// [Splits](Delivery::split) each delivery into the items that `split` decodes from its payload: the `flat_map` of
     /// deliveries. An error [rejects](Delivery::reject) the record with that reason. Bounds in bytes count an item by
     /// its share of the stored record, and not by its decoded size.
+    ///
+    /// While a later step of the library is full, or has enough items of a shard, the parts wait here, as records wait
+    /// in the subscription. The parts of other shards, and errors, can pass them meanwhile.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;

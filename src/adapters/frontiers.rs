@@ -2,7 +2,7 @@
 //!
 //! Keys advance at different speeds, and a checkpoint stops at the first gap. A nack of a record from before one that
 //! has begun makes the next holder repeat finished work. So gaps are filled, for half of the drain time; all later
-//! records are nacked. If the end of the input has begun the close, all records that it has yielded count as gaps.
+//! records are nacked.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -42,7 +42,7 @@ impl Frontiers {
         let assignment = delivery.handle().assignment();
         if !assignment.starts_work() {
             let (now, drain) = (Instant::now(), delivery.handle().settings().drain_timeout);
-            return (is_gap || delivery.handle().is_cut_off())
+            return (is_gap || delivery.handle().precedes_an_error())
                 && assignment == Assignment::Draining
                 && now < *frontier.fills_until.get_or_insert(now + drain / 2);
         }

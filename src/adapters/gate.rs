@@ -69,7 +69,7 @@ impl<T> Gate<T> {
         let shard = delivery.handle().clone();
         let mut kept = Buffered::one(delivery);
         kept.hold.keep_read_open(&shard);
-        kept.hold.apply_backpressure(&shard);
+        kept.hold.stop_shard(&shard, &self.hold_back.stopped);
         self.waiting.entry(shard.key().shard).or_default().push_back(kept);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! **An error of the source is a close like any other.** The source then ends by itself, after the steps have passed on
 //! what they hold. The first error is kept for the result. A source that ends while a subscription runs, as after
-//! `take_until`, begins a close too.
+//! `take_until`, is followed by a close once its items are finished.
 
 use std::{
     any::Any,
@@ -72,7 +72,8 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
 
     /// How long one call may take. There is no limit by default. A call that exceeds it is cancelled, and its attempt
     /// has failed. The service may hang for all records, so the last attempt counts only as under
-    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage): once a later call has succeeded.
+    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage): once a later call has succeeded, or no new record
+    /// has failed for twice the longest [`retry_backoff`](crate::KinesisStream::retry_backoff).
     ///
     /// ```
     /// use std::time::Duration;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use foldhash::fast::RandomState;
 
-use crate::delivery::holder::{Hold, ShardHandle, Usage};
+use crate::delivery::holder::{Hold, ShardHandle, StoppedShards, Usage};
 
 /// How many records of each shard wait behind work, and the backpressure on the shards that have their share.
 #[derive(Debug, Default)]
@@ -45,10 +45,10 @@ impl KeyRoom {
     }
 
     /// Stops a shard if it has its share of the `bound`, which so many `shards` share.
-    pub(super) fn stop_if_full(&mut self, shard: &ShardHandle, bound: usize, shards: usize) {
+    pub(super) fn stop_if_full(&mut self, shard: &ShardHandle, bound: usize, shards: usize, list: &StoppedShards) {
         let serial = shard.key().shard;
         if !self.allows_more(serial, bound, shards) {
-            self.stopped.entry(serial).or_default().apply_backpressure(shard);
+            self.stopped.entry(serial).or_default().stop_shard(shard, list);
         }
     }
 

@@ -21,7 +21,7 @@ use std::{
 use foldhash::quality::RandomState;
 use futures::{Stream, StreamExt, stream::FuturesUnordered};
 use pin_project::pin_project;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use super::{
     frontiers::Frontiers,
@@ -31,6 +31,7 @@ use super::{
     resequencer::{Resequencer, Scope},
     slot_queue::ItemKind,
     slots::{Demand, ShardIndex, Slots},
+    standstill::{Awaited, Standstill},
     waiting::{BusyQueue, Queued, Ready, Start, is_orphan},
 };
 use crate::{
@@ -39,7 +40,7 @@ use crate::{
         Delivery,
         holder::{
             BeforeRetries, Buffered, HoldBack, OpenRead, Outcome, OutcomeWatch, Sources, Stage, TrackedOutcome,
-            hold_back,
+            cancel_calls, hold_back,
         },
     },
     util::timer::Timer,
@@ -58,18 +59,6 @@ pub(super) enum QueueBy<T> {
     PartitionKey,
     Shard,
     Key(Measure<T, KeyHash>),
-}
-
-/// When the end of the input begins the close of `handle` (B9). An input of a stated length, as after `take`, is a job
-/// and no request to stop.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CutOff {
-    /// The input has stated no length.
-    AtTheEnd,
-    /// The input has stated a length, and this is the last step.
-    OnceAllHaveBegun,
-    /// The input has stated a length, and a later step still needs the items.
-    Never,
 }
 
 /// Makes the future of a delivery. A retry also gets what the delivery was before its first failure.
@@ -101,7 +90,12 @@ pub(super) struct KeyedWork<T, Fut> {
     queue_by: QueueBy<T>,
     hasher: RandomState,
     pub(super) sources: Sources,
-    cut_off: CutOff,
+    /// How long a future may take, if the caller limits that.
+    timeout: Option<Duration>,
+    standstill: Standstill,
+    standstill_timer: Timer,
+    /// The [`Sources::busy_polls`] at the last check of the standstill.
+    busy_polls: usize,
     pub(super) max_waiting: usize,
 }
 
@@ -133,7 +127,8 @@ impl<Fut: Future> Future for TrackedWork<Fut> {
 }
 
 impl<T, Fut> KeyedWork<T, Fut> {
-    pub(super) fn new(source: &impl Stream, queue_by: QueueBy<T>, n: usize) -> Self {
+    pub(super) fn new(queue_by: QueueBy<T>, n: usize) -> Self {
+        let hold_back = HoldBack::default();
         Self {
             resequencer: Resequencer::new(Scope::Resumed),
             ended: false,
@@ -141,8 +136,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
             queues: KeyQueues::new(),
             frontiers: Frontiers::default(),
             overtaking: Overtaking::default(),
-            slots: Slots::new(n.max(1)),
-            hold_back: HoldBack::default(),
+            slots: Slots::new(n.max(1), hold_back.stopped.clone()),
+            hold_back,
             recheck_at: None,
             timer: Timer::default(),
             awaited: HashMap::new(),
@@ -152,7 +147,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
             queue_by,
             hasher: RandomState::default(),
             sources: Sources::new(),
-            cut_off: if source.size_hint().1.is_some() { CutOff::Never } else { CutOff::AtTheEnd },
+            timeout: None,
+            standstill: Standstill::default(),
+            standstill_timer: Timer::default(),
+            busy_polls: 0,
             max_waiting: MAX_WAITING,
         }
     }
@@ -166,9 +164,6 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// wait here while one of them fails.
     pub(super) fn be_last_step(&mut self) {
         self.overtaking.is_last_step = true;
-        if self.cut_off == CutOff::Never {
-            self.cut_off = CutOff::OnceAllHaveBegun;
-        }
         self.sources = Sources::of_handle();
         if self.slots.n() == 1 {
             self.queue_by = QueueBy::ResequencedShard;
@@ -176,7 +171,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
     }
 
     /// Notes that the futures have a timeout.
-    pub(super) fn note_timeout(&mut self) {
+    pub(super) fn note_timeout(&mut self, timeout: Duration) {
+        self.timeout = Some(timeout);
         self.slots.has_timeout = true;
     }
 
@@ -270,9 +266,6 @@ impl<T, Fut> KeyedWork<T, Fut> {
                 }
                 pending = Some(self.running.len());
             }
-            if self.is_cut_off() {
-                self.sources.cut_off();
-            }
             // Nothing says that a sibling of a part has failed in another step, which may wait for their record.
             let has_blocked_parts = self.amid_redelivery.is_some() && self.queues.is_awaiting();
             if !has_input && (self.slots.has_suspended() || has_blocked_parts) {
@@ -283,8 +276,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
                 continue;
             }
             if !has_input {
-                let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
-                return if self.ended && !has_work { Poll::Ready(None) } else { self.poll_overdue(cx).map(|()| None) };
+                return self.poll_idle(is_held_back, cx).map(|()| None);
             }
             let demand = if has_room || takes_siblings {
                 Demand::NewRecords
@@ -304,6 +296,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             match next {
                 Poll::Ready(Some(Ok(delivery))) => {
                     self.sources.note(delivery.handle());
+                    self.standstill.end();
                     if has_room
                         && !has_queues
                         && let Some(shard) = self.slots.last_index(delivery.handle())
@@ -321,6 +314,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
                     self.ended = true;
                     has_input = false;
                     self.sources.note_end_of_input();
+                    self.sources.announce_end(self.running.len() + self.waiting());
                     // The source may just have settled a record that others wait behind.
                     self.apply_settlements(cx);
                     drop(self.queues.end());
@@ -358,26 +352,66 @@ impl<T, Fut> KeyedWork<T, Fut> {
         }
     }
 
-    fn is_cut_off(&self) -> bool {
-        match self.cut_off {
-            CutOff::AtTheEnd => self.ended,
-            CutOff::OnceAllHaveBegun => self.ended && self.waiting() == 0,
-            CutOff::Never => false,
+    /// Waits while the step can start nothing and take nothing. Ready once the step has ended.
+    fn poll_idle(&mut self, is_held_back: bool, cx: &mut Context<'_>) -> Poll<()> {
+        let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
+        if self.ended && !has_work {
+            self.sources.announce_end(0);
+            return Poll::Ready(());
         }
+        self.slots.note_idle(is_held_back);
+        self.poll_overdue(cx)
+    }
+
+    /// Ready once the step has stood still for too long after the end of the input. Its futures are cancelled then, and
+    /// the step has ended (B9). Call it whenever the step is pending, with the number of items that await a retry.
+    pub(super) fn poll_standstill(&mut self, retries: usize, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.ended && self.sources.has_open_input() {
+            return Poll::Pending;
+        }
+        let Some(drain) = self.sources.drain_timeout() else { return Poll::Pending };
+        let items = self.running.len() + self.waiting() + retries;
+        let limit = self.awaited(retries).limit(drain, self.timeout);
+        self.sources.announce_end(items);
+        self.busy_polls = self.sources.busy_polls();
+        while let Some(at) = self.standstill.check(limit, Instant::now()) {
+            ready!(self.standstill_timer.poll(at, cx));
+        }
+        self.sources.warn_of_unfinished_items(items, limit.unwrap_or(drain));
+        cancel_calls(|| self.cancel());
+        Poll::Ready(())
+    }
+
+    fn awaited(&self, retries: usize) -> Awaited {
+        if hold_back::is_asked() {
+            return Awaited::OtherStep;
+        }
+        // A step that still takes items does not keep the end of the input from reaching it.
+        if !self.ended && self.slots.has_free() && self.waiting() == 0 {
+            let is_unwatched = self.overtaking.is_last_step && self.busy_polls == self.sources.busy_polls();
+            return if is_unwatched { Awaited::Combinator } else { Awaited::OtherStep };
+        }
+        let attempts_end = if self.running.is_empty() { retries > 0 } else { self.timeout.is_some() };
+        if attempts_end && self.sources.limit_attempts() { Awaited::LimitedAttempts } else { Awaited::OwnCalls }
     }
 
     /// Ready once the futures have outlasted a close. They are cancelled then, and the step has ended (L9).
     fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.sources.poll_overdue(!self.running.is_empty(), cx));
+        self.cancel();
+        Poll::Ready(())
+    }
+
+    fn cancel(&mut self) {
         self.running.clear();
         self.nack_waiting();
         self.ended = true;
-        Poll::Ready(())
     }
 
     /// Lets a queue go on, unless its delivery was nacked.
     #[inline]
     pub(super) fn release(&mut self, queue: BusyQueue) {
+        self.standstill.end();
         let Some(settlement) = queue else { return };
         self.finish(&settlement);
         if settlement.outcome() == Outcome::Nacked {
@@ -530,7 +564,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         if let Some(queued) = self.queues.arrive(queue, shard.key(), again, queued) {
             return self.leave_queue(queue, queued, f);
         }
-        self.queues.room.stop_if_full(&shard, self.max_waiting, self.slots.shard_count());
+        self.queues.room.stop_if_full(&shard, self.max_waiting, self.slots.shard_count(), &self.hold_back.stopped);
     }
 
     /// The future of a delivery has finished and was dropped.

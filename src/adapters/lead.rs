@@ -25,10 +25,10 @@ pub(super) struct Lead {
 }
 
 impl Lead {
-    /// Notes an item, and whether its supply was stopped when it came.
-    pub(super) fn arrived(&mut self, is_late: bool) {
+    /// Notes so many items, and whether their supply was stopped when they came.
+    pub(super) fn arrived(&mut self, items: usize, is_late: bool) {
         if is_late {
-            self.late += 1;
+            self.late += items;
             self.most_late = self.most_late.max(self.late);
         } else {
             self.end_run();
@@ -88,8 +88,8 @@ mod tests {
             (900, 0, 0, 29),
         ];
         for (second, late, ended, expected) in table {
-            lead.arrived(false);
-            (0..late).for_each(|_| lead.arrived(true));
+            lead.arrived(1, false);
+            lead.arrived(late, true);
             (0..ended).for_each(|_| lead.call_ended());
             assert_eq!(lead.items(|| start + Duration::from_secs(second)), expected, "at {second} s");
         }

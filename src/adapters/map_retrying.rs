@@ -34,7 +34,8 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
 
     /// How long one call may take; 5 s by default. A call that exceeds it is cancelled, and its attempt has failed.
     /// The service may hang for all records, so the last attempt counts only as under
-    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage): once a later call has succeeded.
+    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage): once a later call has succeeded, or no new record
+    /// has failed for twice the longest [`retry_backoff`](crate::KinesisStream::retry_backoff).
     ///
     /// ```
     /// use std::time::Duration;

@@ -526,6 +526,9 @@ where
                 }
                 Poll::Ready(Some(Err(error))) => {
                     this.error.get_or_insert((error, now));
+                    if this.sources.has_overtaken_parts() {
+                        this.batches.as_mut().take_overtaken_parts(cx);
+                    }
                     this.batches.as_mut().stop(*this.polls_subscription);
                     continue;
                 }

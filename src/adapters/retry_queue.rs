@@ -100,6 +100,13 @@ impl<T> RetryQueue<T> {
         self.waiting.insert((now + pause, self.arrivals), retry);
     }
 
+    /// Nacks all deliveries that wait.
+    pub(super) fn give_back(&mut self) {
+        for retry in std::mem::take(&mut self.waiting).into_values() {
+            retry.end(false, Instant::now());
+        }
+    }
+
     /// Notes a call that has succeeded.
     pub(super) fn succeeded(&mut self) {
         self.is_failing = false;

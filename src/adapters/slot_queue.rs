@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::delivery::holder::{Hold, ShardHandle};
+use crate::delivery::holder::{Hold, ShardHandle, StoppedShards};
 
 /// Whether an item comes for the first time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +70,13 @@ impl<I> SlotQueue<I> {
 
     /// Stops the shard once more new items wait than its `lead` and its `held` slots together, and lets it go on at its
     /// lead. Each stop sets a page aside, so the two differ.
-    pub(super) fn regulate(&mut self, shard: &ShardHandle, held: usize, lead: impl FnOnce() -> usize) {
+    pub(super) fn regulate(
+        &mut self,
+        shard: &ShardHandle,
+        stopped: &StoppedShards,
+        held: usize,
+        lead: impl FnOnce() -> usize,
+    ) {
         let waiting = self.new.len();
         if self.has_backpressure {
             if waiting <= lead() {
@@ -78,7 +84,7 @@ impl<I> SlotQueue<I> {
                 self.has_backpressure = false;
             }
         } else if waiting > held && waiting > held + lead() {
-            self.hold.apply_backpressure(shard);
+            self.hold.stop_shard(shard, stopped);
             self.has_backpressure = true;
         }
     }

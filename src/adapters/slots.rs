@@ -13,10 +13,13 @@ use foldhash::fast::RandomState;
 use tokio::time::{Duration, Instant};
 
 use super::{
+    kept_slot::{FEW_SLOTS, KeptSlot},
     lead::Lead,
     slot_queue::{ItemKind, SlotQueue},
 };
-use crate::delivery::holder::{MOST_WAITING, RecordKey, ShardCount, ShardHandle, Ticket, Usage, WatchedCalls};
+use crate::delivery::holder::{
+    MOST_WAITING, Notice, RecordKey, ShardCount, ShardHandle, StoppedShards, Ticket, Usage, WatchedCalls,
+};
 
 /// A shard counts as idle once the step has had no item of it for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
@@ -57,12 +60,14 @@ pub(super) struct Slots<I> {
     lead: Lead,
     /// The shard count of each subscription from which an item has come.
     shard_counts: Vec<ShardCount>,
+    stopped: StoppedShards,
+    kept: KeptSlot,
     /// The calls have a timeout, so the watchdog need not know of them.
     pub(super) has_timeout: bool,
 }
 
 impl<I> Slots<I> {
-    pub(super) fn new(n: usize) -> Self {
+    pub(super) fn new(n: usize, stopped: StoppedShards) -> Self {
         Self {
             n,
             taken: 0,
@@ -78,6 +83,8 @@ impl<I> Slots<I> {
             waiting: 0,
             lead: Lead::default(),
             shard_counts: Vec::new(),
+            stopped,
+            kept: KeptSlot::default(),
             has_timeout: false,
         }
     }
@@ -221,6 +228,10 @@ impl<I> Slots<I> {
     #[inline]
     pub(super) fn release(&mut self, index: ShardIndex) {
         let Some(shard) = &mut self.shards[index.0] else { return };
+        // Only a shard whose calls end would gain from another slot.
+        if self.taken < self.n && self.kept.has_lasted(Instant::now) && !shard.queue.is_empty() {
+            shard.shard.report(Notice::KeptSlot(self.n));
+        }
         self.taken -= 1;
         self.has_ended_a_call = true;
         self.lead.call_ended();
@@ -235,6 +246,13 @@ impl<I> Slots<I> {
         }
     }
 
+    /// Notes that the step can start nothing more. If it `is_held_back`, its items do not wait for a slot.
+    pub(super) fn note_idle(&mut self, is_held_back: bool) {
+        if self.n < FEW_SLOTS && self.has_free() {
+            self.kept.note(!is_held_back && !self.turns.is_empty(), Instant::now);
+        }
+    }
+
     /// The latest record of this shard that has had a slot since the shard was last idle.
     pub(super) fn last_begun(&self, index: ShardIndex) -> Option<RecordKey> {
         let shard = self.shards[index.0].as_ref()?;
@@ -244,9 +262,9 @@ impl<I> Slots<I> {
     /// Notes a new item of the source, and whether the subscription was asked to hold back.
     pub(super) fn arrived(&mut self, shard: &ShardHandle, is_held_back: bool) {
         let index = self.enter(shard);
-        self.lead.arrived(is_held_back);
+        self.lead.arrived(1, is_held_back);
         if let Some(shard) = &mut self.shards[index.0] {
-            shard.lead.arrived(is_held_back || shard.queue.has_backpressure());
+            shard.lead.arrived(1, is_held_back || shard.queue.has_backpressure());
         }
     }
 
@@ -304,7 +322,7 @@ impl<I> Slots<I> {
 
     fn regulate(&mut self, index: ShardIndex) {
         let Some(shard) = &mut self.shards[index.0] else { return };
-        shard.queue.regulate(&shard.shard, shard.held, || shard.lead.items(Instant::now));
+        shard.queue.regulate(&shard.shard, &self.stopped, shard.held, || shard.lead.items(Instant::now));
     }
 
     pub(super) fn has_suspended(&self) -> bool {

@@ -1,7 +1,7 @@
 //! One delivery into another, into many, or into none (A9).
 
 use std::{
-    fmt,
+    fmt, mem,
     pin::Pin,
     task::{Context, Poll, ready},
     vec,
@@ -10,9 +10,10 @@ use std::{
 use futures::Stream;
 use pin_project::pin_project;
 
+use super::held_parts::HeldParts;
 use crate::delivery::{
     Delivery,
-    holder::{Buffered, StepId, guarded},
+    holder::{Buffered, HoldBack, Sources, StepId, guarded, hold_back},
 };
 
 /// The delivery with what `decode` makes of its payload. None if an error has rejected it, or a panic has nacked it.
@@ -34,16 +35,32 @@ fn decoded<T, U, X: fmt::Display>(
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct SplitEach<S, F, U> {
+    /// The rest of the record that is being yielded. Empty while any part is `held`.
     parts: Buffered<vec::IntoIter<Delivery<U>>>,
+    held: HeldParts<U>,
     #[pin]
     pub(super) source: S,
     split: F,
     id: StepId,
+    hold_back: HoldBack,
+    sources: Sources,
+    /// The source has ended, and its end follows the held parts.
+    has_ended: bool,
 }
 
 impl<S, F, U> SplitEach<S, F, U> {
     pub(super) fn new(source: S, split: F) -> Self {
-        Self { parts: Buffered::default(), source, split, id: StepId::unique() }
+        let hold_back = HoldBack::default();
+        Self {
+            parts: Buffered::default(),
+            held: HeldParts::new(hold_back.stopped.clone()),
+            source,
+            split,
+            id: StepId::unique(),
+            hold_back,
+            sources: Sources::new(),
+            has_ended: false,
+        }
     }
 }
 
@@ -58,21 +75,65 @@ where
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
+        let mut is_source_pending = false;
         loop {
-            if let Some(part) = this.parts.records.next() {
+            if let Some(next) = this.parts.records.as_slice().first() {
+                if !hold_back::is_asked_for(next.handle()) {
+                    this.held.note_yield();
+                    return Poll::Ready(this.parts.records.next().map(Ok));
+                }
+                this.held.push(this.parts.take());
+            }
+            // The source is polled also while parts are held: its calls may have a lock that a later step needs (B11).
+            let polls_source = !is_source_pending && !*this.has_ended && !this.held.is_overfull();
+            if *this.has_ended {
+                // A sink that hangs has to learn of the end. Unless `handle` hears of it, the end has to get there.
+                let is_heard = this.sources.is_heard();
+                this.held.release(|shard| !is_heard || !shard.is_running() || shard.is_suspended());
+                this.sources.announce_end(this.held.len());
+            }
+            if this.held.len() > 0
+                && !(polls_source && this.held.is_running_low())
+                && let Some(part) = this.held.pop(cx)
+            {
+                this.held.note_yield();
                 return Poll::Ready(Some(Ok(part)));
             }
-            let Some(delivery) = ready!(this.source.as_mut().poll_next(cx)?) else { return Poll::Ready(None) };
-            // The iterator is code of the user's, too.
-            let split = |payload: &T| (this.split)(payload).map(Vec::from_iter);
-            if let Some(items) = decoded(*this.id, delivery, split) {
-                this.parts.records = items.split(|items| items).into_iter();
+            if !polls_source {
+                if this.held.len() == 0 {
+                    return if mem::take(this.has_ended) { Poll::Ready(None) } else { Poll::Pending };
+                }
+                ready!(this.held.poll_recheck(cx));
+                continue;
+            }
+            let asking = this.sources.ask();
+            let next = this.hold_back.poll(false, cx, |cx| this.source.as_mut().poll_next(cx));
+            drop(asking);
+            this.sources.collect();
+            match next {
+                Poll::Ready(Some(Ok(delivery))) => {
+                    delivery.handle().note_split();
+                    // The iterator is code of the user's, too.
+                    let split = |payload: &T| (this.split)(payload).map(Vec::from_iter);
+                    if let Some(items) = decoded(*this.id, delivery, split) {
+                        this.parts.records = this.held.admit(items.split(|items| items));
+                    }
+                }
+                // The type of this stream does not name that of the error, so the error cannot wait behind the parts.
+                Poll::Ready(Some(Err(error))) => {
+                    this.held.release_behind_error();
+                    return Poll::Ready(Some(Err(error)));
+                }
+                Poll::Ready(None) if this.held.len() == 0 => return Poll::Ready(None),
+                Poll::Ready(None) => *this.has_ended = true,
+                Poll::Pending => is_source_pending = true,
             }
         }
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.parts.records.len(), (self.source.size_hint().1 == Some(0)).then_some(self.parts.records.len()))
+        let parts = self.parts.records.len() + self.held.len();
+        (parts, (self.has_ended || self.source.size_hint().1 == Some(0)).then_some(parts))
     }
 }
 

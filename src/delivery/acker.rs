@@ -6,7 +6,7 @@ use crate::{
     config::redelivery::Reason,
     delivery::{
         delivered_record::{DeliveredRecord, RecordHolder, RetryPlace},
-        guarded::keep_for_catcher,
+        guarded::{is_cancelling, keep_for_catcher},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
@@ -274,6 +274,8 @@ impl Drop for Acker {
             if !keep_for_catcher(self) {
                 self.nack_dropped(true);
             }
+        } else if is_cancelling() {
+            self.take().nack_unseen();
         } else if self.delivered.handle.state.context.acks_on_drop() {
             self.settle(true);
         } else {

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     budget::{CountedBytes, ShardReturnedBytes},
-    delivery::{acker::Acker, record::Delivery, shard_handle::ShardHandle},
+    delivery::{acker::Acker, hold_back::StoppedShards, record::Delivery, shard_handle::ShardHandle},
     state::{context::SubscriptionContext, shard::Shard},
 };
 
@@ -90,9 +90,16 @@ impl Hold {
     /// The shard delivers no new records: they stay in their pages. Redeliveries continue. This also works through
     /// other combinators (B1).
     pub(crate) fn apply_backpressure(&mut self, shard: &ShardHandle) {
+        self.backpressure.get_or_insert_with(|| AppliedBackpressure::new(shard, None));
+    }
+
+    /// Applies backpressure that also holds back the parts in an earlier `split_each`. So the holder must be able to
+    /// lift it without getting the rest of a record.
+    pub(crate) fn stop_shard(&mut self, shard: &ShardHandle, stopped: &StoppedShards) {
         self.backpressure.get_or_insert_with(|| {
-            shard.state.backpressure.fetch_add(1, Ordering::SeqCst);
-            AppliedBackpressure(Arc::clone(&shard.state))
+            // Only `split_each` needs the list, so other pipelines do not pay for it.
+            let is_split = shard.state.context.gauges.is_split.load(Ordering::Relaxed);
+            AppliedBackpressure::new(shard, is_split.then(|| stopped.clone()))
         });
     }
 
@@ -124,12 +131,28 @@ impl Hold {
 }
 
 #[derive(Debug)]
-struct AppliedBackpressure(Arc<Shard>);
+struct AppliedBackpressure {
+    shard: Arc<Shard>,
+    listed_in: Option<StoppedShards>,
+}
+
+impl AppliedBackpressure {
+    fn new(shard: &ShardHandle, listed_in: Option<StoppedShards>) -> Self {
+        shard.state.backpressure.fetch_add(1, Ordering::SeqCst);
+        if let Some(stopped) = &listed_in {
+            stopped.add(shard.state.serial);
+        }
+        Self { shard: Arc::clone(&shard.state), listed_in }
+    }
+}
 
 impl Drop for AppliedBackpressure {
     fn drop(&mut self) {
-        if self.0.backpressure.fetch_sub(1, Ordering::SeqCst) == 1 {
-            self.0.wake();
+        if let Some(stopped) = &self.listed_in {
+            stopped.remove(self.shard.serial);
+        }
+        if self.shard.backpressure.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.shard.wake();
         }
     }
 }

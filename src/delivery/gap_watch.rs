@@ -42,8 +42,8 @@ struct GapProbes {
 impl GapWatch {
     /// Tells the watchdog that the gap is still there, and probes if it is time.
     pub(crate) fn awaits(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
-        // While a later step is full, the missing record is held back on purpose.
-        if hold_back::is_asked() {
+        // While a later step is full or has stopped the shard, the missing record is held back on purpose.
+        if hold_back::is_asked_for(shard) {
             return;
         }
         shard.awaits(gap, Waiter::Resequencer, now);

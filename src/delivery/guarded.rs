@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    panic::{AssertUnwindSafe, catch_unwind},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
 };
 
 use crate::{
@@ -79,6 +79,8 @@ enum Catcher {
     None,
     Waits,
     Holds,
+    /// The library drops calls that have not ended.
+    Cancels,
 }
 
 thread_local! {
@@ -88,12 +90,28 @@ thread_local! {
 
 /// Hands the duty of a delivery that a panic drops to the [`OwningCall`] around it. False if there is none.
 pub(super) fn keep_for_catcher(acker: &mut Acker) -> bool {
-    if CATCHER.get() == Catcher::None {
+    if matches!(CATCHER.get(), Catcher::None | Catcher::Cancels) {
         return false;
     }
     CATCHER.set(Catcher::Holds);
     DROPPED.with_borrow_mut(|dropped| dropped.push(acker.take()));
     true
+}
+
+/// Drops calls while their subscription may still run. The deliveries that they own are nacked without an attempt,
+/// whatever `on_drop` says.
+pub(crate) fn cancel_calls(drop_calls: impl FnOnce()) {
+    let outer = CATCHER.replace(Catcher::Cancels);
+    let dropped = catch_unwind(AssertUnwindSafe(drop_calls));
+    CATCHER.set(outer);
+    if let Err(panic) = dropped {
+        resume_unwind(panic);
+    }
+}
+
+/// Whether this thread is in [`cancel_calls`].
+pub(super) fn is_cancelling() -> bool {
+    CATCHER.get() == Catcher::Cancels
 }
 
 /// The call of a function that owns its delivery. A panic drops the delivery before its message is known, so the nack

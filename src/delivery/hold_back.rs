@@ -1,14 +1,26 @@
 //! How a step that is full keeps the steps before it moving, and still gets no new records (B11).
 //!
 //! A future that is not polled keeps what it holds, such as a connection that the full step needs, while its timeout
-//! runs. So the full step goes on polling, and asks those that would begin new work to hold back: the subscription, and
-//! the library's steps with slots. The user's combinators stand in between, so the request travels in a thread-local,
-//! as a [request to flush](crate::util::flush) does. Behind a channel it does not arrive.
+//! runs. So the full step goes on polling, and asks those that would begin new work to hold back: the subscription,
+//! `split_each`, and the library's steps with slots. The user's combinators stand in between, so the request travels in
+//! a thread-local, as a [request to flush](crate::util::flush) does. Behind a channel it does not arrive.
+//!
+//! **The shards that a step has stopped travel with it.** `split_each` cannot ask the shard for its backpressure, as
+//! the subscription does: that of an earlier step would hold parts back from a later one that has room.
 
 use std::{
     cell::{Cell, RefCell},
+    collections::{HashMap, hash_map::Entry},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     task::{Context, Waker},
 };
+
+use foldhash::fast::RandomState;
+
+use crate::{delivery::shard_handle::ShardHandle, util::mutex::lock};
 
 /// How many items a step takes from the steps before it while it is full, at most. Then it stops polling them.
 pub(crate) const MOST_WAITING: usize = 10_000;
@@ -17,6 +29,8 @@ thread_local! {
     static IS_ASKED: Cell<bool> = const { Cell::new(false) };
     /// The wakers of those who have held back during the current poll.
     static HELD: RefCell<Vec<Waker>> = const { RefCell::new(Vec::new()) };
+    /// The lists of the steps that are polling, as far as they have stopped a shard.
+    static STOPPED: RefCell<Vec<StoppedShards>> = const { RefCell::new(Vec::new()) };
     static SUBSCRIPTION_POLLS: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -34,6 +48,17 @@ pub(crate) fn poll_is_asked(cx: &Context<'_>) -> bool {
         return true;
     }
     false
+}
+
+/// Whether a step further down is full, or has stopped this shard.
+#[inline]
+pub(crate) fn is_asked_for(shard: &ShardHandle) -> bool {
+    is_asked() || STOPPED.with_borrow(|steps| steps.iter().any(|stopped| stopped.contains(shard)))
+}
+
+/// Whether a step further down has stopped this shard. Wakes the caller once that step lets the shard go on.
+pub(crate) fn poll_is_stopped(shard: &ShardHandle, cx: &Context<'_>) -> bool {
+    STOPPED.with_borrow(|steps| steps.iter().any(|stopped| stopped.register(shard, cx.waker())))
 }
 
 #[cold]
@@ -73,6 +98,7 @@ impl Drop for Restores {
 pub(crate) struct HoldBack {
     /// A combinator such as `select_all` polls a stream again only after the stream has woken it.
     held: Vec<Waker>,
+    pub(crate) stopped: StoppedShards,
 }
 
 impl HoldBack {
@@ -92,6 +118,7 @@ impl HoldBack {
             }
             None
         };
+        let _shown = (!self.stopped.is_empty()).then(|| ShownStops::new(&self.stopped));
         poll(cx)
     }
 }
@@ -104,6 +131,77 @@ impl Drop for HoldBack {
 
 fn wake_all(held: &mut Vec<Waker>) {
     held.drain(..).for_each(Waker::wake);
+}
+
+/// The shards that one step has [stopped](super::buffered::Hold::stop_shard). Clones share the list.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StoppedShards(Arc<Stops>);
+
+#[derive(Debug, Default)]
+struct Stops {
+    /// The holds of all shards, which spares each poll the lock.
+    holds: AtomicUsize,
+    by_serial: Mutex<HashMap<usize, ShardStop, RandomState>>,
+}
+
+#[derive(Debug, Default)]
+struct ShardStop {
+    holds: usize,
+    wakers: Vec<Waker>,
+}
+
+impl StoppedShards {
+    #[inline]
+    fn is_empty(&self) -> bool {
+        self.0.holds.load(Relaxed) == 0
+    }
+
+    pub(crate) fn contains(&self, shard: &ShardHandle) -> bool {
+        !self.is_empty() && lock(&self.0.by_serial).contains_key(&shard.key().shard)
+    }
+
+    /// False if the shard is not stopped.
+    fn register(&self, shard: &ShardHandle, waker: &Waker) -> bool {
+        let mut stops = lock(&self.0.by_serial);
+        let Some(stop) = stops.get_mut(&shard.key().shard) else { return false };
+        if !stop.wakers.iter().any(|known| known.will_wake(waker)) {
+            stop.wakers.push(waker.clone());
+        }
+        true
+    }
+
+    pub(super) fn add(&self, serial: usize) {
+        self.0.holds.fetch_add(1, Relaxed);
+        lock(&self.0.by_serial).entry(serial).or_default().holds += 1;
+    }
+
+    pub(super) fn remove(&self, serial: usize) {
+        self.0.holds.fetch_sub(1, Relaxed);
+        let mut wakers = Vec::new();
+        if let Entry::Occupied(mut stop) = lock(&self.0.by_serial).entry(serial) {
+            stop.get_mut().holds -= 1;
+            if stop.get().holds == 0 {
+                wakers = stop.remove().wakers;
+            }
+        }
+        wake_all(&mut wakers);
+    }
+}
+
+/// Shows the stopped shards of a step to the streams that are polled, until it is dropped.
+struct ShownStops;
+
+impl ShownStops {
+    fn new(stopped: &StoppedShards) -> Self {
+        STOPPED.with_borrow_mut(|steps| steps.push(stopped.clone()));
+        Self
+    }
+}
+
+impl Drop for ShownStops {
+    fn drop(&mut self) {
+        STOPPED.with_borrow_mut(Vec::pop);
+    }
 }
 
 /// The request of one poll. Dropping it collects the wakers of those who have held back.

@@ -58,6 +58,8 @@ pub(crate) enum Notice<'a> {
     FoldWait(Duration),
     /// Calls have outlasted the drain after the end of their input (L9).
     CallsCancelled,
+    /// A step with so many slots keeps the last one from this shard (B10).
+    KeptSlot(usize),
 }
 
 impl ShardHandle {
@@ -191,6 +193,7 @@ impl ShardHandle {
             Notice::ManyGroups(most) => context.warn_of_many_groups(most),
             Notice::NoPosition => context.warn_of_no_position(&shard.id),
             Notice::CallsCancelled => context.warn_of_cancelled_calls(),
+            Notice::KeptSlot(n) => context.warn_of_kept_slot(&shard.id, n),
             Notice::FoldWait(wait) => {
                 context.watchdog.allow(IntendedWaits { folds: linger::intended(wait), ..IntendedWaits::default() });
             }
@@ -258,9 +261,20 @@ impl ShardHandle {
         lock(&self.state.first_left).is_some_and(|first| first.generation() == ticket.generation() && first < ticket)
     }
 
-    /// Whether the subscription closes because a step has ended the input of `handle` (B9).
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.state.context.gauges.is_cut_off.load(Ordering::Acquire)
+    /// Notes that `split_each` splits this record, and so needs to know which shards later steps have stopped.
+    pub(crate) fn note_split(&self) {
+        self.state.context.gauges.is_split.store(true, Ordering::Relaxed);
+    }
+
+    /// Notes that an error has overtaken parts of this record and of earlier ones.
+    pub(crate) fn note_overtaking_error(&self) {
+        *lock(&self.state.last_before_error) = Some(self.ticket);
+        self.state.context.gauges.has_overtaken_parts.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether an error has [overtaken](Self::note_overtaking_error) this record, which still has to be written (B1).
+    pub(crate) fn precedes_an_error(&self) -> bool {
+        lock(&self.state.last_before_error).is_some_and(|last| self.ticket <= last)
     }
 
     #[cfg(feature = "object-store")]

@@ -8,20 +8,17 @@
 use std::{
     cell::{Cell, RefCell},
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::Ordering::{Relaxed, Release},
-    },
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, Waker, ready},
 };
 
 use futures::{FutureExt, future::Fuse};
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use crate::{
     delivery::shard_handle::ShardHandle,
     error::{KinesisError, service::StoreError},
-    state::{context::SubscriptionContext, lifecycle::Lifecycle, stage::StepId},
+    state::{context::SubscriptionContext, input_end::AnnouncedEnd, lifecycle::Lifecycle, stage::StepId},
     types::close_report::CloseReport,
 };
 
@@ -78,6 +75,9 @@ struct Source {
     progress: Progress,
     /// Completes when the drain of a requested close ends.
     drain: Fuse<Wait<()>>,
+    /// The step's polls reach the subscription. Otherwise its input may be a mere chunk of the deliveries.
+    is_polled: bool,
+    announced_end: Option<AnnouncedEnd>,
 }
 
 impl Source {
@@ -86,7 +86,12 @@ impl Source {
         let progress = Progress::Open(Box::pin(async move { lifecycle.over().await }));
         let lifecycle = context.lifecycle.clone();
         let drain: Wait<()> = Box::pin(async move { lifecycle.request_expires().await });
-        Self { context: Arc::clone(context), progress, drain: drain.fuse() }
+        Self { context: Arc::clone(context), progress, drain: drain.fuse(), is_polled: false, announced_end: None }
+    }
+
+    /// Whether the subscription runs, and the step stands between it and a `handle`.
+    fn feeds_handle(&self) -> bool {
+        self.is_polled && self.context.lifecycle.is_running() && self.context.gauges.is_handled.load(Relaxed)
     }
 
     fn poll_report(&mut self, cx: &mut Context<'_>) -> Option<Arc<CloseReport>> {
@@ -158,6 +163,9 @@ impl Sources {
         for (_, context) in own {
             self.may_get_more = false;
             self.add(&context);
+            for source in &mut self.found {
+                source.is_polled |= Arc::ptr_eq(&source.context, &context);
+            }
             if let Some(outer) = ASKER.get() {
                 ANSWERS.with_borrow_mut(|answers| answers.push((outer.step, context)));
             }
@@ -248,14 +256,59 @@ impl Sources {
         }
     }
 
-    /// Begins to close those of the subscriptions that `handle` reads, because the input has ended (B9).
-    pub(crate) fn cut_off(&self) {
-        for Source { context, .. } in &self.found {
-            if context.lifecycle.is_running() && context.gauges.is_handled.load(Relaxed) {
-                context.gauges.is_cut_off.store(true, Release);
-                context.wind_down(context.settings.drain_timeout);
-            }
+    /// The running subscriptions that `handle` will close once this step has ended (B9).
+    fn handled(&self) -> impl Iterator<Item = &SubscriptionContext> {
+        let is_handled = |source: &&Source| {
+            if self.is_handle { source.context.lifecycle.is_running() } else { source.feeds_handle() }
+        };
+        self.found.iter().filter(is_handled).map(|source| &*source.context)
+    }
+
+    /// Tells the later steps up to `handle` that the input has ended, and how many items this step still has.
+    pub(crate) fn announce_end(&mut self, items: usize) {
+        for source in self.found.iter_mut().filter(|source| !self.is_handle && source.feeds_handle()) {
+            source.announced_end = Some(AnnouncedEnd::new(&source.context.gauges.input_end, items));
         }
+    }
+
+    /// Whether a `handle` is polling this step, and so would notice an announcement at once.
+    pub(crate) fn is_heard(&self) -> bool {
+        ASKER.get().is_some_and(|asker| asker.is_for_handle) && self.handled().next().is_some()
+    }
+
+    /// Whether a subscription still feeds the pipeline, for all that earlier steps have announced.
+    #[inline]
+    pub(crate) fn has_open_input(&self) -> bool {
+        self.handled().any(|context| !context.gauges.input_end.is_announced())
+    }
+
+    /// Changes for as long as an earlier step is working on its last items.
+    pub(crate) fn busy_polls(&self) -> usize {
+        self.handled().map(|context| context.gauges.input_end.busy_polls()).fold(0, usize::wrapping_add)
+    }
+
+    /// How long the step may stand still after the end of its input. None if no `handle` waits for the step, or if a
+    /// close has begun, which has a deadline of its own.
+    pub(crate) fn drain_timeout(&self) -> Option<Duration> {
+        self.handled().map(|context| context.settings.drain_timeout).max()
+    }
+
+    /// Whether an item that keeps failing is given up in the end.
+    pub(crate) fn limit_attempts(&self) -> bool {
+        self.handled().all(|context| context.settings.retries.max_attempts.is_some() && !context.sink.is_open())
+    }
+
+    /// Warns that the step gives up its `own` items, and with them those of the steps before it.
+    pub(crate) fn warn_of_unfinished_items(&mut self, own: usize, waited: Duration) {
+        self.announce_end(0);
+        if let Some(context) = self.handled().max_by_key(|context| context.gauges.input_end.items()) {
+            context.warn_of_unfinished_items(own + context.gauges.input_end.items(), waited);
+        }
+    }
+
+    /// Whether an error has overtaken parts that `split_each` held back.
+    pub(crate) fn has_overtaken_parts(&self) -> bool {
+        self.found.iter().any(|source| source.context.gauges.has_overtaken_parts.load(Relaxed))
     }
 
     /// Closes the subscriptions, because their pipeline is about to be dropped. What the pipeline holds is not

@@ -10,6 +10,8 @@ mod evidence;
 mod folds;
 mod guards;
 mod handle;
+mod held_parts;
+mod last_items;
 mod map_retrying;
 mod outages;
 mod overtaken;

@@ -33,10 +33,10 @@ use crate::{
     position::stop::StopPoint,
     state::{
         context::advice::GivenAdvice, dead_letter_queue::DeadLetterQueue, distribution::Distribution, events::Events,
-        evidence::Success, intake::IntakeWatch, lease_reads::LeaseReadLimit, lifecycle::Lifecycle, pauses::Pauses,
-        push_consumer::PushConsumer, read_health::ReadHealth, retention::Retention, service_clock::ServiceClock,
-        siblings::Siblings, sink_watch::SinkWatch, stage::Stage, streak::Symptom, verdicts::VerdictLog,
-        wakeups::Wakeups, watchdog::subscription_watch::SubscriptionWatch,
+        evidence::Success, input_end::InputEnd, intake::IntakeWatch, lease_reads::LeaseReadLimit, lifecycle::Lifecycle,
+        pauses::Pauses, push_consumer::PushConsumer, read_health::ReadHealth, retention::Retention,
+        service_clock::ServiceClock, siblings::Siblings, sink_watch::SinkWatch, stage::Stage, streak::Symptom,
+        verdicts::VerdictLog, wakeups::Wakeups, watchdog::subscription_watch::SubscriptionWatch,
     },
     status::{
         failures::Failures,
@@ -136,8 +136,11 @@ pub(crate) struct Gauges {
     pub(crate) is_handled: AtomicBool,
     /// `handle` drops the pipeline, so the deliveries that its steps still hold have not been handled.
     pub(crate) is_abandoned: AtomicBool,
-    /// A step such as `take_until` has ended the input of `handle`, and the subscription closes for that reason.
-    pub(crate) is_cut_off: AtomicBool,
+    pub(crate) input_end: Arc<InputEnd>,
+    /// The pipeline has a `split_each`.
+    pub(crate) is_split: AtomicBool,
+    /// An error has overtaken parts that `split_each` held back.
+    pub(crate) has_overtaken_parts: AtomicBool,
     /// The last record went into a batch, and the stream is polled again at once, without code of the user in between.
     pub(crate) is_filling_batch: AtomicBool,
     /// The last stage of the pipeline that a delivery has reached.
@@ -370,7 +373,8 @@ impl SubscriptionContext {
         let what = if failure.is_paused {
             "the sink is unavailable: delivery is paused until a probe succeeds"
         } else if symptom == Symptom::Timeout {
-            "every call times out: the sink may hang. These calls spend no attempts until one succeeds"
+            "every call times out: the sink may hang. These calls spend no attempts until one succeeds, or until no new \
+             record has failed for twice the longest `retry_backoff`. Set `pause_on_outage` to wait without a limit"
         } else {
             "every record fails: if the sink is down, good records spend their attempts. Set `pause_on_outage`, or \
              settle with `unavailable`"
@@ -398,6 +402,16 @@ impl SubscriptionContext {
         tracing::warn!(
             stream = %self.stream, consumer = %self.consumer, drain = ?self.settings.drain_timeout,
             "the drain ran out: calls that still run are cancelled. Give them a timeout, or raise `drain_timeout`"
+        );
+    }
+
+    /// Warns of the items that a step gives up after the end of its input (B9).
+    pub(crate) fn warn_of_unfinished_items(&self, left: usize, waited: Duration) {
+        tracing::warn!(
+            stream = %self.stream, consumer = %self.consumer, left, ?waited,
+            "the drain ran out: the input has ended, and no item has been finished for this long. Calls are \
+             cancelled, and the next start delivers the items that are left. If calls take so long, raise \
+             `drain_timeout`"
         );
     }
 

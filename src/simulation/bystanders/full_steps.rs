@@ -142,13 +142,9 @@ async fn what_waits_for_a_slot_keeps_its_order_through_a_pause_and_does_not_dela
 #[tokio::test(start_paused = true)]
 async fn a_full_step_takes_only_what_the_steps_before_it_hold() {
     // The steps before `handle(4)`, how many records may be delivered, and how many items may be looked up.
-    for (steps, most_records, most_lookups) in [
-        ("none", 4, 0),
-        ("map_retrying", 80, 80),
-        ("buffer_unordered", 80, 80),
-        ("parts", 1, 80),
-        ("own parts", 1, 10_100),
-    ] {
+    for (steps, most_records, most_lookups) in
+        [("none", 4, 0), ("map_retrying", 80, 80), ("buffer_unordered", 80, 80), ("parts", 1, 80), ("own parts", 1, 80)]
+    {
         let (harness, lookups) = (Harness::new(&["a"]), Cell::new(0));
         harness.kinesis.put("a", 1_000);
         let records = harness.instance("me").subscribe(horizon()).await;
@@ -282,4 +278,27 @@ async fn a_record_that_a_full_sink_holds_back_is_not_reported_as_lost_in_a_step(
     let handled = records.map_retrying(64, look_up).resequence().handle(2, write);
     timeout(seconds(300), handled).await.unwrap().unwrap();
     assert_eq!(written.get(), 20);
+}
+
+// B10
+#[tokio::test(start_paused = true)]
+async fn a_small_step_warns_once_if_the_kept_slot_makes_a_shard_fall_behind() {
+    // The slots, the records a second of the busy shard and of the other one, and the warnings.
+    for (n, busy, other, warnings) in [(2, 14, 1, 1), (4, 35, 1, 1), (2, 5, 1, 0), (3, 14, 1, 0), (2, 30, 30, 0)] {
+        let (harness, logs) = (Harness::new(&["a", "b"]), CapturedLogs::new());
+        let records = harness.instance("me").subscribe(horizon()).await;
+        let write = async |_: &Delivery| {
+            sleep(millis(100)).await;
+            Ok::<_, Infallible>(())
+        };
+        let produce = async {
+            for _ in 0..40 {
+                harness.kinesis.put("a", busy);
+                harness.kinesis.put("b", other);
+                sleep(seconds(1)).await;
+            }
+        };
+        during(records.handle(n, write), produce).await;
+        assert_eq!(logs.with("a slot is kept").len(), warnings, "{n} slots, {busy} and {other} a second");
+    }
 }

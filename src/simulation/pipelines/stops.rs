@@ -347,8 +347,8 @@ async fn handle_closes_when_its_input_ends_although_a_call_hangs() {
 
 // B9
 #[tokio::test(start_paused = true)]
-async fn handle_finishes_all_that_take_has_let_through_and_what_fits_into_half_the_drain_after_take_until() {
-    for (is_taken, expected) in [(true, 500..=500), (false, 50..=56)] {
+async fn handle_finishes_all_that_take_or_take_until_has_let_through() {
+    for (is_taken, expected) in [(true, 500), (false, 1_000)] {
         let (harness, handled) = (Harness::new(&["a"]), AtomicUsize::new(0));
         harness.kinesis.put_keys("a", &"k".repeat(1_000));
         let records = harness.instance("me").subscribe(horizon()).await;
@@ -360,7 +360,7 @@ async fn handle_finishes_all_that_take_has_let_through_and_what_fits_into_half_t
         });
         to_end(calls.in_key_order()).await.unwrap();
         let handled = handled.into_inner();
-        assert!(expected.contains(&handled), "{handled}");
+        assert_eq!(handled, expected);
         assert_eq!(harness.checkpoint("a").await, format!("after a{}", handled - 1));
     }
 }

@@ -28,6 +28,7 @@ pub(super) struct GivenAdvice {
     late_record: AtomicBool,
     repeated_parts: AtomicBool,
     overtaken: AtomicBool,
+    kept_slot: AtomicBool,
 }
 
 /// Whether this is the first time that this advice is due.
@@ -65,6 +66,17 @@ impl SubscriptionContext {
                 stream = %self.stream, consumer = %self.consumer, size, max_in_flight = self.settings.max_in_flight,
                 "batches can go out less than full: set `max_in_flight` to at least twice their size, so that one is \
                  filled while another is worked on (logged once)"
+            );
+        }
+    }
+
+    /// Warns, once per subscription, that a step with few slots keeps one of them from a busy shard (B10).
+    pub(crate) fn warn_of_kept_slot(&self, shard: &ShardId, n: usize) {
+        if is_first(&self.given_advice.kept_slot) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer, %shard, n,
+                "a slot is kept for other shards while records of this shard wait: raise `n` of `handle`, \
+                 `map_retrying` or `buffer_by_key` by at least one (logged once)"
             );
         }
     }

@@ -49,6 +49,8 @@ pub(crate) struct Shard {
     pub(crate) awaits_turn: AtomicBool,
     /// The first record that a step has left to the next start without a call, because the subscription closes.
     pub(crate) first_left: Mutex<Option<Ticket>>,
+    /// The last record whose parts an error has overtaken in `split_each`.
+    pub(crate) last_before_error: Mutex<Option<Ticket>>,
     /// How many adapters hold the shard's new records back.
     pub(crate) backpressure: AtomicUsize,
     pub(crate) calls: CallCounts,
@@ -171,6 +173,7 @@ impl Shard {
             halvings: AtomicU32::new(0),
             awaits_turn: AtomicBool::new(false),
             first_left: Mutex::new(None),
+            last_before_error: Mutex::new(None),
             backpressure: AtomicUsize::new(0),
             calls: CallCounts::default(),
             failed_parts: AtomicUsize::new(0),

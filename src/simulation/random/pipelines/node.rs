@@ -206,10 +206,11 @@ impl Program {
         lock(&self.handles).clone_from(&handles);
         lock(&world.obstructed).restart();
         let source = if flows.len() == 1 { flows.remove(0) } else { select_all(flows).boxed() };
+        let (source, is_cut_off) = source::cut_off(world, source);
         let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
         let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
         match AssertUnwindSafe(self.sink(flow, archive.as_ref(), &database)).catch_unwind().await {
-            Ok(result) => self.judge_end(&result),
+            Ok(result) => self.judge_end(&result, is_cut_off.load(Ordering::Relaxed)),
             Err(panic) if panic.downcast_ref() == Some(&DRAWN_PANIC) => world.went_on(&self.owner),
             Err(panic) => resume_unwind(panic),
         }
@@ -270,7 +271,7 @@ impl Program {
     }
 
     /// Judges how the sink has ended. The errors of the source were judged there.
-    fn judge_end(&self, result: &Result<(), KinesisError>) {
+    fn judge_end(&self, result: &Result<(), KinesisError>, is_cut_off: bool) {
         let plan = &self.world.plan;
         // Behind a channel, `handle` cannot know of a subscription that has delivered nothing.
         let is_handled = matches!(plan.sink, Sink::Handle { .. }) && !plan.any(|step| matches!(step, Step::Channel(_)));
@@ -289,7 +290,7 @@ impl Program {
             // A panic has ended the task before the channel.
             Ok(()) if plan.panics.is_some() && plan.any(|step| matches!(step, Step::Channel(_))) => {}
             Ok(()) if is_backfill => self.judge_complete("the write is `Ok`", 0, false),
-            Ok(()) if plan.has(Setting::Bounded) => {}
+            Ok(()) if plan.has(Setting::Bounded) || is_cut_off => {}
             Ok(()) => self.world.oracle().violate(format!("error: the pipeline of {} ends by itself", self.owner)),
         }
     }

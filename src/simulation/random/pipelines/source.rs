@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use futures::{StreamExt, future::ready, stream::poll_fn};
@@ -122,6 +125,24 @@ pub(super) fn flow(world: &Arc<World>, index: usize, subscription: Subscription)
         })
     };
     poll_fn(observe).filter_map(ready).boxed()
+}
+
+/// Lets `take_until` end some runs of `handle`, while there are faults. The flag says whether it has.
+pub(super) fn cut_off(world: &Arc<World>, source: Flow) -> (Flow, Arc<AtomicBool>) {
+    let is_cut_off = Arc::new(AtomicBool::new(false));
+    if !matches!(world.plan.sink, Sink::Handle { .. }) || !world.fails(2) {
+        return (source, is_cut_off);
+    }
+    let (world, flag) = (Arc::clone(world), Arc::clone(&is_cut_off));
+    let stop = async move {
+        tokio::time::sleep(millis(world.below(20_000))).await;
+        if world.faults_are_over.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
+        world.oracle().note("`take_until` ends an input");
+        flag.store(true, Ordering::Relaxed);
+    };
+    (source.take_until(stop).boxed(), is_cut_off)
 }
 
 /// Watches what one subscription yields.

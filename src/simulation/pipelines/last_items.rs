@@ -1,0 +1,85 @@
+//! After the end of its input, `handle` finishes what it has, unless nothing finishes any more (B9).
+
+use std::{cell::Cell, convert::Infallible, future::pending};
+
+use futures::{StreamExt, stream};
+use tokio::time::{sleep, timeout};
+
+use super::steps::{Item, index, items, look_up, split, to_end};
+use crate::{
+    DeliveryStreamExt,
+    simulation::model::harness::{CapturedLogs, Harness, horizon, seconds},
+};
+
+async fn succeed(_: &Item) -> Result<(), Infallible> {
+    Ok(())
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn a_hung_handle_ends_after_take_and_warns_of_all_items_that_are_left() {
+    for (parts, left) in [(1, "left=2 "), (50, "left=50 ")] {
+        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        harness.kinesis.put_keys("a", "kkk");
+        let records = items(harness.instance("me").subscribe(horizon()).await);
+        let hang = async |_: &Item| pending::<Result<(), Infallible>>().await;
+        let handled = if parts == 1 {
+            records.take(2).boxed().handle(4, hang).in_key_order()
+        } else {
+            split(records.take(1).boxed(), parts).handle(4, hang)
+        };
+        to_end(handled).await.unwrap();
+        let lines = logs.with("the drain ran out");
+        assert!(matches!(&lines[..], [line] if line.contains(left)), "{lines:?}");
+        assert_eq!((harness.millis() / 1_000, harness.owner("a").await.as_str()), (20, ""));
+    }
+}
+
+// B9, A2
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_call_that_owns_its_delivery_neither_acknowledges_it_nor_spends_an_attempt() {
+    let with_letters = horizon().max_attempts(1).dead_letter_with(async |_| Ok::<_, Infallible>(()));
+    for stream in [horizon().ack_on_drop(), with_letters] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put_keys("a", "klm");
+        let records = items(harness.instance("me").subscribe(stream).await).take(3);
+        let looked_up = records.buffer_by_key(4, async |item| {
+            if index(&item) == 1 {
+                pending::<()>().await;
+            }
+            Ok(item)
+        });
+        to_end(looked_up.handle(4, succeed)).await.unwrap();
+        assert_eq!(harness.checkpoint("a").await, "after a0");
+    }
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_step_for_one_chunk_is_no_end_of_the_input() {
+    let (harness, handled) = (Harness::new(&["a"]), Cell::new(0));
+    harness.kinesis.put("a", 4);
+    let records = items(harness.instance("me").subscribe(horizon()).await.close_on(sleep(seconds(200))));
+    let slow = async |item: Item| {
+        sleep(seconds(30)).await;
+        Ok(item)
+    };
+    let looked_up = records.chunks(2).flat_map(|chunk| stream::iter(chunk).buffer_by_key(2, slow));
+    let count = async |item: &Item| {
+        handled.set(handled.get() + 1);
+        succeed(item).await
+    };
+    timeout(seconds(300), looked_up.handle(4, count)).await.unwrap().unwrap();
+    assert_eq!(handled.get(), 4);
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn a_combinator_that_hangs_behind_a_step_of_the_library_is_awaited_for_five_minutes() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1);
+    let records = items(harness.instance("me").subscribe(horizon()).await).take_until(sleep(seconds(5)));
+    let hung = look_up(records.buffer_by_key(4, async |item| Ok(item)).boxed(), 4, |_| seconds(9_000));
+    timeout(seconds(400), hung.handle(4, succeed)).await.unwrap().unwrap();
+    assert_eq!(harness.millis() / 1_000, 305);
+}

@@ -1,0 +1,56 @@
+//! Tells `handle` that a step such as `take_until` has ended the input of an earlier step (B9).
+//!
+//! The end of a stream comes after its last item, so it cannot reach a step that hangs and takes no more items.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+/// What the steps of one subscription have announced.
+#[derive(Debug, Default)]
+pub(crate) struct InputEnd {
+    steps: AtomicUsize,
+    items: AtomicUsize,
+    busy_polls: AtomicUsize,
+}
+
+impl InputEnd {
+    #[inline]
+    pub(crate) fn is_announced(&self) -> bool {
+        self.steps.load(Relaxed) > 0
+    }
+
+    /// How many items those steps still have.
+    pub(crate) fn items(&self) -> usize {
+        self.items.load(Relaxed)
+    }
+
+    /// Changes for as long as one of those steps has items and is polled.
+    pub(crate) fn busy_polls(&self) -> usize {
+        self.busy_polls.load(Relaxed)
+    }
+}
+
+/// The announcement of one step. Dropping it withdraws it, because the program may read on with another pipeline.
+#[derive(Debug)]
+pub(crate) struct AnnouncedEnd {
+    end: Arc<InputEnd>,
+    items: usize,
+}
+
+impl AnnouncedEnd {
+    pub(crate) fn new(end: &Arc<InputEnd>, items: usize) -> Self {
+        end.steps.fetch_add(1, Relaxed);
+        end.items.fetch_add(items, Relaxed);
+        end.busy_polls.fetch_add(usize::from(items > 0), Relaxed);
+        Self { end: Arc::clone(end), items }
+    }
+}
+
+impl Drop for AnnouncedEnd {
+    fn drop(&mut self) {
+        self.end.steps.fetch_sub(1, Relaxed);
+        self.end.items.fetch_sub(self.items, Relaxed);
+    }
+}
