@@ -44,7 +44,7 @@ jobs:
           - { steps: kinesis-mock, cache: tests }
           - { steps: moto, cache: tests }
           - { steps: postgres postgres-17, cache: tests }
-          - { steps: mixed, cache: tests }
+          - { steps: released mixed, cache: tests }
           - { steps: copied, cache: tests }
           - { steps: all-features seaweedfs readers, cache: tests }
           - { steps: kcl, cache: tests }
@@ -52,7 +52,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # The steps `api` and `mixed` need the commit of the last release.
+          # The steps `api`, `released` and `mixed` need the commits of the last releases.
           fetch-depth: 0
       - name: Rust
         run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy --component rustfmt

@@ -19,7 +19,8 @@
 //! # }
 //! ```
 //!
-//! To avoid even sockets, [`Canned::in_process`] gives the same as an HTTP client for the SDK.
+//! To avoid even sockets, [`Canned::in_process`] gives the same as an HTTP client for the SDK. A
+//! [`TimedStream`] is such a client with producers, quotas and latency.
 
 use std::{fmt, num::ParseIntError, str::FromStr, time::Duration};
 
@@ -29,11 +30,13 @@ mod page;
 mod process;
 mod service;
 mod tally;
+mod timed;
 
 pub use self::{
     in_process::InProcess,
     process::{Process, serve, serve_if_spawned},
     tally::Tally,
+    timed::{ShardLoad, StrayThrottles, TimedStream},
 };
 
 /// The configuration of the canned stream.

@@ -23,12 +23,12 @@ pub(super) enum Format {
 
 impl Format {
     /// What follows the sequence number of a record.
-    fn end_of_record(self) -> &'static [u8] {
+    pub(super) fn end_of_record(self) -> &'static [u8] {
         if self == Self::Json { br#""}"# } else { b"\xff" }
     }
 
     /// A response before its records, with the field that tells how to go on, and after them.
-    fn ends(self, next: Option<(&str, String)>, behind: u32) -> (Vec<u8>, Vec<u8>) {
+    pub(super) fn ends(self, next: Option<(&str, String)>, behind: u32) -> (Vec<u8>, Vec<u8>) {
         let page = match next {
             Some((name, next)) => json!({ "MillisBehindLatest": behind, name: next, "Records": [] }),
             None => json!({ "MillisBehindLatest": 0, "ChildShards": [], "Records": [] }),
@@ -123,7 +123,7 @@ fn json_record(index: usize, key: &str, data: &str, millis: u64) -> Vec<u8> {
 }
 
 /// The same in CBOR.
-fn cbor_record(key: &str, data: &[u8], millis: u64) -> Vec<u8> {
+pub(super) fn cbor_record(key: &str, data: &[u8], millis: u64) -> Vec<u8> {
     let mut e = Encoder::new(Vec::new());
     let mut write = || {
         e.begin_map()?.str("ApproximateArrivalTimestamp")?.tag(IanaTag::Timestamp)?.u64(millis)?;

@@ -38,10 +38,10 @@ const BODY_LIMIT: usize = 16 << 20;
 /// How far a backlog lags, how long each byte of its responses takes, and the bytes of its largest page.
 const BACKLOG_MILLIS: u32 = 3_600_000;
 const BACKLOG_TIME_PER_BYTE: std::time::Duration = std::time::Duration::from_nanos(20);
-const LARGEST_PAGE: usize = 10 << 20;
+pub(super) const LARGEST_PAGE: usize = 10 << 20;
 
 /// The field of a response that tells how to go on: of `GetRecords`, and of an event of `SubscribeToShard`.
-const ITERATOR: &str = "NextShardIterator";
+pub(super) const ITERATOR: &str = "NextShardIterator";
 const CONTINUATION: &str = "ContinuationSequenceNumber";
 
 /// The service, and a function that returns the counts of its calls.

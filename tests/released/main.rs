@@ -1,0 +1,95 @@
+//! Runs the same programs on today's library and on the last two releases, and compares what a user would see.
+//!
+//! `.ci/run released` compiles this file against each of the three. Each build [records](record) its outcomes in a
+//! file, and today's build then [compares](compare) the files.
+
+mod accepted;
+mod case;
+mod database;
+mod draw;
+mod fixed;
+mod functions;
+mod outcome;
+mod play;
+
+use std::{collections::BTreeMap, env, fs, path::PathBuf, sync::Mutex, thread};
+
+use kinesis_stream_support::seeds;
+
+use crate::{
+    case::Case,
+    outcome::{Outcome, differences},
+};
+
+const RELEASES: [&str; 2] = [include_str!("../../.ci/last-release"), include_str!("../../.ci/previous-release")];
+
+/// By the name of the case.
+type Outcomes = BTreeMap<String, Outcome>;
+
+fn cases() -> impl Iterator<Item = (String, Case)> {
+    let fixed = fixed::cases().into_iter().map(|(name, case, _)| (name.to_owned(), case));
+    fixed.chain(seeds(400).map(|seed| (format!("seed {seed}"), draw::case(seed))))
+}
+
+/// `library` is the commit of a release, or `today`.
+fn file_of(library: &str) -> PathBuf {
+    PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("outcomes-{library}.json"))
+}
+
+fn recorded(library: &str) -> Outcomes {
+    serde_json::from_slice(&fs::read(file_of(library)).expect("`.ci/run released` records the outcomes")).unwrap()
+}
+
+#[test]
+#[ignore = "a part of `.ci/run released`"]
+fn record() {
+    let library = env::var("KINESIS_STREAM_LIBRARY").expect("`.ci/run released` names the library of this build");
+    let left = Mutex::new(cases());
+    let next = || left.lock().unwrap().next();
+    let outcomes = Mutex::new(Outcomes::new());
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().unwrap().get() {
+            scope.spawn(|| {
+                while let Some((name, case)) = next() {
+                    let outcome = play::play(&case);
+                    outcomes.lock().unwrap().insert(name, outcome);
+                }
+            });
+        }
+    });
+    fs::write(file_of(&library), serde_json::to_vec(&outcomes).unwrap()).unwrap();
+}
+
+#[test]
+#[ignore = "a part of `.ci/run released`"]
+fn compare() {
+    let today = recorded("today");
+    let mut failures = Vec::new();
+    for (name, _, is_right) in fixed::cases() {
+        if !is_right(&today[name]) {
+            failures.push(format!("{name}: wrong outcome\n  today: {:?}", today[name]));
+        }
+    }
+    let mut accepted = BTreeMap::<_, usize>::new();
+    for commit in RELEASES.map(str::trim) {
+        let release = recorded(commit);
+        for (name, case) in cases() {
+            let release = &release[&name];
+            let today = &today[&name];
+            let mut found = Vec::new();
+            for difference in differences(&case.program, release, today) {
+                match accepted::reason(commit, difference, &case, release) {
+                    Some(reason) => *accepted.entry((commit, reason)).or_default() += 1,
+                    None => found.push(difference),
+                }
+            }
+            if !found.is_empty() {
+                failures.push(format!("{name}: {found:?}\n  {case:?}\n  {commit}: {release:?}\n  today: {today:?}"));
+            }
+        }
+    }
+    for ((commit, reason), count) in accepted {
+        println!("{count:>3} accepted differences from {commit}: {reason}");
+    }
+    assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
+}

@@ -1,0 +1,184 @@
+//! Runs a case on a paused clock. This file may use only what the older of the two releases has.
+
+use std::{io, slice, sync::Arc};
+
+use aws_credential_types::{Credentials, provider::SharedCredentialsProvider};
+use futures::{channel::mpsc, stream::BoxStream};
+use kinesis_stream::{Bytes, DatabaseSink, MemoryLeaseStore, SdkConfig, SinkPosition, prelude::*};
+use tokio::time::{Duration, timeout};
+
+use crate::{
+    case::{Case, Ending, Program, Setting, Step},
+    database::{MemoryDatabase, States},
+    functions::{Functions, Held, ItemId, spend},
+    outcome::{End, Outcome},
+};
+
+type Items<T = ItemId> = BoxStream<'static, Result<Delivery<T>, KinesisError>>;
+
+pub(crate) fn play(case: &Case) -> Outcome {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        let config = SdkConfig::builder()
+            .behavior_version(aws_config::BehaviorVersion::latest())
+            .region(aws_config::Region::new("us-east-1"))
+            // The HTTP client answers in this process, and opens no socket.
+            .endpoint_url("http://127.0.0.1")
+            .credentials_provider(SharedCredentialsProvider::new(Credentials::new("test", "test", None, None, "test")))
+            .http_client(case.stream.start())
+            .build();
+        let leases = MemoryLeaseStore::new();
+        // The owner's name seeds the jitter, so a fixed one makes each run the same.
+        let broker = || KinesisBroker::from_config(config.clone()).owner_id("test").lease_store(leases.clone());
+        for program in &case.earlier {
+            watch(broker(), program).await;
+        }
+        watch(broker(), &case.program).await
+    })
+}
+
+async fn watch(broker: KinesisBroker, program: &Program) -> Outcome {
+    let functions = Arc::new(Functions::new(program.clone()));
+    let run = Box::pin(run(broker, &functions));
+    let end = match timeout(Duration::from_secs(program.watched_seconds), run).await {
+        Ok(Ok(())) => End::Ok,
+        Ok(Err(error)) => End::Error(error.to_string()),
+        Err(_) => End::Running,
+    };
+    functions.outcome(end)
+}
+
+async fn run(broker: KinesisBroker, functions: &Arc<Functions>) -> Result<(), KinesisError> {
+    let program = &functions.program;
+    let broker = broker.connect().await?;
+    let sink = DatabaseSink::new(MemoryDatabase::default());
+    let mut stream = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon());
+    for setting in &program.settings {
+        stream = apply(stream, *setting, Arc::clone(functions));
+    }
+    if program.ending == Ending::Database {
+        stream = sink.resume(stream);
+    }
+    let mut records = broker.subscribe(stream).await?;
+    for setting in &program.settings {
+        if let Setting::CloseAfter(millis) = setting {
+            records = records.close_on(spend(*millis));
+        }
+    }
+    let mut items = records.tolerant().decode_each(|data: &Bytes| io::Result::Ok(ItemId::of_record(data))).boxed();
+    for step in &program.steps {
+        items = add_step(items, *step, Arc::clone(functions));
+    }
+    let counter = Arc::clone(functions);
+    let items = items.map_ok(move |item| item.map(|id| counter.hold(id))).boxed();
+    let result = finish(items, &sink, functions).await;
+    broker.shutdown().await;
+    result
+}
+
+fn apply(stream: KinesisStream, setting: Setting, functions: Arc<Functions>) -> KinesisStream {
+    match setting {
+        Setting::Latest => stream.initial_position(KinesisPosition::latest()),
+        Setting::StopAtTip => stream.stop_at_tip(),
+        Setting::ReadsPerSecond(reads) => stream.reads_per_second(reads),
+        Setting::MaxInFlight(records) => stream.max_in_flight(records),
+        Setting::DrainTimeout(millis) => stream.drain_timeout(Duration::from_millis(millis)),
+        Setting::PauseOnOutage => stream.pause_on_outage(),
+        Setting::Attempts(attempts) => stream.max_attempts(attempts).dead_letter_with(move |letter| {
+            functions.write_letter(ItemId::of_record(letter.record().payload()));
+            future::ok::<_, io::Error>(())
+        }),
+        Setting::EmptySink => stream.resume_from(|_, _| future::ok::<Option<SinkPosition>, io::Error>(None)),
+        Setting::CloseAfter(_) | Setting::Timeout(_) => stream,
+    }
+}
+
+fn timeout_of(program: &Program) -> Option<Duration> {
+    program.settings.iter().find_map(|setting| match setting {
+        Setting::Timeout(millis) => Some(Duration::from_millis(*millis)),
+        _ => None,
+    })
+}
+
+fn add_step(items: Items, step: Step, functions: Arc<Functions>) -> Items {
+    match step {
+        Step::Take(count) => items.take(count).boxed(),
+        Step::TakeWhile(count) => {
+            let mut left = 0..count;
+            items.take_while(move |_| future::ready(left.next().is_some())).boxed()
+        }
+        Step::TakeUntil(millis) => items.take_until(spend(millis)).boxed(),
+        Step::UntilIdle(millis) => {
+            let timed = tokio_stream::StreamExt::timeout(items, Duration::from_millis(millis));
+            tokio_stream::StreamExt::map_while(timed, Result::ok).boxed()
+        }
+        Step::Split(parts) => {
+            items.split_each(move |&id: &ItemId| io::Result::Ok((0..parts).map(move |part| id.part(part)))).boxed()
+        }
+        Step::BufferUnordered(n, millis) => {
+            items.map(move |item| spend(millis).map(|()| item)).buffer_unordered(n).boxed()
+        }
+        Step::MapRetrying(n, millis) => {
+            let limit = timeout_of(&functions.program);
+            let look_up = async move |item: &Delivery<ItemId>| functions.look_up(*item.payload(), millis).await;
+            let mut step = items.map_retrying(n, look_up);
+            if let Some(limit) = limit {
+                step = step.timeout(limit);
+            }
+            step.boxed()
+        }
+        Step::BufferByKey(n, millis) => items.buffer_by_key(n, move |item| spend(millis).map(|()| Ok(item))).boxed(),
+        Step::Resequence => items.resequence().boxed(),
+        Step::Channel(capacity) => {
+            let (sender, receiver) = mpsc::channel(capacity);
+            tokio::spawn(items.map(Ok).forward(sender));
+            receiver.boxed()
+        }
+    }
+}
+
+async fn finish(
+    items: Items<Held>,
+    sink: &DatabaseSink<MemoryDatabase>,
+    functions: &Functions,
+) -> Result<(), KinesisError> {
+    let write_batch = |batch: Arc<Batch<Held>>| async move { functions.write(batch.deliveries()).await };
+    let settle = |item: Delivery<Held>| async move {
+        match functions.write(slice::from_ref(&item)).await {
+            Ok(()) => item.ack(),
+            Err(error) => item.nack_because(error),
+        }
+        Ok::<_, KinesisError>(())
+    };
+    match functions.program.ending {
+        ending @ (Ending::Handle(n) | Ending::InKeyOrder(n)) => {
+            let mut handle =
+                items.handle(n, async |item: &Delivery<Held>| functions.write(slice::from_ref(item)).await);
+            if let Some(limit) = timeout_of(&functions.program) {
+                handle = handle.timeout(limit);
+            }
+            if ending == Ending::InKeyOrder(n) {
+                handle = handle.in_key_order();
+            }
+            handle.await
+        }
+        Ending::BufferByKey(n) => items.buffer_by_key(n, settle).try_collect().await,
+        Ending::ForEach(n) => items.try_for_each_concurrent(n, settle).await,
+        Ending::Process(n, size) => items.batches(size)?.process(n, write_batch).await,
+        Ending::InOrder(n, size) => items.batches(size)?.process(n, write_batch).in_order().await,
+        Ending::Database => {
+            let insert =
+                async |_: &mut States, rows: &[Delivery<Held>]| functions.write(rows).await.map_err(io::Error::other);
+            sink.write(items, insert).await
+        }
+        Ending::Commits(size) => {
+            let commit = |rows: Vec<Delivery<Held>>| async move {
+                if functions.write(&rows).await.is_ok() {
+                    commit_all(rows).await?;
+                }
+                Ok(())
+            };
+            items.try_chunks_timeout(size, Duration::from_millis(50)).try_for_each(commit).await
+        }
+    }
+}
