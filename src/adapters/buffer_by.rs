@@ -13,6 +13,7 @@ use pin_project::{pin_project, pinned_drop};
 use super::{
     keyed_work::{KeyedWork, QueueBy},
     resequencer::Resequencer,
+    standstill::RetryWait,
 };
 use crate::delivery::{
     Delivery,
@@ -126,7 +127,7 @@ where
                 return Poll::Ready(result);
             }
         }
-        this.work.poll_standstill(0, cx).map(|()| None)
+        this.work.poll_standstill(RetryWait::default(), cx).map(|()| None)
     }
 
     /// At least the running futures. Waiting deliveries may still be dropped without a result.

@@ -21,6 +21,7 @@ use super::{
     handler_error::{FunctionError, nack_for},
     keyed_work::{KeyedWork, QueueBy},
     retry_queue::{Due, Retry, RetryQueue, is_void},
+    standstill::RetryWait,
     waiting::BusyQueue,
 };
 use crate::{
@@ -143,6 +144,7 @@ pub(super) struct Calls<T, F, Fut> {
     call: fn(F, Attempt<T>, StepId, Option<Duration>) -> Fut,
     timeout: Option<Duration>,
     in_place: InPlace,
+    pub(super) wait: RetryWait,
     id: StepId,
 }
 
@@ -159,7 +161,16 @@ where
     if in_place == InPlace::Parts {
         work.be_last_step();
     }
-    Calls { work, retries: RetryQueue::new(), f, call, timeout: None, in_place, id: StepId::unique() }
+    Calls {
+        work,
+        retries: RetryQueue::new(),
+        f,
+        call,
+        timeout: None,
+        in_place,
+        wait: RetryWait::default(),
+        id: StepId::unique(),
+    }
 }
 
 impl<T, F, Fut> Calls<T, F, Fut> {
@@ -216,7 +227,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
                         self.retries.source_ended();
                     }
                     if self.retries.is_empty() || self.retries.poll_due(self.work.has_slot(), cx).is_pending() {
-                        ready!(self.work.poll_standstill(self.retries.len(), cx));
+                        self.wait.items = self.retries.len();
+                        ready!(self.work.poll_standstill(self.wait, cx));
                         self.retries.give_back();
                         return Poll::Ready(None);
                     }
@@ -242,12 +254,19 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         &mut self,
         mut delivery: Delivery<T>,
         before: Option<BeforeRetries>,
-        (nack, reason): (Nack, Reason),
+        (mut nack, reason): (Nack, Reason),
         queue: BusyQueue,
     ) {
         if self.in_place == InPlace::Parts && !delivery.is_part() {
             drop(delivery.nack_in_place(self.id, nack, reason, RetryPlace::Stream));
             return self.work.release(queue);
+        }
+        self.wait.has_timed_out = nack == Nack::TimedOut;
+        // The end of the input may be a request to stop, which must not turn the records of an outage into dead
+        // letters. They are finished if the outage ends within the drain, and otherwise left to the next start.
+        let may_be_stopping = !self.wait.has_length && !self.work.has_open_input();
+        if may_be_stopping && matches!(nack, Nack::Retry(_) | Nack::TimedOut) && self.work.sources.have_outage() {
+            nack = Nack::Unavailable;
         }
         let before = before.unwrap_or_else(|| BeforeRetries::take(&mut delivery));
         match delivery.nack_in_place(self.id, nack, reason, RetryPlace::Step) {

@@ -153,7 +153,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
         X: FunctionError<Kind>,
     {
-        let calls = calls(n, f, InPlace::All);
+        let mut calls = calls(n, f, InPlace::All);
+        calls.wait.has_length = self.size_hint().1.is_some();
         MapRetrying::new(self, calls)
     }
 

@@ -49,6 +49,7 @@ impl KeyRoom {
         let serial = shard.key().shard;
         if !self.allows_more(serial, bound, shards) {
             self.stopped.entry(serial).or_default().stop_shard(shard, list);
+            list.note_busy_keys(shard);
         }
     }
 

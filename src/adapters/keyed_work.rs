@@ -13,6 +13,7 @@
 use std::{
     collections::HashMap,
     hash::BuildHasher,
+    mem,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -31,7 +32,7 @@ use super::{
     resequencer::{Resequencer, Scope},
     slot_queue::ItemKind,
     slots::{Demand, ShardIndex, Slots},
-    standstill::{Awaited, Standstill},
+    standstill::{Awaited, RetryWait, Standstill},
     waiting::{BusyQueue, Queued, Ready, Start, is_orphan},
 };
 use crate::{
@@ -96,6 +97,8 @@ pub(super) struct KeyedWork<T, Fut> {
     standstill_timer: Timer,
     /// The [`Sources::busy_polls`] at the last check of the standstill.
     busy_polls: usize,
+    /// How many deliveries were given back behind a failed record of their key since the end of the source.
+    blocked: usize,
     pub(super) max_waiting: usize,
 }
 
@@ -151,6 +154,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             standstill: Standstill::default(),
             standstill_timer: Timer::default(),
             busy_polls: 0,
+            blocked: 0,
             max_waiting: MAX_WAITING,
         }
     }
@@ -196,6 +200,12 @@ impl<T, Fut> KeyedWork<T, Fut> {
     #[inline]
     pub(super) fn has_slot(&self) -> bool {
         self.slots.has_free() && !hold_back::is_asked()
+    }
+
+    /// Whether neither the step's own input nor that of an earlier step has ended.
+    #[inline]
+    pub(super) fn has_open_input(&self) -> bool {
+        !self.ended && self.sources.has_open_input()
     }
 
     /// Whether the source has ended and all futures have finished.
@@ -317,7 +327,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
                     self.sources.announce_end(self.running.len() + self.waiting());
                     // The source may just have settled a record that others wait behind.
                     self.apply_settlements(cx);
-                    drop(self.queues.end());
+                    self.blocked += self.queues.end().len();
                 }
                 // A queue may have begun to wait since the last check.
                 Poll::Pending => has_input = self.apply_settlements(cx),
@@ -357,20 +367,23 @@ impl<T, Fut> KeyedWork<T, Fut> {
         let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
         if self.ended && !has_work {
             self.sources.announce_end(0);
+            if self.blocked > 0 {
+                self.sources.warn_of_blocked_items(mem::take(&mut self.blocked));
+            }
             return Poll::Ready(());
         }
         self.slots.note_idle(is_held_back);
         self.poll_overdue(cx)
     }
 
-    /// Ready once the step has stood still for too long after the end of the input. Its futures are cancelled then, and
-    /// the step has ended (B9). Call it whenever the step is pending, with the number of items that await a retry.
-    pub(super) fn poll_standstill(&mut self, retries: usize, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.ended && self.sources.has_open_input() {
+    /// Ready once the step has made no progress for too long after the end of the input. Its futures are cancelled then, and
+    /// the step has ended (B9). Call it whenever the step is pending.
+    pub(super) fn poll_standstill(&mut self, retries: RetryWait, cx: &mut Context<'_>) -> Poll<()> {
+        if self.has_open_input() {
             return Poll::Pending;
         }
         let Some(drain) = self.sources.drain_timeout() else { return Poll::Pending };
-        let items = self.running.len() + self.waiting() + retries;
+        let items = self.running.len() + self.waiting() + retries.items;
         let limit = self.awaited(retries).limit(drain, self.timeout);
         self.sources.announce_end(items);
         self.busy_polls = self.sources.busy_polls();
@@ -382,7 +395,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         Poll::Ready(())
     }
 
-    fn awaited(&self, retries: usize) -> Awaited {
+    fn awaited(&self, retries: RetryWait) -> Awaited {
         if hold_back::is_asked() {
             return Awaited::OtherStep;
         }
@@ -391,8 +404,13 @@ impl<T, Fut> KeyedWork<T, Fut> {
             let is_unwatched = self.overtaking.is_last_step && self.busy_polls == self.sources.busy_polls();
             return if is_unwatched { Awaited::Combinator } else { Awaited::OtherStep };
         }
-        let attempts_end = if self.running.is_empty() { retries > 0 } else { self.timeout.is_some() };
-        if attempts_end && self.sources.limit_attempts() { Awaited::LimitedAttempts } else { Awaited::OwnCalls }
+        // Without a call or a retry, the items wait for a shard that is paused.
+        let is_trying = self.running.len() + retries.items > 0;
+        if is_trying && retries.is_owed(self.sources.have_max_attempts()) {
+            Awaited::OwedRetries
+        } else {
+            Awaited::OwnCalls
+        }
     }
 
     /// Ready once the futures have outlasted a close. They are cancelled then, and the step has ended (L9).
@@ -584,7 +602,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
             }
             WorkEnd::Free | WorkEnd::Lost(_) => _ = self.awaited.remove(&settlement.queue),
         }
-        drop(self.queues.done(settlement.queue, end));
+        let given_back = self.queues.done(settlement.queue, end).len();
+        if self.ended && settlement.outcome() == Outcome::Nacked {
+            self.blocked += given_back;
+        }
     }
 
     /// Nacks the waiting parts of records that have failed.

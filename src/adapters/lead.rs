@@ -10,7 +10,7 @@ use tokio::time::{Duration, Instant};
 const WINDOW: Duration = Duration::from_secs(5);
 
 /// The most items that wait for this reason.
-const MOST: usize = 1_000;
+pub(super) const MOST: usize = 1_000;
 
 /// See the module. Counting reads no clock.
 #[derive(Debug, Default)]

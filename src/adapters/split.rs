@@ -44,8 +44,6 @@ pub struct SplitEach<S, F, U> {
     id: StepId,
     hold_back: HoldBack,
     sources: Sources,
-    /// The source has ended, and its end follows the held parts.
-    has_ended: bool,
 }
 
 impl<S, F, U> SplitEach<S, F, U> {
@@ -59,7 +57,6 @@ impl<S, F, U> SplitEach<S, F, U> {
             id: StepId::unique(),
             hold_back,
             sources: Sources::new(),
-            has_ended: false,
         }
     }
 }
@@ -85,8 +82,8 @@ where
                 this.held.push(this.parts.take());
             }
             // The source is polled also while parts are held: its calls may have a lock that a later step needs (B11).
-            let polls_source = !is_source_pending && !*this.has_ended && !this.held.is_overfull();
-            if *this.has_ended {
+            let polls_source = !is_source_pending && !this.held.has_ended && !this.held.is_overfull();
+            if this.held.has_ended {
                 // A sink that hangs has to learn of the end. Unless `handle` hears of it, the end has to get there.
                 let is_heard = this.sources.is_heard();
                 this.held.release(|shard| !is_heard || !shard.is_running() || shard.is_suspended());
@@ -101,7 +98,7 @@ where
             }
             if !polls_source {
                 if this.held.len() == 0 {
-                    return if mem::take(this.has_ended) { Poll::Ready(None) } else { Poll::Pending };
+                    return if mem::take(&mut this.held.has_ended) { Poll::Ready(None) } else { Poll::Pending };
                 }
                 ready!(this.held.poll_recheck(cx));
                 continue;
@@ -125,7 +122,10 @@ where
                     return Poll::Ready(Some(Err(error)));
                 }
                 Poll::Ready(None) if this.held.len() == 0 => return Poll::Ready(None),
-                Poll::Ready(None) => *this.has_ended = true,
+                Poll::Ready(None) => {
+                    this.held.has_ended = true;
+                    this.held.release_leaving();
+                }
                 Poll::Pending => is_source_pending = true,
             }
         }
@@ -133,7 +133,7 @@ where
 
     fn size_hint(&self) -> (usize, Option<usize>) {
         let parts = self.parts.records.len() + self.held.len();
-        (parts, (self.has_ended || self.source.size_hint().1 == Some(0)).then_some(parts))
+        (parts, (self.held.has_ended || self.source.size_hint().1 == Some(0)).then_some(parts))
     }
 }
 

@@ -13,8 +13,8 @@ use crate::config::timing::{LONGEST_REPORT_GAP, UNSETTLED_LIMIT};
 pub(super) enum Awaited {
     /// Calls or retries of its own that may go on for ever.
     OwnCalls,
-    /// Calls or retries that a timeout and `max_attempts` will end.
-    LimitedAttempts,
+    /// Retries that the step has to see through: see [`RetryWait::is_owed`].
+    OwedRetries,
     /// Another step of the library, which judges its own wait.
     OtherStep,
     /// A combinator of another crate, which may be working on many items without yielding one.
@@ -22,15 +22,34 @@ pub(super) enum Awaited {
 }
 
 impl Awaited {
-    /// How long the step may stand still. None if this wait does not count. `timeout` is that of the step's calls.
+    /// How long the step may go without progress. None if this wait does not count. `timeout` is that of the step's calls.
     pub(super) fn limit(self, drain: Duration, timeout: Option<Duration>) -> Option<Duration> {
         // A call within its timeout does not hang: the user has said that it may take so long.
         let own = drain.max(timeout.unwrap_or_default());
         match self {
             Self::OwnCalls => Some(own),
             Self::Combinator => Some(own.max(UNSETTLED_LIMIT)),
-            Self::LimitedAttempts | Self::OtherStep => None,
+            Self::OwedRetries | Self::OtherStep => None,
         }
+    }
+}
+
+/// What a step that retries in place adds to its wait.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RetryWait {
+    /// How many items await a retry.
+    pub(super) items: usize,
+    /// The input has stated its length, as after `take`.
+    pub(super) has_length: bool,
+    /// The last failure was a timeout.
+    pub(super) has_timed_out: bool,
+}
+
+impl RetryWait {
+    /// Whether the retries go on for as long as they take. The program has asked for a number of items, and must get
+    /// them also after an outage. Calls that hang are the exception, unless `max_attempts` ends them.
+    pub(super) fn is_owed(self, has_max_attempts: bool) -> bool {
+        self.has_length && (has_max_attempts || !self.has_timed_out)
     }
 }
 
@@ -72,13 +91,27 @@ mod tests {
             (Awaited::OwnCalls, None, Some(20)),
             (Awaited::OwnCalls, Some(5), Some(20)),
             (Awaited::OwnCalls, Some(60), Some(60)),
-            (Awaited::LimitedAttempts, Some(5), None),
+            (Awaited::OwedRetries, Some(5), None),
             (Awaited::OtherStep, None, None),
             (Awaited::Combinator, None, Some(300)),
         ];
         for (awaited, timeout, limit) in table {
             let found = awaited.limit(Duration::from_secs(20), timeout.map(Duration::from_secs));
             assert_eq!(found, limit.map(Duration::from_secs), "{awaited:?}, {timeout:?}");
+        }
+    }
+
+    // B9
+    #[test]
+    fn retries_are_owed_after_take_unless_calls_hang_without_a_limit() {
+        let table = [
+            (true, false, false, true),
+            (true, true, true, true),
+            (true, true, false, false),
+            (false, false, true, false),
+        ];
+        for row @ (has_length, has_timed_out, has_max_attempts, is_owed) in table {
+            assert_eq!(RetryWait { items: 1, has_length, has_timed_out }.is_owed(has_max_attempts), is_owed, "{row:?}");
         }
     }
 

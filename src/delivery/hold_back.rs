@@ -57,8 +57,9 @@ pub(crate) fn is_asked_for(shard: &ShardHandle) -> bool {
 }
 
 /// Whether a step further down has stopped this shard. Wakes the caller once that step lets the shard go on.
-pub(crate) fn poll_is_stopped(shard: &ShardHandle, cx: &Context<'_>) -> bool {
-    STOPPED.with_borrow(|steps| steps.iter().any(|stopped| stopped.register(shard, cx.waker())))
+/// Busy keys do not stop a caller that `has_other_keys`.
+pub(crate) fn poll_is_stopped(shard: &ShardHandle, has_other_keys: bool, cx: &Context<'_>) -> bool {
+    STOPPED.with_borrow(|steps| steps.iter().any(|stopped| stopped.register(shard, has_other_keys, cx.waker())))
 }
 
 #[cold]
@@ -147,6 +148,8 @@ struct Stops {
 #[derive(Debug, Default)]
 struct ShardStop {
     holds: usize,
+    /// The items wait behind busy keys, so one with another key could start.
+    is_for_keys: bool,
     wakers: Vec<Waker>,
 }
 
@@ -160,10 +163,22 @@ impl StoppedShards {
         !self.is_empty() && lock(&self.0.by_serial).contains_key(&shard.key().shard)
     }
 
+    /// Notes that the shard was stopped because its items wait behind busy keys.
+    pub(crate) fn note_busy_keys(&self, shard: &ShardHandle) {
+        if !self.is_empty()
+            && let Some(stop) = lock(&self.0.by_serial).get_mut(&shard.key().shard)
+        {
+            stop.is_for_keys = true;
+        }
+    }
+
     /// False if the shard is not stopped.
-    fn register(&self, shard: &ShardHandle, waker: &Waker) -> bool {
+    fn register(&self, shard: &ShardHandle, has_other_keys: bool, waker: &Waker) -> bool {
         let mut stops = lock(&self.0.by_serial);
         let Some(stop) = stops.get_mut(&shard.key().shard) else { return false };
+        if stop.is_for_keys && has_other_keys {
+            return false;
+        }
         if !stop.wakers.iter().any(|known| known.will_wake(waker)) {
             stop.wakers.push(waker.clone());
         }

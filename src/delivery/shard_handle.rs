@@ -60,6 +60,8 @@ pub(crate) enum Notice<'a> {
     CallsCancelled,
     /// A step with so many slots keeps the last one from this shard (B10).
     KeptSlot(usize),
+    /// `split_each` is dropped before the end of its input, and holds so many parts back (B11).
+    DroppedParts(usize),
 }
 
 impl ShardHandle {
@@ -194,6 +196,7 @@ impl ShardHandle {
             Notice::NoPosition => context.warn_of_no_position(&shard.id),
             Notice::CallsCancelled => context.warn_of_cancelled_calls(),
             Notice::KeptSlot(n) => context.warn_of_kept_slot(&shard.id, n),
+            Notice::DroppedParts(left) => context.warn_of_dropped_parts(left),
             Notice::FoldWait(wait) => {
                 context.watchdog.allow(IntendedWaits { folds: linger::intended(wait), ..IntendedWaits::default() });
             }

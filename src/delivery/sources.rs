@@ -287,15 +287,14 @@ impl Sources {
         self.handled().map(|context| context.gauges.input_end.busy_polls()).fold(0, usize::wrapping_add)
     }
 
-    /// How long the step may stand still after the end of its input. None if no `handle` waits for the step, or if a
+    /// How long the step may go without progress after the end of its input. None if no `handle` waits for the step, or if a
     /// close has begun, which has a deadline of its own.
     pub(crate) fn drain_timeout(&self) -> Option<Duration> {
         self.handled().map(|context| context.settings.drain_timeout).max()
     }
 
-    /// Whether an item that keeps failing is given up in the end.
-    pub(crate) fn limit_attempts(&self) -> bool {
-        self.handled().all(|context| context.settings.retries.max_attempts.is_some() && !context.sink.is_open())
+    pub(crate) fn have_max_attempts(&self) -> bool {
+        self.handled().all(|context| context.settings.retries.max_attempts.is_some())
     }
 
     /// Warns that the step gives up its `own` items, and with them those of the steps before it.
@@ -303,6 +302,18 @@ impl Sources {
         self.announce_end(0);
         if let Some(context) = self.handled().max_by_key(|context| context.gauges.input_end.items()) {
             context.warn_of_unfinished_items(own + context.gauges.input_end.items(), waited);
+        }
+    }
+
+    /// Whether a function fails for every record (B3).
+    pub(crate) fn have_outage(&self) -> bool {
+        self.handled().any(|context| context.sink.fails_all())
+    }
+
+    /// Warns of the items that the step has given back because a record before them cannot be redelivered any more.
+    pub(crate) fn warn_of_blocked_items(&self, left: usize) {
+        if let Some(context) = self.handled().next() {
+            context.warn_of_blocked_items(left);
         }
     }
 

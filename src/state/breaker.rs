@@ -244,6 +244,11 @@ impl Breaker {
         self.probes.is_some()
     }
 
+    /// Whether a function fails for every record.
+    pub(super) fn fails_all(&self) -> bool {
+        self.streaks().any(Streak::is_long)
+    }
+
     /// Whether a function panics for every record (A15).
     pub(super) fn is_broken(&self, now: Instant) -> bool {
         self.streaks().any(|streak| streak.is_broken(now))

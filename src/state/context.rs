@@ -373,8 +373,8 @@ impl SubscriptionContext {
         let what = if failure.is_paused {
             "the sink is unavailable: delivery is paused until a probe succeeds"
         } else if symptom == Symptom::Timeout {
-            "every call times out: the sink may hang. These calls spend no attempts until one succeeds, or until no new \
-             record has failed for twice the longest `retry_backoff`. Set `pause_on_outage` to wait without a limit"
+            "every call times out: the sink may hang. These calls spend no attempts until one succeeds, or until no \
+             new record has failed for twice the longest `retry_backoff`. Set `pause_on_outage` for longer outages"
         } else {
             "every record fails: if the sink is down, good records spend their attempts. Set `pause_on_outage`, or \
              settle with `unavailable`"
@@ -412,6 +412,15 @@ impl SubscriptionContext {
             "the drain ran out: the input has ended, and no item has been finished for this long. Calls are \
              cancelled, and the next start delivers the items that are left. If calls take so long, raise \
              `drain_timeout`"
+        );
+    }
+
+    /// Warns of the items that waited behind a failed record of their key when the input had ended (B9).
+    pub(crate) fn warn_of_blocked_items(&self, left: usize) {
+        tracing::warn!(
+            stream = %self.stream, consumer = %self.consumer, left,
+            "items are left behind a failed record of their key: the input has ended, so only the next start can \
+             deliver that record again. To retry within a fixed range, use `stop_at`"
         );
     }
 

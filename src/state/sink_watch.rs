@@ -95,6 +95,10 @@ impl SinkWatch {
         self.awaits_success() && lock(&self.breaker).is_open()
     }
 
+    pub(crate) fn fails_all(&self) -> bool {
+        lock(&self.breaker).fails_all()
+    }
+
     pub(crate) fn is_broken(&self) -> bool {
         lock(&self.breaker).is_broken(Instant::now())
     }

@@ -88,7 +88,7 @@ impl Streak {
 
     /// Opens the circuit breaker at this failure if the streak calls for that. `infers`: `pause_on_outage` is set.
     pub(super) fn open_if_due(&mut self, infers: bool, tick: Tick, now: Instant) {
-        if self.symptom == Symptom::Declared || self.broken_at.is_some() || infers && self.records >= OUTAGE_RECORDS {
+        if self.symptom == Symptom::Declared || self.broken_at.is_some() || infers && self.is_long() {
             self.opened.get_or_insert((tick, now));
         }
     }
@@ -101,7 +101,12 @@ impl Streak {
     /// They count as an outage only for the grace, or ten records that hang would keep a backfill from ending.
     pub(super) fn is_outage(&self) -> bool {
         let is_in_grace = self.failed_at - self.grew_at < self.grace;
-        self.is_open() || self.symptom == Symptom::Timeout && self.records >= OUTAGE_RECORDS && is_in_grace
+        self.is_open() || self.symptom == Symptom::Timeout && self.is_long() && is_in_grace
+    }
+
+    /// Whether so many records have failed in a row that they are hardly all bad.
+    pub(super) fn is_long(&self) -> bool {
+        self.records >= OUTAGE_RECORDS
     }
 
     /// Whether the last failure may be that of an outage rather than of its record.
@@ -133,7 +138,7 @@ impl Streak {
             return None;
         }
         let is_paused = self.is_open();
-        let fails_all = self.records >= OUTAGE_RECORDS && self.failed_at - self.since >= ONE_CALL;
+        let fails_all = self.is_long() && self.failed_at - self.since >= ONE_CALL;
         (is_paused || fails_all || self.has_spared && has_unsettled).then(|| SinkFailure {
             reason: self.reason.redacted(),
             lasted: now - self.since,

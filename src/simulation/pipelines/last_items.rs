@@ -83,3 +83,19 @@ async fn a_combinator_that_hangs_behind_a_step_of_the_library_is_awaited_for_fiv
     timeout(seconds(400), hung.handle(4, succeed)).await.unwrap().unwrap();
     assert_eq!(harness.millis() / 1_000, 305);
 }
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn items_that_a_failed_record_blocks_after_the_end_of_the_input_are_warned_of() {
+    let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+    harness.kinesis.put_keys("a", "kkkkk");
+    let records = items(harness.instance("me").subscribe(horizon()).await).take(5);
+    let write = async |item: &Item| {
+        sleep(seconds(1)).await;
+        if index(item) == 1 { Err("busy") } else { Ok(()) }
+    };
+    to_end(records.handle(4, write).in_key_order()).await.unwrap();
+    let lines = logs.with("items are left");
+    assert!(matches!(&lines[..], [line] if line.contains("left=3")), "{lines:?}");
+    assert_eq!(harness.checkpoint("a").await, "after a0");
+}

@@ -29,6 +29,7 @@ pub(super) struct GivenAdvice {
     repeated_parts: AtomicBool,
     overtaken: AtomicBool,
     kept_slot: AtomicBool,
+    dropped_parts: AtomicBool,
 }
 
 /// Whether this is the first time that this advice is due.
@@ -77,6 +78,17 @@ impl SubscriptionContext {
                 stream = %self.stream, consumer = %self.consumer, %shard, n,
                 "a slot is kept for other shards while records of this shard wait: raise `n` of `handle`, \
                  `map_retrying` or `buffer_by_key` by at least one (logged once)"
+            );
+        }
+    }
+
+    /// Warns, once per subscription, that `split_each` is dropped with parts that it has held back (B11).
+    pub(crate) fn warn_of_dropped_parts(&self, left: usize) {
+        if is_first(&self.given_advice.dropped_parts) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer, left,
+                "`split_each` is dropped with parts left: their records come again with all their parts. If a later \
+                 step such as `take_until` ends the stream, move that step before `split_each` (logged once)"
             );
         }
     }
