@@ -11,34 +11,66 @@ use crate::{
 };
 
 /// Why today's library may differ in this way from the release with this commit. None if it may not.
-pub(crate) fn reason(commit: &str, difference: Difference, case: &Case, release: &Outcome) -> Option<&'static str> {
+pub(crate) fn reason(
+    commit: &str,
+    difference: Difference,
+    case: &Case,
+    release: &Outcome,
+    today: &Outcome,
+) -> Option<&'static str> {
     match commit {
-        "9549157" => since_0_1_5(difference, case, release),
-        "c217853" => since_0_1_4(difference, case, release).or_else(|| since_0_1_5(difference, case, release)),
+        "9549157" => since_0_1_5(difference, case, release, today),
+        "c217853" => since_0_1_4(difference, case, release).or_else(|| since_0_1_5(difference, case, release, today)),
         _ => None,
     }
 }
 
 /// What follows from the corrections of 0.1.6.
-fn since_0_1_5(difference: Difference, Case { program, .. }: &Case, release: &Outcome) -> Option<&'static str> {
+fn since_0_1_5(
+    difference: Difference,
+    Case { program, .. }: &Case,
+    release: &Outcome,
+    today: &Outcome,
+) -> Option<&'static str> {
     let ends_in_handle = matches!(program.ending, Ending::Handle(_) | Ending::InKeyOrder(_));
-    let is_split = program.has_step(|step| matches!(step, Step::Split(_)));
-    let has_clock = program.has_step(|step| matches!(step, Step::TakeUntil(_) | Step::UntilIdle(_)));
+    let finishes_up = ends_in_handle && program.ends_its_input() && program.fault().is_some();
     let has_take = program.has_step(|step| matches!(step, Step::Take(_)));
+    let has_long_calls = matches!(program.fault(), Some(Fault::Slow(20_000..)));
     let has_outage = matches!(program.trouble, Trouble::Outage(..));
-    let has_long_calls = matches!(program.fault(), Some(Fault::Slow(_))) && program.outlasts_a_drain();
+    let has_long_hang = matches!(&program.trouble, Trouble::Outage(seconds, Fault::Hangs) if seconds.end > 120);
+    let mut after_split = program.steps.iter().skip_while(|step| !matches!(step, Step::Split(_)));
+    let is_split = program.parts() > 1;
+    let is_cut_amid_parts = is_split && program.can_end_early() || after_split.any(|step| step.ends_the_input());
+    let is_closed = program.has_setting(|setting| matches!(setting, Setting::CloseAfter(_)));
+    let delay = today.millis.saturating_sub(release.millis) as u64;
+    let missing = release.handled.saturating_sub(today.handled);
+    let is_near = missing <= release.handled / 5 && today.good_letters <= release.good_letters * 6 / 5;
+    // The longest drain that is drawn.
+    let waits_one_drain = today.millis <= today.last_handled_millis.max(release.millis) + 60_000;
     Some(match difference {
-        IsSlower if ends_in_handle && program.ends_its_input() && program.outlasts_a_drain() => {
-            "after the end of its input, handle waits for the timeouts and attempts of its last items"
+        IsSlower if finishes_up && waits_one_drain && today.handled >= release.handled * 99 / 100 => {
+            "end of the input: handle goes on with its last items until none has finished for drain_timeout"
         }
-        HandlesFewer if ends_in_handle && has_take && has_long_calls && release.end == End::Ok => {
-            "after take, too, a call without a timeout that outlasts drain_timeout cannot be told from one that hangs"
+        HandlesFewer if finishes_up && has_take && has_long_calls => {
+            "end of the input: after take, too, a call that outlasts drain_timeout cannot be told from one that hangs"
         }
-        HandlesFewer if is_split && (has_clock && program.fault().is_some() || program.can_end_early()) => {
-            "split_each holds parts back, so fewer have passed when a clock or a dropped subscription cuts them off"
+        GivesUpMore if finishes_up && has_outage && today.good_letters < release.good_letters + 10 => {
+            "end of the input: retries go on, and fewer than ten records in an outage cannot be told from bad ones"
         }
-        HandlesFewer | GivesUpMore if is_split && has_outage => {
-            "split_each holds parts back, so other calls than before fall into an outage"
+        HandlesFewer | GivesUpMore if has_long_hang && !program.settings.contains(&Setting::PauseOnOutage) => {
+            "timeouts: without pause_on_outage, an outage that outlasts the grace spends attempts"
+        }
+        HandlesFewer if is_cut_amid_parts && missing as u64 <= program.parts() => {
+            "held parts: those of one record may not have passed yet when the stream is cut off"
+        }
+        HandlesFewer | GivesUpMore if is_split && has_outage && is_near => {
+            "held parts: other calls than before fall into an outage"
+        }
+        IsSlower if is_split && (1..=program.keyed_time_of_a_record()).contains(&delay) => {
+            "held parts: a keyed step sees fewer records ahead, so the parts of the last one may run alone"
+        }
+        IsSlower if is_split && is_closed && missing == 0 && waits_one_drain => {
+            "held parts: the rest of a begun record passes the later steps during the drain of a close"
         }
         _ => return None,
     })

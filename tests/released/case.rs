@@ -88,6 +88,7 @@ pub(crate) enum Fault {
     FailsOnce,
     Fails,
     Rejects,
+    Unavailable,
     Hangs,
 }
 
@@ -148,6 +149,18 @@ impl Program {
     pub(crate) fn is_stopped_by_time(&self) -> bool {
         self.has_step(|step| matches!(step, Step::TakeUntil(_)))
             || self.has_setting(|setting| matches!(setting, Setting::CloseAfter(_)))
+    }
+
+    /// How many items each record becomes.
+    pub(crate) fn parts(&self) -> u64 {
+        self.steps.iter().map(|step| if let Step::Split(parts) = step { *parts } else { 1 }).product()
+    }
+
+    /// How long the parts of one record take in the steps that call them one after another. 0 without such a step.
+    pub(crate) fn keyed_time_of_a_record(&self) -> u64 {
+        let in_steps = self.steps.iter().map(|step| if let Step::BufferByKey(_, time) = step { *time } else { 0 });
+        let is_keyed = matches!(self.ending, Ending::InKeyOrder(_) | Ending::BufferByKey(_));
+        self.parts() * (in_steps.sum::<u64>() + if is_keyed { self.work } else { 0 })
     }
 
     pub(crate) fn ends_its_input(&self) -> bool {

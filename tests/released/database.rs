@@ -1,6 +1,10 @@
-//! A database in memory, for one instance of a sink. Each statement takes a millisecond.
+//! A database in memory, for one sink at a time. Each statement takes a millisecond.
 
-use std::{collections::HashMap, io, sync::Mutex};
+use std::{
+    collections::HashMap,
+    io,
+    sync::{Arc, Mutex},
+};
 
 use kinesis_stream::{DatabaseFault, SinkDatabase, SinkKey};
 use tokio::time::{Duration, sleep};
@@ -8,8 +12,8 @@ use tokio::time::{Duration, sleep};
 /// The state of each shard.
 pub(crate) type States = HashMap<String, String>;
 
-#[derive(Default)]
-pub(crate) struct MemoryDatabase(Mutex<States>);
+#[derive(Clone, Default)]
+pub(crate) struct MemoryDatabase(Arc<Mutex<States>>);
 
 const STATEMENT: Duration = Duration::from_millis(1);
 

@@ -12,7 +12,7 @@ use crate::case::{Case, Ending, Fault, Setting, Step, Trouble};
 pub(crate) fn case(seed: u64) -> Case {
     let rng = &mut Rng(seed);
     let mut steps: Vec<Step> = (0..rng.below(3)).map(|_| step(rng)).collect();
-    let parts = *rng.pick(&[1, 1, 1, 3, 20, 200]);
+    let parts = *rng.pick(&[1, 1, 1, 3, 20, 100]);
     if parts > 1 {
         steps.insert(rng.index(steps.len() + 1), Step::Split(parts));
     }
@@ -86,8 +86,11 @@ fn trouble(rng: &mut Rng) -> Trouble {
         [Fault::Slow(1_500), Fault::Slow(30_000), Fault::FailsOnce, Fault::Fails, Fault::Rejects, Fault::Hangs];
     match rng.below(10) {
         0..5 => Trouble::None,
-        5..9 => Trouble::Every(*rng.pick(&[40, 170]), *rng.pick(&faults)),
-        _ => Trouble::Outage(1..*rng.pick(&[4, 40]), *rng.pick(&[Fault::Fails, Fault::Hangs])),
+        5..8 => Trouble::Every(*rng.pick(&[40, 170]), *rng.pick(&faults)),
+        _ => Trouble::Outage(
+            rng.pick(&[1..4, 1..40, 6..40, 1..200]).clone(),
+            *rng.pick(&[Fault::Fails, Fault::Hangs, Fault::Unavailable]),
+        ),
     }
 }
 

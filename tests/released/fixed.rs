@@ -10,7 +10,7 @@ use crate::{
         Ending::{Database, Handle, InKeyOrder, InOrder, Process},
         Fault,
         Setting::{Attempts, CloseAfter, EmptySink, Latest, ReadsPerSecond, StopAtTip, Timeout},
-        Step::{BufferByKey, BufferUnordered, MapRetrying, Split, Take, TakeUntil, TakeWhile},
+        Step::{BufferByKey, BufferUnordered, MapRetrying, Split, Take, TakeUntil, TakeWhile, UntilIdle},
         Trouble,
     },
     outcome::{End, Outcome},
@@ -30,6 +30,9 @@ fn ends_with(seen: &Outcome, items: usize) -> bool {
 }
 
 fn ends_of_the_input() -> Vec<Fixed> {
+    let outage = |end, seconds| {
+        Case::new(30, &[end, MapRetrying(32, 100)], Handle(4), 1).with_trouble(Trouble::Outage(seconds, Fault::Fails))
+    };
     let hangs = || Trouble::Outage(0..600, Fault::Hangs);
     vec![
         (
@@ -55,6 +58,11 @@ fn ends_of_the_input() -> Vec<Fixed> {
             Case::new(100, &[Take(8), MapRetrying(8, 10), BufferUnordered(2, 30_000)], Handle(4), 1),
             |seen| ends_with(seen, 8),
         ),
+        ("an outage of the lookup after take", outage(Take(20), 0..30), |seen| ends_with(seen, 20)),
+        ("a short outage of the lookup after take_while", outage(TakeWhile(20), 0..3), |seen| ends_with(seen, 20)),
+        ("take_until amid an outage", outage(TakeUntil(2_000), 0..60).with(&[Attempts(5)]), |seen| {
+            seen.end == End::Ok && seen.letters == 0
+        }),
         (
             "a hung handle behind parts",
             Case::new(9, &[TakeUntil(5_000), Split(100)], Handle(4), 1).with_trouble(hangs()),
@@ -105,6 +113,19 @@ fn parts() -> Vec<Fixed> {
         ("downloads for the parts of one shard among two", downloads(Handle(4)).beside(IDLE), is_right),
         ("downloads for parts before a busy shard of process", downloads(Process(4, 10)), is_right),
         ("downloads for parts after take", Case::new(9, &[Take(1), steps[0], steps[1]], Handle(4), 200), is_right),
+        (
+            "one download at a time before parts",
+            Case::new(20, &[MapRetrying(1, 2_000), Split(100)], Handle(4), 80).with(&[StopAtTip]),
+            |seen| ends_with(seen, 2_000) && seen.millis < 46_000,
+        ),
+        ("an idle timeout before parts", Case::new(3, &[UntilIdle(2_000), Split(100)], Handle(4), 100), |seen| {
+            ends_with(seen, 300)
+        }),
+        (
+            "the parts of several downloads in key order",
+            Case::new(8, &[BufferUnordered(8, 10), Split(1_000)], InKeyOrder(32), 10).with(&[StopAtTip]),
+            |seen| ends_with(seen, 8_000) && seen.millis < 11_000,
+        ),
         ("slow lookups before parts", looked_up, |seen| ends_with(seen, 2_000) && seen.millis < 30_000),
     ]
 }

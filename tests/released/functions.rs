@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::bail;
 use kinesis_stream::{Delivery, HandlerError};
+use kinesis_stream_support::canned::ShardLoad;
 use tokio::time::{Duration, Instant, sleep};
 
 use crate::{
@@ -112,6 +113,7 @@ impl Functions {
             Fault::FailsOnce if !is_first => {}
             Fault::FailsOnce | Fault::Fails => bail!("the call has failed"),
             Fault::Rejects => return Err(HandlerError::reject("malformed").into()),
+            Fault::Unavailable => return Err(HandlerError::unavailable("down").into()),
             Fault::Hangs => pending().await,
         }
         Ok(())
@@ -119,6 +121,23 @@ impl Functions {
 
     fn is_troubled(&self, id: ItemId) -> bool {
         matches!(self.program.trouble, Trouble::Every(records, _) if id.index.is_multiple_of(records) && id.part == 0)
+    }
+
+    /// The records of the backlog that neither these functions nor those of the `next` start have finished. Without
+    /// dead letters, a rejected record is given up in an error.
+    pub(crate) fn lost(&self, next: &Self, shards: &[ShardLoad]) -> usize {
+        let counts = self.counts.lock().unwrap();
+        let repeated = &next.counts.lock().unwrap().handled;
+        let is_finished = |record: &ItemId| {
+            repeated.contains(record)
+                || counts.letters.contains(record)
+                || counts.failed.contains(record) && self.program.fault() == Some(Fault::Rejects)
+                || (0..self.program.parts()).all(|part| counts.handled.contains(&record.part(part)))
+        };
+        let of_shard = |(shard, load): (u64, &ShardLoad)| {
+            (0..load.backlog as u64).map(move |index| ItemId { shard, index, part: 0 })
+        };
+        (0..).zip(shards).flat_map(of_shard).filter(|record| !is_finished(record)).count()
     }
 
     pub(crate) fn outcome(&self, end: End) -> Outcome {
@@ -134,6 +153,7 @@ impl Functions {
             letters: counts.letters.len(),
             good_letters: counts.letters.iter().filter(|record| !is_bad(**record)).count(),
             most_held: counts.most_held,
+            lost: 0,
         }
     }
 }

@@ -70,6 +70,9 @@ fn compare() {
             failures.push(format!("{name}: wrong outcome\n  today: {:?}", today[name]));
         }
     }
+    for (name, case) in cases().filter(|(name, _)| today[name].lost > 0) {
+        failures.push(format!("{name}: records are lost\n  {case:?}\n  today: {:?}", today[&name]));
+    }
     let mut accepted = BTreeMap::<_, usize>::new();
     for commit in RELEASES.map(str::trim) {
         let release = recorded(commit);
@@ -78,7 +81,7 @@ fn compare() {
             let today = &today[&name];
             let mut found = Vec::new();
             for difference in differences(&case.program, release, today) {
-                match accepted::reason(commit, difference, &case, release) {
+                match accepted::reason(commit, difference, &case, release, today) {
                     Some(reason) => *accepted.entry((commit, reason)).or_default() += 1,
                     None => found.push(difference),
                 }

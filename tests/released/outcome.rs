@@ -26,6 +26,8 @@ pub(crate) struct Outcome {
     pub(crate) good_letters: usize,
     /// The most items that the ending has held at once, running or waiting.
     pub(crate) most_held: usize,
+    /// The records that were neither finished nor delivered by the next start.
+    pub(crate) lost: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,11 +56,11 @@ pub(crate) fn differences(program: &Program, release: &Outcome, today: &Outcome)
     if today.good_letters > release.good_letters {
         found.push(Difference::GivesUpMore);
     }
-    // A run that handles more may take longer: the further items can be the slow ones.
+    // A run that handles clearly more may take longer: the further items can be the slow ones.
     let is_late = |release: usize, today: usize| today > release * 10 / 9 + SLACK_MILLIS;
     let ends_late = today.end != End::Running && is_late(release.millis, today.millis);
     let works_longer = today.handled > 0 && is_late(release.last_handled_millis, today.last_handled_millis);
-    if today.handled <= release.handled && (ends_late || works_longer) {
+    if today.handled * 9 / 10 <= release.handled && (ends_late || works_longer) {
         found.push(Difference::IsSlower);
     }
     if today.most_held > 2 * release.most_held + program.slots() {
@@ -79,6 +81,7 @@ fn each_way_of_being_worse_is_found_from_its_limit_on() {
         letters: 0,
         good_letters: 0,
         most_held: 10,
+        lost: 0,
     };
     let table = [
         (&job, Outcome { millis: 11_500, letters: 1, most_held: 24, ..release() }, None),

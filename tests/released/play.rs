@@ -5,7 +5,10 @@ use std::{io, slice, sync::Arc};
 use aws_credential_types::{Credentials, provider::SharedCredentialsProvider};
 use futures::{channel::mpsc, stream::BoxStream};
 use kinesis_stream::{Bytes, DatabaseSink, MemoryLeaseStore, SdkConfig, SinkPosition, prelude::*};
-use tokio::time::{Duration, timeout};
+use tokio::{
+    task::JoinSet,
+    time::{Duration, timeout},
+};
 
 use crate::{
     case::{Case, Ending, Program, Setting, Step},
@@ -30,28 +33,42 @@ pub(crate) fn play(case: &Case) -> Outcome {
         let leases = MemoryLeaseStore::new();
         // The owner's name seeds the jitter, so a fixed one makes each run the same.
         let broker = || KinesisBroker::from_config(config.clone()).owner_id("test").lease_store(leases.clone());
+        let database = MemoryDatabase::default();
         for program in &case.earlier {
-            watch(broker(), program).await;
+            watch(broker(), &database, program).await;
         }
-        watch(broker(), &case.program).await
+        let (functions, mut outcome) = watch(broker(), &database, &case.program).await;
+        // A healthy backfill finds out what the program has left to its next start.
+        let ending = if case.program.ending == Ending::Database { Ending::Database } else { Ending::Handle(32) };
+        let backfill = Case::new(0, &[], ending, 0).with(&[Setting::StopAtTip]).program;
+        let (next, _) = watch(broker(), &database, &backfill).await;
+        outcome.lost = functions.lost(&next, &case.stream.shards);
+        outcome
     })
 }
 
-async fn watch(broker: KinesisBroker, program: &Program) -> Outcome {
+async fn watch(broker: KinesisBroker, database: &MemoryDatabase, program: &Program) -> (Arc<Functions>, Outcome) {
     let functions = Arc::new(Functions::new(program.clone()));
-    let run = Box::pin(run(broker, &functions));
+    let mut tasks = JoinSet::new();
+    let run = Box::pin(run(broker, database.clone(), &functions, &mut tasks));
     let end = match timeout(Duration::from_secs(program.watched_seconds), run).await {
         Ok(Ok(())) => End::Ok,
         Ok(Err(error)) => End::Error(error.to_string()),
         Err(_) => End::Running,
     };
-    functions.outcome(end)
+    let outcome = functions.outcome(end);
+    (functions, outcome)
 }
 
-async fn run(broker: KinesisBroker, functions: &Arc<Functions>) -> Result<(), KinesisError> {
+async fn run(
+    broker: KinesisBroker,
+    database: MemoryDatabase,
+    functions: &Arc<Functions>,
+    tasks: &mut JoinSet<()>,
+) -> Result<(), KinesisError> {
     let program = &functions.program;
     let broker = broker.connect().await?;
-    let sink = DatabaseSink::new(MemoryDatabase::default());
+    let sink = DatabaseSink::new(database);
     let mut stream = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon());
     for setting in &program.settings {
         stream = apply(stream, *setting, Arc::clone(functions));
@@ -67,7 +84,7 @@ async fn run(broker: KinesisBroker, functions: &Arc<Functions>) -> Result<(), Ki
     }
     let mut items = records.tolerant().decode_each(|data: &Bytes| io::Result::Ok(ItemId::of_record(data))).boxed();
     for step in &program.steps {
-        items = add_step(items, *step, Arc::clone(functions));
+        items = add_step(items, *step, Arc::clone(functions), tasks);
     }
     let counter = Arc::clone(functions);
     let items = items.map_ok(move |item| item.map(|id| counter.hold(id))).boxed();
@@ -100,7 +117,7 @@ fn timeout_of(program: &Program) -> Option<Duration> {
     })
 }
 
-fn add_step(items: Items, step: Step, functions: Arc<Functions>) -> Items {
+fn add_step(items: Items, step: Step, functions: Arc<Functions>, tasks: &mut JoinSet<()>) -> Items {
     match step {
         Step::Take(count) => items.take(count).boxed(),
         Step::TakeWhile(count) => {
@@ -131,7 +148,7 @@ fn add_step(items: Items, step: Step, functions: Arc<Functions>) -> Items {
         Step::Resequence => items.resequence().boxed(),
         Step::Channel(capacity) => {
             let (sender, receiver) = mpsc::channel(capacity);
-            tokio::spawn(items.map(Ok).forward(sender));
+            tasks.spawn(items.map(Ok).forward(sender).map(drop));
             receiver.boxed()
         }
     }
