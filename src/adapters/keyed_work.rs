@@ -376,8 +376,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
         self.poll_overdue(cx)
     }
 
-    /// Ready once the step has made no progress for too long after the end of the input. Its futures are cancelled then, and
-    /// the step has ended (B9). Call it whenever the step is pending.
+    /// Ready once the step has made no progress for too long after the end of the input. Its futures are cancelled
+    /// then, and the step has ended (B9). Call it whenever the step is pending.
     pub(super) fn poll_standstill(&mut self, retries: RetryWait, cx: &mut Context<'_>) -> Poll<()> {
         if self.has_open_input() {
             return Poll::Pending;

@@ -84,7 +84,7 @@ impl<I> Slots<I> {
             lead: Lead::default(),
             shard_counts: Vec::new(),
             stopped,
-            kept: KeptSlot::default(),
+            kept: KeptSlot::Unwanted,
             has_timeout: false,
         }
     }
@@ -248,8 +248,12 @@ impl<I> Slots<I> {
 
     /// Notes that the step can start nothing more. If it `is_held_back`, its items do not wait for a slot.
     pub(super) fn note_idle(&mut self, is_held_back: bool) {
-        if self.n < FEW_SLOTS && self.has_free() {
-            self.kept.note(!is_held_back && !self.turns.is_empty(), Instant::now);
+        if is_held_back {
+            self.kept = KeptSlot::Unwanted;
+        } else if !self.has_free() {
+            self.kept.note_demand(Instant::now);
+        } else if self.n < FEW_SLOTS {
+            self.kept.note_free(!self.turns.is_empty(), Instant::now);
         }
     }
 
@@ -275,6 +279,7 @@ impl<I> Slots<I> {
             self.turns.push_back(index);
         }
         self.waiting += 1;
+        self.kept.note_demand(Instant::now);
         shard.queue.push(item, kind);
         self.regulate(index);
     }

@@ -22,7 +22,7 @@ pub(super) enum Awaited {
 }
 
 impl Awaited {
-    /// How long the step may go without progress. None if this wait does not count. `timeout` is that of the step's calls.
+    /// How long the step may go without progress. None if this wait does not count. `timeout` is that of its calls.
     pub(super) fn limit(self, drain: Duration, timeout: Option<Duration>) -> Option<Duration> {
         // A call within its timeout does not hang: the user has said that it may take so long.
         let own = drain.max(timeout.unwrap_or_default());

@@ -287,8 +287,8 @@ impl Sources {
         self.handled().map(|context| context.gauges.input_end.busy_polls()).fold(0, usize::wrapping_add)
     }
 
-    /// How long the step may go without progress after the end of its input. None if no `handle` waits for the step, or if a
-    /// close has begun, which has a deadline of its own.
+    /// How long the step may go without progress after the end of its input. None if no `handle` waits for the step,
+    /// or if a close has begun, which has a deadline of its own.
     pub(crate) fn drain_timeout(&self) -> Option<Duration> {
         self.handled().map(|context| context.settings.drain_timeout).max()
     }
