@@ -100,6 +100,14 @@ impl<U> HeldParts<U> {
     /// Takes the parts of a record that has come from the input. Returns them if they need not queue.
     pub(super) fn admit(&mut self, parts: Vec<Delivery<U>>) -> vec::IntoIter<Delivery<U>> {
         let Some(first) = parts.first() else { return parts.into_iter() };
+        // A keyed step goes on with a key once the first part of a redelivery is done. Later records would overtake a
+        // sibling that is still held here, so these parts go on together, behind what their shard holds (A9).
+        if first.is_redelivery() {
+            self.release(|shard| shard.shares_shard(first.handle()));
+            self.len += parts.len();
+            self.released.records.extend(parts);
+            return vec::IntoIter::default();
+        }
         if !self.is_held_back(first.handle()) {
             self.lead.end_run();
         }
