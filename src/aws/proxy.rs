@@ -51,7 +51,7 @@ fn is_this_host(host: &str) -> bool {
 /// Whether `NO_PROXY` covers the host, by the matcher that the SDK's HTTP client uses.
 fn is_excepted(host: &str, exceptions: &str) -> bool {
     // The matcher shows an exception only as the absence of a proxy, so it needs one.
-    let matcher = Matcher::builder().all("http://proxy.invalid").no(exceptions).build();
+    let matcher = Matcher::builder().all("http://proxy.invalid").no(exceptions).build_lossy();
     format!("http://{host}").parse().is_ok_and(|uri| matcher.intercept(&uri).is_none())
 }
 

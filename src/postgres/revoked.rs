@@ -40,8 +40,8 @@ impl Revoked {
     }
 
     pub(super) fn contains(&self, certificate: &TbsCertificate) -> bool {
-        let of_issuer = self.0.iter().filter(|(issuer, _)| *issuer == certificate.issuer);
-        of_issuer.flat_map(|(_, revoked)| revoked).any(|revoked| revoked.serial_number == certificate.serial_number)
+        let of_issuer = self.0.iter().filter(|(issuer, _)| issuer == certificate.issuer());
+        of_issuer.flat_map(|(_, revoked)| revoked).any(|revoked| revoked.serial_number == *certificate.serial_number())
     }
 }
 

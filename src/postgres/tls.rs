@@ -171,7 +171,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let key = match ParsedCertificate::try_from(own) {
             Ok(parsed) => parsed.subject_public_key_info(),
-            Err(error) => fields(own)?.subject_public_key_info.to_der().map_err(|_| error)?.into(),
+            Err(error) => fields(own)?.subject_public_key_info().to_der().map_err(|_| error)?.into(),
         };
         verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }
@@ -182,19 +182,20 @@ impl ServerCertVerifier for Verifier {
 }
 
 fn fields(certificate: &CertificateDer<'_>) -> Result<TbsCertificate, Error> {
-    Ok(Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.tbs_certificate)
+    Ok(Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.tbs_certificate().clone())
 }
 
 fn is_valid_at(certificate: &TbsCertificate, now: UnixTime) -> bool {
-    let validity = certificate.validity;
+    let validity = certificate.validity();
     let [from, until] = [validity.not_before, validity.not_after].map(|time| time.to_unix_duration().as_secs());
     (from..=until).contains(&now.as_secs())
 }
 
 /// Whether a certificate has no alternative names, and its common name is that of the host.
 fn has_only_common_name(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
-    let has_others = certificate.extensions.iter().flatten().any(|field| field.extn_id == ID_CE_SUBJECT_ALT_NAME);
-    let name = certificate.subject.0.iter().flat_map(|part| part.0.iter()).find(|field| field.oid == COMMON_NAME);
+    let has_others =
+        certificate.extensions().into_iter().flatten().any(|field| field.extn_id == ID_CE_SUBJECT_ALT_NAME);
+    let name = certificate.subject().iter().find(|field| field.oid == COMMON_NAME);
     !has_others && name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.to_str().as_bytes()))
 }
 

@@ -139,7 +139,7 @@ fn database(path: &Path, mode: OpenMode) -> Result<Database, DatabaseError> {
         file => file?,
     };
     // The file is not empty, so this creates nothing.
-    let database = builder().create_with_backend(FileBackend::new(file)?)?;
+    let database = builder().create_with_backend(FileBackend::new(file))?;
     if mode == OpenMode::Create {
         sync_folder(path)?;
     }
@@ -192,7 +192,7 @@ fn create_in_place(path: &Path) -> Result<(), DatabaseError> {
     options.read(true).write(true).create_new(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    drop(builder().create_with_backend(FileBackend::new(options.open(path)?)?)?);
+    drop(builder().create_with_backend(FileBackend::new(options.open(path)?))?);
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use redb::{StorageBackend, backends::FileBackend};
+use redb::{BackendError, StorageBackend, backends::FileBackend};
 use uuid::Uuid;
 
 use super::super::{
@@ -85,28 +85,28 @@ impl Disk {
 pub(super) struct TestFile(FileBackend, Arc<Disk>);
 
 impl StorageBackend for TestFile {
-    fn len(&self) -> std::io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.0.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> std::io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.0.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> std::io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.0.set_len(len)
     }
 
-    fn sync_data(&self) -> std::io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.1.sync()?;
         self.0.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> std::io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.0.write(offset, data)
     }
 
-    fn close(&self) -> std::io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.0.close()
     }
 }
@@ -116,7 +116,7 @@ pub(super) fn on(disk: &Arc<Disk>, folder: &Folder) -> EmbeddedLeaseStore {
     let (disk, path) = (Arc::clone(disk), folder.file());
     let open: OpenDatabase = Box::new(move |_| {
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
-        file::builder().create_with_backend(TestFile(FileBackend::new(file)?, Arc::clone(&disk)))
+        file::builder().create_with_backend(TestFile(FileBackend::new(file), Arc::clone(&disk)))
     });
     EmbeddedLeaseStore::over(LeaseFile::over(folder.file(), open).unwrap()).unwrap()
 }
