@@ -42,10 +42,10 @@ jobs:
           - { steps: benches, cache: tests }
           - steps: peers
           - { steps: kinesis-mock, cache: tests }
-          - { steps: moto, cache: tests }
+          - { steps: moto template, cache: tests }
           - { steps: postgres postgres-17, cache: tests }
           - { steps: released mixed, cache: tests }
-          - { steps: copied, cache: tests }
+          - { steps: mysql copied, cache: tests }
           - { steps: all-features seaweedfs readers, cache: tests }
           - { steps: kcl, cache: tests }
           - { steps: ops outage trial, cache: tests }
