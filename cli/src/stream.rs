@@ -13,7 +13,8 @@ use aws_sdk_kinesis::{
     config::{ConfigBag, Intercept, RuntimeComponents, interceptors::BeforeDeserializationInterceptorContextRef},
     error::{BoxError, ProvideErrorMetadata, SdkError},
     operation::{
-        describe_stream_summary::DescribeStreamSummaryError, get_records::GetRecordsOutput,
+        describe_stream_summary::DescribeStreamSummaryError,
+        get_records::{GetRecordsError, GetRecordsOutput},
         get_shard_iterator::GetShardIteratorError,
     },
     primitives::{DateTime, DateTimeFormat},
@@ -37,6 +38,10 @@ pub(crate) const READ_PAUSE: Duration = Duration::from_millis(334);
 
 /// The pause before a read of a search for records: all consumers of a shard share five reads a second.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
+
+/// A shard throttles for 5 s after a read of 10 MiB, and longer if it is busy. The pauses leave it to its consumers.
+const THROTTLED_PAUSE: Duration = Duration::from_secs(2);
+const THROTTLED_TRIES: u32 = 30;
 
 /// One stream.
 #[derive(Debug)]
@@ -218,9 +223,9 @@ impl Stream {
         most: i32,
     ) -> Result<Vec<types::Record>> {
         let mut place = self.open(shard, from).await?;
-        while place.is_some() {
+        while let Some(at) = place {
             sleep(SEARCH_PAUSE).await;
-            let page = self.read(shard, place, most).await?;
+            let page = self.read_despite_throttling(shard, &at, most).await?;
             if !page.records.is_empty() {
                 return Ok(page.records);
             }
@@ -237,6 +242,34 @@ impl Stream {
         let read = self.client.get_records().set_stream_arn(arn).set_shard_iterator(place).limit(limit).send().await;
         read.with_context(|| format!("cannot read {shard}"))
     }
+
+    /// Like [`read`](Self::read), but retries for about a minute while the shard is throttled.
+    pub(crate) async fn read_despite_throttling(
+        &self,
+        shard: &ShardId,
+        place: &str,
+        limit: i32,
+    ) -> Result<GetRecordsOutput> {
+        let read = || self.read(shard, Some(place.to_owned()), limit);
+        for _ in 1..THROTTLED_TRIES {
+            match read().await {
+                Err(error) if is_throttled(&error) => sleep(THROTTLED_PAUSE).await,
+                page => return page,
+            }
+        }
+        read().await
+    }
+}
+
+fn is_throttled(error: &anyhow::Error) -> bool {
+    let code = error.downcast_ref::<SdkError<GetRecordsError>>().and_then(ProvideErrorMetadata::code);
+    matches!(code, Some("ProvisionedThroughputExceededException" | "KMSThrottlingException"))
+}
+
+/// Whether [`Stream::describe`] has failed because the stream does not exist.
+pub(crate) fn is_missing(error: &anyhow::Error) -> bool {
+    let failed = error.downcast_ref::<SdkError<DescribeStreamSummaryError>>();
+    failed.and_then(ProvideErrorMetadata::code) == Some("ResourceNotFoundException")
 }
 
 /// Whether the service refuses the place of an iterator, or does not know its shard.

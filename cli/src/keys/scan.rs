@@ -1,15 +1,9 @@
 //! Reads the records of a time as they are stored. A subscription would not tell their size or the key of an aggregate.
 
-use std::time::Duration;
-
 use anyhow::Result;
-use aws_sdk_kinesis::{
-    error::{ProvideErrorMetadata, SdkError},
-    operation::get_records::{GetRecordsError, GetRecordsOutput},
-};
 use indicatif::ProgressBar;
 use kinesis_stream::Checkpoint;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use super::census::Census;
 use crate::{
@@ -19,10 +13,6 @@ use crate::{
 
 /// The most records of a read that the service allows.
 const PAGE: i32 = 10_000;
-
-/// A shard that throttles writes is likely to throttle reads, too. The pauses leave it to its consumers.
-const THROTTLED_PAUSE: Duration = Duration::from_secs(2);
-const THROTTLED_TRIES: u32 = 30;
 
 pub(super) struct Scan<'a> {
     pub(super) stream: &'a Stream,
@@ -39,7 +29,7 @@ impl Scan<'_> {
         let mut place = self.stream.open(&shard.id, &Checkpoint::Since(self.from)).await?;
         while let Some(at) = place {
             let next_read = Instant::now() + READ_PAUSE;
-            let page = self.read(shard, &at).await?;
+            let page = self.stream.read_despite_throttling(&shard.id, &at, PAGE).await?;
             self.bar.inc(page.records.len() as u64);
             for record in page.records {
                 let time = arrived_at(&record).unwrap_or(self.from);
@@ -58,20 +48,4 @@ impl Scan<'_> {
         }
         Ok(census)
     }
-
-    async fn read(&self, shard: &Shard, place: &str) -> Result<GetRecordsOutput> {
-        let read = || self.stream.read(&shard.id, Some(place.to_owned()), PAGE);
-        for _ in 1..THROTTLED_TRIES {
-            match read().await {
-                Err(error) if is_throttled(&error) => sleep(THROTTLED_PAUSE).await,
-                page => return page,
-            }
-        }
-        read().await
-    }
-}
-
-fn is_throttled(error: &anyhow::Error) -> bool {
-    let code = error.downcast_ref::<SdkError<GetRecordsError>>().and_then(ProvideErrorMetadata::code);
-    matches!(code, Some("ProvisionedThroughputExceededException" | "KMSThrottlingException"))
 }

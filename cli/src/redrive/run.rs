@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::{
     Options,
-    fetch::Fetcher,
+    fetch::{Fetched, Fetcher},
     journal::{Id, Journal, Mark},
     outlet::Outlet,
     tally::LetterTally,
@@ -139,16 +139,19 @@ impl<'a> Run<'a> {
         let named = letter.record();
         let fetched = self.fetcher.fetch(named).await;
         let state = &mut *self.state();
-        if let Ok(None) = fetched {
-            let (stream, shard, number) = (named.stream(), named.shard(), named.extended_sequence_number());
-            state.tally.rejects.add(&format!(
-                "{place}: the letter has no payload, and its record {shard}:{number} has expired from {stream}"
-            ));
-        }
-        if !matches!(fetched, Ok(Some(_))) {
+        if !matches!(fetched, Ok(Fetched::Record(_))) {
             state.journal.mark(id, Mark::Refused)?;
         }
-        fetched
+        let (stream, shard, number) = (named.stream(), named.shard(), named.extended_sequence_number());
+        let cause = match fetched? {
+            Fetched::Record(record) => return Ok(Some(record)),
+            Fetched::Expired => format!("has expired from {stream}"),
+            Fetched::NoStream => format!("is in the stream {stream}, which does not exist in this account and region"),
+            Fetched::NewerStream => format!("is older than the stream {stream}, so it was in another one of that name"),
+        };
+        let problem = format!("{place}: the letter has no payload, and its record {shard}:{number} {cause}");
+        state.tally.rejects.add(&problem);
+        Ok(None)
     }
 
     /// Counts the letter. Returns whether its record is to be published.

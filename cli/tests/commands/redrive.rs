@@ -1,6 +1,10 @@
 //! `redrive`.
 
-use std::{collections::BTreeMap, fs};
+use std::{
+    collections::BTreeMap,
+    fs,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 use aws_smithy_types::base64;
 use kinesis_stream::DeadLetter;
@@ -223,10 +227,110 @@ async fn redrive_fetches_the_record_of_a_letter_without_a_payload_or_says_that_i
     for _ in 0..2 {
         let said = served.run("redrive dead --apply --to again").await.failed(5);
         assert!(said.contains(&format!("{SHARD}:7 has expired from orders")), "{said}");
+        assert!(!said.contains("WARN"), "{said}");
     }
     let again = KinesisStream::new("again").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
     let records = broker.subscribe(again).await.unwrap().map_ok(|delivery| Outgoing::from(delivery.into_parts().0));
     let mut records: Vec<_> = records.try_collect().await.unwrap();
     records.sort_by_key(|record| record.partition_key().to_owned());
     assert_eq!(records, [large, small[1].clone()]);
+}
+
+/// The shard of [`with_references`]. No other stream there has one of this name, so a fault can select it.
+const SOURCE: &str = "shardId-000000000001";
+
+/// Has these records in `orders`, a letter without a payload for each in `dead`, and an empty stream `again`.
+async fn with_references(payloads: &[&str]) -> Site {
+    let site = Site::new(2).await;
+    site.kinesis.create_stream("dead", 1).await;
+    site.kinesis.create_stream("again", 1).await;
+    for payload in payloads {
+        let number = site.kinesis.put_to_shard(STREAM, SOURCE, "k", *payload).await;
+        site.kinesis.put("dead", "k", reference(&number).to_string()).await;
+    }
+    site
+}
+
+fn reference(number: &str) -> Value {
+    json!({
+        "format": "kinesis-dead-letter-reference/1", "stream": STREAM, "shard": SOURCE, "sequence_number": number,
+        "partition_key": "k", "consumer": "billing", "attempts": 1, "rejected": true, "reason": "no JSON",
+    })
+}
+
+async fn redrive_references(site: &Site) -> Ended {
+    let state = std::env::temp_dir().join(unique("redrive"));
+    let ended = site.run_on("dead", &format!("redrive --apply --to again --state \"{}\"", state.display())).await;
+    fs::remove_file(state).unwrap();
+    ended
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_reads_each_record_once_although_each_read_throttles_the_shard_as_10_mib_do() {
+    let site = with_references(&["1", "2", "3"]).await;
+    let (faults, reads) = (site.kinesis.faults().clone(), Arc::new(AtomicUsize::new(0)));
+    let counter = Arc::clone(&reads);
+    site.kinesis.faults().on(Op::GetRecords).shard(SOURCE).edit(move |answer| {
+        if answer["Records"].as_array().is_some_and(|records| !records.is_empty()) {
+            counter.fetch_add(1, Relaxed);
+            let throttle = faults.on(Op::GetRecords).shard(SOURCE).fail(AwsError::THROTTLED);
+            tokio::spawn(tokio::time::sleep(Duration::from_secs(5)).map(move |()| throttle.lift()));
+        }
+    });
+    let ended = redrive_references(&site).await;
+    assert_eq!(payloads(&site.kinesis, "again").await, "1 2 3", "{ended:?}");
+    assert_eq!(reads.load(Relaxed), 3);
+    ended.done();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_finds_its_first_letter_on_a_throttled_shard() {
+    let site = with_references(&[]).await;
+    let (shard, number) = site.kinesis.put("dead", "k", letter(1, "k", "late")).await;
+    site.kinesis.faults().on(Op::GetRecords).first(3).fail(AwsError::THROTTLED);
+    let command = format!("redrive --json --state {} --from {shard}:{number}", unique("missing"));
+    assert_eq!(fields(&site.run_on("dead", &command).await.json(), "pending"), [1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_says_why_a_record_is_gone_and_goes_on() {
+    let table = [
+        ("stream", "deleted", "is in the stream deleted, which does not exist"),
+        ("arrived_at", "2020-01-01T00:00:00Z", "is older than the stream orders"),
+        ("shard", "shardId-000000000007", "has expired from orders"),
+    ];
+    for (field, value, cause) in table {
+        let site = with_references(&[]).await;
+        let mut gone = reference(&site.kinesis.put_to_shard(STREAM, SOURCE, "k", "other").await);
+        gone[field] = value.into();
+        site.kinesis.put_all("dead", [("k", gone.to_string()), ("k", letter(1, "k", "late"))]).await;
+        let said = redrive_references(&site).await.failed(5);
+        assert!(said.contains(cause) && !said.contains("WARN"), "{said}");
+        assert_eq!(payloads(&site.kinesis, "again").await, "1");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_takes_no_later_record_for_one_that_has_expired() {
+    for later in [0, 3] {
+        let site = with_references(&["expired"]).await;
+        for _ in 0..later {
+            site.kinesis.put_to_shard(STREAM, SOURCE, "k", "later").await;
+        }
+        site.kinesis.faults().on(Op::GetRecords).shard(SOURCE).nth(1).edit(|answer| answer["Records"] = json!([]));
+        let said = redrive_references(&site).await.failed(5);
+        assert!(said.contains("has expired from orders") && !said.contains("WARN"), "{said}");
+        assert_eq!(payloads(&site.kinesis, "again").await, "");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_stops_at_a_record_that_it_cannot_read() {
+    for error in [AwsError::ACCESS_DENIED, AwsError::INTERNAL_FAILURE] {
+        let site = with_references(&["1"]).await;
+        let code = error.code();
+        site.kinesis.faults().on(Op::GetRecords).shard(SOURCE).fail(error);
+        let said = redrive_references(&site).await.failed(1);
+        assert!(said.lines().any(|line| line.contains("cannot fetch the record") && line.contains(code)), "{said}");
+    }
 }
