@@ -1,6 +1,7 @@
 //! Writes orders to MySQL or MariaDB, each exactly once. It needs `DATABASE_URL`. Orders that are malformed or break a
 //! constraint go to the stream `orders-dead`. `cargo test` checks the implementation of `SinkDatabase`. If instances
-//! overlap, as in a rolling deploy, give the broker a `lease_store`.
+//! overlap, as in a rolling deploy, give the broker a `lease_store`. For TLS to Amazon RDS, add `SslOpts` with its root
+//! certificates in `pool`, because a URL cannot name them.
 //!
 //! ```toml
 //! anyhow = "1"
@@ -18,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use kinesis_stream::{DatabaseFault, DatabaseSink, SinkDatabase, SinkKey, payload, prelude::*};
-use mysql_async::{DriverError, Error, Pool, Result, Transaction, TxOpts, prelude::Queryable};
+use mysql_async::{DriverError, Error, Opts, OptsBuilder, Pool, Result, Transaction, TxOpts, prelude::Queryable};
 
 // Both tables need InnoDB, because MyISAM ignores a rollback. Unlike text, `varbinary` does not ignore case.
 const SCHEMA: &str = "
@@ -89,8 +90,10 @@ fn fault_of(number: u16, sqlstate: &str) -> DatabaseFault {
         (1021 | 1114 | 1203 | 1226 | 1290 | 1792 | 1836 | 4031, _) | (_, "08" | "70") => DatabaseFault::OUTAGE,
         // An ambiguous column has the SQLSTATE of a constraint.
         (1052, _) => DatabaseFault::SETUP,
-        // A subquery with several rows, a value that is refused, a view's check option, `SIGNAL`, a constraint.
-        (1242 | 1265 | 1267 | 1366 | 1369 | 1411 | 1644 | 3819, _) | (_, "22" | "23") => DatabaseFault::BAD_ROW,
+        // A character that a character set lacks, a subquery with several rows, a value that is refused, a view's check
+        // option, `SIGNAL`, a constraint.
+        (1267 | 1270 | 1271 | 1300 | 1366 | 1977 | 3988 | 1242 | 1265 | 1411 | 1525 | 3751 | 1369 | 1644 | 3819, _)
+        | (_, "22" | "23") => DatabaseFault::BAD_ROW,
         _ => DatabaseFault::SETUP,
     }
 }
@@ -108,8 +111,16 @@ async fn insert(transaction: &mut Transaction<'static>, orders: &[Delivery<Order
     transaction.exec_drop(format!("INSERT INTO orders (id, customer) VALUES {rows}"), values).await
 }
 
+pub(crate) fn pool(options: Opts) -> Pool {
+    // Just after a failover, the host name may lead to the old writer. The pool would keep that connection forever.
+    let lifetime = options.abs_conn_ttl().unwrap_or(Duration::from_secs(30));
+    let limits = options.pool_opts().clone().with_abs_conn_ttl(Some(lifetime));
+    // When the pool resets a connection, MySQL returns to the server's character set, which may be latin1.
+    Pool::new(OptsBuilder::from_opts(options).pool_opts(limits).setup(vec!["SET NAMES utf8mb4"]))
+}
+
 pub(crate) async fn connect() -> anyhow::Result<MySql> {
-    let pool = Pool::from_url(std::env::var("DATABASE_URL").context("set DATABASE_URL")?)?;
+    let pool = pool(Opts::from_url(&std::env::var("DATABASE_URL").context("set DATABASE_URL")?)?);
     pool.get_conn().await?.query_drop(SCHEMA).await?;
     Ok(MySql(pool))
 }

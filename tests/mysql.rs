@@ -1,16 +1,28 @@
-//! `DatabaseSink` on MariaDB, with the `SinkDatabase` of the example. `.ci/run copied` runs these tests.
+//! `DatabaseSink` with the `SinkDatabase` of the example for MySQL. `.ci/run mysql` runs these tests on MySQL, and
+//! `.ci/run copied` on MariaDB.
 
 #![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use kinesis_stream::{DatabaseFault, DatabaseSink, SinkDatabase, SinkKey, contract, prelude::*};
 use kinesis_stream_testing::{Emulator, unique};
-use mysql_async::{Error, Opts, OptsBuilder, Pool, Result, Transaction, TxOpts, Value, prelude::Queryable};
-use tokio::time::{sleep, timeout};
+use mysql_async::{
+    Error, Opts, OptsBuilder, PoolConstraints, PoolOpts, Result, Transaction, TxOpts, Value, prelude::Queryable,
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
 
 use self::example::MySql;
 
@@ -78,6 +90,7 @@ impl SinkDatabase for Changed {
 struct Site {
     options: Opts,
     kinesis: Emulator,
+    dead_letters: Arc<AtomicUsize>,
 }
 
 impl Site {
@@ -96,11 +109,12 @@ impl Site {
                 .put_all("numbers", (first..records.min(first + 100)).map(|n| (n.to_string(), vec![b'.'; bytes])))
                 .await;
         }
-        Self { options: OptsBuilder::from_opts(options).db_name(Some(name)).into(), kinesis }
+        let options = OptsBuilder::from_opts(options).db_name(Some(name)).into();
+        Self { options, kinesis, dead_letters: Arc::default() }
     }
 
     fn database(&self, change: Change) -> Changed {
-        Changed(MySql(Pool::new(self.options.clone())), change)
+        Changed(MySql(example::pool(self.options.clone())), change)
     }
 
     async fn connect(&self) -> mysql_async::Conn {
@@ -115,7 +129,7 @@ impl Site {
         self.connect().await.query("SELECT n FROM numbers ORDER BY n").await.unwrap()
     }
 
-    /// Writes all that the stream has. A record that is given up is dropped.
+    /// Writes all that the stream has. A record that is given up is only counted.
     async fn backfill(
         &self,
         change: Change,
@@ -124,10 +138,11 @@ impl Site {
         let broker = KinesisBroker::new().endpoint(self.kinesis.endpoint()).region("us-east-1").test_credentials();
         let broker = broker.connect().await.unwrap();
         let stream = KinesisStream::new("numbers").initial_position(KinesisPosition::horizon()).stop_at_tip();
-        let stream = stream
-            .patience(Duration::from_secs(5))
-            .max_attempts(1)
-            .dead_letter_with(|_| future::ok::<_, KinesisError>(()));
+        let dead_letters = Arc::clone(&self.dead_letters);
+        let stream = stream.patience(Duration::from_secs(5)).max_attempts(1).dead_letter_with(move |_| {
+            dead_letters.fetch_add(1, Relaxed);
+            future::ok::<_, KinesisError>(())
+        });
         let sink = DatabaseSink::new(self.database(change));
         let records = broker.subscribe(sink.resume(stream)).await.unwrap();
         let written = timeout(Duration::from_mins(1), sink.write(records.tolerant(), insert)).await;
@@ -179,8 +194,9 @@ async fn a_batch_beyond_max_allowed_packet_is_halved_whatever_its_fault() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_function_that_goes_on_after_a_deadlock_loses_no_row() {
     let site = Site::new(100, 1).await;
-    site.sql("CREATE TABLE totals (id int PRIMARY KEY, n int); INSERT INTO totals SELECT seq, 0 FROM seq_1_to_2000")
-        .await;
+    let totals: Vec<_> = (1..=2_000).map(|id| format!("({id}, 0)")).collect();
+    site.sql("CREATE TABLE totals (id int PRIMARY KEY, n int)").await;
+    site.sql(&format!("INSERT INTO totals VALUES {}", totals.join(", "))).await;
     // The server ends the transaction that has changed fewer rows.
     let mut rival = site.connect().await;
     rival.query_drop("BEGIN; UPDATE totals SET n = 1 WHERE id > 2").await.unwrap();
@@ -268,10 +284,11 @@ async fn the_example_knows_the_errors_of_the_server() {
     let site = Site::new(0, 0).await;
     site.sql(
         "CREATE TABLE parents (id int PRIMARY KEY); INSERT INTO parents VALUES (1);
-         CREATE TABLE items (id tinyint PRIMARY KEY CHECK (id > 0), name char(1), parent int REFERENCES parents (id))",
+         CREATE TABLE items (id tinyint PRIMARY KEY CHECK (id > 0), name char(1) CHARSET latin1, day date, parent int,
+                             FOREIGN KEY (parent) REFERENCES parents (id))",
     )
     .await;
-    let table = [
+    let mut table = vec![
         ("INSERT INTO parents VALUES (1)", DatabaseFault::BAD_ROW),
         ("INSERT INTO items (id) VALUES (0)", DatabaseFault::BAD_ROW),
         ("INSERT INTO items (id) VALUES (999)", DatabaseFault::BAD_ROW),
@@ -279,16 +296,123 @@ async fn the_example_knows_the_errors_of_the_server() {
         ("INSERT INTO items (id) VALUES ('one')", DatabaseFault::BAD_ROW),
         ("INSERT INTO items (id, name) VALUES (1, 'long')", DatabaseFault::BAD_ROW),
         ("INSERT INTO items (id, name) VALUES (1, str_to_date('x', '%Y'))", DatabaseFault::BAD_ROW),
+        ("DELETE FROM items WHERE name = '😀'", DatabaseFault::BAD_ROW),
+        ("DELETE FROM items WHERE name IN ('😀', 'a')", DatabaseFault::BAD_ROW),
+        ("DELETE FROM items WHERE name IN ('😀', 'a', 'b')", DatabaseFault::BAD_ROW),
+        ("INSERT INTO items (id, name) VALUES (1, _utf8mb4 x'ff')", DatabaseFault::BAD_ROW),
         ("KILL QUERY connection_id()", DatabaseFault::OUTAGE),
         ("INSERT INTO items (id, parent) VALUES (1, 2)", DatabaseFault::UNKNOWN),
         ("INSERT INTO items (name) VALUES ('a')", DatabaseFault::SETUP),
         ("INSERT INTO items VALUES (1)", DatabaseFault::SETUP),
         ("INSERT INTO missing VALUES (1)", DatabaseFault::SETUP),
-        ("SET STATEMENT max_statement_time = 0.01 FOR SELECT 1 FROM parents WHERE sleep(1)", DatabaseFault::TOO_LARGE),
         ("START TRANSACTION READ ONLY; DELETE FROM parents", DatabaseFault::OUTAGE),
     ];
-    for (statement, fault) in table {
-        let error = site.connect().await.query_drop(statement).await.unwrap_err();
-        assert_eq!(site.database(Change::None).fault(&error), fault, "{error}");
+    let version: String = site.connect().await.query_first("SELECT version()").await.unwrap().unwrap();
+    if version.contains("MariaDB") {
+        table.extend([
+            ("SET max_statement_time = 0.01; SELECT 1 FROM parents WHERE sleep(1)", DatabaseFault::TOO_LARGE),
+            ("INSERT INTO items (id, name) VALUES (1, convert('😀' USING latin1))", DatabaseFault::BAD_ROW),
+        ]);
+    } else {
+        site.sql("CREATE TABLE notes (note text, INDEX ((cast(note AS char(2)))))").await;
+        table.extend([
+            ("SET max_execution_time = 10; SELECT 1 FROM parents WHERE sleep(1)", DatabaseFault::TOO_LARGE),
+            ("SELECT 1 FROM items WHERE day = 'never'", DatabaseFault::BAD_ROW),
+            ("INSERT INTO notes VALUES ('long')", DatabaseFault::BAD_ROW),
+        ]);
     }
+    let mut misjudged = Vec::new();
+    for (statement, fault) in table {
+        let error = site.connect().await.query_drop(statement).await.expect_err(statement);
+        if site.database(Change::None).fault(&error) != fault {
+            misjudged.push(error.to_string());
+        }
+    }
+    assert!(misjudged.is_empty(), "{misjudged:#?}");
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+async fn a_character_that_its_column_lacks_costs_one_dead_letter() {
+    let site = Site::new(0, 0).await;
+    site.sql("ALTER TABLE numbers MODIFY data varchar(20) CHARSET utf8").await;
+    site.kinesis.put_all("numbers", [("0", "a"), ("1", "😀"), ("2", "b")]).await;
+    site.backfill(Change::None, insert).await.unwrap();
+    assert_eq!(site.rows().await, [0, 2]);
+    assert_eq!(site.dead_letters.load(Relaxed), 1);
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+async fn text_is_stored_unchanged_on_a_server_whose_default_is_latin1() {
+    let mut site = Site::new(0, 0).await;
+    let default: String = site.connect().await.query_first("SELECT @@character_set_server").await.unwrap().unwrap();
+    assert_eq!(default, "latin1");
+    // With one connection, the insert is sure to follow a reset.
+    let single = PoolOpts::new().with_constraints(PoolConstraints::new(1, 1).unwrap());
+    site.options = OptsBuilder::from_opts(site.options).pool_opts(single).into();
+    site.sql("ALTER TABLE numbers MODIFY data varchar(20) CHARSET utf8mb4").await;
+    site.kinesis.put("numbers", "0", "München").await;
+    site.backfill(Change::None, insert).await.unwrap();
+    let stored: Vec<String> = site.connect().await.query("SELECT data FROM numbers").await.unwrap();
+    assert_eq!(stored, ["München"]);
+}
+
+/// Passes a connection on to the server, but refuses the sink's statements as a read-only server does.
+async fn relay_as_old_writer(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
+    /// The packet of the error 1290.
+    const READ_ONLY: &[u8] = b"\x12\0\0\x01\xff\x0a\x05#HY000read-only";
+    let (mut request, mut response) = (vec![0; 1 << 16], vec![0; 1 << 16]);
+    loop {
+        tokio::select! {
+            length = client.read(&mut request) => match &request[..length?] {
+                [] => return Ok(()),
+                sent if String::from_utf8_lossy(sent).contains("sink_states") => client.write_all(READ_ONLY).await?,
+                sent => server.write_all(sent).await?,
+            },
+            length = server.read(&mut response) => match length? {
+                0 => return Ok(()),
+                length => client.write_all(&response[..length]).await?,
+            },
+        }
+    }
+}
+
+/// The name of a cluster. The failover closes its connections, and for 5 s new ones lead to the old writer.
+async fn serve_cluster(listener: TcpListener, port: u16, failover: watch::Receiver<Option<Instant>>) {
+    while let Ok((mut client, _)) = listener.accept().await {
+        let mut server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+        let mut failover = failover.clone();
+        let is_stale = failover.borrow_and_update().is_some_and(|at| at.elapsed() < Duration::from_secs(5));
+        if is_stale {
+            tokio::spawn(relay_as_old_writer(client, server));
+            continue;
+        }
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = failover.changed() => {}
+                _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
+            }
+        });
+    }
+}
+
+// Z6
+#[tokio::test(flavor = "multi_thread")]
+async fn the_example_writes_on_after_a_failover_whose_name_leads_to_the_old_writer_at_first() {
+    let mut site = Site::new(100, 1).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let failover = watch::Sender::new(None);
+    tokio::spawn(serve_cluster(listener, site.options.tcp_port(), failover.subscribe()));
+    site.options = OptsBuilder::from_opts(site.options).tcp_port(port).prefer_socket(false).into();
+    let failing_over = async |transaction: &mut Transaction<'static>, rows: &[Delivery]| {
+        if failover.borrow().is_none() {
+            failover.send_replace(Some(Instant::now()));
+        }
+        insert(transaction, rows).await
+    };
+    site.backfill(Change::None, failing_over).await.unwrap();
+    assert_eq!(site.rows().await, (0..100).collect::<Vec<_>>());
 }
