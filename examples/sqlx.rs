@@ -21,7 +21,7 @@ use std::time::Duration;
 use anyhow::Context;
 use kinesis_stream::{DatabaseFault, DatabaseSink, SinkDatabase, SinkKey, payload, prelude::*};
 use sqlx::postgres::{PgDatabaseError, PgPoolOptions};
-use sqlx::{AssertSqlSafe, Connection, Error, PgConnection, PgPool, PgTransaction, Result};
+use sqlx::{AssertSqlSafe, Error, PgConnection, PgPool, PgTransaction, Result};
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS orders (id bigint NOT NULL CHECK (id >= 0), customer bigint NOT NULL);
@@ -92,14 +92,16 @@ async fn insert(transaction: &mut PgTransaction<'static>, orders: &[Delivery<Ord
     insert.bind(ids).bind(customers).execute(&mut **transaction).await.map(drop)
 }
 
-/// The pool's own test of a returned connection has no timeout, so dead connections would fill it after a failover.
-async fn is_alive(connection: &mut PgConnection) -> Result<bool> {
-    tokio::time::timeout(Duration::from_secs(5), connection.ping()).await.map_err(std::io::Error::from)??;
-    Ok(true)
+/// After a failover, the pool would keep its connections to the old writer. Its own test of a returned connection
+/// accepts a read-only server, and has no timeout for a dead one.
+async fn is_writable(connection: &mut PgConnection) -> Result<bool> {
+    let read_only = sqlx::query_scalar::<_, String>("SHOW transaction_read_only").fetch_one(connection);
+    let read_only = tokio::time::timeout(Duration::from_secs(5), read_only).await.map_err(std::io::Error::from)??;
+    Ok(read_only == "off")
 }
 
 async fn connect() -> anyhow::Result<Postgres> {
-    let pool = PgPoolOptions::new().after_release(|connection, _| is_alive(connection).boxed());
+    let pool = PgPoolOptions::new().after_release(|connection, _| is_writable(connection).boxed());
     let pool = pool.connect(&std::env::var("DATABASE_URL").context("set DATABASE_URL")?).await?;
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
     Ok(Postgres(pool))

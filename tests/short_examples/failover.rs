@@ -1,4 +1,4 @@
-//! The pool of the example for sqlx, after a failover that leaves its connections without a response.
+//! The pools of the examples for PostgreSQL, after a failover that leaves their connections silent or read-only.
 
 use std::{
     env, future, io,
@@ -15,6 +15,8 @@ use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    sync::watch,
+    time::{Duration, Instant},
 };
 
 use crate::process::{Folder, eventually, stop};
@@ -84,4 +86,82 @@ async fn sqlx_writes_on_after_as_many_connections_as_its_pool_holds_went_silent(
     eventually("all orders are written", async || rows().await.len() >= 200).await;
     assert!(stop(running, Signal::TERM).await.success());
     assert_eq!(rows().await, (0..200).collect::<Vec<_>>());
+}
+
+/// Passes a connection on to the server. One to the old writer gets a read-only session.
+async fn relay_session(mut client: TcpStream, server: String, is_old_writer: bool) -> io::Result<()> {
+    const WRITABLE: &[u8] = b"read_only=0";
+    let length = client.read_u32().await?;
+    let mut startup = vec![0; usize::try_from(length).unwrap() - 4];
+    client.read_exact(&mut startup).await?;
+    if is_old_writer && let Some(at) = startup.windows(WRITABLE.len()).position(|text| text == WRITABLE) {
+        startup[at..at + WRITABLE.len()].copy_from_slice(b"read_only=1");
+    }
+    let mut server = TcpStream::connect(server).await?;
+    server.write_u32(length).await?;
+    server.write_all(&startup).await?;
+    tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+}
+
+/// The name of a cluster. The failover closes its connections, and for 5 s new ones lead to the old writer.
+async fn serve_cluster(listener: TcpListener, server: String, failover: watch::Receiver<Option<Instant>>) {
+    while let Ok((client, _)) = listener.accept().await {
+        let mut failover = failover.clone();
+        let is_old_writer = failover.borrow_and_update().is_some_and(|at| at.elapsed() < Duration::from_secs(5));
+        let session = relay_session(client, server.clone(), is_old_writer);
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = failover.changed() => {}
+                _ = session => {}
+            }
+        });
+    }
+}
+
+async fn leaves_the_old_writer(example: &str) {
+    let url = env::var("EXACTLY_ONCE_POSTGRES").unwrap();
+    let database = connect_postgres(&url).await.unwrap();
+    let schema = format!("old_writer_{example}");
+    let create = format!("CREATE SCHEMA {schema}; SET search_path = {schema}");
+    database.batch_execute(&create).await.unwrap();
+    database.batch_execute("CREATE TABLE orders (id bigint, customer bigint, name text)").await.unwrap();
+
+    let server = url.split(['@', '/']).find(|part| part.starts_with("127.0.0.1:")).unwrap().to_owned();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let relayed = url.replace(&server, &listener.local_addr().unwrap().to_string());
+    let options = format!("-csearch_path%3D{schema}%20-cdefault_transaction_read_only%3D0");
+    let relayed = format!("{relayed}?sslmode=disable&options={options}");
+    let failover = watch::Sender::new(None);
+    tokio::spawn(serve_cluster(listener, server, failover.subscribe()));
+
+    let (kinesis, folder) = (Emulator::start(), Folder::new());
+    kinesis.create_stream("orders", 1).await;
+    kinesis.put("orders", "key", r#"{"id": 1, "customer": 3}"#).await;
+    let running = folder.command(example, &kinesis).env("DATABASE_URL", relayed).spawn().unwrap();
+    let rows = async || -> Vec<i64> {
+        let rows = database.query("SELECT id FROM orders ORDER BY id", &[]).await.unwrap();
+        rows.iter().map(|row| row.get(0)).collect()
+    };
+    eventually("the first order is written", async || rows().await == [1]).await;
+
+    let failed_over = Instant::now();
+    failover.send_replace(Some(failed_over));
+    kinesis.put("orders", "key", r#"{"id": 2, "customer": 3}"#).await;
+    eventually("the second order is written", async || rows().await == [1, 2]).await;
+    assert!(failed_over.elapsed() >= Duration::from_secs(5), "the old writer has accepted a row");
+    assert!(stop(running, Signal::TERM).await.success());
+}
+
+// Z6
+#[tokio::test]
+#[ignore = "needs `.ci/build-copied-example sqlx`, and a server from .ci/with-postgres"]
+async fn sqlx_leaves_the_old_writer() {
+    leaves_the_old_writer("sqlx").await;
+}
+
+// Z6
+#[tokio::test]
+#[ignore = "needs a server from .ci/with-postgres"]
+async fn postgres_leaves_the_old_writer() {
+    leaves_the_old_writer("postgres").await;
 }
