@@ -13,6 +13,7 @@
 //! 5. [`planner`]: what follows from these rules; and [`coordinator`]: the task that makes its calls.
 //! 6. [`renewer`] with [`due_queue`]: the task that renews this instance's leases, stores checkpoints and releases
 //!    leases.
+//! 7. [`first_read`]: the error about a lease table that has never been read.
 //!
 //! `subscription` starts both tasks. Nothing below this folder imports from it.
 
@@ -20,6 +21,7 @@ pub(crate) mod balance;
 pub(crate) mod coordinator;
 pub(crate) mod due_queue;
 pub(crate) mod expiry;
+pub(crate) mod first_read;
 pub(crate) mod lineage;
 pub(crate) mod planner;
 pub(crate) mod renewer;

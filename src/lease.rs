@@ -28,6 +28,7 @@ pub(crate) mod contract;
 mod dynamodb;
 #[cfg(feature = "embedded")]
 mod embedded;
+mod endpoints;
 mod memory;
 mod next_count;
 #[cfg(feature = "postgres")]
@@ -46,8 +47,8 @@ pub use self::embedded::EmbeddedLeaseStore;
 pub(crate) use self::embedded::fuzz_row as fuzz_embedded_row;
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresLeaseStore;
+pub(crate) use self::{endpoints::Endpoints, quiet_mark::marks, same_stream::is_same_stream};
 pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark, renewal::Renewal};
-pub(crate) use self::{quiet_mark::marks, same_stream::is_same_stream};
 
 /// The consumer, stream and shard that a lease belongs to. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

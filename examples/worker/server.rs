@@ -63,9 +63,10 @@ async fn health(State(monitor): State<Arc<Monitor>>) -> (StatusCode, String) {
 }
 
 async fn ready(State(monitor): State<Arc<Monitor>>) -> (StatusCode, &'static str) {
-    match monitor.stats().map(|stats| stats.state) {
-        Some(SubscriptionState::Running) => (StatusCode::OK, "consuming"),
-        Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "closing"),
-        None => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
+    match monitor.stats() {
+        Some(stats) if stats.state != SubscriptionState::Running => (StatusCode::SERVICE_UNAVAILABLE, "closing"),
+        // The shards are known once the lease table has been read.
+        Some(stats) if !stats.shards.is_empty() => (StatusCode::OK, "consuming"),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
     }
 }

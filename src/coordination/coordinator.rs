@@ -31,7 +31,10 @@ use tracing::Instrument;
 pub(crate) use self::seek::{Beginning, Seek};
 use self::{listing::Sightings, opener::Opener};
 use crate::{
-    coordination::planner::{Action, FleetGauges, Input, ListingResult, Local, Planner, StartVerdict},
+    coordination::{
+        first_read::{FirstRead, endpoints, log_unread_table},
+        planner::{Action, FleetGauges, Input, ListingResult, Local, Planner, StartVerdict},
+    },
     error::{KinesisError, service::StoreError, work::Work},
     lease::{Consistency, Lease, Leases},
     position::Plan,
@@ -75,6 +78,7 @@ struct Coordinator {
     /// What the pages of that listing have shown.
     sightings: Sightings,
     rows: InFlight<Result<Leases, StoreError>>,
+    first_read: FirstRead,
     trial: InFlight<()>,
 }
 
@@ -107,6 +111,7 @@ pub(crate) fn start(
         listing: None,
         sightings: Sightings::default(),
         rows: None,
+        first_read: FirstRead::NotBegun,
         trial: None,
     };
     tokio::spawn(coordinator.run().instrument(span))
@@ -137,7 +142,17 @@ impl Coordinator {
             let seek = select! {
                 biased;
                 _ = context.lifecycle.closing() => return None,
-                rows = finished(&mut self.rows) => return Some(Input::Rows(rows)),
+                rows = finished(&mut self.rows) => {
+                    if rows.is_ok() {
+                        self.first_read = FirstRead::DoneOrReported;
+                    }
+                    return Some(Input::Rows(rows));
+                }
+                () = sleep_until_some(self.first_read.due_at()) => {
+                    log_unread_table(&context);
+                    self.first_read = FirstRead::DoneOrReported;
+                    continue;
+                }
                 Some(seek) = self.seeks.recv(), if self.planner.may_seek() => seek,
                 () = context.wakeups.list_wanted(), if is_idle => {
                     return Some(Input::ListWanted { shard_ended: context.wakeups.take_shard_ended() });
@@ -187,7 +202,10 @@ impl Coordinator {
                 let listing = listing::list(Arc::clone(context), Arc::clone(&self.sightings), Instant::now());
                 self.listing = Some(listing.boxed());
             }
-            Action::ReadRows(consistency) => self.rows = Some(read_rows(Arc::clone(context), consistency).boxed()),
+            Action::ReadRows(consistency) => {
+                self.first_read.begin(Instant::now());
+                self.rows = Some(read_rows(Arc::clone(context), consistency).boxed());
+            }
             Action::Open(steps) => {
                 let outcomes = self.opener.open_all(steps).await;
                 self.tell(Input::Opened(outcomes));
@@ -284,7 +302,7 @@ impl Coordinator {
 
 async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) -> Result<Leases, StoreError> {
     context.warnings.log_repeats(Some(&context.stream));
-    let rows = context.leases(consistency).await;
+    let rows = endpoints(&context).during(context.leases(consistency)).await;
     match &rows {
         Ok(_) => context.succeeded(Work::ReadLeases),
         Err(error) => context.report_store("reading the leases", error.clone()),

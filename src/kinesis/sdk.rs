@@ -6,7 +6,12 @@
 //! **Timeouts.** Each attempt of a call has a timeout (`call_timeout`, 30 s by default) unless the user's configuration
 //! sets another one. A call waits for credentials before its first attempt begins.
 
-use std::{env, error::Error, sync::Arc, time::Duration};
+use std::{
+    env,
+    error::Error,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use aws_config::SdkConfig;
 use aws_sdk_kinesis::{
@@ -24,6 +29,7 @@ use crate::{
         config::{self, timeouts},
         credentials::{self, BackgroundCredentials, LoadError},
         dead_connections::DeadConnections,
+        destination::OnDestination,
         http_clients::{CALL_SILENCE, OwnClients},
         proxy,
     },
@@ -36,6 +42,7 @@ use crate::{
     },
     position::Origin,
     types::id::{SequenceNumber, ShardId},
+    util::timer::when_late,
     wire::hash_keys::HashKeys,
 };
 
@@ -52,6 +59,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a call waits for credentials that are being loaded.
 const CREDENTIALS_WAIT: Duration = Duration::from_secs(30);
+
+/// When a describe without a response is warned of. It is the first call of a start, and takes 90 s to fail (L4).
+const DESCRIBE_SILENCE: Duration = Duration::from_secs(10);
 
 /// The most shards that `ListShards` puts on a page.
 const LIST_LIMIT: i32 = 1_000;
@@ -132,6 +142,13 @@ impl SdkService {
         incomplete(action, missing).at(&self.target)
     }
 
+    fn warn_of_silence(&self, stream: &str, endpoint: Option<&str>) {
+        tracing::warn!(
+            stream, endpoint, proxy = self.proxy.as_deref(), waited = ?DESCRIBE_SILENCE,
+            "Kinesis has not answered: check the endpoint, and that no firewall or proxy drops the calls to it"
+        );
+    }
+
     /// Waits for credentials, outside of the timeouts of the call.
     async fn ready(&self, action: Action) -> Result<(), ServiceFailure> {
         let Some(credentials) = &self.credentials else { return Ok(()) };
@@ -148,17 +165,22 @@ impl Service for SdkService {
         Some(&self.target.region)
     }
 
+    fn endpoint(&self) -> Option<&str> {
+        self.target.endpoint.as_deref()
+    }
+
     fn describe<'a>(&'a self, stream: &'a str) -> Call<'a, Described> {
         Box::pin(async move {
             self.ready(Action::DescribeStreamSummary).await?;
             let (time, Named { name, arn }) = (ResponseTime::default(), Named::new(stream));
             let call = self.client.describe_stream_summary().set_stream_name(name).set_stream_arn(arn);
-            let output = call
-                .customize()
-                .interceptor(time.clone())
-                .send()
-                .await
-                .map_err(|error| self.failed(Action::DescribeStreamSummary, error))?;
+            let endpoint = Arc::new(OnceLock::<String>::new());
+            let noted = Arc::clone(&endpoint);
+            let destination = OnDestination(move |url: String| _ = noted.set(url));
+            let call = call.customize().interceptor(time.clone()).interceptor(destination);
+            let warn = || self.warn_of_silence(stream, endpoint.get().map(String::as_str));
+            let output = when_late(DESCRIBE_SILENCE, Box::pin(call.send()), warn).await;
+            let output = output.map_err(|error| self.failed(Action::DescribeStreamSummary, error))?;
             let Some(summary) = output.stream_description_summary else {
                 return Err(self.incomplete(Action::DescribeStreamSummary, "stream description"));
             };

@@ -55,6 +55,11 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// The endpoint of the service, as a log may show it. None for the region's own one.
+    fn endpoint(&self) -> Option<&str> {
+        None
+    }
+
     /// DescribeStreamSummary.
     fn describe<'a>(&'a self, stream: &'a str) -> Call<'a, Described>;
 

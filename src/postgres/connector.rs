@@ -131,6 +131,19 @@ impl Login {
         Self { password: Some(Arc::new(move || password().map(bytes).boxed())), ..self }
     }
 
+    /// The hosts and their ports, as a log may show them.
+    pub(super) fn endpoint(&self) -> String {
+        let shown = |config: &Config| {
+            let host = match (config.get_hosts().first(), config.get_hostaddrs().first()) {
+                (_, Some(address)) => address.to_string(),
+                (Some(Host::Tcp(name)), None) => name.clone(),
+                _ => "a Unix socket".to_owned(),
+            };
+            format!("{host}:{}", config.get_ports().first().unwrap_or(&DEFAULT_PORT))
+        };
+        self.hosts.iter().map(shown).collect::<Vec<_>>().join(",")
+    }
+
     async fn connect(self) -> Result<OpenClient, Failure> {
         let (password, transport) = (self.password().await?, self.transport().await?);
         let first = match self.hosts[0].get_load_balance_hosts() {

@@ -68,6 +68,10 @@ impl Pool {
         self.0.connections.status().max_size
     }
 
+    pub(super) fn endpoint(&self) -> String {
+        self.0.connections.manager().login.endpoint()
+    }
+
     /// A new pool that logs in differently.
     pub(crate) fn with_login(&self, change: impl FnOnce(Login) -> Login) -> Self {
         Self::new(change(self.0.connections.manager().login.clone()), self.max_size())

@@ -105,6 +105,12 @@ impl PooledTable {
         Ok(rows)
     }
 
+    /// The hosts and their ports. None if a part of the password may have been read as one of them.
+    pub(crate) fn endpoint(&self) -> Option<String> {
+        let endpoint = self.pool.endpoint();
+        (!self.hides_database && !endpoint.contains('@')).then_some(endpoint)
+    }
+
     /// The error of a call on this table.
     pub(crate) fn error(&self, failure: Failure) -> StoreError {
         failure.on(&self.name, self.kind, self.hides_database)

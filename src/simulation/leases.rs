@@ -1,5 +1,7 @@
 //! Taking, holding and sharing leases.
 
+#[cfg(feature = "dynamodb")]
+mod distant_table;
 mod foreign_rows;
 mod holding;
 mod lease_handle;

@@ -2,6 +2,8 @@
 
 mod abrupt_ends;
 mod closing;
+#[cfg(feature = "dynamodb")]
+mod endpoints;
 mod lasting_failures;
 mod start;
 mod stats;

@@ -19,7 +19,7 @@ use tokio::{
 
 use crate::{
     error::service::StoreError,
-    lease::{Consistency, LeaseStore, Leases},
+    lease::{Consistency, Endpoints, LeaseStore, Leases},
     util::mutex::lock,
 };
 
@@ -62,6 +62,7 @@ struct WaitingRead {
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Siblings {
+    pub(crate) endpoints: Arc<Endpoints>,
     began: Instant,
     /// The subscriptions that wait for the read that is about to begin. None if there is no such read.
     gathering: Mutex<Option<Vec<WaitingRead>>>,
@@ -85,7 +86,7 @@ impl Drop for Gathering<'_> {
 
 impl Default for Siblings {
     fn default() -> Self {
-        Self { began: Instant::now(), gathering: Mutex::default(), shares: Mutex::default() }
+        Self { endpoints: Arc::default(), began: Instant::now(), gathering: Mutex::default(), shares: Mutex::default() }
     }
 }
 

@@ -15,6 +15,7 @@ use crate::{
     config::stream_arn::StreamArn,
     coordination::{
         coordinator::{self, Beginning},
+        first_read::{UNREAD_LIMIT, endpoints, log_unread_table},
         renewer,
     },
     dead_letters,
@@ -34,7 +35,7 @@ use crate::{
     state::{context::SubscriptionContext, shard::Shards, watchdog},
     status::warnings::{Cause, log_failure},
     types::close_report::CloseReport,
-    util::clock,
+    util::{clock, timer::when_late},
 };
 
 /// How long `subscribe` waits for a stream to become usable, and for calls that fail for now.
@@ -168,7 +169,8 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
 /// consumer would start anew and skip what its checkpoints do not cover.
 async fn check_name_before(context: &SubscriptionContext, created: Option<i64>) -> Result<(), KinesisError> {
     let (Some(StreamArn { name, .. }), Some(_)) = (StreamArn::parse(&context.stream), created) else { return Ok(()) };
-    if !leases_of(context, &context.stream).await?.rows.is_empty() {
+    let by_arn = Box::pin(endpoints(context).during(leases_of(context, &context.stream)));
+    if !when_late(UNREAD_LIMIT, by_arn, || log_unread_table(context)).await?.rows.is_empty() {
         return Ok(());
     }
     let by_name = match leases_of(context, name).await {

@@ -1,4 +1,4 @@
-//! Timers: one that a stream sets anew with each poll, and one for an optional time.
+//! Timers: one that a stream sets anew with each poll, one for an optional time, and one for a late future.
 
 use std::{
     future::pending,
@@ -9,7 +9,7 @@ use std::{
 use futures::FutureExt;
 use tokio::{
     runtime::{self, Handle},
-    time::{Instant, Sleep, sleep_until},
+    time::{Duration, Instant, Sleep, sleep_until, timeout},
 };
 
 /// A timer that a stream sets to a time whenever it is polled. The first poll on a runtime allocates; later ones do
@@ -40,4 +40,17 @@ pub(crate) async fn sleep_until_some(at: Option<Instant>) {
         Some(at) => sleep_until(at).await,
         None => pending().await,
     }
+}
+
+/// Awaits a future to its end, and calls `late` once if that takes longer than `limit`.
+pub(crate) async fn when_late<T: Send>(
+    limit: Duration,
+    mut future: impl Future<Output = T> + Send + Unpin,
+    late: impl FnOnce() + Send,
+) -> T {
+    if let Ok(output) = timeout(limit, &mut future).await {
+        return output;
+    }
+    late();
+    future.await
 }

@@ -8,12 +8,13 @@ use std::{
 
 use aws_config::{Region, SdkConfig, retry::RetryConfig};
 use aws_credential_types::provider::SharedCredentialsProvider;
-use aws_sdk_dynamodb::{Client, config::Builder};
+use aws_sdk_dynamodb::Client;
 use futures::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
 
+use super::attempt_timeout;
 use crate::{
     aws::{
         config::{self, Access},
@@ -28,10 +29,6 @@ use crate::{
     },
     util::mutex::lock,
 };
-
-/// The timeout of one attempt of a call. The library abandons a call after a renewal interval, 3 s by default, and a
-/// second attempt is worth more than a long first one.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a call waits for credentials that are being loaded. The library abandons a call after a renewal interval, 3
 /// s by default; before that, this returns an error that says what is missing.
@@ -63,6 +60,8 @@ pub(super) enum ClientSource {
 pub(super) struct Connected {
     client: Client,
     credentials: Option<BackgroundCredentials>,
+    /// None for the region's own endpoint.
+    endpoint: Option<String>,
 }
 
 /// The SDK's standard chain, with the user's settings on top.
@@ -116,7 +115,7 @@ impl ClientSource {
             Self::Configured { config, access, .. } => {
                 set(access).or_else(|| config::endpoint(config, config::DYNAMODB))
             }
-            Self::StandardChain(chain) => set(&chain.access),
+            Self::StandardChain(chain) => set(&chain.access).or_else(|| chain.loaded()?.endpoint),
         };
         endpoint.as_deref().map(config::shown_endpoint)
     }
@@ -163,12 +162,11 @@ impl Connected {
         let config = proxy::past_for_this_host(config, endpoint.as_deref());
         let (config, credentials) = credentials::in_background(&config);
         let pool = OwnClients::new(&config).pool(CALL_SILENCE);
-        let mut config =
-            Builder::from(&config::with_call_timeout(config, ATTEMPT_TIMEOUT)).interceptor(DeadConnections);
+        let mut config = attempt_timeout::limited(&config).interceptor(DeadConnections);
         if let Some(pool) = pool {
             config = config.http_client(pool);
         }
-        Self { client: Client::from_conf(config.build()), credentials }
+        Self { client: Client::from_conf(config.build()), credentials, endpoint }
     }
 
     /// The client, once there are credentials.

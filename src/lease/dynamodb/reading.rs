@@ -8,10 +8,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{
     DynamoDbLeaseStore,
     attribute::{Item, KEY, text},
+    mismatch::note_endpoint,
     row::Row,
     table::CallLabel,
 };
 use crate::{
+    aws::destination::OnDestination,
     error::service::StoreError,
     lease::{Consistency, Lease, LeaseKey, Leases},
 };
@@ -103,7 +105,9 @@ impl DynamoDbLeaseStore {
                     .expression_attribute_names("#key", KEY)
                     .expression_attribute_values(":prefix", text(prefix));
             }
-            call.send()
+            let table = Arc::clone(&self.table.name);
+            let is_named = self.table.source.endpoint().is_some();
+            call.customize().interceptor(OnDestination(move |url: String| note_endpoint(&table, &url, is_named))).send()
         };
         let page = self.table.call(CallLabel { operation: "Scan", row: None }, send).await?;
         Ok((page.items.unwrap_or_default(), page.last_evaluated_key.filter(|key| !key.is_empty())))

@@ -7,7 +7,7 @@ use tokio_postgres::{Row, types::Type};
 use super::row::{self, COLUMNS, FORMAT, MOST, bigint, checkpoint_text};
 use crate::{
     error::{KinesisError, service::StoreError},
-    lease::{Lease, LeaseKey, Leases, QuietMark, Renewal, Seen, Take, Write, next_count::next_count},
+    lease::{Endpoints, Lease, LeaseKey, Leases, QuietMark, Renewal, Seen, Take, Write, next_count::next_count},
     position::Checkpoint,
     postgres::{
         address::Address,
@@ -51,6 +51,9 @@ impl SqlTable {
 
     /// The rows of each of these streams, in their order.
     pub(super) async fn read(&self, consumer: &str, streams: &[Arc<str>]) -> Result<Vec<Leases>, StoreError> {
+        if let Some((endpoints, endpoint)) = Endpoints::current().zip(self.0.endpoint()) {
+            endpoints.store.get_or_init(|| endpoint);
+        }
         let names: Vec<&str> = streams.iter().map(AsRef::as_ref).collect();
         let select = format!("SELECT {COLUMNS} FROM {} WHERE consumer = $1 AND stream = ANY($2)", self.0.name);
         let rows =

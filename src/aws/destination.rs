@@ -1,0 +1,40 @@
+//! Where a request really goes. The SDK chooses the host from the region, the account and the environment, and the
+//! configuration of a client does not show the result.
+
+use std::fmt;
+
+use aws_smithy_runtime_api::{
+    box_error::BoxError,
+    client::{
+        interceptors::{Intercept, context::BeforeTransmitInterceptorContextRef},
+        runtime_components::RuntimeComponents,
+    },
+};
+use aws_smithy_types::config_bag::ConfigBag;
+
+use crate::aws::config::shown_endpoint;
+
+/// An interceptor that calls a function before each attempt, with the endpoint as a log may show it.
+pub(crate) struct OnDestination<F>(pub(crate) F);
+
+impl<F: Fn(String) + Send + Sync> Intercept for OnDestination<F> {
+    fn name(&self) -> &'static str {
+        "OnDestination"
+    }
+
+    fn read_before_transmit(
+        &self,
+        context: &BeforeTransmitInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        self.0(shown_endpoint(context.request().uri().trim_end_matches('/')));
+        Ok(())
+    }
+}
+
+impl<F> fmt::Debug for OnDestination<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OnDestination").finish_non_exhaustive()
+    }
+}
