@@ -5,10 +5,13 @@
 //! - [`stall`]: what the wait of an unsettled record means.
 //! - [`warnings`]: one log line for a cause that many shards have.
 //! - [`metering`]: the times of calls.
+//! - `recorders`: the two versions of the crate `metrics`.
 
 pub(crate) mod failures;
 pub(crate) mod health;
 pub(crate) mod metering;
+#[cfg(feature = "metrics")]
+pub(crate) mod recorders;
 pub(crate) mod stall;
 pub(crate) mod stats;
 pub(crate) mod warnings;

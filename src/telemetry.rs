@@ -11,13 +11,13 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-use metrics::{Counter, Gauge, Label, Unit, counter, gauge};
 use tokio::{select, time::sleep};
 
 use crate::{
     state::{context::SubscriptionContext, shard::Shards, snapshot::snapshot},
     status::{
         metering::{READS, STORE_CALLS},
+        recorders::{Counter, Gauge, MetricKind as Kind, Series, Unit, describe},
         stats::{ErrorCounts, LeaseCounts, ShardStats, SubscriptionState, SubscriptionStats},
     },
     types::id::ShardId,
@@ -101,13 +101,6 @@ const GAUGES: [Reading<SubscriptionStats, f64>; 7] = [
 const HEALTH: &str = "kinesis_consumer_health";
 const HEALTH_WORDS: [&str; 6] = ["ok", "behind", "stalled", "denied", "ended", "paused"];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Counter,
-    Gauge,
-    Histogram,
-}
-
 /// Every metric: its name, kind, unit and description. `docs/monitoring.md` has the same list.
 const METRICS: &[(&str, Kind, Unit, &str)] = &[
     ("kinesis_consumer_records_total", Kind::Counter, Unit::Count, "Records read."),
@@ -185,7 +178,7 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
 
 /// Turns snapshots into metrics.
 struct Exporter {
-    labels: Vec<Label>,
+    labels: [(&'static str, Arc<str>); 2],
     totals: [Counter; SHARD_TOTALS.len()],
     errors: [Counter; 5],
     lease_changes: [Counter; 4],
@@ -202,21 +195,15 @@ struct Exporter {
 impl Exporter {
     /// Takes the handles, and describes the metrics to the recorder.
     fn new(stream: &Arc<str>, consumer: &Arc<str>) -> Self {
-        for (name, kind, unit, text) in METRICS {
-            match kind {
-                Kind::Counter => metrics::describe_counter!(*name, *unit, *text),
-                Kind::Gauge => metrics::describe_gauge!(*name, *unit, *text),
-                Kind::Histogram => metrics::describe_histogram!(*name, *unit, *text),
-            }
-        }
-        let labels = vec![Label::new("stream", Arc::clone(stream)), Label::new("consumer", Arc::clone(consumer))];
-        let with = |key: &'static str, value: &'static str| [labels.clone(), vec![Label::new(key, value)]].concat();
+        describe(METRICS);
+        let labels = [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))];
+        let with = |name, key, value| Series::new(name, &labels, &[(key, value)]);
         Self {
-            totals: SHARD_TOTALS.map(|(name, _)| counter!(name, labels.clone())),
-            errors: ERROR_CLASSES.map(|(class, _)| counter!(ERRORS, with("class", class))),
-            lease_changes: LEASE_CHANGE_KINDS.map(|(kind, _)| counter!(LEASE_CHANGES, with("change", kind))),
-            gauges: GAUGES.map(|(name, _)| gauge!(name, labels.clone())),
-            health: HEALTH_WORDS.map(|word| gauge!(HEALTH, with("health", word))),
+            totals: SHARD_TOTALS.map(|(name, _)| Series::new(name, &labels, &[]).counter()),
+            errors: ERROR_CLASSES.map(|(class, _)| with(ERRORS, "class", class).counter()),
+            lease_changes: LEASE_CHANGE_KINDS.map(|(kind, _)| with(LEASE_CHANGES, "change", kind).counter()),
+            gauges: GAUGES.map(|(name, _)| Series::new(name, &labels, &[]).gauge()),
+            health: HEALTH_WORDS.map(|word| with(HEALTH, "health", word).gauge()),
             held: BTreeMap::new(),
             exported: BTreeMap::new(),
             exported_errors: ErrorCounts::default(),
@@ -277,8 +264,9 @@ impl Exporter {
     }
 
     fn shard_gauges(&self, shard: &ShardId) -> [Gauge; SHARD_GAUGES.len()] {
-        let labels = [self.labels.clone(), vec![Label::new("shard", shard.to_string())]].concat();
-        SHARD_GAUGES.map(|(name, _)| gauge!(name, labels.clone()))
+        let [stream, consumer] = self.labels.clone();
+        let labels = [stream, consumer, ("shard", shard.as_str().into())];
+        SHARD_GAUGES.map(|(name, _)| Series::new(name, &labels, &[]).gauge())
     }
 }
 

@@ -7,11 +7,7 @@ use std::{collections::HashMap, sync::Mutex};
 use std::{sync::Arc, time::Duration};
 
 #[cfg(feature = "metrics")]
-use {
-    crate::util::mutex::lock,
-    foldhash::fast::RandomState,
-    metrics::{Key, Label, Level, Metadata},
-};
+use {super::recorders::Series, crate::util::mutex::lock, foldhash::fast::RandomState};
 
 /// Histogram of the time of calls on the lease store.
 #[cfg(feature = "metrics")]
@@ -30,13 +26,13 @@ pub(crate) struct Meter {
     #[cfg(feature = "metrics")]
     names: [(&'static str, Arc<str>); 2],
     #[cfg(feature = "metrics")]
-    keys: Mutex<HashMap<CallKind, Arc<Key>, RandomState>>,
+    series: Mutex<HashMap<CallKind, Arc<Series>, RandomState>>,
 }
 
 #[cfg(feature = "metrics")]
 impl Meter {
     pub(crate) fn new(stream: &Arc<str>, consumer: &Arc<str>) -> Self {
-        Self { names: [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))], keys: Mutex::default() }
+        Self { names: [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))], series: Mutex::default() }
     }
 
     /// Records a call on the lease store.
@@ -49,16 +45,16 @@ impl Meter {
         self.record(None, took, succeeded);
     }
 
-    /// It keeps keys and not histograms, since the recorder may be installed later, or drop idle ones.
+    /// The meter keeps no handles of histograms, since the recorder may be installed later, or drop idle ones.
     fn record(&self, call: Option<&'static str>, took: Duration, succeeded: bool) {
-        static METADATA: Metadata<'_> = Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
-        let key = Arc::clone(lock(&self.keys).entry((call, succeeded)).or_insert_with(|| {
-            let names = self.names.iter().map(|(key, name)| Label::new(*key, Arc::clone(name)));
-            let more = [("call", call), ("outcome", Some(if succeeded { "ok" } else { "error" }))];
-            let labels = names.chain(more.into_iter().filter_map(|(key, value)| Some(Label::new(key, value?))));
-            Arc::new(Key::from_parts(call.map_or(READS, |_| STORE_CALLS), labels.collect::<Vec<_>>()))
+        let series = Arc::clone(lock(&self.series).entry((call, succeeded)).or_insert_with(|| {
+            let outcome = ("outcome", if succeeded { "ok" } else { "error" });
+            Arc::new(match call {
+                Some(call) => Series::new(STORE_CALLS, &self.names, &[("call", call), outcome]),
+                None => Series::new(READS, &self.names, &[outcome]),
+            })
         }));
-        metrics::with_recorder(|recorder| recorder.register_histogram(&key, &METADATA)).record(took);
+        series.record(took);
     }
 }
 

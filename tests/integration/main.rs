@@ -14,6 +14,7 @@ mod dead_letters;
 mod dynamodb;
 mod embedded;
 mod end_to_end;
+mod exporters;
 mod fan_out;
 mod faults;
 mod kcl;

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use metrics::{Label, Unit, counter, gauge, histogram};
 use tokio::time::{Duration, Instant};
 
-use crate::publishing::stats::{PublishFailures, PublishStats};
+use crate::{
+    publishing::stats::{PublishFailures, PublishStats},
+    status::recorders::{MetricKind, Series, Unit, describe},
+};
 
 /// How often the statistics are exported.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -37,13 +39,6 @@ const GAUGES: [Reading<PublishStats>; 3] = [
 
 const CALLS: &str = "kinesis_producer_call_seconds";
 
-#[derive(Clone, Copy, Debug)]
-enum MetricKind {
-    Counter,
-    Gauge,
-    Histogram,
-}
-
 /// Every metric: its name, kind, unit and description. `docs/monitoring.md` has the same list.
 const METRICS: [(&str, MetricKind, Unit, &str); 9] = [
     ("kinesis_producer_records_total", MetricKind::Counter, Unit::Count, "Records stored."),
@@ -64,7 +59,10 @@ const METRICS: [(&str, MetricKind, Unit, &str); 9] = [
 
 /// Exports what a sink, or one call of `publish`, has done.
 pub(in crate::publishing) struct PublishMeter {
-    stream: Arc<str>,
+    labels: [(&'static str, Arc<str>); 1],
+    totals: Vec<Series>,
+    failed: Vec<Series>,
+    gauges: Vec<Series>,
     exported: Exported,
     /// When the next export is due. None before the first one.
     next: Option<Instant>,
@@ -81,17 +79,19 @@ struct Exported {
 impl PublishMeter {
     /// Describes the metrics to the recorder.
     pub(in crate::publishing) fn describe() {
-        for (name, kind, unit, text) in METRICS {
-            match kind {
-                MetricKind::Counter => metrics::describe_counter!(name, unit, text),
-                MetricKind::Gauge => metrics::describe_gauge!(name, unit, text),
-                MetricKind::Histogram => metrics::describe_histogram!(name, unit, text),
-            }
-        }
+        describe(&METRICS);
     }
 
     pub(in crate::publishing) fn new(stream: &Arc<str>) -> Self {
-        let mut meter = Self { stream: Arc::clone(stream), exported: Exported::default(), next: None };
+        let labels = [("stream", Arc::clone(stream))];
+        let mut meter = Self {
+            totals: TOTALS.map(|(name, _)| Series::new(name, &labels, &[])).into(),
+            failed: FAILURE_KINDS.map(|(kind, _)| Series::new(FAILED, &labels, &[("kind", kind)])).into(),
+            gauges: GAUGES.map(|(name, _)| Series::new(name, &labels, &[])).into(),
+            labels,
+            exported: Exported::default(),
+            next: None,
+        };
         // Counters begin at 0, so that the first failure is an increase.
         meter.export_changes(Exported::default());
         meter
@@ -100,12 +100,7 @@ impl PublishMeter {
     /// Records the time of a call.
     pub(in crate::publishing) fn call(&self, call: &'static str, took: Duration, succeeded: bool) {
         let outcome = if succeeded { "ok" } else { "error" };
-        let labels = vec![
-            Label::new("stream", Arc::clone(&self.stream)),
-            Label::new("call", call),
-            Label::new("outcome", outcome),
-        ];
-        histogram!(CALLS, labels).record(took);
+        Series::new(CALLS, &self.labels, &[("call", call), ("outcome", outcome)]).record(took);
     }
 
     /// Exports the statistics, at most once a second. Returns when to call again if nothing else happens.
@@ -141,16 +136,14 @@ impl PublishMeter {
     /// Looks each metric up: an exporter may forget one that was idle, and then a handle to it leads nowhere.
     fn export_changes(&mut self, now: Exported) {
         let before = std::mem::replace(&mut self.exported, now);
-        let labels = vec![Label::new("stream", Arc::clone(&self.stream))];
-        for ((name, _), (now, before)) in TOTALS.iter().zip(now.totals.into_iter().zip(before.totals)) {
-            counter!(*name, labels.clone()).increment(now - before);
+        for (series, (now, before)) in self.totals.iter().zip(now.totals.into_iter().zip(before.totals)) {
+            series.counter().increment(now - before);
         }
-        for ((kind, _), (now, before)) in FAILURE_KINDS.iter().zip(now.failed.into_iter().zip(before.failed)) {
-            let with_kind = [labels.clone(), vec![Label::new("kind", *kind)]].concat();
-            counter!(FAILED, with_kind).increment(now - before);
+        for (series, (now, before)) in self.failed.iter().zip(now.failed.into_iter().zip(before.failed)) {
+            series.counter().increment(now - before);
         }
-        for ((name, _), (now, before)) in GAUGES.iter().zip(now.gauges.into_iter().zip(before.gauges)) {
-            let gauge = gauge!(*name, labels.clone());
+        for (series, (now, before)) in self.gauges.iter().zip(now.gauges.into_iter().zip(before.gauges)) {
+            let gauge = series.gauge();
             if now >= before {
                 gauge.increment(count(now - before));
             } else {

@@ -1,0 +1,110 @@
+//! Passes each metric to the recorders of `metrics` 0.24 and 0.25.
+//!
+//! **Each version of that crate has its own recorder,** and an exporter installs only one of them. The other version
+//! returns handles that do nothing.
+
+use std::{sync::Arc, time::Duration};
+
+pub(crate) use metrics::Unit;
+
+static METADATA_0_24: metrics::Metadata<'_> =
+    metrics::Metadata::new(module_path!(), metrics::Level::INFO, Some(module_path!()));
+static METADATA_0_25: metrics_0_25::Metadata<'_> =
+    metrics_0_25::Metadata::new(module_path!(), metrics_0_25::Level::INFO, Some(module_path!()));
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MetricKind {
+    Counter,
+    Gauge,
+    Histogram,
+}
+
+/// Gives the recorders the name, kind, unit and description of each metric.
+pub(crate) fn describe(descriptions: &[(&'static str, MetricKind, Unit, &'static str)]) {
+    for &(name, kind, unit, text) in descriptions {
+        metrics::with_recorder(|recorder| match kind {
+            MetricKind::Counter => recorder.describe_counter(name.into(), Some(unit), text.into()),
+            MetricKind::Gauge => recorder.describe_gauge(name.into(), Some(unit), text.into()),
+            MetricKind::Histogram => recorder.describe_histogram(name.into(), Some(unit), text.into()),
+        });
+        let unit = metrics_0_25::Unit::from_string(unit.as_str());
+        metrics_0_25::with_recorder(|recorder| match kind {
+            MetricKind::Counter => recorder.describe_counter(name.into(), unit, text.into()),
+            MetricKind::Gauge => recorder.describe_gauge(name.into(), unit, text.into()),
+            MetricKind::Histogram => recorder.describe_histogram(name.into(), unit, text.into()),
+        });
+    }
+}
+
+/// A metric with its labels. Each use looks up the recorders, and builds no key.
+#[derive(Debug)]
+pub(crate) struct Series(metrics::Key, metrics_0_25::Key);
+
+impl Series {
+    /// The labels are the `names`, such as the stream's, and then the `fixed` ones.
+    pub(crate) fn new(
+        metric: &'static str,
+        names: &[(&'static str, Arc<str>)],
+        fixed: &[(&'static str, &'static str)],
+    ) -> Self {
+        let mut labels_0_24 = Vec::with_capacity(names.len() + fixed.len());
+        let mut labels_0_25 = Vec::with_capacity(names.len() + fixed.len());
+        for (key, name) in names {
+            labels_0_24.push(metrics::Label::new(*key, Arc::clone(name)));
+            labels_0_25.push(metrics_0_25::Label::new(*key, Arc::clone(name)));
+        }
+        for &(key, value) in fixed {
+            labels_0_24.push(metrics::Label::new(key, value));
+            labels_0_25.push(metrics_0_25::Label::new(key, value));
+        }
+        Self(metrics::Key::from_parts(metric, labels_0_24), metrics_0_25::Key::from_parts(metric, labels_0_25))
+    }
+
+    pub(crate) fn counter(&self) -> Counter {
+        Counter(
+            metrics::with_recorder(|recorder| recorder.register_counter(&self.0, &METADATA_0_24)),
+            metrics_0_25::with_recorder(|recorder| recorder.register_counter(&self.1, &METADATA_0_25)),
+        )
+    }
+
+    pub(crate) fn gauge(&self) -> Gauge {
+        Gauge(
+            metrics::with_recorder(|recorder| recorder.register_gauge(&self.0, &METADATA_0_24)),
+            metrics_0_25::with_recorder(|recorder| recorder.register_gauge(&self.1, &METADATA_0_25)),
+        )
+    }
+
+    /// Adds a time to the histogram.
+    pub(crate) fn record(&self, took: Duration) {
+        metrics::with_recorder(|recorder| recorder.register_histogram(&self.0, &METADATA_0_24)).record(took);
+        metrics_0_25::with_recorder(|recorder| recorder.register_histogram(&self.1, &METADATA_0_25)).record(took);
+    }
+}
+
+pub(crate) struct Counter(metrics::Counter, metrics_0_25::Counter);
+
+impl Counter {
+    pub(crate) fn increment(&self, by: u64) {
+        self.0.increment(by);
+        self.1.increment(by);
+    }
+}
+
+pub(crate) struct Gauge(metrics::Gauge, metrics_0_25::Gauge);
+
+impl Gauge {
+    pub(crate) fn set(&self, value: f64) {
+        self.0.set(value);
+        self.1.set(value);
+    }
+
+    pub(crate) fn increment(&self, by: f64) {
+        self.0.increment(by);
+        self.1.increment(by);
+    }
+
+    pub(crate) fn decrement(&self, by: f64) {
+        self.0.decrement(by);
+        self.1.decrement(by);
+    }
+}
