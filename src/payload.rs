@@ -22,6 +22,8 @@ mod error;
 #[cfg(feature = "json")]
 pub(crate) mod json_text;
 mod magic;
+#[cfg(feature = "gzip")]
+mod zlib;
 
 #[cfg(feature = "dynamodb-changes")]
 pub use serde_dynamo;

@@ -9,9 +9,12 @@ use super::{error::PayloadError, magic::Codec};
 /// The most bytes to which [`decompress`] expands a payload: 32 MiB.
 pub const DECOMPRESSION_LIMIT: usize = 32 << 20;
 
-/// Decompresses gzip or zstd, recognized by the first bytes, including concatenated members or frames. Zeros and
+/// Decompresses gzip, zlib or zstd, recognized by the first bytes, including concatenated members or frames. Zeros and
 /// whitespace after each are skipped. Any other payload is returned unchanged, so producers can turn compression on one
 /// at a time.
+///
+/// zlib needs the feature `gzip`. Ordinary text can begin with a zlib header, so truncated or corrupt zlib is returned
+/// unchanged, too.
 ///
 /// ```
 /// use std::io::Write;
@@ -27,8 +30,8 @@ pub const DECOMPRESSION_LIMIT: usize = 32 << 20;
 ///
 /// # Errors
 ///
-/// [`PayloadError::TooLarge`] as soon as the output exceeds [`DECOMPRESSION_LIMIT`]. [`PayloadError::Malformed`] if the
-/// data is truncated or corrupt, or if the feature for its format is off.
+/// [`PayloadError::TooLarge`] as soon as the output exceeds [`DECOMPRESSION_LIMIT`]. [`PayloadError::Malformed`] if
+/// gzip or zstd data is truncated or corrupt, or if the feature for its format is off.
 pub fn decompress(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Bytes, PayloadError> {
     decompress_at_most(payload, DECOMPRESSION_LIMIT)
 }
@@ -40,6 +43,10 @@ pub fn decompress(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Bytes, Payloa
 /// This function fails as [`decompress`] does, with `limit` in place of [`DECOMPRESSION_LIMIT`].
 pub fn decompress_at_most(payload: &(impl AsRef<[u8]> + ?Sized), limit: usize) -> Result<Bytes, PayloadError> {
     let mut rest = payload.as_ref();
+    #[cfg(feature = "gzip")]
+    if let Some(plain) = super::zlib::decompress(rest, limit) {
+        return plain.map(Bytes::from);
+    }
     let Some(codec) = Codec::of(rest) else { return Ok(Bytes::copy_from_slice(rest)) };
     let mut plain = Vec::new();
     while !rest.is_empty() {
@@ -48,9 +55,14 @@ pub fn decompress_at_most(payload: &(impl AsRef<[u8]> + ?Sized), limit: usize) -
         if plain.len() > limit {
             return Err(PayloadError::TooLarge { limit });
         }
-        rest = &rest[rest.iter().take_while(|byte| **byte == 0 || byte.is_ascii_whitespace()).count()..];
+        rest = without_padding(rest);
     }
     Ok(plain.into())
+}
+
+/// Skips the zeros and whitespace that may follow a member or frame.
+pub(super) fn without_padding(rest: &[u8]) -> &[u8] {
+    &rest[rest.iter().take_while(|byte| **byte == 0 || byte.is_ascii_whitespace()).count()..]
 }
 
 /// Takes one member or frame off the front, and appends at most so many bytes of its content.

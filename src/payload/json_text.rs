@@ -3,10 +3,15 @@
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 use serde_json::{Deserializer, Error};
 
-use super::{error::PayloadError, magic::Codec};
+use super::{
+    error::PayloadError,
+    magic::{Codec, has_zlib_header},
+};
 use crate::util::surrogates::tolerating_half_pairs;
 
 /// Decodes one JSON value in UTF-8. Skips a byte order mark. An escape for half a surrogate pair becomes U+FFFD.
+///
+/// The last digit of an `f64` can change unless your program enables the feature `float_roundtrip` of `serde_json`.
 ///
 /// ```
 /// assert_eq!(kinesis_stream::payload::json("[4, 2]"), Ok([4, 2]));
@@ -63,6 +68,10 @@ fn explained(error: Error, cause: impl FnOnce(&Error) -> Option<String>) -> Erro
 fn wrong_encoding(text: &[u8]) -> Option<String> {
     if let Some(codec) = Codec::of(text) {
         return Some(format!("the payload is compressed with {} (use `payload::decompress` first)", codec.name()));
+    }
+    if has_zlib_header(text) && str::from_utf8(text).is_err() {
+        let advice = "use `payload::decompress` with the feature `gzip` first; it returns invalid zlib unchanged";
+        return Some(format!("the payload is binary and begins like zlib ({advice})"));
     }
     let encoding = match text {
         [b'H', b'4', b's', b'I', ..] => {

@@ -24,3 +24,12 @@ impl Codec {
         }
     }
 }
+
+/// Whether a payload begins with a zlib header that needs no dictionary (RFC 1950). Text such as `x^2` does, too.
+#[cfg(any(feature = "gzip", feature = "json"))]
+pub(super) fn has_zlib_header(payload: &[u8]) -> bool {
+    let &[method, flags, ..] = payload else { return false };
+    let is_deflate = method & 0x8f == 0x08;
+    let needs_dictionary = flags & 0x20 != 0;
+    is_deflate && !needs_dictionary && u16::from_be_bytes([method, flags]).is_multiple_of(31)
+}

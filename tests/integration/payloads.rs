@@ -7,7 +7,10 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use flate2::{Compression, write::GzEncoder};
+use flate2::{
+    Compression,
+    write::{GzEncoder, ZlibEncoder},
+};
 use kinesis_stream::{
     payload::{self, ChangeKind, PayloadError, TableChange, serde_dynamo::AttributeValue},
     prelude::*,
@@ -17,6 +20,12 @@ use serde_json::{Value, json};
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(plain).unwrap();
+    encoder.finish().unwrap()
+}
+
+fn zlib(plain: &[u8]) -> Vec<u8> {
+    let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(plain).unwrap();
     encoder.finish().unwrap()
 }
@@ -43,6 +52,31 @@ fn a_payload_decompresses_whole_or_not_at_all() {
     }
     assert_eq!(payload::decompress(&[b"\x50\x2a\x4d\x18\0\0\0\0".to_vec(), zstd(b"one")].concat()).unwrap(), "one");
     assert_eq!(payload::decompress("plain").unwrap(), "plain");
+}
+
+#[test]
+fn zlib_is_decompressed_at_any_level_and_window_size() {
+    for header in [b"\x78\x01", b"\x78\x5e", b"\x78\x9c", b"\x78\xda", b"\x18\x95"] {
+        assert_eq!(payload::decompress(&[&header[..], &zlib(b"one")[2..]].concat()).unwrap(), "one");
+    }
+    let padded = [&zlib(b"one "), &b"\n"[..], &zlib(b""), &zlib(b"two"), b"\0\0"].concat();
+    assert_eq!(payload::decompress(&padded).unwrap(), "one two");
+}
+
+#[test]
+fn a_payload_that_only_begins_like_zlib_is_unchanged_under_any_limit() {
+    let whole = zlib(&b"one ".repeat(100));
+    let mut wrong_checksum = whole.clone();
+    *wrong_checksum.last_mut().unwrap() ^= 1;
+    let protobuf = b"\x08\x1d\x12\x03one".to_vec();
+    let binary = [wrong_checksum, protobuf, [&whole, &b"garbage"[..]].concat()];
+    let truncated = (0..whole.len()).map(|length| whole[..length].to_vec());
+    let texts = ["x^2 + y^2", "x = 1", "HKD 12.50", "80,Main Street", "hbase", "(See above)"].map(Vec::from);
+    for bytes in truncated.chain(binary).chain(texts) {
+        for limit in [0, 10, usize::MAX] {
+            assert_eq!(payload::decompress_at_most(&bytes, limit).unwrap(), bytes, "limit {limit}");
+        }
+    }
 }
 
 #[test]
@@ -81,7 +115,7 @@ fn a_record_may_hold_several_messages_of_cloudwatch_logs() {
 
 #[test]
 fn decompression_stops_at_the_limit() {
-    for compress in [gzip, zstd] {
+    for compress in [gzip, zlib, zstd] {
         let block = compress(&vec![0; 1 << 20]);
         assert_eq!(payload::decompress_at_most(&block, 1 << 20).unwrap().len(), 1 << 20);
         assert_eq!(payload::decompress_at_most(&block, usize::MAX).unwrap().len(), 1 << 20);
@@ -125,6 +159,7 @@ fn json_names_what_the_payload_is_instead() {
     let table = [
         (gzip(b"{}"), "compressed with gzip"),
         (zstd(b"{}"), "compressed with zstd"),
+        (zlib(b"{}"), "begins like zlib"),
         (b"H4sIAAAA".to_vec(), "Base64"),
         (b"\xff\xfe{\0}\0".to_vec(), "UTF-16"),
         (b"\xfe\xff\0{\0}".to_vec(), "UTF-16"),

@@ -1,0 +1,47 @@
+//! Decompresses zlib.
+//!
+//! **A header of two bytes proves nothing,** so a payload is zlib only if all of it decodes and its checksums match.
+//! Output beyond a small limit is therefore decoded and discarded. To bound that work, a payload that is still valid
+//! after [`DECOMPRESSION_LIMIT`] bytes of output counts as zlib.
+
+use flate2::{Decompress, FlushDecompress, Status};
+
+use super::{
+    compressed::{DECOMPRESSION_LIMIT, without_padding},
+    error::PayloadError,
+    magic::has_zlib_header,
+};
+
+/// The content of one or more zlib streams. None if the payload is anything else.
+pub(super) fn decompress(mut rest: &[u8], limit: usize) -> Option<Result<Vec<u8>, PayloadError>> {
+    if !has_zlib_header(rest) {
+        return None;
+    }
+    let mut decoder = Decompress::new(true);
+    let mut chunk = [0; 8 << 10];
+    let mut plain = Vec::new();
+    let mut length = 0;
+    while length <= limit.max(DECOMPRESSION_LIMIT) {
+        let read_before = decoder.total_in();
+        let written_before = decoder.total_out();
+        let status = decoder.decompress(rest, &mut chunk, FlushDecompress::None).ok()?;
+        let read = usize::try_from(decoder.total_in() - read_before).ok()?;
+        let written = usize::try_from(decoder.total_out() - written_before).ok()?;
+        rest = &rest[read..];
+        length += written;
+        if length <= limit {
+            plain.extend_from_slice(&chunk[..written]);
+        }
+        if status == Status::StreamEnd {
+            rest = without_padding(rest);
+            if rest.is_empty() {
+                break;
+            }
+            decoder.reset(true);
+        } else if read == 0 && written == 0 {
+            // The payload ends before its checksum.
+            return None;
+        }
+    }
+    Some(if length <= limit { Ok(plain) } else { Err(PayloadError::TooLarge { limit }) })
+}
