@@ -1,4 +1,4 @@
-//! The text of a [`KinesisPosition`], for configuration files and command lines.
+//! The text of a [`KinesisPosition`], for configuration files and command lines, and of an [`Origin`], for the log.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -6,7 +6,7 @@ use aws_smithy_types::date_time::{DateTime, Format};
 
 use crate::{
     error::KinesisError,
-    position::{AskedPosition, KinesisPosition, Position},
+    position::{AskedPosition, KinesisPosition, Origin, Position},
     util::cut::cut,
 };
 
@@ -35,6 +35,23 @@ impl fmt::Display for KinesisPosition {
             }
             AskedPosition::Fixed(Position::Sequence(shard, number)) => write!(f, "at {shard}:{number}"),
             AskedPosition::Fixed(Position::After(shard, number)) => write!(f, "after {shard}:{number}"),
+        }
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Horizon => f.write_str("horizon"),
+            Self::Latest => f.write_str("latest"),
+            Self::Timestamp(millis) => write!(f, "{}", KinesisPosition::timestamp(*millis)),
+            Self::At(from) => match from.sub_sequence_number() {
+                0 => write!(f, "at record {}", from.sequence_number()),
+                // A plain record counts as one user record, so this is also how a shard opens after a checkpoint.
+                1 => write!(f, "after record {} (if aggregated, after its first user record)", from.sequence_number()),
+                skipped => write!(f, "after {skipped} user records of record {}", from.sequence_number()),
+            },
+            Self::After(number) => write!(f, "after record {number}"),
         }
     }
 }
@@ -97,6 +114,24 @@ fn time(text: &str) -> Option<i64> {
 mod tests {
     use super::*;
     use crate::types::extended_sequence_number::ExtendedSequenceNumber;
+
+    // L5
+    #[test]
+    fn an_origin_is_logged_in_words() {
+        let at = |number: &str| Origin::At(number.parse().unwrap());
+        let table = [
+            (Origin::Horizon, "horizon"),
+            (Origin::Latest, "latest"),
+            (Origin::Timestamp(1_767_225_600_123), "2026-01-01T00:00:00.123Z"),
+            (at("220"), "at record 220"),
+            (at("220:1"), "after record 220 (if aggregated, after its first user record)"),
+            (at("220:7"), "after 7 user records of record 220"),
+            (Origin::After("220".into()), "after record 220"),
+        ];
+        for (origin, text) in table {
+            assert_eq!(origin.to_string(), text);
+        }
+    }
 
     // R3
     #[test]

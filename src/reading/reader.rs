@@ -236,7 +236,7 @@ impl Reader {
     pub(crate) fn log_opening(&mut self) {
         if let Some(OpeningLine { origin, decided_by, position }) = self.opening_line.take() {
             let (shard, epoch, position) = (&self.shard.id, self.opening.epoch, position.map(tracing::field::display));
-            tracing::info!(%shard, epoch, ?origin, decided_by, position, "opened the shard");
+            tracing::info!(%shard, epoch, origin = origin.to_string(), decided_by, position, "opened the shard");
         }
     }
 

@@ -154,7 +154,7 @@ impl Warnings {
         let due = lock(&self.0).take_due(now);
         for (Line { what, action, kind, .. }, Repeats { since, count, last, .. }) in due {
             let (line, within) = ([what, action].join(" "), now - since);
-            let kind = kind.is_some().then(|| tracing::field::debug(kind));
+            let kind = kind.map(tracing::field::debug);
             tracing::warn!(stream, kind, count, ?within, last, "{} ({count} more)", line.trim_end());
         }
     }

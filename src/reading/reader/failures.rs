@@ -34,7 +34,7 @@ impl Reader {
     pub(super) fn handle_failure(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
         let outcome = match failure.kind() {
             FailureKind::Throttled => {
-                self.shard.count(|counts| counts.throttles += 1);
+                self.shard.count(|counts| counts.throttled(failure));
                 ReadOutcome::Throttled
             }
             FailureKind::IteratorExpired => self.expired(failure),

@@ -204,7 +204,7 @@ impl Reader {
             Refusal::Expected => self.subscribe_again(),
             Refusal::Lasting if self.may_poll() => self.poll_instead(&failure),
             _ if failure.kind() == FailureKind::Throttled && failure.action() == Action::SubscribeToShard => {
-                self.shard.count(|counts| counts.throttles += 1);
+                self.shard.count(|counts| counts.throttled(failure));
                 self.subscribe_again()
             }
             // The consumer is gone, and cannot be registered again: the stream may have too many.

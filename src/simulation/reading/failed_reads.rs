@@ -360,7 +360,7 @@ async fn an_outage_of_many_shards_logs_one_line_and_then_counts() {
     assert_eq!(from.map(lines), [1, 1, 0, 2]);
     let counted = logged.with("status::warnings: a read failed (").remove(0);
     // Each of the fifty readers failed once a second, until its lease was in doubt after ten seconds.
-    assert!(counted.contains("count=499") && counted.contains("kind=Some(Unreachable)"), "{counted}");
+    assert!(counted.contains("count=499") && counted.contains("kind=Unreachable"), "{counted}");
 }
 
 // R10

@@ -5,7 +5,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::timing::SILENCE_LIMIT,
-    error::KinesisError,
+    error::{KinesisError, service::ServiceFailure},
     position::Checkpoint,
     state::nack::{Disposition, Nack},
 };
@@ -66,6 +66,7 @@ struct Silence {
     is_told: bool,
     /// When the reader gave up.
     gave_up_at: Option<Instant>,
+    last_throttle: Option<ServiceFailure>,
 }
 
 impl ShardCounts {
@@ -98,8 +99,21 @@ impl ShardCounts {
 
     /// Notes that a call of the reader is sent: a read, or one that finds the place to read from.
     pub(crate) fn asked(&mut self, now: Instant, is_read: bool) {
-        let silence = Silence { since: now, has_read: false, is_told: false, gave_up_at: None };
+        let silence = Silence { since: now, has_read: false, is_told: false, gave_up_at: None, last_throttle: None };
         self.reading.silence.get_or_insert(silence).has_read |= is_read;
+    }
+
+    /// Counts a call of the reader that was throttled.
+    pub(crate) fn throttled(&mut self, failure: ServiceFailure) {
+        self.throttles += 1;
+        if let Some(silence) = &mut self.reading.silence {
+            silence.last_throttle = Some(failure);
+        }
+    }
+
+    /// The last throttle since the last response. Its code tells the quota of KMS from that of the shard.
+    pub(super) fn last_throttle(&self) -> Option<String> {
+        self.reading.silence.as_ref()?.last_throttle.as_ref().map(ToString::to_string)
     }
 
     /// Notes that the place to read from was found. If no read was sent before, the service is not silent: what follows

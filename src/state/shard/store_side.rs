@@ -344,8 +344,9 @@ impl Shard {
             if is_read { inner.counts.unanswered_warning(now) } else { None }
         });
         if let Some(lasted) = lasted {
+            let last_throttle = self.write(|inner| inner.counts.last_throttle());
             tracing::warn!(
-                stream = %self.context.stream, shard = %self.id, ?lasted,
+                stream = %self.context.stream, shard = %self.id, ?lasted, last_throttle,
                 "the reads of a shard have had no answer for long: they are throttled, hang or fail, or an \
                  exactly-once sink has not said where to resume; `stats()` shows when one succeeds"
             );

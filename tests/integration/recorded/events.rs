@@ -23,10 +23,13 @@ use http_body_util::StreamBody;
 use kinesis_stream::{FanOut, KinesisBroker, KinesisError, KinesisStream, Subscription};
 use kinesis_stream_support::{Emulator, Op, chain};
 use serde_json::Value;
-use tokio::time::{Duration, sleep};
+use tokio::time::{self, Duration, sleep};
 
 use super::overlay::{Overlay, response};
-use crate::wire::{eventually, item, quick, record};
+use crate::{
+    postgres::log::Log,
+    wire::{eventually, item, quick, record},
+};
 
 /// How much of a frame arrives at a time.
 const CHUNK: usize = 16 << 10;
@@ -143,4 +146,36 @@ async fn a_denial_of_kms_in_the_event_stream_is_reported_at_once() {
     let error = item(&mut subscribed(&kinesis, &overlay, quick("s")).await).await.unwrap().unwrap_err();
     assert!(matches!(error, KinesisError::Read { failures: 1, .. }), "{error}");
     assert!(chain(&error).contains("KMSAccessDeniedException: as the service words it"), "{}", chain(&error));
+}
+
+// R9, R11
+#[tokio::test]
+async fn the_warning_of_throttled_reads_names_kms() {
+    let refusal: fn() -> HttpResponse = || {
+        let body = r#"{"__type":"KMSThrottlingException","message":"as the service words it"}"#;
+        response(400, "application/x-amz-json-1.1", body.into())
+    };
+    let in_stream: fn() -> HttpResponse = || sending(iter::once(exception("KMSThrottlingException")), &Arc::default());
+    let polled = KinesisStream::new("s");
+    let pushed = polled.clone().fan_out(FanOut::registered("alerts"));
+    let mut warnings = Vec::new();
+    for (stream, throttle) in [(polled, refusal), (pushed.clone(), refusal), (pushed, in_stream)] {
+        let log = Log::capture();
+        let kinesis = Emulator::start();
+        kinesis.create_stream("s", 1).await;
+        let overlay = Overlay::new(move |op, _| matches!(op, Op::GetRecords | Op::SubscribeToShard).then(throttle));
+        let broker = KinesisBroker::from_config(overlay.config(&kinesis.endpoint())).connect().await.unwrap();
+        let mut subscription = broker.subscribe(stream).await.unwrap();
+        let stats = subscription.stats_handle();
+        let reader = tokio::spawn(async move { while subscription.next().await.is_some() {} });
+        eventually("a throttle", async || stats.snapshot().shards.iter().any(|shard| shard.throttles > 0)).await;
+        // From here on, the overlay answers each read without the network.
+        time::pause();
+        sleep(Duration::from_secs(45)).await;
+        time::resume();
+        warnings.push(log.with(&["no answer for long", "KMSThrottlingException: as the service words it"]).len());
+        broker.shutdown().await;
+        reader.await.unwrap();
+    }
+    assert_eq!(warnings, [1; 3]);
 }
