@@ -1,7 +1,7 @@
 //! Leases in a DynamoDB table, which the instances of a consumer share.
 //!
 //! Read in this order: `write` and `reading` (the calls), `expression` (a conditional write), `row`, `checkpoint` and
-//! `attribute` (the format), `keys`, `counters`, `take_id`, `table`, `client`, `attempt_timeout` and `mismatch`.
+//! `attribute` (the format), `keys`, `counters`, `take_id`, `table`, `client` and `mismatch`.
 //!
 //! **Each step is one conditional call,** and its refusal shows the row. The holder's writes are also conditional on
 //! the counter, so a call that was abandoned cannot take effect after a later one. A take stores a random id; after a
@@ -15,7 +15,6 @@ use std::{fmt, sync::Arc};
 use aws_config::SdkConfig;
 use aws_sdk_dynamodb::Client;
 
-mod attempt_timeout;
 mod attribute;
 mod checkpoint;
 mod client;
@@ -152,8 +151,8 @@ impl DynamoDbLeaseStore {
     /// [`from_config`](Self::from_config).
     ///
     /// The timeout of one attempt is 1 s, and the first pause between attempts is at most 50 ms, because the library
-    /// abandons a call after a `renew_interval`, 3 s by default. An attempt gets up to 2 s if the table is so distant
-    /// that a new connection needs that.
+    /// abandons a call after a `renew_interval`, 3 s by default. At a round trip of 350 ms, new connections time out
+    /// and slow the start down: set a longer timeout with [`from_config`](Self::from_config).
     ///
     /// # Errors
     ///
@@ -164,7 +163,7 @@ impl DynamoDbLeaseStore {
     }
 
     /// Leases in this table, with this configuration and its retries and timeouts. If it sets no timeout of an attempt,
-    /// that is as for [`new`](Self::new).
+    /// that is 1 s.
     ///
     /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials) take
     /// precedence over it.

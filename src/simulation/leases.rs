@@ -1,7 +1,5 @@
 //! Taking, holding and sharing leases.
 
-#[cfg(feature = "dynamodb")]
-mod distant_table;
 mod foreign_rows;
 mod holding;
 mod lease_handle;

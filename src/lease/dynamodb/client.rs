@@ -8,13 +8,12 @@ use std::{
 
 use aws_config::{Region, SdkConfig, retry::RetryConfig};
 use aws_credential_types::provider::SharedCredentialsProvider;
-use aws_sdk_dynamodb::Client;
+use aws_sdk_dynamodb::{Client, config::Builder};
 use futures::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
 
-use super::attempt_timeout;
 use crate::{
     aws::{
         config::{self, Access},
@@ -29,6 +28,10 @@ use crate::{
     },
     util::mutex::lock,
 };
+
+/// The timeout of one attempt of a call. The library abandons a call after a renewal interval, 3 s by default, and a
+/// second attempt is worth more than a long first one.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a call waits for credentials that are being loaded. The library abandons a call after a renewal interval, 3
 /// s by default; before that, this returns an error that says what is missing.
@@ -162,7 +165,8 @@ impl Connected {
         let config = proxy::past_for_this_host(config, endpoint.as_deref());
         let (config, credentials) = credentials::in_background(&config);
         let pool = OwnClients::new(&config).pool(CALL_SILENCE);
-        let mut config = attempt_timeout::limited(&config).interceptor(DeadConnections);
+        let mut config =
+            Builder::from(&config::with_call_timeout(config, ATTEMPT_TIMEOUT)).interceptor(DeadConnections);
         if let Some(pool) = pool {
             config = config.http_client(pool);
         }

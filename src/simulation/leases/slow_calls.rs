@@ -52,7 +52,7 @@ async fn a_table_that_takes_longer_than_a_renew_interval_to_read_is_read() {
             let next = limit * 2;
             format!(
                 "stream s: the lease store failed while reading the leases: the rows were not read within {limit}s: the \
-                 table is slow, large or throttled; the next read may take {next}s"
+                 table is unreachable, slow, large or throttled; the next read may take {next}s"
             )
         });
         assert_eq!(said.last(), last.as_ref(), "{slow} s");
