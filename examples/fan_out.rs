@@ -77,7 +77,7 @@ async fn archive(quakes: Subscription, path: &Path) -> Result<Vec<String>, Failu
         // Settle records only after they are on the disk.
         file.sync_data().await?;
         archived.extend(batch.iter().map(id_of));
-        batch.commit().await?;
+        batch.ack();
     }
     Ok(archived)
 }
@@ -94,7 +94,12 @@ async fn alert(quakes: Subscription, strong: f64) -> Result<Vec<(String, bool)>,
         // Stands for the slow call that raises the alert.
         sleep(Duration::from_millis(20)).await;
         // Ask for a checkpoint at once, so that a restart seldom raises the alert again.
-        quake.commit().await?;
+        // After a transient error, the library keeps trying to store the checkpoint.
+        if let Err(error) = quake.commit().await
+            && error.class() != ErrorClass::Transient
+        {
+            return Err(error);
+        }
         Ok((id, true))
     };
     let looked_at = quakes.tolerant().map_ok(look).try_buffer_unordered(16).try_collect().await;

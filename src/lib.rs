@@ -4,37 +4,63 @@
 //! and merges. You settle each record separately; the checkpoint of its shard follows, and never passes an unsettled
 //! record.
 //!
-//! ```no_run
-//! use std::time::Duration;
+//! There are two ways to consume it. The README has each as a whole program.
 //!
+//! # A pipeline
+//!
+//! Chain the combinators that you know, and settle the records at the end:
+//!
+//! ```no_run
+//! # use std::time::Duration;
+//! # async fn enrich(quake: Delivery) -> Option<Delivery<String>> { Some(quake.map(|_| String::new())) }
+//! # async fn write(rows: &Batch<String>) -> std::io::Result<()> { Ok(()) }
+//! # async fn example() -> Result<(), KinesisError> {
 //! use kinesis_stream::prelude::*;
 //!
-//! async fn enrich(quake: Delivery) -> Result<Delivery<String>, KinesisError> {
-//!     Ok(quake.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+//! let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
+//! let quakes = broker.subscribe(KinesisStream::new("quakes").deaggregate()).await?;
+//! let consumed = quakes
+//!     .tolerant() // Drops the errors that the library logs and handles.
+//!     .map(async |quake| Ok(enrich(quake?).await)) // Your lookup: nacks and returns `None` at an error or a timeout.
+//!     .buffer_unordered(64)
+//!     .try_filter_map(future::ok)
+//!     .try_chunks_timeout(500, Duration::from_millis(50))
+//!     .try_for_each(async |chunk| {
+//!         let rows = Batch::from_iter(chunk);
+//!         match write(&rows).await {
+//!             Ok(()) => rows.ack(),
+//!             Err(error) => rows.nack_because(error),
+//!         }
+//!         Ok(())
+//!     })
+//!     .await;
+//! broker.shutdown().await; // Stores the checkpoints, also after an error.
+//! consumed
+//! # }
+//! # use kinesis_stream::{Batch, Delivery, KinesisError};
+//! ```
+//!
+//! [`ack`](Delivery::ack) returns at once, and [`commit`](Delivery::commit) waits until the checkpoint is stored. A
+//! delivery that you drop is delivered again, unless you set [`ack_on_drop`](KinesisStream::ack_on_drop).
+//!
+//! # A function for each record
+//!
+//! [`handle`](DeliveryStreamExt::handle) settles each record by the result of your function:
+//!
+//! ```no_run
+//! # use std::time::Duration;
+//! # use kinesis_stream::prelude::*;
+//! # async fn page(place: &str) -> anyhow::Result<()> { Ok(()) }
+//! # async fn example(broker: ConnectedKinesisBroker) -> Result<(), KinesisError> {
+//! async fn notify(quake: &Delivery) -> anyhow::Result<()> {
+//!     let place = str::from_utf8(quake.payload()).map_err(HandlerError::reject)?; // A dead letter at once.
+//!     page(place).await // After any other error, the record is retried.
 //! }
 //!
-//! #[tokio::main]
-//! async fn main() -> Result<(), KinesisError> {
-//!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-//!     let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
-//!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-//!     let quakes = broker.subscribe(quakes).await?;
-//!     let consumed = quakes
-//!         .tolerant() // Drops the errors that the library logs and handles.
-//!         .map(async |quake| enrich(quake?).await)
-//!         .buffer_unordered(64)
-//!         .chunks_timeout(500, Duration::from_millis(50))
-//!         .map(Ok)
-//!         .try_for_each(async |chunk| {
-//!             let rows = chunk.into_iter().collect::<Result<Vec<_>, KinesisError>>()?;
-//!             rows.iter().for_each(|row| println!("{}", row.payload()));
-//!             commit_all(rows).await?; // A checkpoint never passes an unsettled record.
-//!             Ok(())
-//!         })
-//!         .await;
-//!     broker.shutdown().await; // Stores the checkpoints and releases the leases, also after an error.
-//!     consumed
-//! }
+//! let quakes = KinesisStream::new("quakes").deaggregate();
+//! let quakes = quakes.max_attempts(5).dead_letter("quakes-dead").pause_on_outage();
+//! broker.subscribe(quakes).await?.handle(32, notify).timeout(Duration::from_secs(10)).await
+//! # }
 //! ```
 //!
 //! # Pages

@@ -50,7 +50,7 @@
 //!         .tolerant()
 //!         .map_ok(async |delivery| {
 //!             let rows = store(delivery.payload()).await?;
-//!             delivery.commit().await?;
+//!             delivery.ack();
 //!             Ok(rows)
 //!         })
 //!         .try_buffer_unordered(64)

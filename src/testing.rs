@@ -13,7 +13,7 @@
 //! async fn handle(order: Delivery) -> Result<(), KinesisError> {
 //!     match str::from_utf8(order.payload()) {
 //!         Ok("out of stock") => order.nack_because("out of stock"),
-//!         Ok(_) => drop(order.commit().await?),
+//!         Ok(_) => order.ack(),
 //!         Err(malformed) => order.reject(malformed),
 //!     }
 //!     Ok(())
@@ -111,7 +111,7 @@ pub fn batch<R: Into<TestRecord>>(records: impl IntoIterator<Item = R>) -> (Batc
 ///         if order.payload() == "no book" {
 ///             return Ok(order.nack_because("out of stock"));
 ///         }
-///         order.commit().await.map(drop)
+///         Ok(order.ack())
 ///     })
 ///     .await?;
 ///

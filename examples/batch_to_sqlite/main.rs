@@ -69,7 +69,12 @@ async fn consume(kinesis: &Kinesis, db: &Path, inserted: impl Fn(usize)) -> Resu
     while let Some(batch) = batches.try_next().await? {
         // SQLite blocks the thread.
         inserted(block_in_place(|| table.insert(&batch))?);
-        batch.commit().await?;
+        // After a transient error, the library keeps trying to store the checkpoint.
+        if let Err(error) = batch.commit().await
+            && error.class() != ErrorClass::Transient
+        {
+            return Err(error.into());
+        }
     }
     broker.shutdown().await;
     Ok(())

@@ -5,6 +5,7 @@ use std::{
     io::{self, Write},
     path::Path,
     sync::Arc,
+    time::Duration,
 };
 
 use kinesis_stream::prelude::*;
@@ -29,14 +30,19 @@ pub(crate) async fn archive(quakes: Subscription, run: &str, to: &Path, journal:
         .buffered(64)
         // Append all events that are ready, 64 at most, in one write. Appends run one after the other, so the file
         // keeps the order of the shards.
-        .try_ready_chunks(64)
-        .map_err(|failed| failed.1)
+        .try_chunks_timeout(64, Duration::ZERO)
         .and_then(|lines| append(Arc::clone(&file), lines, journal))
         .map_ok(|lines| stream::iter(lines).map(Ok))
         .try_flatten()
         // Commits that wait at the same time share one write to the lease store.
         .try_for_each_concurrent(64, async |line| {
-            journal.about(&line).settled(line.commit().await?);
+            let steps = journal.about(&line);
+            match line.commit().await {
+                Ok(commit) => steps.settled(commit),
+                // The library keeps trying to store the checkpoint.
+                Err(error) if error.class() == ErrorClass::Transient => {}
+                Err(error) => return Err(error.into()),
+            }
             Ok(())
         })
         .await

@@ -64,7 +64,7 @@ async fn enrich(quake: Delivery, service: &Gazetteer, table: &Table) -> Result<O
     match service.nearest_town(quake.payload(), quake.attempt()).await {
         Ok(town) => {
             table.lock().await.push((id.clone(), town));
-            quake.commit().await?;
+            quake.ack();
             Ok(Some(id))
         }
         Err(failure) => {

@@ -288,12 +288,14 @@ impl<T> Batch<T> {
     /// shard, the result is therefore [`Commit::Deferred`].
     ///
     /// ```
-    /// # use kinesis_stream::{Batch, KinesisError};
+    /// # use kinesis_stream::{Batch, ErrorClass, KinesisError};
     /// # async fn send(rows: Vec<&[u8]>) -> Vec<Result<(), String>> { Vec::new() }
     /// async fn store(batch: Batch) -> Result<(), KinesisError> {
     ///     let results = send(batch.payloads().map(|payload| payload.as_ref()).collect()).await;
-    ///     batch.commit_except(|index, _| results[index].is_err()).await?;
-    ///     Ok(())
+    ///     match batch.commit_except(|index, _| results[index].is_err()).await {
+    ///         Err(error) if error.class() != ErrorClass::Transient => Err(error),
+    ///         _ => Ok(()), // After a transient error, the library keeps trying to store the checkpoint.
+    ///     }
     /// }
     /// ```
     ///
@@ -329,12 +331,14 @@ impl<T> Batch<T> {
     /// If it precedes other records of its shard, the result is therefore [`Commit::Deferred`].
     ///
     /// ```
-    /// # use kinesis_stream::{Batch, KinesisError};
+    /// # use kinesis_stream::{Batch, ErrorClass, KinesisError};
     /// # async fn send(rows: Vec<&[u8]>) -> Vec<Result<(), String>> { Vec::new() }
     /// async fn store(batch: Batch) -> Result<(), KinesisError> {
     ///     let results = send(batch.payloads().map(|payload| payload.as_ref()).collect()).await;
-    ///     batch.commit_rejecting(|index, _| results[index].as_ref().err()).await?;
-    ///     Ok(())
+    ///     match batch.commit_rejecting(|index, _| results[index].as_ref().err()).await {
+    ///         Err(error) if error.class() != ErrorClass::Transient => Err(error),
+    ///         _ => Ok(()), // After a transient error, the library keeps trying to store the checkpoint.
+    ///     }
     /// }
     /// ```
     ///

@@ -42,7 +42,7 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///             }
     ///         }
     ///         insert(&rows).await;
-    ///         commit_all(rows).await?;
+    ///         rows.into_iter().for_each(Delivery::ack);
     ///         ended?;
     ///     }
     ///     Ok(())
@@ -53,7 +53,7 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///   `timeout`; with zero, a vector holds only the items that are ready now.
     /// - **It ends** with the source. Items that are left are yielded before that, at once.
     /// - **Errors** are items like all others. [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout) yields
-    ///   them as such.
+    ///   them as such. Prefer it to collecting a chunk into a `Result`, which drops the good items with the error.
     ///
     /// Dropping it drops the source and then the items that it holds. For deliveries, [`DeliveryStreamExt::batches`]
     /// does more: see there.
@@ -92,7 +92,8 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     ///         .try_chunks_timeout(500, Duration::from_millis(50))
     ///         .try_for_each(async |chunk| {
     ///             insert(&chunk).await;
-    ///             commit_all(chunk).await.map(drop)
+    ///             chunk.into_iter().for_each(Delivery::ack);
+    ///             Ok(())
     ///         })
     ///         .await
     /// }

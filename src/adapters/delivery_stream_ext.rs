@@ -201,7 +201,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///         .buffer_by_key(32, async |delivery| {
     ///             // One booking of an account at a time, in the order in which they were put.
     ///             balance(delivery.partition_key(), delivery.payload()).await?;
-    ///             delivery.commit().await
+    ///             delivery.ack();
+    ///             Ok(())
     ///         })
     ///         .try_for_each(async |_| Ok(()))
     ///         .await

@@ -21,13 +21,15 @@ use crate::{
 /// [`Batch::commit`](crate::Batch::commit) does the same.
 ///
 /// ```
-/// # use kinesis_stream::{Commit, Delivery, KinesisError, commit_all};
+/// # use kinesis_stream::{Delivery, ErrorClass, KinesisError, commit_all};
 /// # async fn insert(rows: &[&[u8]]) {}
 /// async fn store(deliveries: Vec<Delivery>) -> Result<(), KinesisError> {
 ///     let rows: Vec<&[u8]> = deliveries.iter().map(|delivery| delivery.payload().as_ref()).collect();
 ///     insert(&rows).await;
-///     commit_all(deliveries).await?;
-///     Ok(())
+///     match commit_all(deliveries).await {
+///         Err(error) if error.class() != ErrorClass::Transient => Err(error),
+///         _ => Ok(()), // After a transient error, the library keeps trying to store the checkpoint.
+///     }
 /// }
 /// ```
 ///

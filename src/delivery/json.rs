@@ -27,7 +27,8 @@ impl Delivery {
     ///         Err(malformed) => return Ok(malformed.reject()),
     ///     };
     ///     insert(quake.payload()).await?;
-    ///     quake.commit().await.map(drop)
+    ///     quake.ack();
+    ///     Ok(())
     /// }
     /// ```
     ///

@@ -19,16 +19,15 @@ use crate::{
 /// which redelivers the record. Writes to other systems can carry [`epoch`](Self::epoch) as a fencing token.
 ///
 /// ```
-/// use kinesis_stream::{Delivery, KinesisError};
+/// use kinesis_stream::Delivery;
 ///
 /// # async fn transcode(_: &[u8]) {}
-/// async fn work(delivery: Delivery) -> Result<(), KinesisError> {
+/// async fn work(delivery: Delivery) {
 ///     let lease = delivery.lease();
 ///     tokio::select! {
-///         () = transcode(delivery.payload()) => drop(delivery.commit().await?),
+///         () = transcode(delivery.payload()) => delivery.ack(),
 ///         () = lease.lost() => eprintln!("{} has moved, epoch {} is over", lease.shard(), lease.epoch()),
 ///     }
-///     Ok(())
 /// }
 /// ```
 #[derive(Clone)]

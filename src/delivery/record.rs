@@ -260,7 +260,8 @@ impl<T> Delivery<T> {
     ///     let span = delivery.span();
     ///     async {
     ///         insert(delivery.payload()).await?;
-    ///         delivery.commit().await.map(drop)
+    ///         delivery.ack();
+    ///         Ok(())
     ///     }
     ///     .instrument(span)
     ///     .await
@@ -285,7 +286,8 @@ impl<T> Delivery<T> {
     ///
     /// [`KinesisError::Store`] if the lease store fails five times in a row. This takes about 1.5 seconds if the store
     /// returns errors, and half a minute if it does not respond. The record stays settled, and the library keeps
-    /// retrying the write.
+    /// retrying the write. So a service should go on after this error, as the example of
+    /// [`commit_all`](crate::commit_all) does, and not pass it on with `?`.
     ///
     /// # Cancel safety
     ///
@@ -324,12 +326,12 @@ impl<T> Delivery<T> {
     /// error in one of these to keep its [`source`](std::error::Error::source).
     ///
     /// ```
-    /// # use kinesis_stream::{Delivery, KinesisError};
+    /// # use kinesis_stream::Delivery;
     /// # async fn insert(_: &[u8]) -> Result<(), std::io::Error> { Ok(()) }
-    /// async fn work(delivery: Delivery) -> Result<(), KinesisError> {
+    /// async fn work(delivery: Delivery) {
     ///     match insert(delivery.payload()).await {
-    ///         Ok(()) => delivery.commit().await.map(drop),
-    ///         Err(failed) => Ok(delivery.nack_because(failed)),
+    ///         Ok(()) => delivery.ack(),
+    ///         Err(failed) => delivery.nack_because(failed),
     ///     }
     /// }
     /// ```
@@ -392,7 +394,8 @@ impl<T> Delivery<T> {
     ///         Ok(row) => insert(row).await?,
     ///         Err(malformed) => return Ok(delivery.reject(malformed)),
     ///     }
-    ///     delivery.commit().await.map(drop)
+    ///     delivery.ack();
+    ///     Ok(())
     /// }
     /// ```
     pub fn reject(self, reason: impl fmt::Display) {

@@ -405,7 +405,7 @@ impl KinesisStream {
     }
 
     /// Makes dropping a delivery acknowledge it: short for `on_drop(OnDrop::Ack)`. This also acknowledges the
-    /// deliveries in a cancelled future.
+    /// deliveries that an early `?`, `take_while` or a cancelled future drops: see `docs/cookbook.md`.
     pub fn ack_on_drop(self) -> Self {
         self.on_drop(OnDrop::Ack)
     }
