@@ -23,7 +23,11 @@ struct Quake {
 }
 
 async fn notify(quake: &Delivery<Quake>) -> anyhow::Result<()> {
-    Ok(writeln!(std::io::stdout(), "a quake near {}", quake.payload().place)?)
+    let place = &quake.payload().place;
+    if place.is_empty() {
+        return Err(HandlerError::reject("the quake has no place").into());
+    }
+    Ok(writeln!(std::io::stdout(), "a quake near {place}")?)
 }
 
 #[tokio::main]

@@ -8,15 +8,12 @@
 //! ```
 //!
 //! Without AWS, use the variables that `kinesis-stream serve quakes` prints, and run `echo hello | kinesis-stream put`.
-#![expect(clippy::unused_async, reason = "`enrich` stands for a call to a service")]
+#![expect(clippy::unused_async, reason = "`look_up` and `write` stand for calls to services")]
 
-use std::{io::Write, time::Duration};
+use std::io::Write;
 
 use kinesis_stream::prelude::*;
-
-async fn enrich(quake: Delivery) -> Result<Delivery<String>, KinesisError> {
-    Ok(quake.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
-}
+use tokio::time::{Duration, timeout};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -26,17 +23,36 @@ async fn main() -> anyhow::Result<()> {
     let quakes = broker.subscribe(quakes).await?;
     let consumed = quakes
         .tolerant() // Drops the errors that the library logs and handles.
-        .map(async |quake| enrich(quake?).await)
+        .map(async |quake| Ok(enrich(quake?).await))
         .buffer_unordered(64)
-        .chunks_timeout(500, Duration::from_millis(50))
-        .map(Ok)
+        .try_filter_map(future::ok) // Leaves out the failed lookups.
+        .try_chunks_timeout(500, Duration::from_millis(50))
         .try_for_each(async |chunk| {
-            let rows = chunk.into_iter().collect::<Result<Vec<_>, KinesisError>>()?;
-            rows.iter().try_for_each(|row| writeln!(std::io::stdout(), "{}", row.payload()))?;
-            commit_all(rows).await?; // A checkpoint never passes an unsettled record.
+            let rows = Batch::from_iter(chunk);
+            match write(&rows).await {
+                Ok(()) => rows.ack(),
+                Err(error) => rows.nack_because(error), // Logs the error, and delivers the records again.
+            }
             Ok(())
         })
         .await;
-    broker.shutdown().await; // Stores the checkpoints and releases the leases, also after an error.
+    broker.shutdown().await; // Stores the progress, also after an error.
     consumed
+}
+
+async fn enrich(quake: Delivery) -> Option<Delivery<String>> {
+    match timeout(Duration::from_secs(5), look_up(&quake)).await {
+        Ok(Ok(row)) => return Some(quake.map(|_| row)),
+        Ok(Err(error)) => quake.nack_because(error),
+        Err(_) => quake.nack_because("the lookup timed out"),
+    }
+    None
+}
+
+async fn look_up(quake: &Delivery) -> anyhow::Result<String> {
+    Ok(String::from_utf8_lossy(quake.payload()).into_owned())
+}
+
+async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
+    Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
 }

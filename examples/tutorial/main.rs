@@ -1,7 +1,7 @@
 //! The programs of `docs/tutorial.md` in one binary. The first argument names the program, as in
 //! `cargo run -p store-examples --example tutorial read`.
 //!
-//! Each other file in this folder is a whole `src/main.rs`, exactly as the tutorial prints it.
+//! Each other file in this folder is a whole `src/main.rs`, as a reader has it after a step of the tutorial.
 
 /// Includes each file in a module, whose `run` calls the file's private `main`.
 macro_rules! programs {

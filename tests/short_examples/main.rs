@@ -7,6 +7,8 @@ mod failover;
 mod mixed;
 mod pager;
 mod process;
+mod quickstart;
+mod recipes;
 mod runs;
 mod stops;
 mod storms;

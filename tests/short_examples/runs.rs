@@ -84,11 +84,11 @@ async fn the_quickstart_prints_every_record_and_logs_when_kinesis_goes_away() {
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn the_quickstart_shuts_down_after_an_error() {
     let (kinesis, folder) = (kinesis_with("quakes").await, Folder::new());
-    let mut example = folder.command("quickstart", &kinesis).stdout(std::process::Stdio::piped()).spawn().unwrap();
-    drop(example.stdout.take());
-    kinesis.put("quakes", "key", "unprintable").await;
+    let example = folder.command("quickstart", &kinesis).spawn().unwrap();
+    folder.line("quickstart.err", "opened the shard").await;
+    kinesis.client().delete_stream().stream_name("quakes").send().await.unwrap();
     assert_eq!(ended(example).await.code(), Some(1));
-    folder.line("quickstart.err", "Broken pipe").await;
+    assert!(folder.line("quickstart.err", "Error: ").await.contains("quakes"));
     folder.line("quickstart.err", "consumer quake-archive: closed").await;
 }
 

@@ -53,12 +53,31 @@ fn imports(example: &str) -> BTreeSet<String> {
     &named & &available
 }
 
+/// An example without its head comment.
+fn code(example: &str) -> &str {
+    example.split_once("\n\n").unwrap().1
+}
+
+/// The program with each old text, which it must have once, replaced by the new one.
+pub(crate) fn edited(program: &str, edits: &[(&str, &str)]) -> String {
+    edits.iter().fold(program.to_owned(), |program, (old, new)| {
+        assert_eq!(program.matches(old).count(), 1, "{old}");
+        program.replace(old, new)
+    })
+}
+
+/// The program without the lines by which a test causes trouble.
+fn untroubled(program: &str) -> String {
+    program.split_inclusive('\n').filter(|line| !line.contains("trouble::")).collect()
+}
+
 #[test]
-fn the_readme_shows_the_pager_then_the_quickstart_and_their_dependencies() {
+fn the_readme_shows_the_quickstart_then_the_pager_and_their_dependencies() {
     let readme = include_str!("../../README.md");
     let shown: Vec<_> = readme.match_indices("```rust").map(|(at, _)| block(&readme[at..], "rust,no_run")).collect();
-    let code = |example: &'static str| example.split_once("\n\n").unwrap().1.lines().collect::<Vec<_>>();
-    assert_eq!(shown, [code(PAGER), code(QUICKSTART)]);
+    assert_eq!(shown[..2], [QUICKSTART, PAGER].map(|example| code(example).lines().collect::<Vec<_>>()));
+    let imported: BTreeSet<String> = shown.iter().flat_map(|program| imports(&program.join("\n"))).collect();
+    assert_eq!(imported, crates(block(readme, "toml")));
     assert_eq!(block(readme, "toml"), [vec!["[dependencies]"], block(PAGER, "toml")].concat());
     for needed in block(QUICKSTART, "toml") {
         // The README may add features to a dependency.
@@ -72,9 +91,28 @@ fn the_troubled_pager_is_the_readmes_program_with_more_lines_in_its_handler() {
     let (_head, troubled) = include_str!("troubled_pager.rs").split_once("\n\n").unwrap();
     let mut troubled: Vec<_> = troubled.lines().collect();
     let handler = troubled.iter().position(|line| line.starts_with("async fn notify")).unwrap();
-    let output = troubled.iter().position(|line| line.contains("writeln!")).unwrap();
-    troubled.drain(handler + 1..output);
-    assert_eq!(troubled, block(include_str!("../../README.md"), "rust,no_run"));
+    let body = troubled.iter().position(|line| line.contains("let place")).unwrap();
+    troubled.drain(handler + 1..body);
+    assert_eq!(troubled, code(PAGER).lines().collect::<Vec<_>>());
+}
+
+#[test]
+fn the_troubled_quickstarts_are_the_readmes_pipeline_with_a_few_settings() {
+    let lease_table = [
+        ("    let broker =", "    let table = kinesis_stream::DynamoDbLeaseStore::new(\"leases\")?;\n    let broker ="),
+        (".close_on_signals()", ".lease_store(table).close_on_signals()"),
+    ];
+    let troubled = edited(code(QUICKSTART), &lease_table);
+    assert_eq!(untroubled(code(include_str!("troubled_quickstart.rs"))), troubled);
+
+    let decoding_and_dropping = [
+        ("subscribe(quakes)", "subscribe(quakes.ack_on_drop())"),
+        (".map(async", ".decode_each(kinesis_stream::payload::json)\n        .map(async"),
+        ("quake: Delivery)", "quake: Delivery<u32>)"),
+        ("quake: &Delivery)", "quake: &Delivery<u32>)"),
+        ("String::from_utf8_lossy(quake.payload()).into_owned()", "quake.payload().to_string()"),
+    ];
+    assert_eq!(untroubled(code(include_str!("dropping_quickstart.rs"))), edited(&troubled, &decoding_and_dropping));
 }
 
 #[test]
@@ -84,14 +122,8 @@ fn the_main_function_of_the_pager_has_at_most_12_lines() {
 
 #[test]
 fn the_tutorial_lists_the_crates_that_its_programs_import() {
-    let imported: BTreeSet<String> = crate::tutorial::programs().into_iter().flat_map(imports).collect();
+    let imported: BTreeSet<String> = crate::tutorial::PROGRAMS.iter().flat_map(|(_, code)| imports(code)).collect();
     assert_eq!(imported, crates(block(include_str!("../../docs/tutorial.md"), "toml")));
-}
-
-#[test]
-fn the_cookbook_shows_the_pager() {
-    let (_head, code) = PAGER.split_once("\n\n").unwrap();
-    assert_eq!(block(include_str!("../../docs/cookbook.md"), "rust,no_run"), code.lines().collect::<Vec<_>>());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The README's first program, with a handler that panics for one place and whose downstream a test can take away.
+//! The README's pager, with a handler that panics for one place and whose downstream a test can take away.
 //! `text.rs` checks that it differs in nothing else.
 
 use std::{io::Write, time::Duration};
@@ -16,7 +16,11 @@ async fn notify(quake: &Delivery<Quake>) -> anyhow::Result<()> {
     if std::fs::exists("downstream-hangs")? {
         std::future::pending::<()>().await;
     }
-    Ok(writeln!(std::io::stdout(), "a quake near {}", quake.payload().place)?)
+    let place = &quake.payload().place;
+    if place.is_empty() {
+        return Err(HandlerError::reject("the quake has no place").into());
+    }
+    Ok(writeln!(std::io::stdout(), "a quake near {place}")?)
 }
 
 #[tokio::main]

@@ -1,4 +1,4 @@
-//! The README's first program as a process: one bad record costs one dead letter, and an outage costs none.
+//! The README's pager as a process: one bad record costs one dead letter, and an outage costs none.
 
 use std::{collections::BTreeSet, fs, ops::Range};
 
@@ -111,4 +111,17 @@ async fn a_malformed_record_at_the_size_limit_gets_a_letter_and_the_program_goes
     let letters = finish(&pager, example, (0..10).collect(), 1).await;
     assert_eq!(letters[0].record().sequence_number().as_str(), number);
     assert!(letters[0].reason().contains("JSON"), "{}", letters[0].reason());
+}
+
+// B3, B9
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn a_run_of_records_that_the_handler_rejects_is_no_outage() {
+    let pager = Pager::new("pager").await;
+    let example = pager.start().await;
+    pager.kinesis.put_all("quakes", (0..100).map(|id| (id.to_string(), r#"{"place": ""}"#))).await;
+    eventually("all are set aside, with no good record after them", async || letters(&pager).await.len() == 100).await;
+    put(&pager, 0..10).await;
+    let letters = finish(&pager, example, (0..10).collect(), 100).await;
+    assert!(letters.iter().all(|letter| letter.reason() == "the quake has no place"));
 }

@@ -1,7 +1,8 @@
 //! Follows `docs/tutorial.md` as a reader does. The page is the script:
 //!
 //! - "terminal N" in the prose selects a terminal, and "Ctrl-C in terminal N" interrupts its command.
-//! - A `rust` block is the program that `cargo run` runs from then on.
+//! - A `rust` block is the program that `cargo run` runs from then on, or with `ignore` an excerpt of it. A `diff`
+//!   block changes the program. Empty lines separate its hunks.
 //! - A `sh` block is a command for the selected terminal.
 //! - A `text` block has lines that the selected terminal must print, in any order. `…` matches any text. Apart from
 //!   the log, a command must print nothing else.
@@ -17,12 +18,15 @@ use std::{
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 
-use crate::process::{Folder, ended, eventually, stop};
+use crate::{
+    process::{Folder, ended, eventually, stop},
+    text::edited,
+};
 
 const TUTORIAL: &str = include_str!("../../docs/tutorial.md");
 
 /// The programs in the example `tutorial`, in the order of the page.
-const PROGRAMS: [(&str, &str); 6] = [
+pub(crate) const PROGRAMS: [(&str, &str); 6] = [
     ("read", include_str!("../../examples/tutorial/read.rs")),
     ("decode", include_str!("../../examples/tutorial/decode.rs")),
     ("retry", include_str!("../../examples/tutorial/retry.rs")),
@@ -34,7 +38,7 @@ const PROGRAMS: [(&str, &str); 6] = [
 enum Step {
     Select(u32),
     Interrupt,
-    Program(&'static str),
+    Program { tag: &'static str, text: &'static str },
     Run(&'static str),
     Expect(&'static str),
 }
@@ -56,16 +60,19 @@ fn steps() -> Vec<Step> {
             ("toml", _) => {}
             ("sh", command) => steps.push(Step::Run(command)),
             ("text", lines) => steps.push(Step::Expect(lines)),
-            (tag, code) if tag.starts_with("rust") => steps.push(Step::Program(code)),
+            (tag @ ("rust,no_run" | "rust,ignore" | "diff"), text) => steps.push(Step::Program { tag, text }),
             (tag, _) => panic!("the tutorial has a block with the unknown tag {tag:?}"),
         }
     }
     steps
 }
 
-/// The code of all programs that the page prints.
-pub(crate) fn programs() -> Vec<&'static str> {
-    steps().into_iter().filter_map(|step| if let Step::Program(code) = step { Some(code) } else { None }).collect()
+/// The program after the changes of a `diff` block.
+fn patched(program: &str, diff: &str) -> String {
+    diff.split("\n\n").fold(program.to_owned(), |program, hunk| {
+        let side = |sign| hunk.lines().filter_map(|line| line.strip_prefix([' ', sign])).collect::<Vec<_>>().join("\n");
+        edited(&program, &[(&side('-'), &side('+'))])
+    })
 }
 
 /// Whether a line is the pattern, in which `…` stands for any text. The emulator may listen on any port.
@@ -167,7 +174,20 @@ fn process(command: &str, program: &str) -> Command {
 
 #[test]
 fn the_tutorial_prints_the_programs_that_its_test_runs() {
-    assert_eq!(programs(), PROGRAMS.map(|(_, code)| code));
+    let mut programs = PROGRAMS.into_iter();
+    let mut previous = "";
+    for step in steps() {
+        let Step::Program { tag, text } = step else { continue };
+        let (name, code) = programs.next().expect("an example has the program");
+        match tag {
+            "diff" => assert_eq!(patched(previous, text), code),
+            "rust,ignore" => assert!(code.contains(text), "{name} lacks its excerpt"),
+            _ => assert_eq!(text, code),
+        }
+        assert!(text == code || TUTORIAL.contains(&format!("(../examples/tutorial/{name}.rs)")), "no link to {name}");
+        previous = code;
+    }
+    assert_eq!(programs.next(), None);
 }
 
 #[test]
@@ -182,11 +202,12 @@ fn only_an_ellipsis_matches_other_text() {
 async fn each_command_of_the_tutorial_prints_what_the_page_shows() {
     let (folder, mut jobs) = (Folder::new(), BTreeMap::<u32, Job>::new());
     let (mut terminal, mut program, mut exports) = (0, "", Vec::new());
+    let mut programs = PROGRAMS.into_iter();
     for (number, step) in steps().into_iter().enumerate() {
         match step {
             Step::Select(selected) => terminal = selected,
             Step::Interrupt => jobs.remove(&terminal).expect("a command runs").interrupt(&folder).await,
-            Step::Program(code) => program = PROGRAMS.iter().find(|it| it.1 == code).expect("an example has it").0,
+            Step::Program { .. } => program = programs.next().expect("an example has it").0,
             Step::Run(command) => {
                 if let Some(previous) = jobs.remove(&terminal) {
                     previous.finish(&folder).await;

@@ -1,0 +1,170 @@
+//! The README's pipeline as a process: it loses nothing when its lease store, its lookup or its write fails.
+
+use std::{collections::BTreeSet, fs, ops::Range};
+
+use kinesis_stream_testing::{AwsError, DynamoDb, Emulator, Faults, Op, Server};
+use rustix::process::Signal;
+use tokio::{
+    process::Child,
+    time::{Duration, sleep, timeout},
+};
+
+use crate::process::{Folder, ended, eventually, stop};
+
+const TROUBLED: &str = "troubled_quickstart";
+const DROPPING: &str = "dropping_quickstart";
+
+/// A copy of the pipeline, with its lease table and a stream of two shards. The keys `alice` and `bob` have one each.
+struct Quickstart {
+    example: &'static str,
+    kinesis: Emulator,
+    table: Server,
+    table_faults: Faults,
+    _dynamodb: DynamoDb,
+    folder: Folder,
+}
+
+impl Quickstart {
+    async fn new(example: &'static str) -> Self {
+        let (kinesis, dynamodb, table_faults) = (Emulator::start(), DynamoDb::start(), Faults::default());
+        kinesis.create_stream("quakes", 2).await;
+        dynamodb.create_table("leases", "leaseKey").await;
+        let table = dynamodb.faulty(&table_faults);
+        Self { example, kinesis, table, table_faults, _dynamodb: dynamodb, folder: Folder::new() }
+    }
+
+    fn start(&self) -> Child {
+        let mut command = self.folder.command(self.example, &self.kinesis);
+        command.env("AWS_ENDPOINT_URL_DYNAMODB", self.table.endpoint()).spawn().unwrap()
+    }
+
+    fn begin(&self, trouble: &str) {
+        fs::write(self.folder.0.join(trouble), "").unwrap();
+    }
+
+    fn end(&self, trouble: &str) {
+        fs::remove_file(self.folder.0.join(trouble)).unwrap();
+    }
+
+    async fn put(&self, key: &str, ids: Range<u32>) {
+        let records: Vec<_> = ids.map(|id| (key.to_owned(), id.to_string())).collect();
+        self.kinesis.put_all("quakes", records).await;
+    }
+
+    /// The rows that the last run has written.
+    fn rows(&self) -> BTreeSet<u32> {
+        self.folder.lines(&format!("{}.out", self.example)).iter().map(|line| line.parse().unwrap()).collect()
+    }
+
+    async fn written(&self, ids: Range<u32>) {
+        let expected: BTreeSet<u32> = ids.clone().collect();
+        eventually(&format!("the rows are {ids:?}"), async || self.rows() == expected).await;
+    }
+
+    async fn logged(&self, text: &str) -> String {
+        self.folder.line(&format!("{}.err", self.example), text).await
+    }
+}
+
+// A1
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn the_pipeline_goes_on_while_dynamodb_throttles_for_ten_seconds() {
+    let program = Quickstart::new(TROUBLED).await;
+    let mut example = program.start();
+    program.put("alice", 0..10).await;
+    program.written(0..10).await;
+
+    let throttling = program.table_faults.on(Op::UpdateItem).fail(AwsError::THROTTLED);
+    for second in 1..=10 {
+        program.put("alice", 10 * second..10 * second + 10).await;
+        sleep(Duration::from_secs(1)).await;
+    }
+    throttling.lift();
+    assert!(throttling.hits() >= 5);
+    assert_eq!(example.try_wait().unwrap(), None, "the program has ended");
+
+    program.put("alice", 110..120).await;
+    program.written(0..120).await;
+    assert!(stop(example, Signal::TERM).await.success());
+}
+
+// A2
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn with_ack_on_drop_the_records_around_a_malformed_one_are_written() {
+    let program = Quickstart::new(DROPPING).await;
+    program.kinesis.put_all("quakes", [("alice", "1"), ("alice", "oops"), ("alice", "2")]).await;
+    assert_eq!(ended(program.start()).await.code(), Some(1));
+    program.logged("cannot decode the payload as JSON").await;
+    let first_run = program.rows();
+
+    program.put("alice", 3..4).await;
+    let example = program.start();
+    eventually("the restart has caught up", async || program.rows().contains(&3)).await;
+    assert!(stop(example, Signal::TERM).await.success());
+    assert_eq!(&first_run | &program.rows(), BTreeSet::from([1, 2, 3]));
+}
+
+// A2
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn with_ack_on_drop_the_lookups_that_an_error_cancels_are_repeated_at_the_next_start() {
+    let program = Quickstart::new(DROPPING).await;
+    program.kinesis.put_all("quakes", [("alice", "1"), ("alice", "2"), ("alice", "oops")]).await;
+    program.begin("alice-hangs");
+    assert_eq!(ended(program.start()).await.code(), Some(1));
+    program.logged("consumer quake-archive: closed").await;
+
+    program.end("alice-hangs");
+    assert_eq!(ended(program.start()).await.code(), Some(1));
+    assert_eq!(program.rows(), BTreeSet::from([1, 2]));
+}
+
+// B10
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn a_shard_is_served_while_the_lookups_of_the_other_hang() {
+    let program = Quickstart::new(TROUBLED).await;
+    program.put("bob", 0..100).await;
+    let example = program.start();
+    program.written(0..100).await;
+
+    program.begin("alice-hangs");
+    program.put("alice", 200..1_200).await;
+    sleep(Duration::from_secs(2)).await; // The shard is polled once a second, and then takes all slots.
+    for end in [150, 200] {
+        program.put("bob", end - 50..end).await;
+        timeout(Duration::from_secs(30), program.written(0..end)).await.expect("the other shard is served");
+    }
+    let warning = program.logged("the lookup timed out").await;
+    assert!(warning.contains("WARN") && warning.contains("shardId-000000000000"), "{warning}");
+
+    program.end("alice-hangs");
+    program.written(0..1_200).await;
+    assert!(stop(example, Signal::TERM).await.success());
+}
+
+// A2, A7
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn a_failed_lookup_or_write_is_logged_and_retried_also_with_ack_on_drop() {
+    let case = async |example: &'static str, trouble: &str, reason: &str| {
+        let program = Quickstart::new(example).await;
+        program.put("alice", 0..20).await;
+        program.begin(trouble);
+        let example = program.start();
+        let warning = program.logged(reason).await;
+        assert!(warning.contains("WARN"), "{warning}");
+        program.end(trouble);
+        program.written(0..20).await;
+        assert!(stop(example, Signal::TERM).await.success());
+    };
+    for example in [TROUBLED, DROPPING] {
+        tokio::join!(
+            case(example, "alice-fails", "no such place"),
+            case(example, "alice-hangs", "the lookup timed out"),
+            case(example, "write-fails", "the disk is full"),
+        );
+    }
+}

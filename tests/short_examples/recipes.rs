@@ -1,0 +1,179 @@
+//! Recipes of the cookbook, run on their printed text. Each file in `recipes/` is one code block of that page.
+
+#![expect(clippy::future_not_send, reason = "a recipe is `Send` if the function that it gets is")]
+
+#[test]
+fn the_cookbook_prints_the_recipes_that_these_tests_run() {
+    let cookbook = include_str!("../../docs/cookbook.md");
+    for recipe in
+        [include_str!("recipes/by_drop.rs"), include_str!("recipes/chunks.rs"), include_str!("recipes/own_sink.rs")]
+    {
+        assert!(cookbook.contains(&format!("```rust\n{recipe}```")), "the cookbook lacks\n{recipe}");
+    }
+}
+
+mod by_drop {
+    use std::{cell::Cell, io};
+
+    use kinesis_stream::testing::{self, Verdict};
+    use tokio::time::{Duration, timeout};
+
+    include!("recipes/by_drop.rs");
+
+    // A2
+    #[tokio::test(start_paused = true)]
+    async fn filtered_and_handled_records_are_acknowledged_and_a_failed_one_is_retried() {
+        let (quakes, verdicts) = testing::subscription(["strong 1", "weak", "strong 2"]).stream(quakes()).await;
+        let calls = Cell::new(0);
+        let alert = async |_: &[u8]| {
+            calls.set(calls.get() + 1);
+            if calls.get() == 1 { Err(io::Error::other("busy")) } else { Ok(()) }
+        };
+        alert_all(quakes, alert).await.unwrap();
+        assert_eq!(calls.get(), 3);
+        assert_eq!(verdicts.all(), [Verdict::Acked, Verdict::Acked, Verdict::Acked]);
+        assert_eq!(verdicts.attempts(0)[0], Verdict::Nacked { reason: Some("busy".into()), after: None });
+    }
+
+    // A2
+    #[tokio::test(start_paused = true)]
+    async fn a_question_mark_acknowledges_the_record_that_failed() {
+        let (quakes, verdicts) = testing::subscription(["no number"]).stream(quakes()).await;
+        let parsed = quakes.tolerant().err_into().try_for_each_concurrent(64, async |quake| {
+            str::from_utf8(quake.payload())?.parse::<u32>()?;
+            anyhow::Ok(())
+        });
+        parsed.await.unwrap_err();
+        assert_eq!(verdicts.all(), [Verdict::Acked]);
+    }
+
+    // A2
+    #[tokio::test(start_paused = true)]
+    async fn take_while_acknowledges_the_record_at_which_it_stops() {
+        let (quakes, verdicts) = testing::subscription(["weak", "strong", "weak"]).stream(quakes()).await;
+        let weak = quakes.take_while(|quake| future::ready(quake.as_ref().unwrap().payload() == "weak"));
+        assert_eq!(weak.count().await, 1);
+        assert_eq!(verdicts.all(), [Verdict::Acked, Verdict::Acked, Verdict::Open]);
+    }
+
+    // A2
+    #[tokio::test(start_paused = true)]
+    async fn a_cancelled_future_acknowledges_the_record_that_it_owns() {
+        let (mut quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
+        let hang = async |_quake: Delivery| future::pending::<()>().await;
+        timeout(Duration::from_secs(1), hang(quakes.try_next().await.unwrap().unwrap())).await.unwrap_err();
+        assert_eq!(verdicts.all(), [Verdict::Acked]);
+    }
+
+    // A2
+    #[tokio::test(start_paused = true)]
+    async fn cancelling_the_whole_recipe_acknowledges_no_unfinished_record() {
+        let (quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
+        timeout(Duration::from_secs(5), alert_all(quakes, async |_| future::pending().await)).await.unwrap_err();
+        assert_eq!(verdicts.all(), [Verdict::Dropped]);
+    }
+}
+
+mod chunks {
+    use std::{cell::Cell, io};
+
+    use kinesis_stream::{
+        DynamoDbLeaseStore,
+        testing::{self, Verdict},
+    };
+    use kinesis_stream_testing::{AwsError, DynamoDb, Emulator, Faults, Op};
+    use tokio::time::timeout;
+
+    include!("recipes/chunks.rs");
+
+    // A2, A7
+    #[tokio::test(start_paused = true)]
+    async fn a_chunk_whose_write_fails_is_written_again() {
+        for on_drop in [OnDrop::Redeliver, OnDrop::Ack] {
+            let stream = KinesisStream::new("quakes").on_drop(on_drop);
+            let (quakes, verdicts) = testing::subscription(["1", "2"]).stream(stream).await;
+            let is_first = Cell::new(true);
+            let insert =
+                async |_: &[Delivery]| if is_first.replace(false) { Err(io::Error::other("busy")) } else { Ok(()) };
+            archive(quakes, insert).await.unwrap();
+            let attempts = [Verdict::Nacked { reason: Some("busy".into()), after: None }, Verdict::Acked];
+            assert_eq!(verdicts.attempts(0), attempts);
+            assert_eq!(verdicts.attempts(1), attempts);
+        }
+    }
+
+    // A1
+    #[tokio::test]
+    async fn a_commit_that_fails_ends_nothing_and_its_checkpoint_is_stored_later() {
+        let (kinesis, dynamodb, faults) = (Emulator::start(), DynamoDb::start(), Faults::default());
+        kinesis.create_stream("quakes", 1).await;
+        kinesis.put_all("quakes", (0..501).map(|id| (id.to_string(), "quake"))).await;
+        dynamodb.create_table("leases", "leaseKey").await;
+        let table = dynamodb.faulty(&faults);
+        let leases = DynamoDbLeaseStore::new("leases").unwrap().endpoint(table.endpoint()).region("us-east-1");
+        let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
+        let broker = broker.lease_store(leases.test_credentials()).connect().await.unwrap();
+        let stream = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).stop_at_tip();
+
+        // The table refuses all writes from the first chunk to the second, so the first commit has to fail.
+        let rows = Cell::new(0);
+        let insert = async |chunk: &[Delivery]| {
+            if rows.get() == 0 {
+                let _throttling = faults.on(Op::UpdateItem).fail(AwsError::THROTTLED);
+            } else {
+                faults.lift_all();
+            }
+            rows.set(rows.get() + chunk.len());
+            Ok(())
+        };
+        for run in ["the first run", "a restart"] {
+            let quakes = broker.subscribe(stream.clone()).await.unwrap();
+            let closer = quakes.closer();
+            timeout(Duration::from_mins(1), archive(quakes, &insert)).await.unwrap().unwrap();
+            assert!(closer.close().await.is_complete());
+            assert_eq!(rows.get(), 501, "after {run}");
+        }
+    }
+}
+
+mod own_sink {
+    use kinesis_stream::testing::{self, Verdict};
+    use tokio::{
+        io::{BufWriter, duplex},
+        time::{Duration, timeout},
+    };
+
+    include!("recipes/own_sink.rs");
+
+    // A1
+    #[tokio::test(start_paused = true)]
+    async fn each_record_is_flushed_and_acknowledged() {
+        let (quakes, verdicts) = testing::subscription(["1", "2"]).await;
+        let mut output = Vec::new();
+        copy(quakes, BufWriter::new(&mut output)).await.unwrap();
+        assert_eq!(output, b"12");
+        assert_eq!(verdicts.all(), [Verdict::Acked, Verdict::Acked]);
+    }
+
+    // A2
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_write_ends_the_pipeline_and_acknowledges_nothing_also_with_ack_on_drop() {
+        let stream = KinesisStream::new("quakes").ack_on_drop();
+        let (quakes, verdicts) = testing::subscription(["1", "2"]).stream(stream).await;
+        let (output, reader) = duplex(1);
+        drop(reader);
+        let error = copy(quakes, output).await.unwrap_err();
+        assert_eq!(verdicts.get(0), Verdict::Nacked { reason: Some(error.to_string()), after: None });
+        assert_ne!(verdicts.get(1), Verdict::Acked);
+    }
+
+    // A2
+    #[tokio::test(start_paused = true)]
+    async fn a_record_in_the_sink_is_not_acknowledged_when_the_pipeline_is_dropped() {
+        let stream = KinesisStream::new("quakes").ack_on_drop();
+        let (quakes, verdicts) = testing::subscription(["more than fits"]).stream(stream).await;
+        let (output, _reader) = duplex(1);
+        timeout(Duration::from_secs(5), copy(quakes, output)).await.unwrap_err();
+        assert_eq!(verdicts.all(), [Verdict::Dropped]);
+    }
+}

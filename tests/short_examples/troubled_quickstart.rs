@@ -1,0 +1,53 @@
+//! The README's pipeline, with a lease table, and with a lookup and a write that a test can disturb.
+//! `text.rs` checks that it differs in nothing else.
+mod trouble;
+
+use std::io::Write;
+
+use kinesis_stream::prelude::*;
+use tokio::time::{Duration, timeout};
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let table = kinesis_stream::DynamoDbLeaseStore::new("leases")?;
+    let broker = KinesisBroker::new().consumer("quake-archive").lease_store(table).close_on_signals().connect().await?;
+    let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
+    let quakes = broker.subscribe(quakes).await?;
+    let consumed = quakes
+        .tolerant() // Drops the errors that the library logs and handles.
+        .map(async |quake| Ok(enrich(quake?).await))
+        .buffer_unordered(64)
+        .try_filter_map(future::ok) // Leaves out the failed lookups.
+        .try_chunks_timeout(500, Duration::from_millis(50))
+        .try_for_each(async |chunk| {
+            let rows = Batch::from_iter(chunk);
+            match write(&rows).await {
+                Ok(()) => rows.ack(),
+                Err(error) => rows.nack_because(error), // Logs the error, and delivers the records again.
+            }
+            Ok(())
+        })
+        .await;
+    broker.shutdown().await; // Stores the progress, also after an error.
+    consumed
+}
+
+async fn enrich(quake: Delivery) -> Option<Delivery<String>> {
+    match timeout(Duration::from_secs(5), look_up(&quake)).await {
+        Ok(Ok(row)) => return Some(quake.map(|_| row)),
+        Ok(Err(error)) => quake.nack_because(error),
+        Err(_) => quake.nack_because("the lookup timed out"),
+    }
+    None
+}
+
+async fn look_up(quake: &Delivery) -> anyhow::Result<String> {
+    trouble::meet(quake.partition_key().unwrap_or_default(), "no such place").await?;
+    Ok(String::from_utf8_lossy(quake.payload()).into_owned())
+}
+
+async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
+    trouble::meet("write", "the disk is full").await?;
+    Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
+}
