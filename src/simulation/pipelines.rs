@@ -19,6 +19,7 @@ mod panics;
 mod rejections;
 mod resequence;
 mod retries;
+mod rivals;
 mod stalls;
 mod starts;
 mod steps;

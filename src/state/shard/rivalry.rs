@@ -3,6 +3,9 @@
 //!
 //! Two such programs take the claim from each other, and each skips what the other has written. One process that
 //! replaces another does so too, for a moment and without harm, so only a rivalry that lasts becomes an error.
+//!
+//! **A lull does not show that the rival has gone:** on a quiet stream, it claims only when records arrive. But the
+//! deploys that begin and end a process explain only so many lulls, and a rival that stays causes ever more.
 
 use tokio::time::{Duration, Instant};
 
@@ -13,6 +16,10 @@ use crate::{
     status::stats::OngoingFailure,
 };
 
+/// How many lulls start the `patience` anew. One lies between the two deploys of a process. Another may come before
+/// that, because the process notices the last claim of its predecessor only at its own next write.
+const LULLS_OF_DEPLOYS: u32 = 2;
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Rivalry {
@@ -21,6 +28,8 @@ pub(super) struct Rivalry {
     /// The epoch of a later claim that the sink has refused.
     refused: Option<u64>,
     last_seen: Option<Instant>,
+    /// How many lulls have started the `patience` anew.
+    lulls: u32,
     denial: Option<Denial>,
 }
 
@@ -40,7 +49,12 @@ impl Rivalry {
 
     /// Notes a rival. Returns the failure once per `patience`.
     pub(super) fn seen(&mut self, error: KinesisError, patience: Duration, now: Instant) -> Option<OngoingFailure> {
-        if self.last_seen.replace(now).is_some_and(|before| now - before >= RIVAL_MEMORY) {
+        let lull = self.last_seen.replace(now).map_or(Duration::ZERO, |before| now - before);
+        if lull >= RIVAL_MEMORY {
+            self.lulls = 0;
+            self.denial = None;
+        } else if lull >= FAILURE_MEMORY && self.lulls < LULLS_OF_DEPLOYS {
+            self.lulls += 1;
             self.denial = None;
         }
         Denial::note(&mut self.denial, |_| error, patience, now)
@@ -49,5 +63,31 @@ impl Rivalry {
     pub(super) fn ongoing(&self, now: Instant) -> Option<OngoingFailure> {
         let is_recent = self.last_seen.is_some_and(|at| now - at < FAILURE_MEMORY);
         Some(self.denial.as_ref().filter(|_| is_recent)?.ongoing(now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Z2
+    #[test]
+    fn a_rivalry_lasts_unless_two_deploys_explain_it() {
+        // The seconds at which a rival is seen, and the first one at which that is an error.
+        let table: [(&[u64], _); 5] = [
+            (&[0, 59, 118, 120], Some(120)),
+            (&[0, 20, 90, 200, 220], None),
+            (&[0, 200, 250, 300, 320], Some(320)),
+            (&[0, 600, 1_200, 1_800], Some(1_800)),
+            (&[0, 600, 1_200, 4_800, 5_000, 5_200], None),
+        ];
+        for (seconds, expected) in table {
+            let (mut rivalry, start) = (Rivalry::default(), Instant::now());
+            let first = seconds.iter().copied().find(|second| {
+                let now = start + Duration::from_secs(*second);
+                rivalry.seen(KinesisError::NotConnected, Duration::from_mins(2), now).is_some()
+            });
+            assert_eq!(first, expected, "{seconds:?}");
+        }
     }
 }
