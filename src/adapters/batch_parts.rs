@@ -47,6 +47,8 @@ pub(super) struct BatchParts<T> {
     answered: Option<(AfterCall, Instant)>,
     /// The records that failed, and the pause before their next attempt, until that was begun.
     retry: Option<(Batch<T>, Option<Duration>)>,
+    /// The end of the last such pause.
+    retry_at: Option<Instant>,
     /// The parts of the batch that wait for their call, in reverse order: the last element goes next.
     rest: Vec<Buffered<Batch<T>>>,
     /// Set with `in_order`.
@@ -83,6 +85,7 @@ impl<T> BatchParts<T> {
             call: StepCall { step, began: Tick::default() },
             answered: None,
             retry: None,
+            retry_at: None,
             rest: vec![Buffered::new(batch)],
             sink,
             is_halved: false,
@@ -107,6 +110,7 @@ impl<T> BatchParts<T> {
             Some((failed, _)) if !failed.assignment().redelivers() => return self.give_up(failed),
             Some((failed, Some(pause))) => {
                 self.retry = Some((failed, None));
+                self.retry_at = Some(Instant::now() + pause);
                 return NextStep::Pause(pause);
             }
             Some((failed, None)) => {
@@ -172,6 +176,11 @@ impl<T> BatchParts<T> {
             return Err(batch);
         }
         self.rest.insert(0, Buffered::new(batch));
+        if let Some((_, pause @ None)) = &mut self.retry
+            && self.trials.as_ref().is_some_and(Trials::keeps_pause)
+        {
+            *pause = self.retry_at.map(|at| at - Instant::now());
+        }
         Ok(())
     }
 
@@ -263,7 +272,7 @@ impl<T> BatchParts<T> {
             AfterCall::Halve(first, reason) => {
                 if let Some(record) = part.deliveries.first() {
                     record.handle().report(Notice::BatchHalved);
-                    record.handle().call_failed(&reason);
+                    record.call_failed(&reason);
                 }
                 let second = part.split_off(first);
                 self.is_halved = true;
@@ -293,6 +302,9 @@ impl<T> BatchParts<T> {
         let is_poison = self.evidence.called(ends.iter().all(|end| *end == RecordEnd::Done)) && self.sink.is_some();
         for (mut delivery, end) in part.into_iter().zip(ends) {
             let RecordEnd::Failed(nack, reason) = end else {
+                if self.is_halved || delivery.is_redelivery() {
+                    delivery.recovered();
+                }
                 done.push(delivery);
                 continue;
             };

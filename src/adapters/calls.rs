@@ -247,6 +247,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         self.retries.succeeded();
         if let Some(before) = before {
             before.restore(delivery);
+            delivery.recovered();
         }
     }
 

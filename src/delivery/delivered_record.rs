@@ -169,7 +169,7 @@ impl DeliveredRecord {
         }
         let mut decided = decide(nack, self.attempts, self.handle.settings());
         if let Some(blocked) = self.kept(nack, decided, place).filter(|kept| !kept.is_local()) {
-            self.tell_watchdog(nack, decided, &reason);
+            self.tell_watchdog(nack, decided, &reason, place);
             return blocked;
         }
         let mut charged = nack;
@@ -179,7 +179,7 @@ impl DeliveredRecord {
             charged = Nack::Retry(Some(pause));
             decided = Disposition::Redeliver(pause);
         }
-        self.tell_watchdog(nack, decided, &reason);
+        self.tell_watchdog(nack, decided, &reason, place);
         let kept = self.kept(charged, decided, place);
         let is_retried_alone = kept.is_some() && matches!(self.record, RecordHolder::Part(..));
         OpenVerdict::nacked(&mut self.verdict, nack, &reason, is_retried_alone);
@@ -197,11 +197,30 @@ impl DeliveredRecord {
         disposition
     }
 
+    /// None for a whole record.
+    fn part_id(&self) -> Option<u64> {
+        if let RecordHolder::Part(_, rank) = self.record { Some(rank.id()) } else { None }
+    }
+
+    /// Reports a failed call after which the delivery is not nacked.
+    pub(super) fn call_failed(&self, reason: &Reason) {
+        let setback = Setback { part: self.part_id(), ..Setback::without_pause(reason) };
+        self.handle.state.attempt_failed(self.handle.ticket, &setback, false);
+    }
+
+    /// Ends the failures of a part. Those of a whole record end when it is settled.
+    pub(super) fn recovered(&self) {
+        if let Some(part) = self.part_id() {
+            self.handle.state.part_recovered(self.handle.ticket, part);
+        }
+    }
+
     /// Reports a failed attempt.
-    fn tell_watchdog(&self, nack: Nack, decided: Disposition, reason: &Reason) {
+    fn tell_watchdog(&self, nack: Nack, decided: Disposition, reason: &Reason, place: RetryPlace) {
         if nack.symptom().is_some() || nack == Nack::Reject {
             let pause = if let Disposition::Redeliver(pause) = decided { pause } else { Duration::ZERO };
-            let setback = Setback { reason, pause, is_deferral: nack.pause().is_some() };
+            let part = self.part_id().filter(|_| place != RetryPlace::Stream);
+            let setback = Setback { reason, pause, is_deferral: nack.pause().is_some(), part };
             self.handle.state.attempt_failed(self.handle.ticket, &setback, nack == Nack::Reject);
         }
     }

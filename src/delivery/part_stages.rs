@@ -51,6 +51,11 @@ pub(crate) struct PartRank {
 impl PartRank {
     pub(super) const WHOLE: Self = Self { first: 0, width: u64::MAX };
 
+    /// A number that tells the part from the other open parts of its record, and is the same in each delivery.
+    pub(super) fn id(self) -> u64 {
+        self.first
+    }
+
     pub(super) fn divide(self, parts: usize) -> impl Iterator<Item = Self> {
         let width = self.width / (parts as u64).max(1);
         (0..parts).map(move |index| Self { first: self.first + index as u64 * width, width })

@@ -150,7 +150,7 @@ impl ShardHandle {
 
     /// Tells the watchdog of a failed call that began with the record, and after which the record is not nacked.
     pub(crate) fn call_failed(&self, reason: &Reason) {
-        self.state.attempt_failed(self.ticket, &Setback { reason, pause: Duration::ZERO, is_deferral: false }, false);
+        self.state.attempt_failed(self.ticket, &Setback::without_pause(reason), false);
     }
 
     /// Takes a turn for a retry. During an outage only probes get one, and this returns the time of the next probe

@@ -1,6 +1,18 @@
 //! A step that retries in place has its own attempts (A14). They must not count against the sink behind it.
 
-use crate::{delivery::record::Delivery, state::evidence::FailureHistory};
+use crate::{config::redelivery::Reason, delivery::record::Delivery, state::evidence::FailureHistory};
+
+impl<T> Delivery<T> {
+    /// Tells the watchdog of a failed call that began with this delivery, and after which it is not nacked.
+    pub(crate) fn call_failed(&self, reason: &Reason) {
+        self.acker.delivered.call_failed(reason);
+    }
+
+    /// Tells the watchdog that a call has succeeded for a delivery that may have failed in the same step.
+    pub(crate) fn recovered(&self) {
+        self.acker.delivered.recovered();
+    }
+}
 
 /// What a delivery was when its first call in a step failed.
 #[derive(Clone, Copy, Debug)]

@@ -26,5 +26,6 @@ mod steps;
 mod stops;
 mod table;
 mod targets;
+mod trials;
 mod two_sinks;
 pub(super) mod windows;

@@ -19,7 +19,7 @@ use crate::{
         probes::{Admitted, Probes},
         streak::{Streak, Symptom},
     },
-    status::stats::SinkFailure,
+    status::{stall::Outage, stats::SinkFailure},
 };
 
 /// How many functions are remembered. A program may make a new step for each chunk of its records.
@@ -242,6 +242,11 @@ impl Breaker {
     /// Whether only probes are delivered.
     pub(super) fn is_open(&self) -> bool {
         self.probes.is_some()
+    }
+
+    /// Why the breaker is open. An inferred outage goes first, because its advice also covers a declared one.
+    pub(super) fn outage(&self) -> Option<Outage> {
+        self.streaks().filter_map(Streak::outage).max()
     }
 
     /// Whether a function fails for every record.

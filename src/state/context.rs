@@ -41,6 +41,7 @@ use crate::{
     status::{
         failures::Failures,
         metering::Meter,
+        stall::Outage,
         stats::{ErrorCounts, OngoingFailure},
         warnings::{Cause, Warnings, log_failure},
     },
@@ -370,14 +371,18 @@ impl SubscriptionContext {
         if !self.lifecycle.is_running() {
             return;
         }
-        let what = if failure.is_paused {
+        let what = if failure.outage == Some(Outage::Inferred) {
+            "the sink is unavailable: delivery is paused until a probe succeeds. The outage is inferred from ten \
+             records that failed in a row. If the sink is down, restore it. If the records are bad, reject them, as \
+             with `HandlerError::reject`"
+        } else if failure.is_paused {
             "the sink is unavailable: delivery is paused until a probe succeeds"
         } else if symptom == Symptom::Timeout {
             "every call times out: the sink may hang. These calls spend no attempts until one succeeds, or until no \
              new record has failed for twice the longest `retry_backoff`. Set `pause_on_outage` for longer outages"
         } else {
             "every record fails: if the sink is down, good records spend their attempts. Set `pause_on_outage`, or \
-             settle with `unavailable`"
+             settle with `unavailable`. If the records are bad, reject them, as with `HandlerError::reject`"
         };
         let severity = self.warnings.severity(Cause::of_consumer(what).because(&failure.reason));
         log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{what}");

@@ -19,7 +19,7 @@ use crate::{
         probes::Admitted,
         streak::Symptom,
     },
-    status::stats::SinkFailure,
+    status::{stall::Outage, stats::SinkFailure},
     util::mutex::lock,
 };
 
@@ -93,6 +93,10 @@ impl SinkWatch {
 
     pub(crate) fn is_open(&self) -> bool {
         self.awaits_success() && lock(&self.breaker).is_open()
+    }
+
+    pub(crate) fn outage(&self) -> Option<Outage> {
+        if self.awaits_success() { lock(&self.breaker).outage() } else { None }
     }
 
     pub(crate) fn fails_all(&self) -> bool {

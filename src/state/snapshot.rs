@@ -24,6 +24,7 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     let of_breaker = context.sink.failure(shards.iter().any(|shard| shard.in_flight > 0)).map(|(failure, _)| failure);
     // The oldest failure counts: each success of another shard makes the breaker young again.
     let sink_failures = known.iter().filter_map(|shard| shard.sink_failure()).chain(of_breaker);
+    let outage = context.sink.outage();
     let intended = context.watchdog.intended_waits();
     let denial = known.iter().filter_map(|shard| shard.denial()).max_by_key(|failure| failure.lasted);
     let [archive_bytes, max_archive_bytes] = match &context.settings.position_sink {
@@ -52,9 +53,11 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
         last_loss: context.last_loss(),
         delivered_until,
         acked_until,
-        sink_failure: sink_failures
-            .max_by_key(|failure| failure.lasted)
-            .map(|failure| SinkFailure { is_paused: context.sink.is_open(), ..failure }),
+        sink_failure: sink_failures.max_by_key(|failure| failure.lasted).map(|failure| SinkFailure {
+            is_paused: outage.is_some(),
+            outage,
+            ..failure
+        }),
         intended_wait: intended.batches + intended.folds,
         shards,
     }

@@ -9,7 +9,7 @@ use crate::{
         timing::{BROKEN_AFTER, FAILURE_MEMORY, ONE_CALL},
     },
     state::evidence::Tick,
-    status::stats::SinkFailure,
+    status::{stall::Outage, stats::SinkFailure},
 };
 
 /// How many different records fail in a row before the function or the process is to blame.
@@ -45,6 +45,8 @@ pub(super) struct Streak {
     failed_at: Instant,
     reason: Reason,
     pub(super) symptom: Symptom,
+    /// A handler has said that the sink is unavailable.
+    is_declared: bool,
     /// A record kept its last attempt, because nothing showed that the function works.
     has_spared: bool,
     /// The failure that has opened the circuit breaker.
@@ -64,6 +66,7 @@ impl Streak {
             failed_at: now,
             reason: Reason::Nacked,
             symptom: Symptom::Error,
+            is_declared: false,
             has_spared: false,
             opened: None,
         }
@@ -74,6 +77,7 @@ impl Streak {
         self.failed_at = now;
         self.reason = reason.clone();
         self.symptom = symptom;
+        self.is_declared |= symptom == Symptom::Declared;
         if new_records > 0 {
             self.records += new_records;
             self.grew_at = now;
@@ -95,6 +99,11 @@ impl Streak {
 
     pub(super) fn is_open(&self) -> bool {
         self.opened.is_some()
+    }
+
+    /// Why the streak has opened the circuit breaker, if it has.
+    pub(super) fn outage(&self) -> Option<Outage> {
+        self.is_open().then_some(if self.is_declared { Outage::Declared } else { Outage::Inferred })
     }
 
     /// Whether the function is taken to be down. Timeouts alone do not pause delivery: the slots limit such calls.
@@ -143,6 +152,7 @@ impl Streak {
             reason: self.reason.redacted(),
             lasted: now - self.since,
             is_paused,
+            outage: self.outage(),
         })
     }
 }

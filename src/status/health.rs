@@ -334,7 +334,7 @@ mod tests {
     fn held_up(time: Duration) -> Judgement {
         let (number, holder) = ("7".into(), HeldBy::Step);
         let record = WatchedRecord { number, holder, age: time, idle: time, awaited: Duration::ZERO, failure: None };
-        Judgement { record, stalled_for: time, alarm: Alarm::None, is_outage: false }
+        Judgement { record, stalled_for: time, alarm: Alarm::None, outage: None }
     }
 
     fn failing(lasted: u64, needs_person: bool) -> OngoingFailure {

@@ -12,6 +12,19 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
+/// The causes and remedies of an [`Outage::Inferred`].
+pub(crate) const SINK_OR_RECORDS: &str =
+    "If the sink is down, restore it. If the records are bad, reject them, as with `HandlerError::reject`";
+
+/// Why the circuit breaker is open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Outage {
+    /// A handler has said that the sink is unavailable (B2).
+    Declared,
+    /// Many records have failed in a row (B3), as they also do if they are all bad.
+    Inferred,
+}
+
 /// Who has an unsettled record, as far as the library can tell. `Display` says so, with the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeldBy {
@@ -87,8 +100,8 @@ pub(crate) struct Circumstances {
     pub(crate) is_exactly_once: bool,
     /// The shard has delivered nothing for [`SILENCE_LIMIT`], because it is at a bound or at its end.
     pub(crate) is_stopped: bool,
-    /// The circuit breaker is open, so a failure says nothing about its record.
-    pub(crate) is_outage: bool,
+    /// Set while the circuit breaker is open, so that a failure says nothing about its record.
+    pub(crate) outage: Option<Outage>,
     /// Who has a record that is with the program: [`HeldBy::Program`], or [`HeldBy::Call`] if the calls seem to hang.
     pub(crate) in_program: HeldBy,
     /// How long batches and chunks, and folds, hold a record on purpose.
@@ -113,7 +126,7 @@ pub(crate) struct Judgement {
     /// The time that health compares with its limit for a stall.
     pub(crate) stalled_for: Duration,
     pub(crate) alarm: Alarm,
-    pub(crate) is_outage: bool,
+    pub(crate) outage: Option<Outage>,
 }
 
 /// Judges a record.
@@ -142,7 +155,7 @@ pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement 
     } else {
         Alarm::None
     };
-    Judgement { record, stalled_for, alarm, is_outage: around.is_outage }
+    Judgement { record, stalled_for, alarm, outage: around.outage }
 }
 
 impl Judgement {
@@ -191,7 +204,10 @@ impl Judgement {
 
 impl fmt::Display for Judgement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_outage && self.record.holder != HeldBy::DeadLetter && self.record.failure.is_some() {
+        let outage = self.outage.filter(|_| self.record.holder != HeldBy::DeadLetter && self.record.failure.is_some());
+        if outage == Some(Outage::Inferred) {
+            write!(f, "the record is retried until any record succeeds. {SINK_OR_RECORDS}")
+        } else if outage == Some(Outage::Declared) {
             f.write_str("the record is retried until the outage of the sink ends. Restore the sink")
         } else if self.keeps_failing() {
             f.write_str("the record keeps failing. Fix the cause that the error names. If the record itself is bad, `reject` it")
@@ -212,7 +228,7 @@ mod tests {
     const PLAIN: Circumstances = Circumstances {
         is_exactly_once: false,
         is_stopped: false,
-        is_outage: false,
+        outage: None,
         in_program: Program,
         batch_wait: Duration::ZERO,
         fold_wait: Duration::ZERO,

@@ -9,7 +9,7 @@ use std::{
 use crate::{
     error::KinesisError,
     position::Checkpoint,
-    status::stall::Judgement,
+    status::stall::{Judgement, Outage, SINK_OR_RECORDS},
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -172,12 +172,19 @@ pub struct SinkFailure {
     /// Whether only probes are delivered. Otherwise records spend their attempts: see
     /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage).
     pub is_paused: bool,
+    /// Why only probes are delivered.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) outage: Option<Outage>,
 }
 
 impl fmt::Display for SinkFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = if self.is_paused { "paused, the sink has been unavailable" } else { "every record has failed" };
-        write!(f, "{what} for {} s: {:?}", self.lasted.as_secs(), self.reason)
+        write!(f, "{what} for {} s: {:?}", self.lasted.as_secs(), self.reason)?;
+        if self.outage == Some(Outage::Inferred) {
+            write!(f, ". {SINK_OR_RECORDS}")?;
+        }
+        Ok(())
     }
 }
 

@@ -91,7 +91,7 @@ async fn an_outage_that_begins_amid_a_burst_costs_no_dead_letter_and_is_logged()
             (0, EACH_ONCE),
             "{sink}"
         );
-        assert_eq!(logs.with("until a probe succeeds stream=s").len(), round + 1, "{sink}");
+        assert_eq!(logs.with("`HandlerError::reject` stream=s").len(), round + 1, "{sink}");
         sleep(seconds(5)).await;
     }
 }

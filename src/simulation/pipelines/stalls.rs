@@ -1,17 +1,18 @@
 //! A shard never waits in silence, and work that advances raises no alarm (L10).
 
-use std::{convert::Infallible, future::ready, sync::Mutex};
+use std::{collections::BTreeMap, convert::Infallible, future::ready, slice, sync::Mutex};
 
 use futures::{StreamExt, TryStreamExt, future::join, stream};
 use tokio::time::{Duration, sleep};
 use tracing::Level;
 
 use super::steps::{
-    Bucket, EACH_ONCE, Item, Items, Transactions, files, folds, index, into_table, items, look_up, run_for, take_out,
-    tally, to_end, write,
+    Bucket, EACH_ONCE, Item, Items, Transactions, files, folds, index, into_table, items, look_up, run_for, split,
+    take_out, tally, to_end, write,
 };
 use crate::{
-    BatchFailures, DeliveryStreamExt, FailureKind, KinesisError, KinesisStream, StatsHandle, TryChunkStreamExt,
+    BatchFailures, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream, StatsHandle,
+    TryChunkStreamExt,
     adapters::blame::Fault,
     simulation::{
         model::{
@@ -348,6 +349,85 @@ async fn a_second_outage_with_another_cause_is_logged_in_full() {
     assert_one_line(&logs, "the shard is stalled", &["Restore the sink", "the disk is full"]);
 }
 
+// L10, B2, B3
+#[tokio::test(start_paused = true)]
+async fn only_an_inferred_outage_names_bad_records_as_its_other_cause() {
+    for is_inferred in [true, false] {
+        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        let stream = horizon().max_attempts(5).dead_letter("dead").pause_on_outage();
+        let (items, stats) = subscribe(&harness, &["a"], 12, stream).await;
+        let error =
+            || if is_inferred { anyhow::anyhow!("refused") } else { HandlerError::unavailable("refused").into() };
+        let mut samples = during(items.handle(32, async |_| Err(error())), health_for(90, &stats)).await;
+        sleep(seconds(1)).await;
+        for lines in [logs.with("the sink is unavailable"), logs.with("the shard is stalled"), samples.split_off(10)] {
+            assert!(!lines.is_empty());
+            for line in lines {
+                let advice = ["sink is down", "restore it", "records are bad", "`HandlerError::reject`"];
+                assert_eq!(advice.map(|words| line.contains(words)), [is_inferred; 4], "{line}");
+            }
+        }
+    }
+}
+
+const STEPS_THAT_RETRY_PARTS: [&str; 4] = ["handle", "map_retrying", "process", "in_order"];
+
+/// The health at each of 120 seconds, while a step works on records of 1,500 parts with calls of 1 s. `failures` says
+/// how often the part with a number fails.
+async fn health_with_parts(step: &str, failures: fn(usize) -> usize) -> Vec<String> {
+    let (harness, calls) = (Harness::new(&["a"]), Mutex::new(BTreeMap::new()));
+    let (items, stats) = subscribe(&harness, &["a"], 2, horizon()).await;
+    let fails = |part: &Item| {
+        let call = *lock(&calls).entry(part.payload().clone()).and_modify(|call| *call += 1).or_insert(1);
+        call <= failures(part.payload()[3..].parse().unwrap())
+    };
+    let call = async |parts: &[Item]| {
+        sleep(seconds(1)).await;
+        if parts.iter().any(fails) { Err("refused") } else { Ok(()) }
+    };
+    let (parts, call_one) = (split(items, 1_500), async |part: &Item| call(slice::from_ref(part)).await);
+    let pipeline = async {
+        match step {
+            "handle" => parts.handle(32, call_one).await,
+            "map_retrying" => parts.map_retrying(32, call_one).map_ok(crate::Delivery::ack).try_collect().await,
+            "process" => parts.batches(32)?.process(1, async |batch| call(batch.deliveries()).await).await,
+            _ => parts.batches(32)?.process(1, async |batch| call(batch.deliveries()).await).in_order().await,
+        }
+    };
+    let samples = during(pipeline, health_for(120, &stats)).await;
+    // The tasks end before the captured logs, whose spans they hold.
+    sleep(seconds(1)).await;
+    samples
+}
+
+// L10, A9
+#[tokio::test(start_paused = true)]
+async fn parts_that_fail_and_then_succeed_are_no_stall() {
+    let cases: [fn(usize) -> usize; 2] = [|part| usize::from(part % 100 == 7), |part| if part == 7 { 3 } else { 0 }];
+    let mut stalls = Vec::new();
+    for (case, failures) in cases.into_iter().enumerate() {
+        for step in STEPS_THAT_RETRY_PARTS {
+            let logs = CapturedLogs::new();
+            let time = health_with_parts(step, failures).await.iter().filter(|health| *health != "ok").count();
+            assert!(!logs.with("an attempt failed").is_empty());
+            if time > 0 || !logs.with("stalled").is_empty() {
+                stalls.push(format!("{step}, case {case}: {time} s"));
+            }
+        }
+    }
+    assert_eq!(stalls, [""; 0]);
+}
+
+// L10, A9
+#[tokio::test(start_paused = true)]
+async fn a_part_that_keeps_failing_is_a_stall_while_other_parts_fail_and_succeed() {
+    for step in STEPS_THAT_RETRY_PARTS {
+        let failures = |part| if part == 20 { usize::MAX } else { usize::from(part % 100 == 7) };
+        // `process` needs some calls to find the part.
+        assert_stalled(&health_with_parts(step, failures).await[10..], "the record keeps failing");
+    }
+}
+
 // Z1
 #[tokio::test(start_paused = true)]
 async fn the_log_says_where_a_shard_resumes_and_who_said_so() {
@@ -360,6 +440,6 @@ async fn the_log_says_where_a_shard_resumes_and_who_said_so() {
         lock(&lines).extend(logs.with("opened the shard"));
     }
     let [first, second] = &lock(&lines)[..] else { panic!("{lines:?}") };
-    assert!(first.contains("origin=Horizon") && first.contains("the sink has no position"), "{first}");
+    assert!(first.contains("origin=\"horizon\"") && first.contains("the sink has no position"), "{first}");
     assert!(second.contains("a9") && second.contains("decided_by=\"the sink\""), "{second}");
 }

@@ -55,6 +55,11 @@ impl Shard {
         }
     }
 
+    /// Notes that a part has succeeded in the step in which it may have failed.
+    pub(crate) fn part_recovered(&self, ticket: Ticket, part: u64) {
+        self.write(|inner| inner.watch.failed.part_recovered(ticket, part, Instant::now()));
+    }
+
     /// Notes that an adapter cannot go on until this record has arrived or is settled.
     pub(crate) fn awaits(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
         let is_excused = self.is_paused() || self.context.sink.is_open();
@@ -153,7 +158,7 @@ impl Shard {
         let around = Circumstances {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_stopped: inner.watch.silence(now) >= SILENCE_LIMIT && (is_at_end || self.reached_bound(inner).is_some()),
-            is_outage: context.sink.is_open(),
+            outage: context.sink.outage(),
             in_program: if calls_hang { HeldBy::Call } else { HeldBy::Program },
             batch_wait: intended.batches,
             fold_wait: intended.folds,
@@ -183,6 +188,7 @@ impl Shard {
             reason: format!("shard {}: {what}{}", self.id, reason.redacted()),
             lasted,
             is_paused: false,
+            outage: None,
         };
         self.write(|inner| {
             let of_sets =

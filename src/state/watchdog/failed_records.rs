@@ -2,8 +2,11 @@
 //!
 //! **The age of a failure does not start anew with an attempt or an owner.** When a lease ends, its first failure is
 //! carried into the next one. While another instance has the shard, the failure stands until the checkpoint moves.
+//!
+//! **A part that is retried alone has its own failures, which end with its success.** Among the many parts of one
+//! record, some fail at any time, and yet the record advances.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use tokio::time::{Duration, Instant};
 
@@ -17,7 +20,7 @@ use crate::{
     types::id::SequenceNumber,
 };
 
-/// How many failed records are remembered: the first ones. In an outage all records fail, and the first tells as much.
+/// How many failed records or parts are remembered: the first ones. In an outage all fail, and the first tells as much.
 const MOST_RECORDS: usize = 256;
 
 /// An attempt that has failed.
@@ -28,9 +31,17 @@ pub(crate) struct Setback<'a> {
     pub(crate) pause: Duration,
     /// The user chose that pause with `nack_after`, which may only put the record off.
     pub(crate) is_deferral: bool,
+    /// The part that has failed, unless its whole record comes again.
+    pub(crate) part: Option<u64>,
 }
 
-/// The failed attempts of one record, or of the sets of a shard.
+impl<'a> Setback<'a> {
+    pub(crate) const fn without_pause(reason: &'a Reason) -> Self {
+        Self { reason, pause: Duration::ZERO, is_deferral: false, part: None }
+    }
+}
+
+/// The failed attempts of one record or part, or of the sets of a shard.
 #[derive(Clone, Debug)]
 struct FailedAttempts {
     since: Instant,
@@ -80,6 +91,7 @@ impl FailedAttempts {
 #[derive(Debug)]
 struct Carried {
     number: SequenceNumber,
+    part: Option<u64>,
     history: FailedAttempts,
     /// Sets have failed. Only a set that moves the checkpoint ends that.
     is_of_sets: bool,
@@ -100,7 +112,8 @@ impl Carried {
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct FailedRecords {
-    open: BTreeMap<Ticket, FailedAttempts>,
+    /// By record, and then by part.
+    open: BTreeMap<(Ticket, Option<u64>), FailedAttempts>,
     carried: Option<Carried>,
     /// When the first failed record was last settled, or the shard paused. Records that have not failed since may
     /// merely wait for their turn.
@@ -118,7 +131,10 @@ impl FailedRecords {
         tracker: &Tracker,
         now: Instant,
     ) {
-        let is_same = |carried: &mut Carried| !carried.is_of_sets && tracker.number_of(ticket) == Some(&carried.number);
+        let is_same = |carried: &mut Carried| {
+            let is_same_part = carried.part.zip(setback.part).is_none_or(|(before, part)| before == part);
+            !carried.is_of_sets && is_same_part && tracker.number_of(ticket) == Some(&carried.number)
+        };
         let first_failure = || {
             // Records that spend their attempts one after another, without a success between, are one failure.
             let before = self.given_up.as_ref().filter(|(before, last_written)| {
@@ -129,37 +145,60 @@ impl FailedRecords {
                 .or_else(|| before.map(|(before, _)| FailedAttempts { letter_owed_since: None, ..before.clone() }))
                 .unwrap_or_else(|| FailedAttempts::new(now, epoch))
         };
-        self.open.entry(ticket).or_insert_with(first_failure).add(setback, now);
+        self.open.entry((ticket, setback.part)).or_insert_with(first_failure).add(setback, now);
         if self.open.len() > MOST_RECORDS {
             self.open.pop_last();
         }
     }
 
+    /// Forgets the failures of a part that has succeeded.
+    pub(crate) fn part_recovered(&mut self, ticket: Ticket, part: u64, now: Instant) {
+        let key = (ticket, Some(part));
+        if self.open.first_key_value().is_some_and(|(first, _)| *first == key) {
+            self.relieve(now);
+        }
+        self.open.remove(&key);
+    }
+
+    /// The failures of a record, and those of each of its parts.
+    fn histories(&self, ticket: Ticket) -> impl Iterator<Item = (Option<u64>, &FailedAttempts)> {
+        self.open.range((ticket, None)..=(ticket, Some(u64::MAX))).map(|((_, part), history)| (*part, history))
+    }
+
+    /// The failures that stand for a record: the oldest that have repeated, or else the oldest.
+    fn gravest(&self, ticket: Ticket) -> Option<(Option<u64>, &FailedAttempts)> {
+        self.histories(ticket).min_by_key(|(_, history)| (Reverse(history.has_repeated()), history.since))
+    }
+
     /// Notes that a record gets no more attempts.
     pub(super) fn give_up(&mut self, ticket: Ticket, tracker: &Tracker) {
-        let Some(history) = self.open.get_mut(&ticket) else { return };
+        let Some((_, history)) = self.gravest(ticket) else { return };
         self.given_up = history.is_repeated().then(|| (history.clone(), tracker.last_written()));
-        history.is_given_up = true;
+        for (_, history) in self.open.range_mut((ticket, None)..=(ticket, Some(u64::MAX))) {
+            history.is_given_up = true;
+        }
     }
 
     /// Notes a failed set, which ends the lease of this epoch. `number` is the first unsettled record of the shard.
     pub(crate) fn set_failed(&mut self, number: SequenceNumber, reason: &Reason, epoch: u64, now: Instant) {
         let mut history =
             self.carried.take().map_or_else(|| FailedAttempts::new(now, epoch), |carried| carried.history);
-        history.add(&Setback { reason, pause: Duration::ZERO, is_deferral: false }, now);
-        self.carried = Some(Carried { number, history, is_of_sets: true, epoch, seen_at: now });
+        history.add(&Setback::without_pause(reason), now);
+        self.carried = Some(Carried { number, part: None, history, is_of_sets: true, epoch, seen_at: now });
     }
 
     /// Carries the first failure over into the next generation. Call it before the tracker begins that.
     pub(crate) fn end_generation(&mut self, tracker: &Tracker, epoch: u64, now: Instant) {
-        let mut failed = std::mem::take(&mut self.open).into_iter().filter(|(ticket, _)| tracker.is_open(*ticket));
-        if let Some((ticket, mut history)) = failed.next()
+        if let Some(ticket) = self.open.keys().map(|(ticket, _)| *ticket).find(|ticket| tracker.is_open(*ticket))
+            && let Some((part, history)) = self.gravest(ticket)
             && let Some(number) = tracker.number_of(ticket).cloned()
             && !self.carried.as_ref().is_some_and(|carried| carried.is_of_sets)
         {
+            let mut history = history.clone();
             history.letter_owed_since = history.letter_owed_since.or(history.is_given_up.then_some(history.failed_at));
-            self.carried = Some(Carried { number, history, is_of_sets: false, epoch, seen_at: now });
+            self.carried = Some(Carried { number, part, history, is_of_sets: false, epoch, seen_at: now });
         }
+        self.open.clear();
     }
 
     /// Notes the epoch of the lease row. `has_moved`: its checkpoint is not the one that this instance left.
@@ -177,11 +216,11 @@ impl FailedRecords {
 
     /// Forgets the records that are settled.
     pub(super) fn sample(&mut self, tracker: &Tracker, is_held: bool, now: Instant) {
-        if self.open.first_key_value().is_some_and(|(first, history)| !history.is_given_up && !tracker.is_open(*first))
-        {
+        let first = self.open.first_key_value();
+        if first.is_some_and(|((first, _), history)| !history.is_given_up && !tracker.is_open(*first)) {
             self.relieve(now);
         }
-        self.open.retain(|ticket, _| tracker.is_open(*ticket));
+        self.open.retain(|(ticket, _), _| tracker.is_open(*ticket));
         let has_passed_first = tracker.delivered() > 0 && !tracker.is_open(Ticket::first_of(tracker.generation()));
         if let Some(carried) = self.carried.as_mut().filter(|_| is_held) {
             carried.seen_at = now;
@@ -198,31 +237,33 @@ impl FailedRecords {
 
     /// The first record that keeps failing.
     pub(super) fn first_repeated(&self, tracker: &Tracker) -> Option<Ticket> {
-        let mut repeated = self.open.iter().filter(|(_, history)| history.is_repeated()).map(|(ticket, _)| *ticket);
+        let mut repeated =
+            self.open.iter().filter(|(_, history)| history.is_repeated()).map(|((ticket, _), _)| *ticket);
         repeated.find(|ticket| tracker.is_open(*ticket))
     }
 
     /// Whether a record is in the pause before its next attempt.
     pub(super) fn awaits_retry(&self, ticket: Ticket, now: Instant) -> bool {
-        self.open.get(&ticket).is_some_and(|history| now < history.retry_at)
+        self.histories(ticket).any(|(_, history)| now < history.retry_at)
     }
 
     /// How long a record has waited for its dead letter, if an earlier lease has given it up, too.
     pub(super) fn letter_owed_for(&self, ticket: Ticket, now: Instant) -> Option<Duration> {
-        let since = self.open.get(&ticket).filter(|history| history.is_given_up)?.letter_owed_since?;
+        let mut given_up = self.histories(ticket).filter(|(_, history)| history.is_given_up);
+        let since = given_up.find_map(|(_, history)| history.letter_owed_since)?;
         Some(now - since.max(self.relieved_at.unwrap_or(since)))
     }
 
     /// The failures of a record that has kept failing until it was given up, before its dead letter or error is late.
     pub(super) fn of_just_given_up(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
-        let history = self.open.get(&ticket)?;
+        let (_, history) = self.gravest(ticket)?;
         let is_recent = history.letter_owed_since.is_none() && now - history.failed_at < STALL_LIMIT;
         (history.is_given_up && history.has_repeated() && is_recent)
             .then(|| LastFailure { reason: history.reason.clone(), repeated_for: Some(now - history.since) })
     }
 
     pub(super) fn of(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
-        let history = self.open.get(&ticket)?;
+        let (_, history) = self.gravest(ticket)?;
         let since = self.relieved_at.filter(|at| history.failed_at < *at).unwrap_or(history.since);
         Some(LastFailure { reason: history.reason.clone(), repeated_for: history.is_repeated().then(|| now - since) })
     }
@@ -252,7 +293,8 @@ mod tests {
     use super::*;
     use crate::types::extended_sequence_number::ExtendedSequenceNumber;
 
-    const FAILURE: Setback<'_> = Setback { reason: &Reason::Nacked, pause: Duration::from_secs(1), is_deferral: false };
+    const FAILURE: Setback<'_> =
+        Setback { reason: &Reason::Nacked, pause: Duration::from_secs(1), is_deferral: false, part: None };
 
     fn deliver(tracker: &mut Tracker, number: &str) -> Ticket {
         tracker.deliver(ExtendedSequenceNumber::new(number, 0), None, Instant::now())
@@ -313,6 +355,23 @@ mod tests {
         let again = deliver(&mut tracker, "a");
         failed.failed((again, 2), &FAILURE, &tracker, at(20));
         assert_eq!(seconds(failed.of(again, at(30))), Some(30));
+    }
+
+    // L10
+    #[test]
+    fn the_age_of_a_failing_part_outlasts_its_lease_and_the_success_of_another_part() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+        for (epoch, second, expected) in [(1, 0, None), (2, 20, Some(21))] {
+            let ticket = deliver(&mut tracker, "a");
+            failed.failed((ticket, epoch), &Setback { part: Some(1), ..FAILURE }, &tracker, at(second));
+            failed.part_recovered(ticket, 1, at(second + 1));
+            failed.failed((ticket, epoch), &Setback { part: Some(2), ..FAILURE }, &tracker, at(second + 2));
+            assert_eq!(seconds(failed.of(ticket, at(second + 3))), expected);
+            failed.end_generation(&tracker, epoch, at(second + 4));
+            tracker.begin();
+        }
     }
 
     // L10
