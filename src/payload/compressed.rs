@@ -4,7 +4,10 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 
-use super::{error::PayloadError, magic::Codec};
+use super::{
+    error::PayloadError,
+    magic::{Codec, without_padding},
+};
 
 /// The most bytes to which [`decompress`] expands a payload: 32 MiB.
 pub const DECOMPRESSION_LIMIT: usize = 32 << 20;
@@ -44,7 +47,7 @@ pub fn decompress(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Bytes, Payloa
 pub fn decompress_at_most(payload: &(impl AsRef<[u8]> + ?Sized), limit: usize) -> Result<Bytes, PayloadError> {
     let mut rest = payload.as_ref();
     #[cfg(feature = "gzip")]
-    if let Some(plain) = super::zlib::decompress(rest, limit) {
+    if let Some(plain) = super::zlib::decompress(rest, limit, DECOMPRESSION_LIMIT) {
         return plain.map(Bytes::from);
     }
     let Some(codec) = Codec::of(rest) else { return Ok(Bytes::copy_from_slice(rest)) };
@@ -58,11 +61,6 @@ pub fn decompress_at_most(payload: &(impl AsRef<[u8]> + ?Sized), limit: usize) -
         rest = without_padding(rest);
     }
     Ok(plain.into())
-}
-
-/// Skips the zeros and whitespace that may follow a member or frame.
-pub(super) fn without_padding(rest: &[u8]) -> &[u8] {
-    &rest[rest.iter().take_while(|byte| **byte == 0 || byte.is_ascii_whitespace()).count()..]
 }
 
 /// Takes one member or frame off the front, and appends at most so many bytes of its content.

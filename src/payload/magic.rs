@@ -33,3 +33,9 @@ pub(super) fn has_zlib_header(payload: &[u8]) -> bool {
     let needs_dictionary = flags & 0x20 != 0;
     is_deflate && !needs_dictionary && u16::from_be_bytes([method, flags]).is_multiple_of(31)
 }
+
+/// Skips the zeros and whitespace that may follow a member or frame.
+#[cfg(any(feature = "gzip", feature = "zstd"))]
+pub(super) fn without_padding(rest: &[u8]) -> &[u8] {
+    &rest[rest.iter().take_while(|byte| **byte == 0 || byte.is_ascii_whitespace()).count()..]
+}

@@ -2,18 +2,17 @@
 //!
 //! **A header of two bytes proves nothing,** so a payload is zlib only if all of it decodes and its checksums match.
 //! Output beyond a small limit is therefore decoded and discarded. To bound that work, a payload that is still valid
-//! after [`DECOMPRESSION_LIMIT`] bytes of output counts as zlib.
+//! after `most_checked` bytes of output counts as zlib.
 
 use flate2::{Decompress, FlushDecompress, Status};
 
 use super::{
-    compressed::{DECOMPRESSION_LIMIT, without_padding},
     error::PayloadError,
-    magic::has_zlib_header,
+    magic::{has_zlib_header, without_padding},
 };
 
 /// The content of one or more zlib streams. None if the payload is anything else.
-pub(super) fn decompress(mut rest: &[u8], limit: usize) -> Option<Result<Vec<u8>, PayloadError>> {
+pub(super) fn decompress(mut rest: &[u8], limit: usize, most_checked: usize) -> Option<Result<Vec<u8>, PayloadError>> {
     if !has_zlib_header(rest) {
         return None;
     }
@@ -21,7 +20,7 @@ pub(super) fn decompress(mut rest: &[u8], limit: usize) -> Option<Result<Vec<u8>
     let mut chunk = [0; 8 << 10];
     let mut plain = Vec::new();
     let mut length = 0;
-    while length <= limit.max(DECOMPRESSION_LIMIT) {
+    while length <= limit.max(most_checked) {
         let read_before = decoder.total_in();
         let written_before = decoder.total_out();
         let status = decoder.decompress(rest, &mut chunk, FlushDecompress::None).ok()?;
