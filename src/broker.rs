@@ -230,7 +230,8 @@ impl KinesisBroker {
     /// - **A second signal ends the drain at once.** Checkpoints are still stored and leases released, and the next
     ///   start delivers the records that were in flight. Signals within a second count as one.
     /// - **The library never ends the process,** and these signals no longer end it by themselves. A signal that finds
-    ///   no open subscription is logged as a warning. The program's own signal handlers keep working.
+    ///   no open subscription is logged as a warning. The program's own signal handlers keep working, and a program
+    ///   that only publishes needs one to stop.
     ///
     /// The first call in a process starts one thread, which listens for all brokers. If the operating system refuses a
     /// signal handler, `connect` returns that error.
@@ -495,8 +496,12 @@ impl ConnectedKinesisBroker {
     ///
     /// Subscriptions of clones continue. The connection, which clones share, closes once each connected broker was shut
     /// down and its deliveries are drained, so that their handlers can publish: publishers and sinks return
-    /// [`KinesisError::NotConnected`] from then on. Records that a sink has accepted before are still sent, and
-    /// [`PublishSink::close`](crate::PublishSink::close) waits for them.
+    /// [`KinesisError::NotConnected`] from then on.
+    ///
+    /// Then this waits for the records that a [`PublishSink`](crate::PublishSink) has accepted, if the connection has
+    /// closed or the sink was dropped, as by a `forward` that has failed. The wait ends with a warning at the deadline
+    /// of the close: 5 s after the longest drain, or 25 s without a subscription.
+    /// [`PublishSink::close`](crate::PublishSink::close) waits without that limit, and returns failures.
     ///
     /// ```no_run
     /// # async fn example(broker: kinesis_stream::ConnectedKinesisBroker) {

@@ -14,8 +14,9 @@ use std::{
 };
 
 use futures::future::join_all;
-use tokio::select;
+use tokio::{select, time::Instant};
 
+use self::sinks::Sinks;
 use crate::{
     config::stream_arn::check_region,
     error::KinesisError,
@@ -24,6 +25,8 @@ use crate::{
     types::close_report::CloseReport,
     util::mutex::lock,
 };
+
+pub(crate) mod sinks;
 
 /// A connection: new, open or closed.
 #[derive(Debug, Default)]
@@ -35,6 +38,7 @@ pub(crate) struct Connection {
     /// leaves nothing half written.
     pub(crate) describes: AssertUnwindSafe<Describes>,
     pub(crate) put_outages: PutOutages,
+    pub(crate) sinks: Sinks,
     /// The warnings that were logged, by stream and topic.
     warned: Mutex<BTreeSet<(String, &'static str)>>,
     /// The configuration of the first broker that connects, as far as it applies to S3.
@@ -189,12 +193,16 @@ impl Connection {
         }
     }
 
-    /// Closes the subscriptions of this broker, and then the connection if no other broker is left. Returns the report
-    /// of each subscription, also of those that had closed before.
+    /// Closes the subscriptions of this broker and, if no other broker is left, the connection. Then sends what the
+    /// sinks have accepted. Returns the report of each subscription, also of those that had closed before.
     pub(crate) async fn leave(&self, broker: BrokerId) -> Vec<CloseReport> {
+        let begun = Instant::now();
         let own = self.begin_to_leave(broker);
-        let _leaves = LeavesOnDrop(self, broker);
-        join_all(own.iter().map(|context| context.close())).await
+        let leaves = LeavesOnDrop(self, broker);
+        let reports = join_all(own.iter().map(|context| context.close())).await;
+        drop(leaves);
+        self.sinks.send_all(self.is_closed(), sinks::deadline(&own, begun)).await;
+        reports
     }
 
     /// Notes that a broker leaves. Returns its subscriptions.

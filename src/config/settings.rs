@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use crate::{
-    config::{fan_out::FanOut, max_age::MaxAge, position_sink::PositionSink, redelivery::Retries},
+    config::{
+        fan_out::FanOut, max_age::MaxAge, position_sink::PositionSink, redelivery::Retries, timing::DEFAULT_DRAIN,
+    },
     position::{KinesisPosition, resume::ResumeFrom},
 };
 
@@ -15,7 +17,7 @@ pub enum OnDrop {
     #[default]
     Redeliver,
     /// The record is acknowledged, as with [`Delivery::ack`](crate::Delivery::ack), unless the thread is panicking or
-    /// the subscription is gone. A cancelled future also acknowledges the deliveries that it held.
+    /// the delivery is dropped with its subscription. A cancelled future also acknowledges the deliveries that it held.
     Ack,
 }
 
@@ -124,7 +126,7 @@ impl Default for Settings {
             max_buffered_bytes: 64 << 20,
             checkpoint_interval: Duration::from_secs(1),
             min_commit_interval: Duration::ZERO,
-            drain_timeout: Duration::from_secs(20),
+            drain_timeout: DEFAULT_DRAIN,
             lease_ttl: Duration::from_secs(10),
             renew_interval: Duration::from_secs(3),
             list_interval: Duration::from_secs(10),

@@ -129,7 +129,13 @@ pub(crate) const ERROR_IN_TRANSIT: Duration = Duration::from_millis(20);
 /// Signals within this time are one request to stop.
 pub(crate) const ONE_REQUEST: Duration = Duration::from_secs(1);
 
-/// How long after its drain a close still waits for anything. The rest of the 5 s that L9 promises is for the program
+/// The default of `drain_timeout`.
+pub(crate) const DEFAULT_DRAIN: Duration = Duration::from_secs(20);
+
+/// How long after its drain a close is over at the latest (L9).
+pub(crate) const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+
+/// How long after its drain a close still waits for anything. The rest of the [`CLOSE_LIMIT`] is for the program
 /// to end.
 pub(crate) const CLOSE_MARGIN: Duration = Duration::from_millis(4_500);
 

@@ -21,7 +21,10 @@ use tokio::{
 
 use super::{admission::WaitingTicket, error::PublishError, prepared::Prepared, stats::PublishStats};
 use crate::{
-    connection::Connection,
+    connection::{
+        Connection,
+        sinks::{Sending, Unsent},
+    },
     error::{KinesisError, chain::Chain},
     kinesis::Service,
     publishing::{
@@ -207,6 +210,28 @@ impl SinkShared {
             } else {
                 tracing::debug!(%stream, %error, "another record of a dropped sink was not published");
             }
+        }
+    }
+}
+
+impl Unsent for SinkShared {
+    fn is_dropped(&self) -> bool {
+        self.state().is_closed
+    }
+
+    fn send_all(&self) -> Sending<'_> {
+        Box::pin(self.flush())
+    }
+
+    fn warn_of_unsent(&self) {
+        let stats = self.stats();
+        let records = stats.in_flight + stats.waiting as u64;
+        if records > 0 {
+            tracing::warn!(
+                stream = %self.stream, records,
+                "the shutdown ends with unpublished records: they are lost if the program ends now. To wait for them, \
+                 call `close` on the `PublishSink` or on a clone of it before `shutdown`"
+            );
         }
     }
 }

@@ -79,8 +79,8 @@ use crate::{
 /// [`flush`](Self::flush) and [`SinkExt::flush`](futures::SinkExt::flush) send everything at once and wait until every
 /// record accepted so far is settled. Closing does the same. After the last clone is dropped, the task still sends the
 /// accepted records and logs their failures. If the runtime ends first, those records stay unsent and their deliveries
-/// are redelivered. If the connection is shut down meanwhile, records accepted before it are still sent, and later ones
-/// fail with [`NotConnected`](crate::KinesisError::NotConnected).
+/// are redelivered. [`shutdown`](crate::ConnectedKinesisBroker::shutdown) waits for accepted records until its
+/// deadline, and later ones fail with [`NotConnected`](crate::KinesisError::NotConnected).
 ///
 /// ```no_run
 /// use kinesis_stream::prelude::*;
@@ -127,6 +127,7 @@ impl PublishSink {
     /// Starts the sender. Panics outside of a tokio runtime.
     pub(super) fn start(shared: SinkShared) -> Self {
         let shared = Arc::new(shared);
+        shared.connection.sinks.add(&shared);
         tokio::spawn(sender::run(Arc::clone(&shared)));
         Self::of(Arc::new(Handle(shared)))
     }

@@ -32,6 +32,7 @@ mod pacing;
 mod quota;
 mod random;
 mod sending;
+mod shutdown;
 
 /// Longer than any wait of a test.
 const LONG: Duration = Duration::from_hours(1);
