@@ -67,6 +67,8 @@ pub trait SinkDatabase: Send + Sync + 'static {
     /// Have the server end the transaction after `timeout` without a statement, as with PostgreSQL's
     /// `idle_in_transaction_session_timeout` or MySQL's `wait_timeout`. Otherwise a host that dies keeps its row locked
     /// for hours, and stalls the next owner of the shard. A database without a server, such as SQLite, may ignore it.
+    ///
+    /// On MySQL and MariaDB, also set `autocommit = 0`, or a statement after a deadlock takes effect alone.
     fn begin(&self, timeout: Duration) -> impl Future<Output = Result<Self::Transaction, Self::Error>> + Send;
 
     /// Returns the state of this key, or `None` if it has no row. No other transaction may change the row until this

@@ -314,7 +314,7 @@ pub enum KinesisError {
     /// Before [`handle`](crate::DeliveryStreamExt::handle) or a sink that stores positions, the record is settled only
     /// once your program has handled the error and polls the stream again. If the error ends the program instead, the
     /// next start delivers the record again. In any other pipeline, yielding the error settles the record, so a restart
-    /// does not deliver it again. The text of the error says which is the case.
+    /// does not deliver it again once the checkpoint has passed it. The text of the error says which is the case.
     #[error(
         "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}; {}. {}",
         record.stream(), record.shard(), record.sequence_number(),
@@ -573,7 +573,8 @@ impl fmt::Debug for KinesisError {
 /// What becomes of a record that an error carries (A7, Z7).
 fn after_restart(is_skipped: bool) -> &'static str {
     if is_skipped {
-        "The record is skipped: a restart will not deliver it again"
+        "The record is skipped: a restart delivers it again only if the checkpoint has not passed it, as when an \
+         earlier record stays unsettled"
     } else {
         "If this error ends the program, the next start delivers the record again"
     }

@@ -23,6 +23,7 @@
 //! - [`traces`]: spans for tracing systems,
 //! - [`snapshot`]: the statistics, taken from all of these.
 
+pub(crate) mod abandonment;
 pub(crate) mod assignment;
 pub(crate) mod breaker;
 pub(crate) mod context;

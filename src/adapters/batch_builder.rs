@@ -304,6 +304,11 @@ impl<T> BatchBuilder<T> {
         self.waiting.iter().find(|waiting| is_free(waiting.first()))?.since.checked_add(self.max_wait)
     }
 
+    /// A shard of the batch that got the last record, or of a later one if that was taken.
+    pub(super) fn last_shard(&self) -> Option<&ShardHandle> {
+        self.waiting.get(self.last).map(|waiting| waiting.first().handle())
+    }
+
     /// How many batches the builder holds.
     pub(super) fn len(&self) -> usize {
         self.waiting.len()

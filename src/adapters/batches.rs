@@ -35,7 +35,7 @@ use crate::{
     config::limits::{RECORDS_OF_A_READ, within},
     delivery::{
         Delivery,
-        holder::{Buffered, HoldBack, MOST_WAITING, Notice, Stage},
+        holder::{Buffered, HoldBack, MOST_WAITING, Notice, ShardHandle, Stage},
     },
     error::KinesisError,
     subscription::{Subscription, Tolerant, read_control::ReadControl},
@@ -124,7 +124,8 @@ struct Filling<T, E> {
     /// None behind other combinators.
     reads: Option<ReadControl>,
     hold_back: HoldBack,
-    /// A record has come although the subscription held back, so there are steps before the batches that hold records.
+    /// Steps before the batches hold or pace records: one has come although the subscription held back, or the source
+    /// was pending without asking the subscription.
     has_steps_before: bool,
     /// What the source has yielded since [`Batches::stop`]. None unless the source is still polled for that.
     after_stop: Option<Buffered<Vec<Delivery<T>>>>,
@@ -406,7 +407,11 @@ where
                     filling.resequencer.stop();
                 }
                 Poll::Ready(None) => filling.ended = true,
-                Poll::Pending => break Supply::Idle(flush),
+                Poll::Pending => {
+                    // A step such as `throttle` is waiting by itself, so the next batch needs time to fill.
+                    filling.has_steps_before |= filling.builder.last_shard().is_some_and(ShardHandle::awaits_next_poll);
+                    break Supply::Idle(flush);
+                }
             }
         };
         loop {

@@ -149,9 +149,9 @@ where
                     if this.error.is_some() {
                         sources.close();
                     }
-                    // Calls that outlast the drain are cancelled. But another bounded read may follow one that is done.
-                    let reports = ready!(sources.poll_reports(cx));
-                    if this.error.is_none() && reports.iter().all(|report| report.reached_stop) {
+                    // Once all subscriptions have closed, the calls that have outlasted their drains are cancelled.
+                    ready!(sources.poll_reports(cx));
+                    if this.error.is_none() && sources.may_be_followed() {
                         return Poll::Pending;
                     }
                 }

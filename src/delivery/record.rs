@@ -24,6 +24,7 @@ use crate::{
     error::KinesisError,
     position::KinesisPosition,
     state::{
+        abandonment::end_teardown,
         events::Nacked,
         evidence::Function,
         nack::{Disposition, Nack},
@@ -82,6 +83,7 @@ impl Payload<Bytes> {
 
 impl<T> Payload<T> {
     fn view<'a>(&'a self, kept: &'a Bytes) -> &'a T {
+        end_teardown();
         match self {
             Self::Kept { view, .. } => view(kept),
             Self::Mapped(payload) => payload,
@@ -89,6 +91,7 @@ impl<T> Payload<T> {
     }
 
     fn take(self, kept: &Bytes) -> T {
+        end_teardown();
         match self {
             Self::Kept { clone, .. } => clone(kept),
             Self::Mapped(payload) => payload,

@@ -231,6 +231,11 @@ impl ShardHandle {
         flush.includes(&self.state.context.gauges.flush_request)
     }
 
+    /// Whether the subscription has not been polled since its last item.
+    pub(crate) fn awaits_next_poll(&self) -> bool {
+        self.state.context.gauges.awaits_next_poll.load(Ordering::Relaxed)
+    }
+
     /// Ends the subscription with this error, unless it closes already.
     pub(crate) fn fail(&self, error: KinesisError) {
         if self.is_running() {

@@ -18,7 +18,12 @@ use tokio::time::{Duration, Instant};
 use crate::{
     delivery::shard_handle::ShardHandle,
     error::{KinesisError, service::StoreError},
-    state::{context::SubscriptionContext, input_end::AnnouncedEnd, lifecycle::Lifecycle, stage::StepId},
+    state::{
+        context::SubscriptionContext,
+        input_end::AnnouncedEnd,
+        lifecycle::{CutOff, Lifecycle},
+        stage::StepId,
+    },
     types::close_report::CloseReport,
 };
 
@@ -49,6 +54,11 @@ impl Introduction {
             context.gauges.is_handled.fetch_or(asker.is_for_handle, Relaxed);
             ANSWERS.with_borrow_mut(|answers| answers.push((asker.step, Arc::clone(context))));
         }
+    }
+
+    /// Whether the `handle` that reads the subscription is polling its input right now.
+    pub(crate) fn is_in_poll_of_handle(&self) -> bool {
+        self.0.zip(ASKER.get()).is_some_and(|(known, asker)| asker.is_for_handle && asker.last_step == known.last_step)
     }
 }
 
@@ -98,9 +108,26 @@ impl Source {
         if let Progress::Open(over) = &mut self.progress
             && let Poll::Ready(report) = over.poll_unpin(cx)
         {
+            if self.context.gauges.cut_off.get() == Some(&CutOff::InputMovedOn) {
+                self.context.warn_of_dropped_subscription(report.given_back.iter().map(|shard| shard.deliveries).sum());
+            }
             self.progress = Progress::Over(report);
         }
         if let Progress::Over(report) = &self.progress { Some(Arc::clone(report)) } else { None }
+    }
+
+    /// Warns if a drop has closed the subscription under the step, which cannot settle its records any more.
+    fn warn_if_dropped(&self) {
+        if let Some(&CutOff::Dropped { unsettled }) = self.context.gauges.cut_off.get() {
+            self.context.warn_of_dropped_subscription(unsettled);
+        }
+    }
+
+    /// Whether the subscription has closed only because the input is done with it, and has left no call that hangs.
+    fn is_used_up(&self) -> bool {
+        let Progress::Over(report) = &self.progress else { return false };
+        let is_dropped = self.context.gauges.cut_off.get() == Some(&CutOff::InputMovedOn);
+        report.reached_stop || is_dropped && report.open.is_empty() && self.context.lifecycle.request().is_none()
     }
 
     /// Fails unless the subscription has ended with its work done and stored.
@@ -174,6 +201,7 @@ impl Sources {
 
     pub(crate) fn note_end_of_input(&mut self) {
         self.may_get_more = false;
+        self.found.iter().for_each(Source::warn_if_dropped);
     }
 
     /// Notes the subscription of a delivery.
@@ -229,6 +257,7 @@ impl Sources {
         self.registered = Some(cx.waker().clone());
         for source in &mut self.found {
             _ = source.drain.poll_unpin(cx);
+            source.warn_if_dropped();
         }
         let reports = ready!(self.poll_reports(cx));
         if !self.is_past_drain() {
@@ -325,8 +354,19 @@ impl Sources {
     /// Closes the subscriptions, because their pipeline is about to be dropped. What the pipeline holds is not
     /// acknowledged by that.
     pub(crate) fn abandon(&self) {
-        self.found.iter().for_each(|source| source.context.gauges.is_abandoned.store(true, Relaxed));
+        for source in &self.found {
+            source.warn_if_dropped();
+            source.context.gauges.abandonment.abandon_all();
+            if source.context.lifecycle.is_running() {
+                _ = source.context.gauges.cut_off.set(CutOff::HandleEnded);
+            }
+        }
         self.close();
+    }
+
+    /// Whether the input may go on to another subscription, now that all known ones have closed.
+    pub(crate) fn may_be_followed(&self) -> bool {
+        self.found.iter().all(Source::is_used_up)
     }
 
     /// The close reports of the subscriptions, once all have closed.

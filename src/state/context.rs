@@ -32,11 +32,28 @@ use crate::{
     lease::{Consistency, LeaseKey, LeaseStore, Leases, StoreFuture},
     position::stop::StopPoint,
     state::{
-        context::advice::GivenAdvice, dead_letter_queue::DeadLetterQueue, distribution::Distribution, events::Events,
-        evidence::Success, input_end::InputEnd, intake::IntakeWatch, lease_reads::LeaseReadLimit, lifecycle::Lifecycle,
-        pauses::Pauses, push_consumer::PushConsumer, read_health::ReadHealth, retention::Retention,
-        service_clock::ServiceClock, siblings::Siblings, sink_watch::SinkWatch, stage::Stage, streak::Symptom,
-        verdicts::VerdictLog, wakeups::Wakeups, watchdog::subscription_watch::SubscriptionWatch,
+        abandonment::Abandonment,
+        context::advice::GivenAdvice,
+        dead_letter_queue::DeadLetterQueue,
+        distribution::Distribution,
+        events::Events,
+        evidence::Success,
+        input_end::InputEnd,
+        intake::IntakeWatch,
+        lease_reads::LeaseReadLimit,
+        lifecycle::{CutOff, Lifecycle},
+        pauses::Pauses,
+        push_consumer::PushConsumer,
+        read_health::ReadHealth,
+        retention::Retention,
+        service_clock::ServiceClock,
+        siblings::Siblings,
+        sink_watch::SinkWatch,
+        stage::Stage,
+        streak::Symptom,
+        verdicts::VerdictLog,
+        wakeups::Wakeups,
+        watchdog::subscription_watch::SubscriptionWatch,
     },
     status::{
         failures::Failures,
@@ -135,8 +152,8 @@ pub(crate) struct Gauges {
     pub(crate) reached_stop: AtomicBool,
     /// The pipeline ends in `handle`.
     pub(crate) is_handled: AtomicBool,
-    /// `handle` drops the pipeline, so the deliveries that its steps still hold have not been handled.
-    pub(crate) is_abandoned: AtomicBool,
+    pub(crate) abandonment: Abandonment,
+    pub(crate) cut_off: OnceLock<CutOff>,
     pub(crate) input_end: Arc<InputEnd>,
     /// The pipeline has a `split_each`.
     pub(crate) is_split: AtomicBool,
@@ -144,6 +161,8 @@ pub(crate) struct Gauges {
     pub(crate) has_overtaken_parts: AtomicBool,
     /// The last record went into a batch, and the stream is polled again at once, without code of the user in between.
     pub(crate) is_filling_batch: AtomicBool,
+    /// The last poll of the stream has yielded an item.
+    pub(crate) awaits_next_poll: AtomicBool,
     /// The last stage of the pipeline that a delivery has reached.
     last_stage: AtomicU8,
     /// The intake of the resequencer that a delivery has reached last.
@@ -261,8 +280,8 @@ impl SubscriptionContext {
         };
         let next = self.lease_read_limit.abandoned(limit);
         Err(StoreError::new(format!(
-            "the rows were not read within {limit:?}: the table is slow, large or throttled{advice}; the next read may \
-             take {next:?}"
+            "the rows were not read within {limit:?}: the table is unreachable, slow, large or throttled{advice}; the \
+             next read may take {next:?}"
         )))
     }
 
@@ -441,9 +460,21 @@ impl SubscriptionContext {
 
     /// Whether dropping a delivery acknowledges it now (A2).
     pub(crate) fn acks_on_drop(&self) -> bool {
-        self.settings.on_drop == OnDrop::Ack
-            && self.lifecycle.can_settle()
-            && !self.gauges.is_abandoned.load(Ordering::Relaxed)
+        if self.settings.on_drop != OnDrop::Ack {
+            return false;
+        }
+        if self.lifecycle.is_running() {
+            return true;
+        }
+        if !self.lifecycle.can_settle() {
+            return false;
+        }
+        let is_abandoned = self.gauges.abandonment.covers_drop();
+        // `handle` gives its own account of what it leaves.
+        if is_abandoned && !self.gauges.is_handled.load(Ordering::Relaxed) {
+            self.warn_of_abandoned_delivery();
+        }
+        !is_abandoned
     }
 
     /// Ends the subscription with this report.
@@ -493,6 +524,10 @@ impl SubscriptionContext {
     /// Begins a close that the program or a signal has asked for. Calls that outlast its drain are cancelled (L9).
     pub(crate) fn begin_close(&self) {
         self.lifecycle.close_on_request(self.settings.drain_timeout);
+        // The subscription may be over, while its `handle` waits for the next one (B12).
+        if self.gauges.cut_off.get() == Some(&CutOff::InputMovedOn) {
+            self.lifecycle.note_request(Instant::now());
+        }
         self.events.end();
     }
 

@@ -32,6 +32,17 @@ pub(crate) struct CloseRequest {
     pub(crate) is_signal: bool,
 }
 
+/// What has closed a running subscription, if the program has not asked for that and nothing has failed (B12).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CutOff {
+    /// The input of `handle` has ended.
+    HandleEnded,
+    /// A combinator such as `chain` has dropped the subscription while `handle` polled it, and may go on to another.
+    InputMovedOn,
+    /// Any other drop, which has left so many records unsettled.
+    Dropped { unsettled: usize },
+}
+
 /// See the module. It only moves forward.
 #[derive(Clone, Debug)]
 pub(crate) struct Lifecycle {
@@ -106,8 +117,13 @@ impl Lifecycle {
     /// requested from now on.
     pub(crate) fn close_on_request(&self, drain: Duration) {
         if let Some(until) = self.begin_closing(drain) {
-            self.request.change(|request| _ = request.get_or_insert(CloseRequest { until, is_signal: false }));
+            self.note_request(until);
         }
+    }
+
+    /// Notes a request of the program, unless there is an earlier one.
+    pub(crate) fn note_request(&self, until: Instant) {
+        self.request.change(|request| _ = request.get_or_insert(CloseRequest { until, is_signal: false }));
     }
 
     /// Like [`close_on_request`](Self::close_on_request), for a signal. The pipeline has to end also if the

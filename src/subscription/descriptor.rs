@@ -529,7 +529,8 @@ impl KinesisStream {
     /// Creates the [`dead_letter`](Self::dead_letter) stream if it does not exist, with this number of shards in
     /// provisioned mode: at least 1. Not set by default, because a mistyped name should be an error. `subscribe` waits
     /// up to a minute until the stream is active. Instances that start together create one stream. The credentials need
-    /// `kinesis:CreateStream`. The stream gets the maximum record size of the stream that is read.
+    /// `kinesis:CreateStream`. The stream gets the maximum record size of the stream that is read, but is never
+    /// encrypted: for encryption, create it yourself.
     ///
     /// One shard takes a thousand dead letters or 1 MiB a second. A new stream keeps records for 24 hours; raise its
     /// retention if nobody looks at dead letters every day.

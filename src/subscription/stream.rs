@@ -22,6 +22,7 @@ use crate::{
     state::{
         context::SubscriptionContext,
         events::{Event, Nacked, Redelivery},
+        lifecycle::CutOff,
         nack::Nack,
         probes::Admitted,
         shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
@@ -29,6 +30,7 @@ use crate::{
     },
     status::stats::SubscriptionStats,
     subscription::{
+        busy::BusySpell,
         close::Closer,
         last_verdicts::{Ending, LastVerdicts},
         merge::{Item, Merge},
@@ -85,20 +87,16 @@ pub struct Subscription {
     /// looks ahead, such as `buffer_unordered`, returns this error before it takes the next one. That one may carry a
     /// settled record, which a pipeline that ends at the first error would lose.
     last_error: Option<ErrorClass>,
-    /// [`LONGEST_BUSY`] after the first poll since the stream was last pending.
-    busy_until: Option<Instant>,
+    busy: BusySpell,
     /// When the last item was delivered, if that was a record of the current page.
     delivered_at: Option<Instant>,
     last_verdicts: LastVerdicts,
     /// The longest time for which the adapters that poll it have said that they hold a record.
     declared_wait: Duration,
     introduction: Introduction,
-    ended: bool,
+    /// When the stream has yielded its end.
+    end: Option<Instant>,
 }
-
-/// The longest time for which the stream returns one item after another. Then it is pending once, so that other futures
-/// of its task, and other tasks, can run. Otherwise records that were read ahead could block them for many seconds.
-const LONGEST_BUSY: Duration = Duration::from_millis(10);
 
 impl Subscription {
     pub(crate) fn new(
@@ -116,12 +114,12 @@ impl Subscription {
             timer: Timer::default(),
             has_redelivered: false,
             last_error: None,
-            busy_until: None,
+            busy: BusySpell::default(),
             delivered_at: None,
             last_verdicts: LastVerdicts::default(),
             declared_wait: Duration::ZERO,
             introduction: Introduction::default(),
-            ended: false,
+            end: None,
         }
     }
 
@@ -160,7 +158,8 @@ impl Subscription {
     ///
     /// # Cancel safety
     ///
-    /// Once this was polled, closing continues without it. A dropped future only loses the report.
+    /// Once this was polled, closing continues without it. A dropped future loses the report, and drops the
+    /// subscription, after which no drop of a delivery acknowledges it.
     pub async fn close(self) -> CloseReport {
         self.closer().close().await
     }
@@ -182,10 +181,11 @@ impl Subscription {
         mut hides: impl FnMut(&KinesisError) -> bool,
     ) -> Poll<Option<Item>> {
         self.introduction.answer(&self.context);
-        if self.ended {
+        if self.end.is_some() {
             return Poll::Ready(None);
         }
         hold_back::count_subscription_poll();
+        self.context.gauges.awaits_next_poll.store(false, Ordering::Relaxed);
         // A subscription that closes has only its error and its end to yield, and a full step needs both.
         if hold_back::poll_is_asked(cx) && self.context.lifecycle.is_running() {
             return Poll::Pending;
@@ -198,8 +198,7 @@ impl Subscription {
         loop {
             let reading = self.read_clock();
             let now = reading.time();
-            if now > *self.busy_until.get_or_insert_with(|| now + LONGEST_BUSY) {
-                self.busy_until = None;
+            if self.busy.take_pause(now) {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -268,7 +267,7 @@ impl Subscription {
         if self.context.events.has_news() || admitted != self.context.sink.admitted(now) {
             return Poll::Ready(());
         }
-        self.busy_until = None;
+        self.busy = BusySpell::default();
         if self.declared_wait < linger::total() {
             self.declared_wait = linger::total();
             self.context.watchdog.allow(IntendedWaits { batches: self.declared_wait, ..IntendedWaits::default() });
@@ -292,7 +291,10 @@ impl Subscription {
     /// Notes an item that the stream yields.
     fn note(&mut self, item: &Poll<Option<Item>>, admitted: Admitted) {
         self.last_verdicts = LastVerdicts::default();
+        self.busy.note_item();
+        self.context.gauges.awaits_next_poll.store(true, Ordering::Relaxed);
         match item {
+            Poll::Ready(None) => self.end = Some(Instant::now()),
             Poll::Ready(Some(Err(error))) => {
                 self.last_error = Some(error.class());
                 // The error may carry a record, which a later poll settles.
@@ -335,7 +337,9 @@ impl Subscription {
                 }
                 Event::End => {
                     self.merge.clear();
-                    self.ended = true;
+                    if self.context.gauges.cut_off.get() == Some(&CutOff::HandleEnded) {
+                        self.context.warn_of_read_after_handle();
+                    }
                     return Poll::Ready(None);
                 }
             }
@@ -394,19 +398,31 @@ impl Stream for Subscription {
 
     /// Nothing more once the stream has yielded the error that ends it.
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (0, (self.ended || self.last_error == Some(ErrorClass::Fatal)).then_some(0))
+        (0, (self.end.is_some() || self.last_error == Some(ErrorClass::Fatal)).then_some(0))
     }
 }
 
 impl FusedStream for Subscription {
     fn is_terminated(&self) -> bool {
-        self.ended
+        self.end.is_some()
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.context.wind_down(Duration::ZERO);
+        let context = &self.context;
+        let has_reached_stop = context.gauges.reached_stop.load(Ordering::Acquire);
+        context.gauges.abandonment.note_drop(self.end.map(|end| end.elapsed()), has_reached_stop);
+        // `handle` lives on with the last deliveries, and waits for the close.
+        let (cut_off, drain) = if self.introduction.is_in_poll_of_handle() {
+            (CutOff::InputMovedOn, context.settings.drain_timeout)
+        } else {
+            (CutOff::Dropped { unsettled: self.unsettled().records }, Duration::ZERO)
+        };
+        if context.lifecycle.is_running() {
+            _ = context.gauges.cut_off.set(cut_off);
+        }
+        context.wind_down(drain);
     }
 }
 

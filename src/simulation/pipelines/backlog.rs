@@ -113,7 +113,7 @@ async fn database(me: &Instance, delay: Duration) -> Pipeline {
     (stats, written.boxed_local())
 }
 
-/// The pipeline of the README.
+/// A pipeline like that of the README, which also commits each chunk.
 async fn quickstart(me: &Instance) -> Pipeline {
     let records = me.subscribe(horizon()).await;
     let stats = records.stats_handle();

@@ -19,7 +19,7 @@ use crate::{
     util::mutex::lock,
 };
 
-const NOT_AGAIN: &str = "a restart will not deliver";
+const NOT_AGAIN: &str = "again only if the checkpoint has not passed it";
 
 async fn succeed<T: Sync>(_: &Delivery<T>) -> Result<(), Infallible> {
     sleep(millis(50)).await;

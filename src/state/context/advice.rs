@@ -30,6 +30,7 @@ pub(super) struct GivenAdvice {
     overtaken: AtomicBool,
     kept_slot: AtomicBool,
     dropped_parts: AtomicBool,
+    cut_off: AtomicBool,
 }
 
 /// Whether this is the first time that this advice is due.
@@ -89,6 +90,41 @@ impl SubscriptionContext {
                 stream = %self.stream, consumer = %self.consumer, left,
                 "`split_each` is dropped with parts left: their records come again with all their parts. If a later \
                  step such as `take_until` ends the stream, move that step before `split_each` (logged once)"
+            );
+        }
+    }
+
+    /// Warns, once per subscription, that a step has outlived it and could not finish so many records (B12).
+    pub(crate) fn warn_of_dropped_subscription(&self, left: usize) {
+        if left > 0 && is_first(&self.given_advice.cut_off) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer, left,
+                "the subscription was dropped before its records were settled: the drop has closed it, and the next \
+                 start delivers them. Keep it until the pipeline has ended: return it from the task that forwards it, \
+                 or lend it to `take` with `by_ref()` (logged once)"
+            );
+        }
+    }
+
+    /// Warns, once per subscription, that a drop has not acknowledged in spite of `ack_on_drop` (A2).
+    pub(crate) fn warn_of_abandoned_delivery(&self) {
+        if is_first(&self.given_advice.cut_off) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer,
+                "a delivery was dropped after its subscription: it may not have been handled, so the next start \
+                 delivers it again. If it was handled, call `ack` instead of dropping it (logged once)"
+            );
+        }
+    }
+
+    /// Warns, once per subscription, that the program reads on after `handle` has closed it (B9).
+    pub(crate) fn warn_of_read_after_handle(&self) {
+        if is_first(&self.given_advice.cut_off) {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer,
+                "the subscription is read after `handle` has closed it: `handle` does so when its input ends, and no \
+                 more records come. If you want more, subscribe again, or use `map_retrying` or \
+                 `try_for_each_concurrent` for each portion (logged once)"
             );
         }
     }

@@ -137,8 +137,8 @@ impl Shard {
         let what = if context.awaits_errors() {
             "the sink skips a record, because the program has handled its error"
         } else {
-            "a record is skipped, and only its error carries it: a restart will not deliver the record again. The \
-             error says what to set"
+            "a record is skipped, and only its error carries it: a restart delivers the record again only if the \
+             checkpoint has not passed it. The error says what to set"
         };
         log_failure!(
             context.warnings.severity(Cause::of_consumer(what)),

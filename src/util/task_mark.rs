@@ -1,0 +1,101 @@
+//! Tells whether the current task has yielded, or has done anything, since an earlier moment.
+//!
+//! A stream is not polled while its consumer works, and the clock does not say whether that work has awaited or has
+//! blocked. Tokio's cooperative budget does: only a new poll of the task refills it, and each operation of tokio that
+//! completes spends some.
+
+use std::task::{Context, Poll, Waker};
+
+use tokio::task::coop::{RestoreOnPending, has_budget_remaining, poll_proceed};
+
+/// Where counting stops, because the budget may be unlimited. Tokio gives a task 128 units.
+const MOST_COUNTED: u32 = 256;
+
+/// The budget that the task had left at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TaskMark(u32);
+
+impl TaskMark {
+    /// Spends an eighth of the budget, so that a refill shows even after a few operations of the next poll.
+    pub(crate) fn set() -> Self {
+        let budget = budget();
+        if budget == MOST_COUNTED {
+            return Self(budget);
+        }
+        Self(budget - spend(budget / 8))
+    }
+
+    /// True only if the task has yielded. May be false after a poll with many operations, and is without a budget.
+    pub(crate) fn has_yielded(self) -> bool {
+        budget() > self.0
+    }
+
+    /// Whether the task shows no yield and no operation since the mark.
+    pub(crate) fn is_current(self) -> bool {
+        budget() == self.0
+    }
+}
+
+/// Counts the budget by spending it. Dropping the first unit restores the budget to what it was before.
+fn budget() -> u32 {
+    let Some(_restores) = take_unit() else { return 0 };
+    1 + spend(MOST_COUNTED - 1)
+}
+
+/// Spends up to so many units, and returns their number.
+fn spend(most: u32) -> u32 {
+    let mut spent = 0;
+    while spent < most
+        && let Some(unit) = take_unit()
+    {
+        unit.made_progress();
+        spent += 1;
+    }
+    spent
+}
+
+fn take_unit() -> Option<RestoreOnPending> {
+    // A refused request would queue a wake in the scheduler.
+    if !has_budget_remaining() {
+        return None;
+    }
+    match poll_proceed(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(unit) => Some(unit),
+        Poll::Pending => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::{coop, yield_now};
+
+    use super::*;
+
+    // A2, B12
+    #[tokio::test]
+    async fn a_mark_tells_nothing_from_an_operation_and_from_a_yield() {
+        let mark = TaskMark::set();
+        assert_eq!((mark.has_yielded(), mark.is_current()), (false, true));
+        coop::consume_budget().await;
+        assert_eq!((mark.has_yielded(), mark.is_current()), (false, false));
+        yield_now().await;
+        coop::consume_budget().await;
+        assert_eq!((mark.has_yielded(), mark.is_current()), (true, false));
+    }
+
+    // B12
+    #[tokio::test]
+    async fn marks_never_exhaust_the_budget() {
+        for _ in 0..1_000 {
+            TaskMark::set();
+        }
+        assert!(has_budget_remaining());
+    }
+
+    // A2, B12
+    #[test]
+    fn without_a_budget_a_mark_stays_current() {
+        let mark = TaskMark::set();
+        assert_eq!((mark.has_yielded(), mark.is_current()), (false, true));
+    }
+}
