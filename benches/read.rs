@@ -13,8 +13,8 @@
 //! - **floor**: the same loop in CBOR, which looks at each record where it lies in the response;
 //! - **ack**: a subscription whose consumer, one task, calls [`Delivery::ack`] on every record;
 //! - **commit**: the same with [`Delivery::commit`], 64 at a time, on a store in memory;
-//! - **commit-on-main**, **readme-on-main**: these two in `block_on`, as under `#[tokio::main]`, and not in a task;
-//! - **readme**: the README's program: `map`, `buffer_unordered(64)`, `chunks_timeout(500)` and `commit_all`;
+//! - **commit-on-main**, **chunks-on-main**: these two in `block_on`, as under `#[tokio::main]`, and not in a task;
+//! - **chunks**: `map`, `buffer_unordered(64)`, `chunks_timeout(500)` and `commit_all`;
 //! - **batches**: the same with [`batches`](Subscription::batches) of a page each, with one commit per batch;
 //! - **by-hand**: a function for each record, 32 at a time, in `try_for_each_concurrent` with an ack or a nack;
 //! - **handle**: the same function in [`handle`](DeliveryStreamExt::handle);
@@ -108,9 +108,9 @@ enum Way {
     Floor,
     Ack,
     Commit,
-    Readme,
+    Chunks,
     CommitOnMain,
-    ReadmeOnMain,
+    ChunksOnMain,
     Batches,
     ByHand,
     Handle,
@@ -194,12 +194,12 @@ impl Setup {
             match way {
                 Way::Bare => bare(client, STREAM, canned, Duration::ZERO).await,
                 Way::Floor => floor(client, canned).await,
-                Way::Readme => {
-                    subscribed(broker, stream().deaggregate(), canned, |subscription| readme(subscription, all)).await
+                Way::Chunks => {
+                    subscribed(broker, stream().deaggregate(), canned, |subscription| chunks(subscription, all)).await
                 }
                 Way::CommitOnMain => on_main(broker, stream(), canned, |subscription| commit(subscription, all)).await,
-                Way::ReadmeOnMain => {
-                    on_main(broker, stream().deaggregate(), canned, |subscription| readme(subscription, all)).await
+                Way::ChunksOnMain => {
+                    on_main(broker, stream().deaggregate(), canned, |subscription| chunks(subscription, all)).await
                 }
                 Way::Ack => subscribed(broker, stream(), canned, |subscription| ack(subscription, all)).await,
                 Way::Commit => subscribed(broker, stream(), canned, |subscription| commit(subscription, all)).await,
@@ -286,7 +286,7 @@ async fn floor_of(client: Client, shard: usize, limit: usize) -> Result<u32> {
     Ok(read)
 }
 
-async fn readme(subscription: Subscription, records: u32) -> Result<u32> {
+async fn chunks(subscription: Subscription, records: u32) -> Result<u32> {
     let mut chunks = subscription
         .tolerant()
         .take(usize::try_from(records)?)

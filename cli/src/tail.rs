@@ -57,7 +57,7 @@ pub(crate) struct Options {
     /// Print only the payloads or log messages, each followed by a line feed; they are escaped only on a terminal
     #[arg(long)]
     raw: bool,
-    /// Leave gzip, zstd and CloudWatch Logs as they are stored
+    /// Leave gzip, zlib, zstd and CloudWatch Logs as they are stored
     #[arg(long)]
     no_decode: bool,
 }

@@ -72,6 +72,15 @@ mod by_drop {
         timeout(Duration::from_secs(5), alert_all(quakes, async |_| future::pending().await)).await.unwrap_err();
         assert_eq!(verdicts.all(), [Verdict::Dropped]);
     }
+
+    // A2, L9
+    #[tokio::test(start_paused = true)]
+    async fn cancelling_the_recipe_during_a_close_acknowledges_no_unfinished_record() {
+        let (quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
+        let quakes = quakes.close_on(tokio::time::sleep(Duration::from_secs(1)));
+        timeout(Duration::from_secs(5), alert_all(quakes, async |_| future::pending().await)).await.unwrap_err();
+        assert_eq!(verdicts.all(), [Verdict::Dropped]);
+    }
 }
 
 mod chunks {

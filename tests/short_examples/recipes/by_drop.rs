@@ -11,11 +11,13 @@ async fn alert_all(
     quakes
         .tolerant()
         .try_filter(|quake| future::ready(quake.payload().starts_with(b"strong")))
-        .try_for_each_concurrent(64, async |quake| {
+        .map_ok(async |quake| {
             if let Err(error) = alert(quake.payload()).await {
                 quake.nack_because(error);
             }
             Ok(())
         })
+        .try_buffer_unordered(64)
+        .try_collect()
         .await
 }
