@@ -573,8 +573,7 @@ impl fmt::Debug for KinesisError {
 /// What becomes of a record that an error carries (A7, Z7).
 fn after_restart(is_skipped: bool) -> &'static str {
     if is_skipped {
-        "The record is skipped: a restart delivers it again only if the checkpoint has not passed it, as when an \
-         earlier record stays unsettled"
+        "The record is skipped: a restart delivers it again only if the checkpoint has not passed it"
     } else {
         "If this error ends the program, the next start delivers the record again"
     }

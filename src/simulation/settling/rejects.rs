@@ -89,7 +89,7 @@ async fn without_a_dead_letter_stream_a_rejected_record_is_yielded_as_an_error_a
         spent.to_string(),
         "stream s, shard a, sequence number a0: rejected in attempt 1: no such customer; set `dead_letter` to keep \
          such records and continue. The record is skipped: a restart delivers it again only if the checkpoint has not \
-         passed it, as when an earlier record stays unsettled"
+         passed it"
     );
     let KinesisError::AttemptsSpent { record, attempts, rejected, reason, .. } = spent else { panic!("{spent}") };
     assert_eq!((record.sequence_number().as_str(), record.payload().as_ref()), ("a0", &b"a0"[..]));
@@ -113,7 +113,7 @@ async fn a_rejected_record_that_no_dead_letter_can_hold_is_yielded_as_an_error_t
         spent.to_string(),
         "stream s, shard a, sequence number a0: rejected in attempt 1: no digit; it cannot be a dead letter either. \
          The record is skipped: a restart delivers it again only if the checkpoint has not \
-         passed it, as when an earlier record stays unsettled"
+         passed it"
     );
 }
 

@@ -37,7 +37,7 @@ async fn without_a_dead_letter_stream_a_spent_record_is_yielded_as_an_error_and_
         spent.to_string(),
         "stream s, shard a, sequence number a1: given up after attempt 2: no such customer; set `dead_letter` to keep \
          such records and continue. The record is skipped: a restart delivers it again only if the checkpoint has not \
-         passed it, as when an earlier record stays unsettled"
+         passed it"
     );
     let KinesisError::AttemptsSpent { record, attempts, reason, source, .. } = spent else { panic!("{spent}") };
     assert_eq!((record.payload().as_ref(), record.partition_key(), record.stream()), (&b"a1"[..], Some("k"), "s"));
