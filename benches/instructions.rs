@@ -22,6 +22,7 @@ use std::{
 
 use serde_json::Value;
 
+mod calling;
 mod counted;
 mod work;
 

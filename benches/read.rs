@@ -16,8 +16,10 @@
 //! - **commit-on-main**, **chunks-on-main**: these two in `block_on`, as under `#[tokio::main]`, and not in a task;
 //! - **chunks**: `map`, `buffer_unordered(64)`, `chunks_timeout(500)` and `commit_all`;
 //! - **batches**: the same with [`batches`](Subscription::batches) of a page each, with one commit per batch;
-//! - **by-hand**: a function for each record, 32 at a time, in `try_for_each_concurrent` with an ack or a nack;
-//! - **handle**: the same function in [`handle`](DeliveryStreamExt::handle);
+//! - **by-hand**: a call for each record that is pending once, 32 at a time, in `try_for_each_concurrent` with an ack
+//!   or a nack, in `block_on`;
+//! - **handle**, **key-order**, **timeout**: those calls in [`handle`](DeliveryStreamExt::handle): alone, with
+//!   `in_key_order`, and with `timeout`;
 //! - **json**: as **ack**, in JSON instead of CBOR;
 //! - **pushed**: as **ack**, with enhanced fan-out: the endpoint pushes the pages as events;
 //! - **deaggregate**: as **ack**, with the same user records in aggregates of up to 50 KiB, as the Kinesis Producer
@@ -52,20 +54,19 @@ use minicbor::{Decoder, Encoder, data::Type};
 use tokio::{runtime, time::Duration};
 
 use self::{
+    calling::Calling,
     cost::{Cost, Result, STREAM, clients, config, print_table},
     floor::{InCbor, members},
     reading::{ack, bare, ending, look, records, subscribed, title, unpaced},
 };
 
+mod calling;
 mod cost;
 mod floor;
 mod reading;
 
 /// Commits that wait for the store at the same time.
 const COMMITS: usize = 64;
-
-/// Calls of a function that run at the same time.
-const CALLS: usize = 32;
 
 /// The size at which the Kinesis Producer Library closes an aggregate.
 const AGGREGATE_BYTES: usize = 50 << 10;
@@ -114,6 +115,8 @@ enum Way {
     Batches,
     ByHand,
     Handle,
+    KeyOrder,
+    Timeout,
     Json,
     Pushed,
     Deaggregate,
@@ -190,6 +193,7 @@ impl Setup {
         let Self { canned, client, broker, in_json, aggregated, .. } = self;
         let all = records(canned);
         let stream = || KinesisStream::new(STREAM);
+        let calls = |way| on_main(broker, stream(), canned, move |subscription| call_each(subscription, all, way));
         let run = async {
             match way {
                 Way::Bare => bare(client, STREAM, canned, Duration::ZERO).await,
@@ -207,9 +211,10 @@ impl Setup {
                     let size = canned.records_per_page;
                     subscribed(broker, stream(), canned, |subscription| batches(subscription, size, all)).await
                 }
-                Way::ByHand | Way::Handle => {
-                    subscribed(broker, stream(), canned, |subscription| call_each(subscription, all, way)).await
-                }
+                Way::ByHand => calls(Calling::ByHand).await,
+                Way::Handle => calls(Calling::Handle).await,
+                Way::KeyOrder => calls(Calling::KeyOrder).await,
+                Way::Timeout => calls(Calling::Timeout).await,
                 Way::Json => subscribed(in_json, stream(), canned, |subscription| ack(subscription, all)).await,
                 Way::Pushed => {
                     let pushed = stream().fan_out(FanOut::arn(CONSUMER));
@@ -314,25 +319,10 @@ async fn commit(subscription: Subscription, records: u32) -> Result<u32> {
     Ok(committed.try_fold(0, async |read, seen| Ok(read + seen)).await?)
 }
 
-async fn call_each(subscription: Subscription, records: u32, way: Way) -> Result<u32> {
+async fn call_each(subscription: Subscription, records: u32, way: Calling) -> Result<u32> {
     let read = AtomicU32::new(0);
-    let call = async |delivery: &Delivery| {
-        read.fetch_add(look(delivery.payload()), Relaxed);
-        io::Result::Ok(())
-    };
     let deliveries = subscription.tolerant().take(usize::try_from(records)?);
-    if way == Way::Handle {
-        deliveries.handle(CALLS, call).await?;
-    } else {
-        let settle = |delivery: Delivery| async move {
-            match call(&delivery).await {
-                Ok(()) => delivery.ack(),
-                Err(error) => delivery.nack_because(error),
-            }
-            Ok(())
-        };
-        deliveries.try_for_each_concurrent(CALLS, settle).await?;
-    }
+    way.call_each(deliveries, |delivery| _ = read.fetch_add(look(delivery.payload()), Relaxed)).await?;
     Ok(read.into_inner())
 }
 

@@ -6,11 +6,14 @@ use gungraun::{Callgrind, LibraryBenchmarkConfig, library_benchmark, library_ben
 use kinesis_stream::prelude::*;
 
 use self::shapes::Shaped;
-use crate::work::{
-    envelope::{self, Outbound},
-    keys,
-    reading::{Bare, Idle, Reading, bare_idle, kinesis},
-    settling::{IN_FLIGHT, OneShard, OneShardInBatches, Order, ack as ack_all},
+use crate::{
+    calling::Calling,
+    work::{
+        envelope::{self, Outbound},
+        keys,
+        reading::{Bare, Idle, Reading, bare_idle, kinesis},
+        settling::{IN_FLIGHT, OneShard, OneShardInBatches, Order, ack as ack_all},
+    },
 };
 
 mod shapes;
@@ -239,9 +242,31 @@ fn in_handle(mut reader: Shaped, calls_wait: bool) -> Shaped {
 
 library_benchmark_group!(name = shaped, benchmarks = [in_batches_of_500, in_folds_of_500, in_order, in_handle]);
 
+#[library_benchmark]
+#[bench::by_hand(Shaped::of_shards(4), Calling::ByHand)]
+#[bench::handle(Shaped::of_shards(4), Calling::Handle)]
+#[bench::key_order(Shaped::of_shards(4), Calling::KeyOrder)]
+#[bench::timeout(Shaped::of_shards(4), Calling::Timeout)]
+fn of_4_shards(mut reader: Shaped, way: Calling) -> Shaped {
+    reader.call_each(RECORDS, way);
+    reader
+}
+
+#[library_benchmark]
+#[bench::by_hand(Shaped::of_shards(64), Calling::ByHand)]
+#[bench::handle(Shaped::of_shards(64), Calling::Handle)]
+#[bench::key_order(Shaped::of_shards(64), Calling::KeyOrder)]
+#[bench::timeout(Shaped::of_shards(64), Calling::Timeout)]
+fn of_64_shards(mut reader: Shaped, way: Calling) -> Shaped {
+    reader.call_each(RECORDS, way);
+    reader
+}
+
+library_benchmark_group!(name = calls, benchmarks = [of_4_shards, of_64_shards]);
+
 main!(
     config = LibraryBenchmarkConfig::default().tool(Callgrind::with_args(["--cache-sim=no"])),
-    library_benchmark_groups = [reading, shards, paced, idle, settling, headers_in, headers_out, key, shaped]
+    library_benchmark_groups = [reading, shards, paced, idle, settling, headers_in, headers_out, key, shaped, calls]
 );
 
 /// Counts one bench or all of them, as the arguments say.

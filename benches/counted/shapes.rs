@@ -6,18 +6,18 @@ use futures::stream::LocalBoxStream;
 use kinesis_stream::{SinkClaim, Tolerant, prelude::*};
 use tokio::task::yield_now;
 
-use crate::work::{
-    reading::kinesis,
-    setup::{Setup, rest, unpaced},
+use crate::{
+    calling::{CALLS, Calling},
+    work::{
+        reading::kinesis,
+        setup::{Setup, rest, unpaced},
+    },
 };
 
 /// The records of a batch or a fold.
 const GROUP: usize = 500;
 
-/// The concurrent calls of `handle`.
-const CALLS: usize = 32;
-
-/// A subscription to four shards, each of which has read a page ahead.
+/// A subscription whose shards have each read a page ahead.
 #[derive(Debug)]
 pub(crate) struct Shaped {
     records: Tolerant,
@@ -26,16 +26,20 @@ pub(crate) struct Shaped {
 
 impl Shaped {
     pub(crate) fn plain() -> Self {
-        Self::of(unpaced())
+        Self::of_shards(4)
+    }
+
+    pub(crate) fn of_shards(shards: usize) -> Self {
+        Self::of(unpaced(), shards)
     }
 
     /// With `resume_from`, so that the library checks the order.
     pub(crate) fn resumed() -> Self {
-        Self::of(unpaced().resume_from(async |_, epoch| Ok::<_, Infallible>(SinkClaim::new(epoch, None))))
+        Self::of(unpaced().resume_from(async |_, epoch| Ok::<_, Infallible>(SinkClaim::new(epoch, None))), 4)
     }
 
-    fn of(stream: KinesisStream) -> Self {
-        let setup = Setup::new(kinesis(4, 1000, 100));
+    fn of(stream: KinesisStream, shards: usize) -> Self {
+        let setup = Setup::new(kinesis(shards, 1000, 100));
         let stream = stream.initial_position(KinesisPosition::horizon()).read_limit(1000);
         let records = setup.run(setup.broker.subscribe(stream)).expect("the stream exists").tolerant();
         setup.run(rest());
@@ -68,6 +72,12 @@ impl Shaped {
             Ok::<_, Infallible>(())
         };
         self.setup.run((&mut self.records).take(records).handle(CALLS, call)).expect("no error");
+    }
+
+    /// Makes a call for each of this many records.
+    pub(crate) fn call_each(&mut self, records: usize, way: Calling) {
+        let called = way.call_each((&mut self.records).take(records), |record| _ = black_box(record.payload().len()));
+        self.setup.run(called).expect("no error");
     }
 
     /// Processes this many records in order, and asks each batch for its position.
