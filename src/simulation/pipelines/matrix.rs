@@ -4,6 +4,7 @@
 
 mod combinators;
 mod endings;
+mod stops;
 
 use std::collections::BTreeSet;
 

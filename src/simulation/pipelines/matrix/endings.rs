@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    future::pending,
     slice,
     sync::{
         Mutex,
@@ -22,7 +23,7 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The record whose first call may fail.
+/// The record whose first call may fail, or whose calls may hang.
 pub(super) const FAILING: &str = "a3";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +62,7 @@ pub(super) struct Target {
     ending: Ending,
     call_time: Duration,
     will_fail: AtomicBool,
+    hangs: AtomicBool,
     written: Mutex<BTreeSet<String>>,
     database: Transactions,
     bucket: Bucket,
@@ -74,11 +76,16 @@ impl Target {
             ending,
             call_time,
             will_fail: will_fail.into(),
+            hangs: false.into(),
             written: Mutex::default(),
             database: Transactions::default(),
             archive: bucket.slow_archive(call_time / 30),
             bucket,
         }
+    }
+
+    pub(super) fn set_hanging(&self, hangs: bool) {
+        self.hangs.store(hangs, Relaxed);
     }
 
     pub(super) fn stream(&self) -> KinesisStream {
@@ -99,7 +106,11 @@ impl Target {
 
     async fn call(&self, items: &[Item]) -> Result<(), &'static str> {
         sleep(self.call_time).await;
-        if items.iter().any(|item| item.payload() == FAILING) && self.will_fail.swap(false, Relaxed) {
+        let has_failing = items.iter().any(|item| item.payload() == FAILING);
+        if has_failing && self.hangs.load(Relaxed) {
+            pending::<()>().await;
+        }
+        if has_failing && self.will_fail.swap(false, Relaxed) {
             return Err("once");
         }
         lock(&self.written).extend(items.iter().map(|item| item.payload().clone()));
