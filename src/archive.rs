@@ -25,6 +25,7 @@ mod encoder;
 mod entry;
 mod error;
 mod files;
+pub(crate) mod gate;
 mod json_lines;
 mod layout;
 mod logs;

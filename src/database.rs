@@ -4,11 +4,12 @@
 //! library alone decides what a transaction may write.
 //!
 //! Read in this order: [`SinkDatabase`] (what the user writes), [`row_state`] (the text), [`rows`] (claims and notes),
-//! [`transaction`] (one batch), [`mark`] and [`sink`]. What becomes of a batch that fails is decided in
-//! [`transactions`](crate::adapters::transactions).
+//! [`transaction`] (one batch), [`mark`] and [`sink`]. The [`write_loop`] asks [`blame`] what becomes of a batch that
+//! fails, and its [`throttle`] how much to write at once.
 
 use std::{error::Error, time::Duration};
 
+pub(crate) mod blame;
 #[cfg(any(test, feature = "contract"))]
 pub(crate) mod contract;
 pub(crate) mod fault;
@@ -16,7 +17,9 @@ mod mark;
 pub(crate) mod row_state;
 pub(crate) mod rows;
 pub(crate) mod sink;
+mod throttle;
 mod transaction;
+pub(crate) mod write_loop;
 
 use self::fault::DatabaseFault;
 use crate::position::resume::SinkKey;

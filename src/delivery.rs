@@ -8,8 +8,7 @@
 //!
 //! - `record`: [`Delivery`], the record with its payload,
 //! - `acker`: [`Acker`], which settles one record, or one part of it; `delivered_record`: the way of a nack,
-//! - [`holder`]: the interface for adapters, over `buffered`, `shard_handle`, `gap_watch`, `step_retries`,
-//!   `watched_calls`, `guarded`, [`hold_back`] and [`sources`],
+//! - [`step`]: the interface for adapters and sinks, which reach the shard of a delivery through its `shard_handle`,
 //! - `split_record`: what the parts share: their outcomes (`part_verdicts`), and where they are (`part_stages`),
 //! - `ack_set`: [`AckSet`], many ackers without their records,
 //! - `positions`: what a sink may store with some deliveries,
@@ -22,13 +21,8 @@
 
 mod ack_set;
 mod acker;
-mod buffered;
 mod commit_all;
 mod delivered_record;
-mod gap_watch;
-mod guarded;
-pub(crate) mod hold_back;
-pub(crate) mod holder;
 #[cfg(feature = "json")]
 mod json;
 pub(crate) mod lease_handle;
@@ -37,10 +31,8 @@ mod part_verdicts;
 mod positions;
 mod record;
 mod shard_handle;
-pub(crate) mod sources;
 mod split_record;
-mod step_retries;
-mod watched_calls;
+pub(crate) mod step;
 
 pub use crate::delivery::{
     ack_set::AckSet,

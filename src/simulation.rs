@@ -17,5 +17,4 @@ mod random;
 mod reading;
 mod service_rules;
 mod settling;
-mod shapes;
 mod sinks;

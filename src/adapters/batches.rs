@@ -1,6 +1,6 @@
 //! The stream of batches, and the methods that make one of a subscription.
 //!
-//! [`Batches`] polls its source. Which record goes into which batch is decided in `batch_builder`.
+//! [`Batches`] polls its source. Which record goes into which [`batch`] is decided in [`batch_builder`].
 //!
 //! **A batch is cut when it is delivered,** not when its page is read. Pages stay whole, so a batch has its exact size
 //! even if reads were larger before, or become larger again. Readers look up how much to ask for in one shared cell
@@ -12,6 +12,9 @@
 //!
 //! **An error is yielded at once, except the one that ends the source.** That one comes after the batches. The source's
 //! `size_hint` says that nothing follows it. `stream::select_all` has no such hint, so all its errors come at once.
+
+pub(crate) mod batch;
+pub(super) mod batch_builder;
 
 use std::{
     fmt,
@@ -25,17 +28,19 @@ use bytes::Bytes;
 use futures::{Stream, stream::FusedStream};
 use pin_project::{pin_project, pinned_drop};
 
-use super::{
+use self::{
     batch::Batch,
     batch_builder::{BatchBuilder, Grouping, Supply},
+};
+use super::{
     measure::Measure,
-    resequencer::{Passed, Resequencer, Scope},
+    order::resequencer::{Passed, Resequencer, Scope},
 };
 use crate::{
     config::limits::{RECORDS_OF_A_READ, within},
     delivery::{
         Delivery,
-        holder::{Buffered, HoldBack, MOST_WAITING, Notice, ShardHandle, Stage},
+        step::{Buffered, HoldBack, MOST_WAITING, Notice, ShardHandle, Stage},
     },
     error::KinesisError,
     subscription::{Subscription, Tolerant, read_control::ReadControl},
@@ -268,7 +273,7 @@ impl<S, T, E> Batches<S, T, E> {
     }
 
     /// For a sink of the library, which needs the order whoever stores the positions.
-    pub(super) fn of_own_sink(mut self) -> Self {
+    pub(crate) fn of_own_sink(mut self) -> Self {
         self.filling.resequencer = Resequencer::new(Scope::All);
         self
     }

@@ -1,11 +1,17 @@
-//! Calls a function of the user's for each delivery, and retries the calls that fail (A14). `map_retrying` and `handle`
-//! are both made of this.
+//! Calls a function of the user's for each delivery, and retries the calls that fail (A14). [`Calls`] runs them in a
+//! [`KeyedWork`], asks [`handler_error`] what a failure means, and keeps the delivery in its [`retry_queue`].
+//! [`map_retrying`] yields what has succeeded, and [`handle`] acknowledges it.
 //!
 //! **The function is cloned for each call, and called as `AsyncFnOnce`.** The future of an `AsyncFn` borrows the
 //! function, and the compiler then cannot prove that a pipeline with a borrowing closure is `Send`.
 //!
 //! **A delivery that waits for its retry takes none of the `n` slots,** or `n` poison records would stop all others. It
 //! keeps its key busy.
+
+pub(crate) mod handle;
+pub(crate) mod handler_error;
+pub(crate) mod map_retrying;
+mod retry_queue;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -17,18 +23,16 @@ use std::{
 use futures::{FutureExt, Stream};
 use tokio::time::{Instant, timeout};
 
-use super::{
+use self::{
     handler_error::{FunctionError, nack_for},
-    keyed_work::{KeyedWork, QueueBy},
     retry_queue::{Due, Retry, RetryQueue, is_void},
-    standstill::RetryWait,
-    waiting::BusyQueue,
 };
+use super::concurrent::{KeyedWork, QueueBy, standstill::RetryWait, waiting::BusyQueue};
 use crate::{
     config::redelivery::Reason,
     delivery::{
         Delivery,
-        holder::{BeforeRetries, Nack, Panic, RetryPlace, StepCall, StepId, reason_of_panic},
+        step::{BeforeRetries, Nack, Panic, RetryPlace, StepCall, StepId, reason_of_panic},
     },
 };
 
@@ -135,7 +139,7 @@ pub(super) enum InPlace {
     Parts,
 }
 
-/// See the module. Drop it before its source.
+/// The running calls of one step, and its retries. Drop it before its source.
 pub(super) struct Calls<T, F, Fut> {
     pub(super) work: KeyedWork<T, Fut>,
     retries: RetryQueue<T>,

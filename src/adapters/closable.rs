@@ -1,7 +1,7 @@
 //! The streams that still know their subscription, so that `close_on` works behind them.
 
 use super::{
-    map_retrying::MapRetrying,
+    calls::map_retrying::MapRetrying,
     split::{DecodeEach, FilterAcking, SplitEach},
 };
 use crate::subscription::{Subscription, Tolerant};

@@ -5,22 +5,17 @@ use std::{fmt::Display, hash::Hash};
 use futures::Stream;
 
 use super::{
-    batch_builder::Grouping,
-    batches::Batches,
-    buffer_by::BufferBy,
-    calls::{Called, InPlace, calls},
+    batches::{Batches, batch_builder::Grouping},
+    calls::{Called, InPlace, calls, handle::Handle, handler_error::FunctionError, map_retrying::MapRetrying},
     closable::Closable,
+    concurrent::{QueueBy, buffer_by::BufferBy},
     fold::FoldByShard,
-    handle::Handle,
-    handler_error::FunctionError,
-    keyed_work::QueueBy,
-    map_retrying::MapRetrying,
     measure::Measure,
-    resequence::Resequence,
+    order::Resequence,
     split::{DecodeEach, FilterAcking, SplitEach},
 };
 use crate::{
-    delivery::{Delivery, holder::StepId},
+    delivery::{Delivery, step::StepId},
     error::KinesisError,
 };
 

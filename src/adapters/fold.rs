@@ -1,7 +1,10 @@
 //! Long batches: the records of each shard are folded into one value, and their ackers into one set (A10).
 //!
 //! [`FoldByShard`] polls its source and keeps the time. `shard_folds` decides which fold a record goes into, and when a
-//! fold is complete.
+//! fold is complete. [`fold_panics`] keeps a record that has panicked from spoiling further folds.
+
+mod fold_panics;
+pub(crate) mod shard_folds;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,7 +18,7 @@ use futures::Stream;
 use pin_project::pin_project;
 use tokio::time::{Duration, Instant};
 
-use super::{
+use self::{
     fold_panics::{FoldPanics, Precaution},
     shard_folds::{FoldLimits, Folded, ShardFolds},
 };
@@ -26,7 +29,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        holder::{Assignment, Notice, SinkId, Stage, StepId, guarded, nack_untaken},
+        step::{Assignment, Notice, SinkId, Stage, StepId, guarded, nack_untaken},
     },
     util::{flush::FlushRequests, timer::Timer},
 };

@@ -7,7 +7,7 @@ use std::{
 
 use crate::delivery::{
     Delivery,
-    holder::{Panicked, StepId, guarded},
+    step::{Panicked, StepId, guarded},
 };
 
 type Function<T, R> = dyn Fn(&Delivery<T>) -> R + Send + Sync;

@@ -9,6 +9,12 @@
 //! **The handler gets an `Arc`,** not a reference. A reference would make the future of the handler depend on a
 //! lifetime, and the compiler could not prove that a pipeline with such a handler is `Send`.
 
+pub(crate) mod batch_failures;
+pub(crate) mod batch_parts;
+mod halving;
+mod part_retries;
+pub(crate) mod trials;
+
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     fmt::{self, Display},
@@ -23,15 +29,15 @@ use futures::{Stream, StreamExt, stream::FuturesUnordered};
 use pin_project::{pin_project, pinned_drop};
 use tokio::time::Instant;
 
-use super::{
-    batch::Batch,
-    batch_builder::Grouping,
+use self::{
     batch_failures::BatchFailures,
     batch_parts::{BatchParts, NextStep, WriteLimits},
-    batches::{Batches, Taker},
-    halving_pace::HalvingPace,
-    overtaking::Overtaking,
+    halving::HalvingPace,
     part_retries::PartRetries,
+};
+use super::{
+    batches::{Batches, Taker, batch::Batch, batch_builder::Grouping},
+    order::overtaking::Overtaking,
 };
 use crate::{
     config::{
@@ -40,7 +46,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        holder::{Buffered, Notice, RecordKey, ShardHandle, SinkId, Sources, Stage, StepId, WatchedCalls, hold_back},
+        step::{Buffered, Notice, RecordKey, ShardHandle, SinkId, Sources, Stage, StepId, WatchedCalls, hold_back},
     },
     util::{mutex::lock, timer::Timer},
 };
@@ -254,8 +260,8 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
         self
     }
 
-    /// For a sink of the library: it gets [trials](super::trials), and sets the limits.
-    pub(super) fn of_own_sink(mut self, limits: Arc<Mutex<WriteLimits>>) -> Self {
+    /// For a sink of the library: it gets [trials](self::trials), and sets the limits.
+    pub(crate) fn of_own_sink(mut self, limits: Arc<Mutex<WriteLimits>>) -> Self {
         self.calls.own_limits = Some(limits);
         self
     }

@@ -1,4 +1,6 @@
-//! One delivery into another, into many, or into none (A9).
+//! One delivery into another, into many, or into none (A9). The parts that no later step wants wait in [`held_parts`].
+
+mod held_parts;
 
 use std::{
     fmt, mem,
@@ -10,10 +12,10 @@ use std::{
 use futures::Stream;
 use pin_project::pin_project;
 
-use super::held_parts::HeldParts;
+use self::held_parts::HeldParts;
 use crate::delivery::{
     Delivery,
-    holder::{Buffered, HoldBack, Sources, StepId, guarded, hold_back},
+    step::{Buffered, HoldBack, Sources, StepId, guarded, hold_back},
 };
 
 /// The delivery with what `decode` makes of its payload. None if an error has rejected it, or a panic has nacked it.

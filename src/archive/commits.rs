@@ -18,8 +18,8 @@ use super::{
     queued_commits::QueuedCommits, shard_log::REQUESTS,
 };
 use crate::{
-    adapters::shard_folds::Folded,
-    delivery::holder::{Hold, ShardHandle},
+    adapters::fold::shard_folds::Folded,
+    delivery::step::{Hold, ShardHandle},
     error::{KinesisError, chain::Chain, service::StoreError},
 };
 

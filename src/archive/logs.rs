@@ -14,7 +14,7 @@ use super::{
     shard_log::{Head, KnownLogs, ShardLog},
 };
 use crate::{
-    delivery::holder::ShardHandle,
+    delivery::step::ShardHandle,
     error::{KinesisError, service::StoreError},
     position::{
         resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},

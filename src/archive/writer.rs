@@ -22,11 +22,12 @@ use super::{
     queued_commits::QueuedCommits,
 };
 use crate::{
-    adapters::{delivery_stream_ext::DeliveryStreamExt, gate::Gate, resequence::Resequence},
+    adapters::{delivery_stream_ext::DeliveryStreamExt, order::Resequence},
+    archive::gate::Gate,
     config::position_sink::{OwnSink, PositionSink},
     delivery::{
         Delivery,
-        holder::{ShardHandle, Sources},
+        step::{ShardHandle, Sources},
     },
     error::{KinesisError, chain::Chain},
     position::resume::SinkKey,

@@ -1,4 +1,4 @@
-//! The settings of redelivery and dead letters, and the reason of a nack. `state/nack.rs` decides with them.
+//! The settings of redelivery and dead letters, and the reason of a nack. `state/failures/nack.rs` decides with them.
 
 use std::{
     fmt::{self, Write},

@@ -30,7 +30,7 @@ use tokio::time::{Duration, Instant};
 use crate::{
     coordination::expiry::Unobserved,
     lease::Lease,
-    state::siblings::{Share, Shares},
+    state::service::siblings::{Share, Shares},
     types::id::ShardId,
 };
 

@@ -41,8 +41,8 @@ use crate::{
     reading::read_ahead::Pages,
     state::{
         context::{EndsTheSubscription, Identity, SubscriptionContext},
+        service::siblings::Shares,
         shard::{Exit, Shard, Shards},
-        siblings::Shares,
     },
     types::id::ShardId,
     util::{cut::cut, mutex::lock, timer::sleep_until_some},

@@ -51,7 +51,7 @@ use crate::{
     error::{KinesisError, chain::Chain, service::StoreError, work::Work},
     lease::{Consistency, Leases, is_same_stream},
     position::start::Start,
-    state::{context::Identity, shard::ShardView, siblings::Shares},
+    state::{context::Identity, service::siblings::Shares, shard::ShardView},
     types::id::ShardId,
 };
 

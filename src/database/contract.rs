@@ -11,7 +11,7 @@ use super::{
     rows::{Rows, STATE_TIMEOUT},
 };
 use crate::{
-    adapters::blame::{Failed, Fault},
+    database::blame::{Failed, Fault},
     position::{resume::SinkKey, sink::progress::Note},
     types::sink_position::SinkPosition,
 };

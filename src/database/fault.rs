@@ -1,7 +1,7 @@
 //! What an error of a database means: pure.
 
 use crate::{
-    adapters::blame::{Failed, Fault},
+    database::blame::{Failed, Fault},
     position::resume::SinkError,
 };
 

@@ -25,7 +25,7 @@ use super::{
     rows::{Rows, STATE_TIMEOUT},
 };
 use crate::{
-    adapters::blame::{Failed, Fault},
+    database::blame::{Failed, Fault},
     position::resume::SinkKey,
 };
 

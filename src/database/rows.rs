@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::{SinkDatabase, row_state::RowState};
 use crate::{
-    adapters::blame::{Failed, Fault},
+    database::blame::{Failed, Fault},
     error::service::{StoreError, StoreErrorKind},
     position::{
         resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},

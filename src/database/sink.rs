@@ -11,13 +11,13 @@ use super::{
     transaction,
 };
 use crate::{
-    adapters::{
-        blame::{Failed, Fault},
-        transactions::write_all,
-    },
     config::{
         limits::{RECORDS_OF_A_READ, within},
         position_sink::OwnSink,
+    },
+    database::{
+        blame::{Failed, Fault},
+        write_loop::write_all,
     },
     delivery::Delivery,
     error::KinesisError,

@@ -19,11 +19,11 @@ use super::{
     rows::Rows,
 };
 use crate::{
-    adapters::{
+    database::{
         blame::{Failed, Fault},
-        transactions::{BatchWrite, FailedWrite, Reached},
+        write_loop::{BatchWrite, FailedWrite, Reached},
     },
-    delivery::{Delivery, holder::reason_of_panic},
+    delivery::{Delivery, step::reason_of_panic},
     position::resume::SinkKey,
 };
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 pub use crate::types::dead_letter::DeadLetter;
 use crate::{
     error::KinesisError,
-    state::{context::SubscriptionContext, events::Nacked},
+    state::{context::SubscriptionContext, queues::events::Nacked},
 };
 
 /// The dead letter of a record whose attempts are spent.

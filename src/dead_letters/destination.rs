@@ -16,7 +16,7 @@ use crate::{
         service::{Action, FailureKind, ServiceFailure, shortened},
     },
     kinesis::PutEntry,
-    state::{context::SubscriptionContext, panics::Panic},
+    state::{context::SubscriptionContext, failures::panics::Panic},
     types::dead_letter::DeadLetter,
 };
 

@@ -20,12 +20,14 @@ use crate::{
     },
     state::{
         context::{EndsTheSubscription, SubscriptionContext},
-        events::Nacked,
-        nack::{Disposition, Nack},
-        panics::{Panic, PanickedCall, survive},
+        failures::{
+            nack::{Disposition, Nack},
+            panics::{Panic, PanickedCall, survive},
+            streak::OUTAGE_RECORDS,
+        },
+        progress::tracker::Ticket,
+        queues::events::Nacked,
         shard::{Permit, Recipient, Shard, Shards},
-        streak::OUTAGE_RECORDS,
-        tracker::Ticket,
     },
     util::timer::sleep_until_some,
 };

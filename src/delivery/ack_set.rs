@@ -1,4 +1,4 @@
-//! Many ackers as one, without their records (A10). `state/tracker.rs` says how a pin makes that safe.
+//! Many ackers as one, without their records (A10). `state/progress/tracker.rs` says how a pin makes that safe.
 
 use std::{collections::BTreeMap, fmt, mem, sync::Arc, time::Duration};
 
@@ -7,14 +7,18 @@ use crate::{
     delivery::{acker::Acker, commit_all::stored, lease_handle::LeaseToken},
     error::KinesisError,
     state::{
-        assignment::Assignment,
-        breaker::FailedAttempt,
-        evidence::{Function, Success, Tick},
-        nack::Nack,
+        failures::{
+            breaker::FailedAttempt,
+            evidence::{Function, Success, Tick},
+            nack::Nack,
+            streak::Symptom,
+        },
+        progress::{
+            assignment::Assignment,
+            stage::{SinkId, Stage},
+            tracker::{Obstacle, Pin, Place, Ticket},
+        },
         shard::Shard,
-        stage::{SinkId, Stage},
-        streak::Symptom,
-        tracker::{Obstacle, Pin, Place, Ticket},
         verdicts::OpenVerdict,
     },
     status::warnings::{Cause, log_failure},

@@ -6,18 +6,17 @@ use crate::{
     config::redelivery::Reason,
     delivery::{
         delivered_record::{DeliveredRecord, RecordHolder, RetryPlace},
-        guarded::{is_cancelling, keep_for_catcher},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
         split_record::SplitRecord,
+        step::guarded::{is_cancelling, keep_for_catcher},
     },
     error::KinesisError,
     state::{
-        nack::{Disposition, Nack},
+        failures::nack::{Disposition, Nack},
+        progress::{stage::Stage, tracker::Ticket},
         shard::Shard,
-        stage::Stage,
-        tracker::Ticket,
     },
     types::{commit::Commit, record::Kept},
 };

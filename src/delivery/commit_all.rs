@@ -8,8 +8,8 @@ use crate::{
     delivery::acker::Acker,
     error::KinesisError,
     state::{
+        progress::tracker::Ticket,
         shard::{PendingCommit, Shard},
-        tracker::Ticket,
     },
     types::commit::Commit,
 };

@@ -8,7 +8,10 @@ use tokio::{
 };
 
 use crate::{
-    state::{assignment::Assignment, shard::Shard, tracker::Ticket},
+    state::{
+        progress::{assignment::Assignment, tracker::Ticket},
+        shard::Shard,
+    },
     types::id::ShardId,
 };
 

@@ -1,6 +1,6 @@
 //! Where the open parts of a split record are, and in which order they were made (A12): pure.
 
-use crate::state::stage::Stage;
+use crate::state::progress::stage::Stage;
 
 /// How many open parts each stage has.
 #[derive(Debug, Default)]

@@ -4,9 +4,11 @@ use crate::{
     config::redelivery::Reason,
     delivery::part_stages::PartStages,
     state::{
-        evidence::FailureHistory,
-        nack::{Disposition, Nack},
-        settlement::Settlement,
+        failures::{
+            evidence::FailureHistory,
+            nack::{Disposition, Nack},
+        },
+        progress::settlement::Settlement,
     },
 };
 

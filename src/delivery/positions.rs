@@ -8,9 +8,11 @@ use crate::{
     delivery::record::Delivery,
     position::sink::cover::{BatchFacts, Covers, Reached, Shape, Unsettled, is_awaited},
     state::{
+        progress::{
+            stage::Stage,
+            tracker::{Obstacle, Ticket},
+        },
         shard::GenerationOver,
-        stage::Stage,
-        tracker::{Obstacle, Ticket},
     },
     types::sink_position::SinkPosition,
 };

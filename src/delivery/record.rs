@@ -24,15 +24,19 @@ use crate::{
     error::KinesisError,
     position::KinesisPosition,
     state::{
-        abandonment::end_teardown,
-        events::Nacked,
-        evidence::Function,
-        nack::{Disposition, Nack},
-        settlement::{OutcomeWatch, Settlement, TrackedOutcome},
+        failures::{
+            evidence::Function,
+            nack::{Disposition, Nack},
+        },
+        lifecycle::abandonment::end_teardown,
+        progress::{
+            settlement::{OutcomeWatch, Settlement, TrackedOutcome},
+            stage::{Stage, StepId},
+            tracker::Ticket,
+        },
+        queues::events::Nacked,
         shard::Shard,
-        stage::{Stage, StepId},
         traces,
-        tracker::Ticket,
     },
     types::{
         commit::Commit,

@@ -9,14 +9,15 @@ use crate::{
     config::{position_sink::PositionSink, redelivery::Reason, settings::Settings},
     error::KinesisError,
     state::{
-        assignment::Assignment,
-        evidence::StepCall,
-        intake::Intake,
-        probes::Admitted,
-        settlement::RecordKey,
+        failures::{evidence::StepCall, probes::Admitted},
+        progress::{
+            assignment::Assignment,
+            intake::Intake,
+            settlement::RecordKey,
+            stage::{SinkId, Stage, StepId},
+            tracker::{Obstacle, Reach, Ticket},
+        },
         shard::{GenerationOver, Shard},
-        stage::{SinkId, Stage, StepId},
-        tracker::{Obstacle, Reach, Ticket},
         watchdog::{failed_records::Setback, subscription_watch::IntendedWaits, waits::Waiter},
     },
     types::{

@@ -14,7 +14,7 @@ use crate::{
         part_stages::PartStages,
         part_verdicts::{FailedPart, PartVerdicts},
     },
-    state::{settlement::Settlement, stage::Stage},
+    state::progress::{settlement::Settlement, stage::Stage},
     types::record::Kept,
     util::mutex::lock,
 };

@@ -15,9 +15,9 @@ use super::{
     verdict,
 };
 use crate::{
-    adapters::blame::{Failed, Fault},
     database::{
         SinkDatabase,
+        blame::{Failed, Fault},
         fault::{DatabaseFault, without_connection},
         row_state::RowState,
         rows::unreadable,

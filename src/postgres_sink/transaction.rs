@@ -10,8 +10,10 @@ use tokio_postgres::Transaction;
 
 use super::verdict;
 use crate::{
-    adapters::blame::{Failed, Fault},
-    database::row_state::RowState,
+    database::{
+        blame::{Failed, Fault},
+        row_state::RowState,
+    },
     delivery::Delivery,
     position::resume::SinkKey,
     postgres::pool::Busy,

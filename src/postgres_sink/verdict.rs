@@ -8,8 +8,10 @@ use tokio_postgres::{
 };
 
 use crate::{
-    adapters::blame::{Failed, Fault},
-    database::fault::DatabaseFault,
+    database::{
+        blame::{Failed, Fault},
+        fault::DatabaseFault,
+    },
     error::service::{StoreError, StoreErrorKind},
 };
 

@@ -15,7 +15,7 @@ use crate::{
         service::{Action, FailureKind, ServiceFailure},
     },
     kinesis::{ConsumerRef, ConsumerStatus, RegisteredConsumer, Service},
-    state::{context::SubscriptionContext, push_consumer::ActiveConsumer},
+    state::{context::SubscriptionContext, service::push_consumer::ActiveConsumer},
 };
 
 /// How long a consumer may take to become active.

@@ -2,5 +2,9 @@
 
 mod batches;
 mod buffer_by_key;
+mod handle;
+mod map_retrying;
 mod process;
+mod resequence;
+pub(super) mod shapes;
 mod tolerant;

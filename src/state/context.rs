@@ -32,27 +32,17 @@ use crate::{
     lease::{Consistency, LeaseKey, LeaseStore, Leases, StoreFuture},
     position::stop::StopPoint,
     state::{
-        abandonment::Abandonment,
         context::advice::GivenAdvice,
-        dead_letter_queue::DeadLetterQueue,
-        distribution::Distribution,
-        events::Events,
-        evidence::Success,
-        input_end::InputEnd,
-        intake::IntakeWatch,
-        lease_reads::LeaseReadLimit,
-        lifecycle::{CutOff, Lifecycle},
+        failures::{evidence::Success, sink_watch::SinkWatch, streak::Symptom},
+        lifecycle::{CutOff, Lifecycle, abandonment::Abandonment, input_end::InputEnd},
         pauses::Pauses,
-        push_consumer::PushConsumer,
-        read_health::ReadHealth,
-        retention::Retention,
-        service_clock::ServiceClock,
-        siblings::Siblings,
-        sink_watch::SinkWatch,
-        stage::Stage,
-        streak::Symptom,
+        progress::{intake::IntakeWatch, stage::Stage},
+        queues::{dead_letter_queue::DeadLetterQueue, events::Events, wakeups::Wakeups},
+        service::{
+            distribution::Distribution, lease_reads::LeaseReadLimit, push_consumer::PushConsumer,
+            read_health::ReadHealth, retention::Retention, service_clock::ServiceClock, siblings::Siblings,
+        },
         verdicts::VerdictLog,
-        wakeups::Wakeups,
         watchdog::subscription_watch::SubscriptionWatch,
     },
     status::{
@@ -66,8 +56,10 @@ use crate::{
         close_report::CloseReport,
         id::{SequenceNumber, ShardId},
     },
-    util::mutex::lock,
-    util::queued::{Late, within},
+    util::{
+        mutex::lock,
+        queued::{Late, within},
+    },
 };
 
 mod advice;

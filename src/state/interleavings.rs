@@ -9,9 +9,11 @@ use tokio::time::Instant;
 use crate::{
     error::KinesisError,
     state::{
-        events::{Event, Events},
-        settlement::{Outcome, OutcomeWatch, RecordKey, Settlement},
-        tracker::Ticket,
+        progress::{
+            settlement::{Outcome, OutcomeWatch, RecordKey, Settlement},
+            tracker::Ticket,
+        },
+        queues::events::{Event, Events},
     },
     util::atomics::with_switches,
 };

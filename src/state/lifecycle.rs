@@ -1,4 +1,8 @@
-//! The lifecycle of a subscription: running, closing, over.
+//! The lifecycle of a subscription: running, closing, over. Before a close, [`input_end`] tells `handle` that one is
+//! due. After it, [`abandonment`] says which drops of deliveries acknowledge nothing.
+
+pub(crate) mod abandonment;
+pub(crate) mod input_end;
 
 use std::{
     sync::{

@@ -1,4 +1,8 @@
-//! The records of one GetRecords response, delivered one by one.
+//! The records of one GetRecords response, delivered one by one. Each is a [`page_entry`], and the user records of an
+//! aggregated one come out of an [`open_aggregate`].
+
+mod open_aggregate;
+pub(crate) mod page_entry;
 
 use std::{
     sync::{
@@ -11,10 +15,7 @@ use std::{
 use crate::{
     budget::Grant,
     kinesis::Records,
-    state::{
-        open_aggregate::{self, OpenAggregate},
-        page_entry::PageEntry,
-    },
+    state::page::{open_aggregate::OpenAggregate, page_entry::PageEntry},
     types::extended_sequence_number::ExtendedSequenceNumber,
     wire::{
         aggregate::{self, Contents},

@@ -7,7 +7,7 @@
 
 use crate::{
     config::redelivery::Reason,
-    state::nack::Nack,
+    state::failures::nack::Nack,
     types::id::{SequenceNumber, ShardId},
 };
 

@@ -15,10 +15,8 @@ use tokio::time::Instant;
 use crate::{
     config::timing::{ERROR_BEHIND_STEPS, ERROR_IN_TRANSIT, KEPT_ERROR_WAIT},
     state::{
-        intake::IntakeWatch,
-        settlement::Settlement,
+        progress::{intake::IntakeWatch, settlement::Settlement, tracker::Ticket},
         shard::{Shard, Shards},
-        tracker::Ticket,
     },
 };
 

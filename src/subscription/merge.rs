@@ -26,8 +26,7 @@ use crate::{
     error::KinesisError,
     reading::read_ahead::Pages,
     state::{
-        page::Page,
-        page_entry::PageEntry,
+        page::{Page, page_entry::PageEntry},
         shard::{ClockReading, Permit, Shard},
     },
 };

@@ -16,15 +16,17 @@ use futures::{Stream, stream::FusedStream};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
-    delivery::{Delivery, hold_back, sources::Introduction},
+    delivery::{
+        Delivery,
+        step::{hold_back, sources::Introduction},
+    },
     error::{ErrorClass, KinesisError},
     reading::read_ahead::Pages,
     state::{
         context::SubscriptionContext,
-        events::{Event, Nacked, Redelivery},
+        failures::{nack::Nack, probes::Admitted},
         lifecycle::CutOff,
-        nack::Nack,
-        probes::Admitted,
+        queues::events::{Event, Nacked, Redelivery},
         shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
         watchdog::subscription_watch::IntendedWaits,
     },

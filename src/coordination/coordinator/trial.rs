@@ -1,5 +1,5 @@
 //! What an instance does that reaches the lease store and could not read from Kinesis (R10): see
-//! [`read_health`](crate::state::read_health).
+//! [`read_health`](crate::state::service::read_health).
 //!
 //! **A trial is one small read of a shard that another instance holds.** With enhanced fan-out, it first asks whether
 //! the service would accept a subscription. Without trials, an instance without leases would never learn that it can

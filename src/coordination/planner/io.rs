@@ -20,7 +20,7 @@ use crate::{
         start::{OpeningPlace, Start},
     },
     reading::reader::SinkDecides,
-    state::{shard::ShardView, siblings::Shares},
+    state::{service::siblings::Shares, shard::ShardView},
     types::id::ShardId,
 };
 

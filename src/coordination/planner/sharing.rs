@@ -24,7 +24,7 @@ use super::{io::Action, scene::Scene, table::LeaseTable};
 use crate::{
     coordination::balance::{Balance, BalanceBy, HandOverRequest, HeldShard, load_of},
     lease::Lease,
-    state::siblings::{Share, Shares},
+    state::service::siblings::{Share, Shares},
     types::id::ShardId,
 };
 

@@ -17,7 +17,7 @@ use crate::{
         pacing::ReadOutcome,
         quiet::QuietStretch,
     },
-    state::{retention::Unavailable, shard::Exit},
+    state::{service::retention::Unavailable, shard::Exit},
     status::warnings::{Cause, log_failure},
     types::id::SequenceNumber,
     util::backoff::doubled,

@@ -4,7 +4,7 @@ use futures::{Stream, StreamExt};
 use tokio::time::{Duration, timeout};
 
 use crate::{
-    adapters::{batch::Batch, batches::Batches},
+    adapters::batches::{Batches, batch::Batch},
     error::KinesisError,
     simulation::model::harness::{Harness, Instance, names},
     subscription::descriptor::KinesisStream,

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use crate::{
-    adapters::{batch::Batch, batch_failures::BatchFailures, delivery_stream_ext::DeliveryStreamExt},
+    adapters::{batches::batch::Batch, delivery_stream_ext::DeliveryStreamExt, process::batch_failures::BatchFailures},
     dead_letters::dead_letter::DeadLetter,
     error::KinesisError,
     position::KinesisPosition,

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     Batch, Batches, DatabaseSink, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, Subscription,
-    adapters::blame::Fault,
     archive::{Archive, Files},
+    database::blame::Fault,
     simulation::{
         model::harness::{horizon, millis, seconds},
         positions::exactly_once::sink::Sink as Database,

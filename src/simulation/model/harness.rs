@@ -23,7 +23,7 @@ use crate::{
     position::KinesisPosition,
     state::{
         context::{Identity, SubscriptionContext},
-        siblings::Siblings,
+        service::siblings::Siblings,
     },
     subscription::{Subscription, descriptor::KinesisStream, start},
     util::mutex::lock,

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::steps::{EACH_ONCE, Item, Transactions, index, into_table, items, run_for, tally, to_end, write};
 use crate::{
     DeliveryStreamExt, FailureKind, KinesisError, MemoryLeaseStore, Subscription,
-    adapters::blame::{Failed, Fault},
+    database::blame::{Failed, Fault},
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, range, seconds},

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 use super::steps::{Bucket, Item, Transactions, index, into_table, items, take_out, to_end, write};
 use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
-    adapters::blame::Fault,
     archive::{EncodeError, Encoder, Files},
+    database::blame::Fault,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
         positions::exactly_once::sink::Sink,

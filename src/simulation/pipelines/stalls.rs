@@ -13,7 +13,7 @@ use super::steps::{
 use crate::{
     BatchFailures, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream, StatsHandle,
     TryChunkStreamExt,
-    adapters::blame::Fault,
+    database::blame::Fault,
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, next, range, seconds},

@@ -17,8 +17,8 @@ use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
     Batch, BatchFailures, DatabaseSink, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisStream, Subscription,
-    adapters::blame::Failed,
     archive::{Archive, Files, JsonLines},
+    database::blame::Failed,
     simulation::{
         model::{
             harness::{Instance, name, range, seconds},
@@ -29,10 +29,10 @@ use crate::{
     },
 };
 
-pub(super) type Item = Delivery<String>;
-pub(super) type Items = BoxStream<'static, Result<Item, KinesisError>>;
+pub(crate) type Item = Delivery<String>;
+pub(crate) type Items = BoxStream<'static, Result<Item, KinesisError>>;
 
-pub(super) fn items(subscription: Subscription) -> Items {
+pub(crate) fn items(subscription: Subscription) -> Items {
     let named = |record: Delivery| {
         let name = name(&record).to_owned();
         record.map(|_| name)
@@ -41,7 +41,7 @@ pub(super) fn items(subscription: Subscription) -> Items {
 }
 
 /// The place of an item's record in its shard.
-pub(super) fn index(item: &Item) -> usize {
+pub(crate) fn index(item: &Item) -> usize {
     name(item)[1..].parse().unwrap()
 }
 
@@ -50,16 +50,16 @@ fn parts_of(record: &str, parts: usize) -> Vec<String> {
 }
 
 /// The names of the parts of the first records of shard `a`.
-pub(super) fn parts(records: usize, parts: usize) -> Vec<String> {
+pub(crate) fn parts(records: usize, parts: usize) -> Vec<String> {
     range("a", 0..records).iter().flat_map(|record| parts_of(record, parts)).collect()
 }
 
-pub(super) fn split(items: Items, parts: usize) -> Items {
+pub(crate) fn split(items: Items, parts: usize) -> Items {
     items.split_each(move |record| Ok::<_, Infallible>(parts_of(record, parts))).boxed()
 }
 
 /// Looks up `n` items at a time, and passes each on when it is done.
-pub(super) fn look_up(items: Items, n: usize, takes: impl Fn(&Item) -> Duration + Send + 'static) -> Items {
+pub(crate) fn look_up(items: Items, n: usize, takes: impl Fn(&Item) -> Duration + Send + 'static) -> Items {
     let lookup = move |item| {
         let time = takes(&item);
         async move {
@@ -73,7 +73,7 @@ pub(super) fn look_up(items: Items, n: usize, takes: impl Fn(&Item) -> Duration 
 }
 
 /// Settles the chosen items with `settle`, and passes the others on.
-pub(super) fn take_out(items: Items, is_chosen: impl Fn(&Item) -> bool + Send + 'static, settle: fn(Item)) -> Items {
+pub(crate) fn take_out(items: Items, is_chosen: impl Fn(&Item) -> bool + Send + 'static, settle: fn(Item)) -> Items {
     let step = move |item| {
         if is_chosen(&item) {
             settle(item);
@@ -85,7 +85,7 @@ pub(super) fn take_out(items: Items, is_chosen: impl Fn(&Item) -> bool + Send + 
 }
 
 /// Gives the chosen items back at their first attempt.
-pub(super) fn nack_once(items: Items, fails: fn(&Item) -> bool) -> Items {
+pub(crate) fn nack_once(items: Items, fails: fn(&Item) -> bool) -> Items {
     take_out(items, move |item| item.attempt() == 1 && fails(item), Item::nack)
 }
 
@@ -133,7 +133,7 @@ pub(super) async fn into_table(items: Items, size: usize, sink: &Sink) -> Result
 }
 
 /// A `DatabaseSink` on the model of a table.
-pub(super) struct Transactions {
+pub(crate) struct Transactions {
     pub(super) table: Sink,
     pub(super) sink: DatabaseSink<Sink>,
 }
@@ -149,12 +149,12 @@ impl Transactions {
         Self { table: table.clone(), sink: DatabaseSink::new(table.clone()) }
     }
 
-    pub(super) fn resumes(&self, stream: KinesisStream) -> KinesisStream {
+    pub(crate) fn resumes(&self, stream: KinesisStream) -> KinesisStream {
         self.sink.resume(stream)
     }
 
     /// Writes the items. A transaction fails if `insert` does for one of its rows.
-    pub(super) async fn write(
+    pub(crate) async fn write(
         &self,
         items: Items,
         insert: impl Fn(&Item) -> Result<(), Failed> + Sync,
@@ -167,7 +167,7 @@ impl Transactions {
         written.await
     }
 
-    pub(super) fn rows(&self) -> Vec<String> {
+    pub(crate) fn rows(&self) -> Vec<String> {
         self.table.rows()
     }
 }
@@ -218,12 +218,12 @@ pub(super) fn files(max_wait: u64) -> Files<String, JsonLines> {
 }
 
 /// The result of a pipeline that has to end.
-pub(super) async fn to_end<T>(pipeline: impl Future<Output = T>) -> T {
+pub(crate) async fn to_end<T>(pipeline: impl Future<Output = T>) -> T {
     timeout(seconds(300), Box::pin(pipeline)).await.expect("the pipeline ends")
 }
 
 /// Runs a pipeline that does not end for this many seconds, and drops it.
-pub(super) async fn run_for(time: u64, pipeline: impl Future) {
+pub(crate) async fn run_for(time: u64, pipeline: impl Future) {
     during(pipeline, sleep(seconds(time))).await;
 }
 
@@ -239,15 +239,15 @@ pub(super) async fn kill_after(time: u64, instance: &Instance, pipeline: impl Fu
 
 /// How the rows of a sink differ from the expected ones.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Tally {
+pub(in crate::simulation) struct Tally {
     pub(super) lost: usize,
     /// Repeats, and rows that were not expected.
     surplus: usize,
 }
 
-pub(super) const EACH_ONCE: Tally = Tally { lost: 0, surplus: 0 };
+pub(crate) const EACH_ONCE: Tally = Tally { lost: 0, surplus: 0 };
 
-pub(super) fn tally(rows: &[String], expected: &[String]) -> Tally {
+pub(crate) fn tally(rows: &[String], expected: &[String]) -> Tally {
     let distinct = BTreeSet::from_iter(rows);
     let found = expected.iter().filter(|row| distinct.contains(row)).count();
     Tally { lost: expected.len() - found, surplus: rows.len() - found }

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::steps::{Item, Items, Transactions, index, items};
 use crate::{
-    adapters::blame::Fault,
+    database::blame::Fault,
     simulation::{
         model::harness::{Harness, horizon, range, seconds},
         sinks::database::{dead, during, produce},

@@ -14,8 +14,8 @@ use super::steps::{Item, items, look_up};
 use crate::{
     AckSet, Delivery, DeliveryStreamExt, KinesisError, StatsHandle,
     simulation::{
+        adapters::shapes::modes,
         model::harness::{Harness, horizon, millis, seconds, within},
-        shapes::modes,
         sinks::database::during,
     },
     util::mutex::lock,

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::sink::Sink;
 use crate::{
     ErrorClass, KinesisError, SinkClaim,
-    adapters::batch_failures::BatchFailures,
+    adapters::process::batch_failures::BatchFailures,
     delivery::Delivery,
     error::service::FailureKind,
     lease::MemoryLeaseStore,

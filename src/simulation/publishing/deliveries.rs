@@ -11,8 +11,10 @@ use crate::{
     delivery::{Acker, Delivery},
     error::service::FailureKind,
     publishing::record::Outgoing,
-    simulation::model::harness::{Harness, horizon, millis, names, next, seconds, take, within},
-    simulation::shapes::modes,
+    simulation::{
+        adapters::shapes::modes,
+        model::harness::{Harness, horizon, millis, names, next, seconds, take, within},
+    },
 };
 
 async fn subscribed(records: usize) -> (Harness, crate::subscription::Subscription) {

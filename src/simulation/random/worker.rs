@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use kinesis_stream_seeds::Rng;
 
 use crate::{
-    adapters::{batch::Batch, delivery_stream_ext::DeliveryStreamExt},
+    adapters::{batches::batch::Batch, delivery_stream_ext::DeliveryStreamExt},
     delivery::Delivery,
     error::{ErrorClass, KinesisError, chain::Chain},
     simulation::{

@@ -13,8 +13,8 @@ use crate::{
         Harness, horizon, item, latest, millis, name, names, next, range, seconds, take, within,
     },
     state::{
-        events::Nacked,
-        nack::{Disposition, Nack},
+        failures::nack::{Disposition, Nack},
+        queues::events::Nacked,
         shard::{ClockReading, OpenCause, Permit, Shard},
     },
     types::{

@@ -9,7 +9,7 @@ use crate::simulation::model::{
 };
 
 use crate::{
-    adapters::{batch::Batch, delivery_stream_ext::DeliveryStreamExt},
+    adapters::{batches::batch::Batch, delivery_stream_ext::DeliveryStreamExt},
     dead_letters::dead_letter::DeadLetter,
     delivery::{Acker, Delivery},
     error::{ErrorClass, KinesisError, service::FailureKind},

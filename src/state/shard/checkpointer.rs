@@ -5,7 +5,7 @@
 
 use crate::{
     position::{Checkpoint, marks::Move},
-    state::tracker::Watermark,
+    state::progress::tracker::Watermark,
     types::sink_position::Order,
 };
 

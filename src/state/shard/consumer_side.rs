@@ -13,13 +13,11 @@ use crate::{
     error::KinesisError,
     state::{
         page::Page,
-        settlement::Settlement,
+        progress::{settlement::Settlement, stage::Stage, tracker::Ticket},
         shard::{
             inner::{Shard, ShardInner},
             store_op::StoredProgress,
         },
-        stage::Stage,
-        tracker::Ticket,
     },
     status::stats::ShardState,
     types::{commit::Commit, extended_sequence_number::ExtendedSequenceNumber},
@@ -215,7 +213,7 @@ impl Shard {
     /// Whether the shard counts for the watermarks of the subscription, and its [`Tracker::acked_until`]. A shard that
     /// ended here stands in for its children until one of them is ready.
     ///
-    /// [`Tracker::acked_until`]: crate::state::tracker::Tracker::acked_until
+    /// [`Tracker::acked_until`]: crate::state::progress::tracker::Tracker::acked_until
     pub(crate) fn watermark(&self) -> (bool, Option<i64>) {
         self.write(|inner| {
             let counts = match inner.state() {

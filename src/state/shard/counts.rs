@@ -7,7 +7,7 @@ use crate::{
     config::timing::SILENCE_LIMIT,
     error::{KinesisError, service::ServiceFailure},
     position::Checkpoint,
-    state::nack::{Disposition, Nack},
+    state::failures::nack::{Disposition, Nack},
 };
 
 /// How long after a reader gave up the next one continues its silence. Another instance that could read the shard keeps

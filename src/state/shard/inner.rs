@@ -13,14 +13,16 @@ use crate::{
     kinesis::ListedShard,
     position::marks::Move,
     state::{
-        assignment::Assignment,
         context::SubscriptionContext,
         page::Page,
+        progress::{
+            assignment::Assignment,
+            stage::SinkId,
+            tracker::{Ticket, Tracker},
+        },
         shard::{
             counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries, sink_ledger::Inquiry,
         },
-        stage::SinkId,
-        tracker::{Ticket, Tracker},
         watchdog::{calls::CallCounts, watch::ShardWatch},
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},

@@ -21,7 +21,10 @@ use crate::{
         sink::{opening::Resumption, progress::Note},
     },
     state::{
-        assignment::Assignment,
+        progress::{
+            assignment::Assignment,
+            tracker::{Ticket, Tracker, Watermark},
+        },
         shard::{
             checkpointer::Checkpointer,
             reading_state::{Reading, TermView},
@@ -30,7 +33,6 @@ use crate::{
             throughput::WeightMeter,
             write_rate::WriteRate,
         },
-        tracker::{Ticket, Tracker, Watermark},
     },
     types::sink_position::{Order, SinkPosition},
     util::{backoff::doubled, clock::BothClocks, watched::Watched},

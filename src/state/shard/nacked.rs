@@ -9,16 +9,13 @@ use tokio::time::{Duration, Instant};
 use crate::{
     config::position_sink::PositionSink,
     state::{
-        assignment::Assignment,
-        events::{Nacked, Redelivery},
-        nack::{Disposition, Nack, decide, under},
-        settlement::Settlement,
+        failures::nack::{Disposition, Nack, decide, under},
+        progress::{assignment::Assignment, settlement::Settlement, stage::Stage, tracker::Ticket},
+        queues::events::{Nacked, Redelivery},
         shard::{
             consumer_side::Permit,
             inner::{Shard, ShardInner},
         },
-        stage::Stage,
-        tracker::Ticket,
     },
     status::warnings::{Cause, log_failure},
 };

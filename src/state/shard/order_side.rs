@@ -4,10 +4,12 @@ use std::sync::atomic::Ordering::{Acquire, Release};
 
 use crate::{
     state::{
-        assignment::Assignment,
+        progress::{
+            assignment::Assignment,
+            stage::{SinkId, Stage},
+            tracker::{Obstacle, Place, Reach, Ticket},
+        },
         shard::inner::{GenerationOver, Shard, ShardInner},
-        stage::{SinkId, Stage},
-        tracker::{Obstacle, Place, Reach, Ticket},
     },
     types::sink_position::SinkPosition,
 };
@@ -50,7 +52,7 @@ impl Shard {
         self.write(|inner| check(inner, generation).map(|()| inner.tracker.gap(stage)))
     }
 
-    /// See [`Tracker::reach`](crate::state::tracker::Tracker::reach). Records that the sink has kept always pass.
+    /// See [`Tracker::reach`](crate::state::progress::tracker::Tracker::reach). Records that the sink has kept always pass.
     pub(crate) fn reach(
         &self,
         generation: u64,
@@ -80,7 +82,7 @@ impl Shard {
         self.write(|inner| inner.marks.failed_in_sink.take().is_some_and(|last| ticket <= last))
     }
 
-    /// See [`Tracker::is_front`](crate::state::tracker::Tracker::is_front).
+    /// See [`Tracker::is_front`](crate::state::progress::tracker::Tracker::is_front).
     pub(crate) fn is_front(&self, first: Ticket, last: Ticket, records: usize) -> bool {
         self.write(|inner| inner.tracker.is_front(first, last, records))
     }

@@ -5,9 +5,11 @@ use tokio::time::Instant;
 use crate::{
     config::redelivery::Reason,
     state::{
+        progress::{
+            stage::SinkId,
+            tracker::{Pin, Ticket},
+        },
         shard::{exit::Exit, inner::Shard, set_retries::FailedSet},
-        stage::SinkId,
-        tracker::{Pin, Ticket},
     },
     types::extended_sequence_number::ExtendedSequenceNumber,
     util::mutex::lock,

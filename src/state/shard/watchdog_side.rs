@@ -8,12 +8,12 @@ use crate::{
     config::{position_sink::PositionSink, redelivery::Reason, timing::SILENCE_LIMIT},
     error::KinesisError,
     state::{
+        progress::tracker::{Obstacle, Ticket},
         shard::{
             inner::{Shard, ShardInner},
             lease_term::LeaseTerm,
             set_retries::SetRetries,
         },
-        tracker::{Obstacle, Ticket},
         watchdog::{
             self,
             calls::CALLS_SILENCE,

@@ -15,7 +15,7 @@ use crate::{
         redelivery::Reason,
         timing::{FAILURE_MEMORY, STALL_LIMIT},
     },
-    state::tracker::{Ticket, Tracker},
+    state::progress::tracker::{Ticket, Tracker},
     status::stall::{HeldBy, LastFailure, WatchedRecord},
     types::id::SequenceNumber,
 };

@@ -16,7 +16,7 @@ use crate::{
         redelivery::{Reason, SHORTEST_RUN},
         timing::{RUN_MEMORY, UNSETTLED_LIMIT},
     },
-    state::tracker::{Ticket, Tracker},
+    state::progress::tracker::{Ticket, Tracker},
 };
 
 /// How many other records may lie among the [`SHORTEST_RUN`] that are given up.

@@ -5,7 +5,7 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::{config::timing::LONGEST_REPORT_GAP, state::tracker::Ticket};
+use crate::{config::timing::LONGEST_REPORT_GAP, state::progress::tracker::Ticket};
 
 /// When the oldest records were delivered that have advanced since the last check.
 #[derive(Clone, Copy, Debug, Default)]

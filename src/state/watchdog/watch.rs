@@ -13,7 +13,7 @@ use crate::{
         redelivery::Reason,
         timing::{RECOVERY_AFTER, STALL_LIMIT},
     },
-    state::{
+    state::progress::{
         stage::{SinkId, Stage},
         tracker::{Obstacle, Ticket, Tracker},
     },

@@ -10,7 +10,7 @@ use crate::simulation::model::{
 };
 
 use crate::{
-    adapters::{batch::Batch, delivery_stream_ext::DeliveryStreamExt},
+    adapters::{batches::batch::Batch, delivery_stream_ext::DeliveryStreamExt},
     delivery::{Delivery, TryMapError},
     error::{ErrorClass, KinesisError, service::FailureKind},
     simulation::model::harness::{CapturedLogs, Harness, horizon, latest, millis, names, range, seconds},

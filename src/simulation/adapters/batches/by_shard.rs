@@ -10,7 +10,7 @@ use crate::simulation::model::{
 };
 
 use crate::{
-    adapters::batch::Batch,
+    adapters::batches::batch::Batch,
     delivery::Delivery,
     error::KinesisError,
     position::KinesisPosition,

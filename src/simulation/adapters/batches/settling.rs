@@ -9,7 +9,7 @@ use super::{LONG, batch_names, batches, next, timed};
 use crate::simulation::model::{script::Rule, scripted_table::TableOp};
 
 use crate::{
-    adapters::batch::Batch,
+    adapters::batches::batch::Batch,
     delivery::Delivery,
     error::KinesisError,
     simulation::model::harness::{CapturedLogs, Harness, horizon, latest, millis, range, seconds},

@@ -4,7 +4,7 @@ use tokio::time::sleep;
 
 use super::{Calls, dead, run, two_attempts};
 use crate::{
-    adapters::batch_failures::BatchFailures,
+    adapters::process::batch_failures::BatchFailures,
     simulation::model::{
         harness::{Harness, horizon, millis, name, names, seconds, within},
         script::{Fault, Rule},

@@ -10,7 +10,7 @@ use tokio::{runtime::Builder, time::sleep};
 
 use super::{dead, run, two_attempts};
 use crate::{
-    adapters::batch::Batch,
+    adapters::batches::batch::Batch,
     delivery::Delivery,
     simulation::model::harness::{Harness, millis, name, seconds},
     util::mutex::lock,

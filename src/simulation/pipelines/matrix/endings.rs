@@ -15,7 +15,7 @@ use tokio::time::{Duration, sleep};
 
 use crate::{
     DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
-    adapters::blame::Fault,
+    database::blame::Fault,
     simulation::{
         model::harness::{horizon, millis},
         pipelines::steps::{Bucket, Item, Items, Transactions, files},

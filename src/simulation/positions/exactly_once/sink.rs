@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     DatabaseFault, SinkClaim, SinkDatabase, SinkKey,
-    adapters::blame::{Failed, Fault},
+    database::blame::{Failed, Fault},
     subscription::descriptor::KinesisStream,
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,

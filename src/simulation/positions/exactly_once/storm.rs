@@ -18,7 +18,7 @@ use tokio::{
 use super::sink::{LeftOut, Sink};
 use crate::{
     BatchFailures,
-    adapters::batch::Batch,
+    adapters::batches::batch::Batch,
     simulation::model::{
         harness::{Harness, Instance, horizon, millis, name, seconds},
         script::{Fault, Rule},

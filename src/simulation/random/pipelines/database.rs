@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     DatabaseFault, DatabaseSink, KinesisError, SinkDatabase, SinkKey,
-    adapters::blame::{Failed, Fault},
+    database::blame::{Failed, Fault},
     util::mutex::lock,
 };
 

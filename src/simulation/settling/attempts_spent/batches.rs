@@ -6,7 +6,7 @@ use tokio::time::{Duration, sleep, timeout};
 use super::{dead_letters, with_attempts};
 
 use crate::{
-    adapters::{batch::Batch, batches::Batches},
+    adapters::batches::{Batches, batch::Batch},
     delivery::Delivery,
     simulation::model::harness::{Harness, seconds, take},
     types::commit::Commit,

@@ -1,0 +1,441 @@
+//! Records that are delivered and settled together.
+//!
+//! **An error passes the batch that is being filled,** because it does not have to wait; a fatal error is yielded after
+//! the batch, as the end of the stream is. Records that no handler saw are nacked, whatever a drop means for this
+//! subscription.
+
+use std::{
+    fmt::{self, Display},
+    slice,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+    vec,
+};
+
+use bytes::Bytes;
+
+use crate::{
+    config::{position_sink::PositionSink, redelivery::Reason},
+    delivery::{
+        Delivery, TryMapError, commit_all,
+        step::{Assignment, Notice, Stage, ack_all, sink_positions},
+    },
+    error::KinesisError,
+    types::{commit::Commit, sink_position::SinkPosition},
+};
+
+/// Deliveries that were delivered together, and the duty to settle them. `T` is the type of their payloads, as with a
+/// [`Delivery`].
+///
+/// | call | meaning |
+/// |---|---|
+/// | [`commit().await`](Self::commit) | all are done; returns once the lease store knows, after one write for each shard |
+/// | [`ack()`](Self::ack) | all are done; the next checkpoint tells the lease store |
+/// | [`commit_first(n).await`](Self::commit_first) | the first `n` are done; the rest are redelivered |
+/// | [`commit_except(failed).await`](Self::commit_except) | all are done except the failed ones, which are redelivered |
+/// | [`commit_rejecting(reasons).await`](Self::commit_rejecting) | all are done except those with a reason, which are rejected |
+/// | [`nack()`](Self::nack), [`nack_because(reason)`](Self::nack_because), [`nack_after(pause)`](Self::nack_after) | none is done; all are redelivered |
+/// | [`reject(reason)`](Self::reject) | none will ever be done: dead letters or errors, without another attempt |
+/// | drop | whatever dropping a [`Delivery`] means, for each of them: by default, all are redelivered |
+///
+/// A batch is a collection of deliveries. Each can be taken out and settled on its own, and any deliveries can be
+/// collected into a batch:
+///
+/// ```
+/// # use kinesis_stream::{Batch, Delivery};
+/// /// Acknowledges records without a payload, which there is nothing to do for.
+/// fn with_payload(batch: Batch) -> Batch {
+///     let (rest, empty): (Batch, Batch) = batch.into_iter().partition(|delivery| !delivery.payload().is_empty());
+///     empty.ack();
+///     rest
+/// }
+/// ```
+///
+/// As with [`Delivery::nack`], a record is redelivered after a pause and after later records, in the batch that is
+/// being filled by then; [`attempt`](Delivery::attempt) counts its deliveries. If
+/// [`max_attempts`](crate::KinesisStream::max_attempts) is set, it applies to each record, not to the batch.
+#[must_use = "a batch that is dropped is redelivered; commit or ack it"]
+pub struct Batch<T = Bytes> {
+    pub(crate) deliveries: Vec<Delivery<T>>,
+    /// The user asked for a position that the sink needs, and got none.
+    lacks_position: AtomicBool,
+    /// The user has looked at the deliveries.
+    was_read: AtomicBool,
+    /// The batch only shows whether a sink of the library works, and must take no effect (B3).
+    pub(crate) is_trial: bool,
+}
+
+#[cfg(feature = "json")]
+impl Batch {
+    /// Decodes JSON payloads, with the feature `json`: as [`try_map`](Self::try_map), with the decoder of `serde_json`.
+    ///
+    /// ```
+    /// # use kinesis_stream::prelude::*;
+    /// #[derive(serde::Deserialize)]
+    /// struct Quake {
+    ///     magnitude: f64,
+    /// }
+    ///
+    /// fn decoded(batch: Batch) -> Batch<Quake> {
+    ///     let (quakes, malformed) = batch.json();
+    ///     malformed.into_iter().for_each(TryMapError::reject);
+    ///     quakes
+    /// }
+    /// ```
+    pub fn json<T: serde::de::DeserializeOwned>(self) -> (Batch<T>, Vec<TryMapError<Bytes, serde_json::Error>>) {
+        self.try_map(|payload| crate::payload::json_text::one_value(payload))
+    }
+}
+
+impl<T> Batch<T> {
+    pub(crate) fn of(deliveries: Vec<Delivery<T>>) -> Self {
+        Self { deliveries, lacks_position: false.into(), was_read: false.into(), is_trial: false }
+    }
+
+    /// For a batch of one generation of one shard. An empty one counts as revoked.
+    pub(crate) fn assignment(&self) -> Assignment {
+        self.deliveries.first().map_or(Assignment::Revoked, |first| first.handle().assignment())
+    }
+
+    /// Checks a batch that is about to be acknowledged (Z4). If the user found no position and never looked at the
+    /// records, they cannot be in the sink. Then they are nacked, and the subscription ends.
+    pub(crate) fn checked(self) -> Result<Self, KinesisError> {
+        let Some(first) = self.deliveries.first().filter(|_| self.lacks_position.load(Relaxed)) else {
+            return Ok(self);
+        };
+        let (shard, handle) = (first.shard(), first.handle());
+        if self.was_read.load(Relaxed) {
+            handle.report(Notice::NoPosition);
+            return Ok(self);
+        }
+        let problem = format!(
+            "a batch of shard {shard} had no position, and was acknowledged without being written; write its rows \
+             even then, or get exact positions from `process(..).in_order()` with one key for each record"
+        );
+        let error = KinesisError::invalid("sink", problem);
+        handle.fail(error.clone());
+        self.into_iter().for_each(Delivery::nack_unseen);
+        Err(error)
+    }
+
+    /// How many deliveries there are. A batch that comes from a stream has at least one.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.deliveries.len()
+    }
+
+    /// Whether there are no deliveries.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.deliveries.is_empty()
+    }
+
+    /// The deliveries, those of each shard in their order, and redelivered ones where they came.
+    pub fn deliveries(&self) -> &[Delivery<T>] {
+        self.was_read.store(true, Relaxed);
+        &self.deliveries
+    }
+
+    /// The deliveries, one after another.
+    pub fn iter(&self) -> slice::Iter<'_, Delivery<T>> {
+        self.deliveries().iter()
+    }
+
+    /// The payloads, one after another.
+    pub fn payloads(&self) -> impl DoubleEndedIterator<Item = &T> + ExactSizeIterator {
+        self.iter().map(Delivery::payload)
+    }
+
+    /// The positions to store in your sink, in the transaction that writes the effects of this batch: the last one of
+    /// each shard and epoch. A batch of one shard ([`batches_by_shard`](crate::Subscription::batches_by_shard),
+    /// [`process`](crate::Batches::process)) has one. See [`resume_from`](crate::KinesisStream::resume_from).
+    ///
+    /// A position never skips a record. Under `resume_from`, the position of an [`in_order`](crate::Process::in_order)
+    /// batch is exact. Elsewhere the position stops before an unsettled record that was nacked or is still in an
+    /// upstream step. With [parts](Delivery::split) or [keyed batches](crate::Batches::group_by), it stops before any
+    /// record that is neither settled nor whole in this batch. So it may lie before rows of this batch, which a restart
+    /// then repeats, or be missing. **Write the rows even then.** If you acknowledge such a batch without having looked
+    /// at its deliveries, they are nacked and the subscription ends with [`KinesisError::Invalid`].
+    #[must_use]
+    pub fn sink_positions(&self) -> Vec<SinkPosition> {
+        let found = sink_positions(&self.deliveries).into_iter().filter_map(|(last, position)| {
+            if position.is_none()
+                && last.handle().settings().position_sink == PositionSink::User
+                && last.handle().assignment() != Assignment::Revoked
+            {
+                self.lacks_position.store(true, Relaxed);
+            }
+            position
+        });
+        found.collect()
+    }
+
+    /// The deliveries that a sink with this position does not hold yet. Read the position in the transaction that
+    /// writes them: a transaction whose outcome you never learned may have taken effect, and this leaves its records
+    /// out.
+    ///
+    /// A handler of [`in_order`](crate::Process::in_order) that stores the position of a batch has to fail all of the
+    /// batch or none. If `stored` covers a record that it has failed alone, this returns the whole retry, and the
+    /// subscription ends with [`Invalid`](KinesisError::Invalid).
+    ///
+    /// ```
+    /// # use kinesis_stream::{Batch, SinkPosition};
+    /// fn rows<'a>(batch: &'a Batch, stored: Option<&SinkPosition>) -> Vec<&'a [u8]> {
+    ///     batch.not_in_sink(stored).map(|delivery| delivery.payload().as_ref()).collect()
+    /// }
+    /// ```
+    pub fn not_in_sink<'a>(&'a self, stored: Option<&SinkPosition>) -> impl Iterator<Item = &'a Delivery<T>> {
+        let skips_failed = self.skips_failed(stored);
+        let stored = stored.filter(|_| !skips_failed);
+        if let Some((first, stored)) = self.deliveries.first().zip(stored) {
+            first.handle().sink_has(stored);
+        }
+        self.iter().filter(move |delivery| stored.is_none_or(|stored| !stored.covers(&delivery.own_position())))
+    }
+
+    /// Whether the sink has stored a position beyond a record that it did not write. That ends the subscription.
+    fn skips_failed(&self, stored: Option<&SinkPosition>) -> bool {
+        let Some(first) = self.deliveries.first().filter(|first| first.stage() == Stage::SINK) else { return false };
+        let shard = first.handle();
+        let is_skipped =
+            shard.take_failed_in_sink() && stored.is_some_and(|stored| stored.covers(&first.own_position()));
+        if is_skipped {
+            let problem = format!(
+                "the handler failed record {} of shard {}, but stored a position beyond it; fail the whole batch with \
+                 `BatchFailures::all`, or store the position of the last record before the failed one",
+                first.sequence_number(),
+                shard.id()
+            );
+            shard.fail(KinesisError::invalid("sink", problem));
+        }
+        is_skipped
+    }
+
+    /// Maps every payload, as [`Delivery::map`] does.
+    pub fn map<U>(self, mut map: impl FnMut(T) -> U) -> Batch<U> {
+        self.into_iter().map(|delivery| delivery.map(&mut map)).collect()
+    }
+
+    /// Decodes every payload, as [`Delivery::try_map`] does. Returns the batch of those that were decoded, and one
+    /// error for each of the others, both in their order. You still have to settle the deliveries in the errors.
+    ///
+    /// ```
+    /// # use kinesis_stream::{Batch, TryMapError};
+    /// /// Rejects records that cannot be decoded: a redelivery would not help.
+    /// fn decoded(batch: Batch) -> Batch<String> {
+    ///     let (texts, malformed) = batch.try_map(|bytes| String::from_utf8(bytes.to_vec()));
+    ///     malformed.into_iter().for_each(TryMapError::reject);
+    ///     texts
+    /// }
+    /// ```
+    pub fn try_map<U, E>(self, mut map: impl FnMut(&T) -> Result<U, E>) -> (Batch<U>, Vec<TryMapError<T, E>>) {
+        let (mut mapped, mut failed) = (Batch::default(), Vec::new());
+        for delivery in self {
+            match delivery.try_map(&mut map) {
+                Ok(delivery) => mapped.deliveries.push(delivery),
+                Err(error) => failed.push(error),
+            }
+        }
+        (mapped, failed)
+    }
+
+    /// Keeps the first `n` here and returns the rest, which is empty if there are no more than `n`.
+    pub fn split_off(&mut self, n: usize) -> Self {
+        let n = n.min(self.len());
+        Self::of(self.deliveries.split_off(n))
+    }
+
+    /// Settles all deliveries, with one checkpoint write for each shard. Returns once the lease store holds the
+    /// checkpoints, or once it is clear that it will not hold them now: see [`commit_all`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of [`Delivery::commit`] for the first shard whose write keeps failing. All records stay
+    /// settled, and the library keeps writing. [`KinesisError::Invalid`] if the batch cannot have been written: see
+    /// [`sink_positions`](Self::sink_positions).
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future was polled, all deliveries are settled and their checkpoints will be written. A future that was
+    /// never polled drops the batch.
+    pub async fn commit(self) -> Result<Commit, KinesisError> {
+        commit_all(self.checked()?.deliveries).await
+    }
+
+    /// Settles the first `n`, as [`commit`](Self::commit) does, and nacks the rest, as [`nack`](Self::nack) does. Use
+    /// this when your sink writes in order and stops at the first failure.
+    ///
+    /// The result is the commit of the first `n`. It is [`Commit::Deferred`] if the rest holds a redelivered record
+    /// that precedes them in its shard.
+    ///
+    /// # Errors
+    ///
+    /// This method fails as [`commit`](Self::commit) does.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is as cancel safe as [`commit`](Self::commit). The first poll nacks the rest.
+    pub async fn commit_first(mut self, n: usize) -> Result<Commit, KinesisError> {
+        self.split_off(n).nack();
+        self.commit().await
+    }
+
+    /// Nacks the deliveries for which `failed` returns true, as [`nack`](Self::nack) does, and settles all others, as
+    /// [`commit`](Self::commit) does. `failed` gets the index of a delivery in the batch, and the delivery. Use this
+    /// when your sink returns a result for each record.
+    ///
+    /// A failed record holds the checkpoint of its shard back until it is settled. If it precedes other records of its
+    /// shard, the result is therefore [`Commit::Deferred`].
+    ///
+    /// ```
+    /// # use kinesis_stream::{Batch, ErrorClass, KinesisError};
+    /// # async fn send(rows: Vec<&[u8]>) -> Vec<Result<(), String>> { Vec::new() }
+    /// async fn store(batch: Batch) -> Result<(), KinesisError> {
+    ///     let results = send(batch.payloads().map(|payload| payload.as_ref()).collect()).await;
+    ///     match batch.commit_except(|index, _| results[index].is_err()).await {
+    ///         Err(error) if error.class() != ErrorClass::Transient => Err(error),
+    ///         _ => Ok(()), // After a transient error, the library keeps trying to store the checkpoint.
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// This method fails as [`commit`](Self::commit) does.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is as cancel safe as [`commit`](Self::commit). The first poll calls `failed` and nacks the failed
+    /// deliveries.
+    pub async fn commit_except(
+        self,
+        mut failed: impl FnMut(usize, &Delivery<T>) -> bool,
+    ) -> Result<Commit, KinesisError> {
+        let mut done = Vec::with_capacity(self.len());
+        for (index, delivery) in self.into_iter().enumerate() {
+            if failed(index, &delivery) {
+                delivery.nack();
+            } else {
+                done.push(delivery);
+            }
+        }
+        commit_all(done).await
+    }
+
+    /// [Rejects](Delivery::reject) the deliveries for which `reason` returns a reason, and settles all others, as
+    /// [`commit`](Self::commit) does. `reason` gets the index of a delivery in the batch, and the delivery. Use this
+    /// when another attempt does not help the records that failed. If it helps some of them, settle the deliveries one
+    /// by one.
+    ///
+    /// A rejected record holds the checkpoint of its shard back until its dead letter is written or its error yielded.
+    /// If it precedes other records of its shard, the result is therefore [`Commit::Deferred`].
+    ///
+    /// ```
+    /// # use kinesis_stream::{Batch, ErrorClass, KinesisError};
+    /// # async fn send(rows: Vec<&[u8]>) -> Vec<Result<(), String>> { Vec::new() }
+    /// async fn store(batch: Batch) -> Result<(), KinesisError> {
+    ///     let results = send(batch.payloads().map(|payload| payload.as_ref()).collect()).await;
+    ///     match batch.commit_rejecting(|index, _| results[index].as_ref().err()).await {
+    ///         Err(error) if error.class() != ErrorClass::Transient => Err(error),
+    ///         _ => Ok(()), // After a transient error, the library keeps trying to store the checkpoint.
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// This method fails as [`commit`](Self::commit) does.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is as cancel safe as [`commit`](Self::commit). The first poll calls `reason` and rejects the
+    /// deliveries that have a reason.
+    pub async fn commit_rejecting<R: Display>(
+        self,
+        mut reason: impl FnMut(usize, &Delivery<T>) -> Option<R>,
+    ) -> Result<Commit, KinesisError> {
+        let mut done = Vec::with_capacity(self.len());
+        for (index, delivery) in self.into_iter().enumerate() {
+            match reason(index, &delivery) {
+                Some(reason) => delivery.reject(reason),
+                None => done.push(delivery),
+            }
+        }
+        commit_all(done).await
+    }
+
+    /// Settles all without waiting, as [`Delivery::ack`] does.
+    pub fn ack(self) {
+        ack_all(self.checked().unwrap_or_default().deliveries);
+    }
+
+    /// Nacks all deliveries, as [`Delivery::nack`] does.
+    pub fn nack(self) {
+        self.into_iter().for_each(Delivery::nack);
+    }
+
+    /// Nacks all deliveries for one reason, as [`Delivery::nack_because`] does.
+    pub fn nack_because(self, reason: impl Display) {
+        let reason = Reason::because(reason);
+        self.into_iter().for_each(|delivery| delivery.nack_because(&reason));
+    }
+
+    /// Nacks all deliveries because the sink is unavailable, as [`Delivery::unavailable`] does.
+    pub fn unavailable(self, reason: impl Display) {
+        let reason = Reason::because(reason);
+        self.into_iter().for_each(|delivery| delivery.unavailable(&reason));
+    }
+
+    /// Nacks all deliveries with this pause, as [`Delivery::nack_after`] does.
+    pub fn nack_after(self, pause: Duration) {
+        self.into_iter().for_each(|delivery| delivery.nack_after(pause));
+    }
+
+    /// Gives all up at once for one reason, as [`Delivery::reject`] does.
+    pub fn reject(self, reason: impl Display) {
+        let reason = Reason::because(reason);
+        self.into_iter().for_each(|delivery| delivery.reject(&reason));
+    }
+}
+
+impl<T> IntoIterator for Batch<T> {
+    type Item = Delivery<T>;
+    type IntoIter = vec::IntoIter<Delivery<T>>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.deliveries.into_iter()
+    }
+}
+
+impl<'a, T> IntoIterator for &'a Batch<T> {
+    type Item = &'a Delivery<T>;
+    type IntoIter = slice::Iter<'a, Delivery<T>>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+impl<T> FromIterator<Delivery<T>> for Batch<T> {
+    fn from_iter<I: IntoIterator<Item = Delivery<T>>>(deliveries: I) -> Self {
+        Self::of(deliveries.into_iter().collect())
+    }
+}
+
+impl<T> Extend<Delivery<T>> for Batch<T> {
+    fn extend<I: IntoIterator<Item = Delivery<T>>>(&mut self, deliveries: I) {
+        self.deliveries.extend(deliveries);
+    }
+}
+
+impl<T> Default for Batch<T> {
+    fn default() -> Self {
+        Self::of(Vec::new())
+    }
+}
+
+impl<T: fmt::Debug> fmt::Debug for Batch<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(&self.deliveries).finish()
+    }
+}

@@ -1,0 +1,179 @@
+//! The end of a pipeline that calls a function for each delivery, settles as it answers, and closes in order (B9).
+//!
+//! **An error of the source is a close like any other.** The source then ends by itself, after the steps have passed on
+//! what they hold. The first error is kept for the result. A source that ends while a subscription runs, as after
+//! `take_until`, is followed by a close once its items are finished.
+
+use std::{
+    any::Any,
+    fmt, mem,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures::Stream;
+use pin_project::pin_project;
+
+use super::{Called, Calls};
+use crate::{
+    delivery::{Delivery, step::Sources},
+    error::KinesisError,
+};
+
+/// The future of [`handle`](crate::DeliveryStreamExt::handle). It is `Send` if the source, the function and its futures
+/// are.
+#[must_use = "futures do nothing unless polled"]
+#[pin_project]
+pub struct Handle<S, T, F, Fut> {
+    /// The source and the running calls. None once the future only waits for the subscriptions to close.
+    #[pin]
+    pipeline: Option<Pipeline<S, T, F, Fut>>,
+    /// The subscriptions that the future reads. Empty while the pipeline holds the subscriptions.
+    sources: Sources,
+    /// The first error of the source that the library does not handle.
+    error: Option<KinesisError>,
+    panic: Option<Box<dyn Any + Send>>,
+}
+
+#[pin_project]
+struct Pipeline<S, T, F, Fut> {
+    // The first field, so it is dropped first: what nacking a record means depends on whether its source lives.
+    calls: Calls<T, F, Fut>,
+    #[pin]
+    source: S,
+}
+
+impl<S, T, F, Fut> Handle<S, T, F, Fut> {
+    pub(in crate::adapters) fn new(source: S, calls: Calls<T, F, Fut>) -> Self {
+        Self { pipeline: Some(Pipeline { calls, source }), sources: Sources::new(), error: None, panic: None }
+    }
+
+    /// Calls the function for the items of one partition key one after another, in their order. An item that fails
+    /// holds its key up until it is done or given up, and other keys continue. So set
+    /// [`max_attempts`](crate::KinesisStream::max_attempts). [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key)
+    /// has the details.
+    ///
+    /// ```
+    /// use kinesis_stream::prelude::*;
+    /// # async fn book(booking: &Delivery) -> std::io::Result<()> { Ok(()) }
+    ///
+    /// async fn book_all(bookings: Subscription) -> Result<(), KinesisError> {
+    ///     bookings.handle(32, book).in_key_order().await
+    /// }
+    /// ```
+    pub fn in_key_order(mut self) -> Self {
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.calls.work.queue_by_partition_key();
+        }
+        self
+    }
+
+    /// How long one call may take. There is no limit by default. A call that exceeds it is cancelled, and its attempt
+    /// has failed. The service may hang for all records, so the last attempt counts only as under
+    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage): once a later call has succeeded, or no new record
+    /// has failed for twice the longest [`retry_backoff`](crate::KinesisStream::retry_backoff).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use kinesis_stream::prelude::*;
+    /// # async fn notify(quake: &Delivery) -> std::io::Result<()> { Ok(()) }
+    ///
+    /// async fn notify_all(quakes: Subscription) -> Result<(), KinesisError> {
+    ///     quakes.handle(32, notify).timeout(Duration::from_secs(5)).await
+    /// }
+    /// ```
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.calls.set_timeout(timeout);
+        }
+        self
+    }
+}
+
+impl<S, T, E, F, Fut> Pipeline<S, T, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    E: Into<KinesisError>,
+    F: Clone,
+    Fut: Future<Output = Called<T, ()>>,
+{
+    /// Runs until the source has ended and all calls are done.
+    fn poll_end(self: Pin<&mut Self>, first_error: &mut Option<KinesisError>, cx: &mut Context<'_>) -> Poll<()> {
+        let mut this = self.project();
+        loop {
+            let poll_source = |cx: &mut Context<'_>| {
+                Poll::Ready(match ready!(this.source.as_mut().poll_next(cx)) {
+                    Some(Ok(delivery)) => Some(Ok(delivery)),
+                    // Boxed, because an error is three times the size of a delivery, and each item is moved often.
+                    Some(Err(error)) => Some(Err(Box::new(error.into()))),
+                    None => None,
+                })
+            };
+            match ready!(this.calls.poll_next(poll_source, |delivery, ()| delivery.ack(), cx)) {
+                Some(Ok(())) => {}
+                Some(Err(error)) => {
+                    if !error.is_handled() {
+                        first_error.get_or_insert(*error);
+                        // The source may be another stream, which yields errors without an end.
+                        cx.waker().wake_by_ref();
+                        return Poll::Pending;
+                    }
+                }
+                None => return Poll::Ready(()),
+            }
+        }
+    }
+}
+
+impl<S, T, E, F, Fut> Future for Handle<S, T, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    E: Into<KinesisError>,
+    F: Clone,
+    Fut: Future<Output = Called<T, ()>>,
+{
+    type Output = Result<(), KinesisError>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let mut this = self.project();
+        if let Some(mut pipeline) = this.pipeline.as_mut().as_pin_mut() {
+            let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_end(this.error, cx)));
+            let sources = &mut pipeline.project().calls.work.sources;
+            sources.collect();
+            match polled {
+                Ok(Poll::Ready(())) => {}
+                Ok(Poll::Pending) => {
+                    if this.error.is_some() {
+                        sources.close();
+                    }
+                    // Once all subscriptions have closed, the calls that have outlasted their drains are cancelled.
+                    ready!(sources.poll_reports(cx));
+                    if this.error.is_none() && sources.may_be_followed() {
+                        return Poll::Pending;
+                    }
+                }
+                Err(panic) => *this.panic = Some(panic),
+            }
+            sources.abandon();
+            mem::swap(this.sources, sources);
+            this.pipeline.set(None);
+        }
+        let outcome = ready!(this.sources.poll_outcome(cx));
+        if let Some(panic) = this.panic.take() {
+            resume_unwind(panic);
+        }
+        Poll::Ready(this.error.take().map_or(outcome, Err))
+    }
+}
+
+impl<S: fmt::Debug, T, F, Fut> fmt::Debug for Handle<S, T, F, Fut> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Handle")
+            .field("source", &self.pipeline.as_ref().map(|pipeline| &pipeline.source))
+            .field("running", &self.pipeline.as_ref().map_or(0, |pipeline| pipeline.calls.work.running()))
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,182 @@
+//! What the error of a user's function means for its record (A14, B9): pure.
+
+use std::{error::Error, fmt, iter};
+
+use crate::{config::redelivery::Reason, delivery::step::Nack, error::chain::Chain};
+
+type AnyError = Box<dyn Error + Send + Sync>;
+
+/// An error with which the function of [`handle`](crate::DeliveryStreamExt::handle) or
+/// [`map_retrying`](crate::DeliveryStreamExt::map_retrying) rejects its record or reports an outage. Every other error
+/// spends an attempt.
+///
+/// A `HandlerError` keeps its meaning inside of another error, such as that of `anyhow`, as long as it remains a
+/// [`source`](Error::source).
+///
+/// ```
+/// use std::io::ErrorKind::ConnectionRefused;
+///
+/// use kinesis_stream::prelude::*;
+/// # async fn send(page: &[u8]) -> std::io::Result<()> { Ok(()) }
+///
+/// async fn notify(page: &Delivery) -> anyhow::Result<()> {
+///     if page.payload().is_empty() {
+///         return Err(HandlerError::reject("the page has no text").into());
+///     }
+///     match send(page.payload()).await {
+///         Err(error) if error.kind() == ConnectionRefused => Err(HandlerError::unavailable(error).into()),
+///         other => Ok(other?),
+///     }
+/// }
+/// ```
+#[derive(Debug)]
+pub struct HandlerError(Marked);
+
+/// The source of a [`HandlerError`]. `anyhow` and `#[error(transparent)]` hide the type of an error, but not its
+/// source.
+#[derive(Debug)]
+struct Marked {
+    nack: Nack,
+    reason: AnyError,
+}
+
+impl HandlerError {
+    /// No attempt can help the record, so it is given up at once, as by [`Delivery::reject`](crate::Delivery::reject).
+    pub fn reject(reason: impl Into<AnyError>) -> Self {
+        Self(Marked { nack: Nack::Reject, reason: reason.into() })
+    }
+
+    /// The service is down. No attempt is spent and delivery pauses, as by
+    /// [`Delivery::unavailable`](crate::Delivery::unavailable).
+    pub fn unavailable(reason: impl Into<AnyError>) -> Self {
+        Self(Marked { nack: Nack::Unavailable, reason: reason.into() })
+    }
+
+    /// Whether [`reject`](Self::reject) has made this error. A unit test can check its function with this:
+    ///
+    /// ```
+    /// use kinesis_stream::prelude::*;
+    ///
+    /// fn check(page: &str) -> anyhow::Result<()> {
+    ///     if page.is_empty() {
+    ///         return Err(HandlerError::reject("the page has no text").into());
+    ///     }
+    ///     Ok(())
+    /// }
+    ///
+    /// let error = check("").unwrap_err().downcast::<HandlerError>()?;
+    /// assert!(error.is_reject() && !error.is_unavailable());
+    /// # anyhow::Ok(())
+    /// ```
+    #[must_use]
+    pub fn is_reject(&self) -> bool {
+        self.0.nack == Nack::Reject
+    }
+
+    /// Whether [`unavailable`](Self::unavailable) has made this error.
+    ///
+    /// ```
+    /// assert!(kinesis_stream::HandlerError::unavailable("connection refused").is_unavailable());
+    /// ```
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        self.0.nack == Nack::Unavailable
+    }
+}
+
+impl fmt::Display for HandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.is_reject() { "rejected" } else { "unavailable" })
+    }
+}
+
+impl Error for HandlerError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.0)
+    }
+}
+
+impl fmt::Display for Marked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.reason, f)
+    }
+}
+
+impl Error for Marked {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.reason.source()
+    }
+}
+
+/// The error of a function. `Kind` is inferred: it keeps the two implementations apart, which would otherwise conflict.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be the error of this function",
+    note = "return a `std::error::Error + Send + Sync`, an `anyhow::Error`, a `Box<dyn Error>` or a `String`"
+)]
+pub trait FunctionError<Kind> {
+    /// The error with its causes.
+    fn into_error(self) -> Box<dyn Error>;
+}
+
+impl<X: Into<AnyError>> FunctionError<AnyError> for X {
+    fn into_error(self) -> Box<dyn Error> {
+        self.into()
+    }
+}
+
+impl FunctionError<()> for Box<dyn Error> {
+    fn into_error(self) -> Self {
+        self
+    }
+}
+
+/// The nack that an error asks for, with its whole chain as the reason.
+pub(super) fn nack_for(error: &(dyn Error + 'static)) -> (Nack, Reason) {
+    let marked = iter::successors(Some(error), |error| (*error).source()).find_map(<dyn Error>::downcast_ref::<Marked>);
+    // The word that a `HandlerError` adds says nothing new in a dead letter or in the log.
+    let shown = error.source().filter(|source| source.is::<Marked>()).unwrap_or(error);
+    (marked.map_or(Nack::Retry(None), |marked| marked.nack), Reason::because(Chain(shown)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    enum Own {
+        #[error("the lookup failed")]
+        Lookup(#[source] io::Error),
+        #[error(transparent)]
+        Handler(HandlerError),
+    }
+
+    fn of<Kind>(error: impl FunctionError<Kind>) -> (Nack, String) {
+        let (nack, reason) = nack_for(&*error.into_error());
+        (nack, reason.to_string())
+    }
+
+    // B9
+    #[test]
+    fn an_error_of_any_type_gives_its_whole_chain_and_keeps_its_meaning_when_wrapped() {
+        let (retry, lookup) = (Nack::Retry(None), || Own::Lookup(io::Error::other("refused")));
+        let table = [
+            (of("busy"), retry, "busy"),
+            (of(lookup()), retry, "the lookup failed: refused"),
+            (of(Box::<dyn Error>::from(lookup())), retry, "the lookup failed: refused"),
+            (of(AnyError::from(lookup())), retry, "the lookup failed: refused"),
+            (of(anyhow!(lookup()).context("order 7")), retry, "order 7: the lookup failed: refused"),
+            (of(HandlerError::reject("empty")), Nack::Reject, "empty"),
+            (of(HandlerError::unavailable(lookup())), Nack::Unavailable, "the lookup failed: refused"),
+            (of(Own::Handler(HandlerError::reject("empty"))), Nack::Reject, "empty"),
+            (of(anyhow!(HandlerError::unavailable("down"))), Nack::Unavailable, "down"),
+            (of(anyhow!(HandlerError::reject("empty")).context("order 7")), Nack::Reject, "order 7: rejected: empty"),
+        ];
+        for (found, nack, reason) in table {
+            assert_eq!(found, (nack, reason.to_owned()));
+        }
+    }
+}

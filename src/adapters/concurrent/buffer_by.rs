@@ -1,0 +1,157 @@
+//! Parallel work that keeps the order of each partition key: [`KeyedWork`] as a stream of its results.
+
+use std::{
+    fmt,
+    pin::Pin,
+    task::{Context, Poll},
+    thread,
+};
+
+use futures::{Stream, stream::FusedStream};
+use pin_project::{pin_project, pinned_drop};
+
+use super::{KeyedWork, QueueBy, standstill::RetryWait};
+use crate::{
+    adapters::order::resequencer::Resequencer,
+    delivery::{
+        Delivery,
+        step::{OwningCall, StepId},
+    },
+};
+
+/// The results of parallel work on deliveries, made by
+/// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) and
+/// [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard).
+///
+/// This stream is fused. It is `Unpin` if the source is, whatever the futures are, and `Send` if the source, `f` and
+/// the futures are.
+#[must_use = "streams do nothing unless polled"]
+#[pin_project(PinnedDrop)]
+pub struct BufferBy<S, T, F, Fut> {
+    // The first field, so it is dropped first: what dropping a delivery means depends on whether its source still
+    // lives.
+    #[pin]
+    source: S,
+    work: KeyedWork<T, KeyedCall<Fut>>,
+    f: F,
+    id: StepId,
+}
+
+/// One call of the function. It has no output if it has panicked (A15).
+#[pin_project]
+struct KeyedCall<Fut> {
+    /// None after a panic.
+    #[pin]
+    future: Option<Fut>,
+    call: OwningCall,
+}
+
+/// Drops a future while its panic unwinds, so that a delivery in one of its closures counts as dropped by the panic.
+struct DropsAtPanic<'a, Fut>(Pin<&'a mut Option<Fut>>);
+
+impl<Fut> Drop for DropsAtPanic<'_, Fut> {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            self.0.set(None);
+        }
+    }
+}
+
+impl<Fut: Future> Future for KeyedCall<Fut> {
+    type Output = Option<Fut::Output>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        let polled = this.call.run(|| {
+            let mut future = DropsAtPanic(this.future);
+            future.0.as_mut().as_pin_mut().map(|future| future.poll(cx))
+        });
+        polled.flatten().map_or(Poll::Ready(None), |polled| polled.map(Some))
+    }
+}
+
+#[pinned_drop]
+impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
+    fn drop(self: Pin<&mut Self>) {
+        self.project().work.nack_waiting();
+    }
+}
+
+impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
+    pub(in crate::adapters) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self {
+        let work = KeyedWork::new(queue_by, n);
+        Self { source, f, work, id: StepId::unique() }
+    }
+
+    /// How many deliveries may wait for their key: 1,000 by default, a page of the default
+    /// [`read_limit`](crate::KinesisStream::read_limit); 0 counts as 1. A shard that has its share of this
+    /// bound delivers no new records, and the others continue. Several shards together may have twice as many
+    /// waiting, besides what earlier steps held. Deliveries that wait behind a record that was nacked do not count.
+    ///
+    /// Raise it if some keys are much more frequent than others: more waiting deliveries mean that more other keys are
+    /// found. Each one counts against [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
+    pub fn max_waiting(mut self, max: usize) -> Self {
+        self.work.max_waiting = max.max(1);
+        self
+    }
+
+    /// Returns the source stream, so that you can get its handles.
+    pub fn get_ref(&self) -> &S {
+        &self.source
+    }
+}
+
+impl<S, T, E, R, F, Fut> Stream for BufferBy<S, T, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    F: FnMut(Delivery<T>) -> Fut,
+    Fut: Future<Output = Result<R, E>>,
+{
+    type Item = Result<R, E>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut this = self.project();
+        let mut poll_source = |resequencer: Option<&mut Resequencer<T>>, cx: &mut Context<'_>| match resequencer {
+            Some(resequencer) => resequencer.poll_delivery(this.source.as_mut(), cx),
+            None => this.source.as_mut().poll_next(cx),
+        };
+        let mut first_call = |mut delivery, _| {
+            let call = OwningCall::begin(*this.id, &mut delivery);
+            KeyedCall { future: call.run(|| (this.f)(delivery)), call }
+        };
+        while let Poll::Ready(finished) = this.work.poll_finished(&mut poll_source, &mut first_call, cx)? {
+            let Some((result, queue)) = finished else { return Poll::Ready(None) };
+            this.work.release(queue);
+            if result.is_some() {
+                return Poll::Ready(result);
+            }
+        }
+        this.work.poll_standstill(RetryWait::default(), cx).map(|()| None)
+    }
+
+    /// At least the running futures. Waiting deliveries may still be dropped without a result.
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (0, self.work.most(&self.source))
+    }
+}
+
+impl<S, T, E, R, F, Fut> FusedStream for BufferBy<S, T, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    F: FnMut(Delivery<T>) -> Fut,
+    Fut: Future<Output = Result<R, E>>,
+{
+    fn is_terminated(&self) -> bool {
+        self.work.is_done()
+    }
+}
+
+impl<S: fmt::Debug, T, F, Fut> fmt::Debug for BufferBy<S, T, F, Fut> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BufferBy")
+            .field("source", &self.source)
+            .field("running", &self.work.running())
+            .field("waiting", &self.work.waiting())
+            .finish_non_exhaustive()
+    }
+}

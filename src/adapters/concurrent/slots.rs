@@ -1,0 +1,377 @@
+//! The `n` slots of a step: which shard may take one, and what waits for one (B10, B11).
+//!
+//! A shard gets its share by the rule of [`Usage`]. What comes beyond that waits in the shard's [`SlotQueue`], which
+//! applies backpressure to that shard alone. A free slot goes to the waiting shard that holds the fewest.
+//!
+//! **The last free slot is kept for a shard that holds none.** Slots cannot be exceeded as bytes can, so this takes the
+//! place of the even part. With fewer than eight slots that would cost more than an eighth, so a shard whose calls end
+//! gets the last one too, while all others are idle.
+
+use std::collections::{HashMap, VecDeque};
+
+use foldhash::fast::RandomState;
+use tokio::time::{Duration, Instant};
+
+use super::{
+    kept_slot::{FEW_SLOTS, KeptSlot},
+    lead::Lead,
+    slot_queue::{ItemKind, SlotQueue},
+};
+use crate::delivery::step::{
+    MOST_WAITING, Notice, RecordKey, ShardCount, ShardHandle, StoppedShards, Ticket, Usage, WatchedCalls,
+};
+
+/// A shard counts as idle once the step has had no item of it for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
+
+/// Names a shard for as long as it holds a slot, has an item waiting, or was the last one to [enter](Slots::enter).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ShardIndex(usize);
+
+struct ShardSlots<I> {
+    shard: ShardHandle,
+    held: usize,
+    /// The latest record that has had a slot. Generations begin at 1, so the first value precedes every record.
+    last_begun: Ticket,
+    queue: SlotQueue<I>,
+    lead: Lead,
+    watch: Option<WatchedCalls>,
+}
+
+/// The slots of one step, and the shards that hold or await one. `I` is what waits.
+pub(super) struct Slots<I> {
+    n: usize,
+    taken: usize,
+    /// How many shards hold a slot.
+    holders: usize,
+    shards: Vec<Option<ShardSlots<I>>>,
+    vacant: Vec<ShardIndex>,
+    by_serial: HashMap<usize, ShardIndex, RandomState>,
+    /// The shard that entered last, with its serial number, and when it followed another one.
+    last: Option<(usize, ShardIndex)>,
+    switched_at: Option<Instant>,
+    has_ended_a_call: bool,
+    /// The shards that have items waiting, in the order of their turns.
+    turns: VecDeque<ShardIndex>,
+    /// The other shards that have items waiting: their next item may not start for now.
+    suspended: Vec<ShardIndex>,
+    /// How many items wait.
+    waiting: usize,
+    lead: Lead,
+    /// The shard count of each subscription from which an item has come.
+    shard_counts: Vec<ShardCount>,
+    stopped: StoppedShards,
+    kept: KeptSlot,
+    /// The calls have a timeout, so the watchdog need not know of them.
+    pub(super) has_timeout: bool,
+}
+
+impl<I> Slots<I> {
+    pub(super) fn new(n: usize, stopped: StoppedShards) -> Self {
+        Self {
+            n,
+            taken: 0,
+            holders: 0,
+            shards: Vec::new(),
+            vacant: Vec::new(),
+            by_serial: HashMap::default(),
+            last: None,
+            switched_at: None,
+            has_ended_a_call: false,
+            turns: VecDeque::new(),
+            suspended: Vec::new(),
+            waiting: 0,
+            lead: Lead::default(),
+            shard_counts: Vec::new(),
+            stopped,
+            kept: KeptSlot::Unwanted,
+            has_timeout: false,
+        }
+    }
+
+    pub(super) fn n(&self) -> usize {
+        self.n
+    }
+
+    #[inline]
+    pub(super) fn has_free(&self) -> bool {
+        self.taken < self.n
+    }
+
+    /// How many items wait.
+    #[inline]
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting
+    }
+
+    /// The items that wait.
+    pub(super) fn items(&self) -> impl Iterator<Item = &I> {
+        self.shards.iter().flatten().flat_map(|shard| shard.queue.iter())
+    }
+
+    /// How many shards share the slots.
+    #[inline]
+    pub(super) fn shard_count(&self) -> usize {
+        self.shard_counts.iter().map(ShardCount::get).sum::<usize>().max(self.by_serial.len())
+    }
+
+    /// Notes an item of this shard.
+    #[inline]
+    pub(super) fn enter(&mut self, shard: &ShardHandle) -> ShardIndex {
+        self.last_index(shard).unwrap_or_else(|| self.switch_to(shard))
+    }
+
+    /// The index of this shard, if it is the one that entered last.
+    #[inline]
+    pub(super) fn last_index(&self, shard: &ShardHandle) -> Option<ShardIndex> {
+        self.last.filter(|(serial, _)| *serial == shard.key().shard).map(|(_, index)| index)
+    }
+
+    fn switch_to(&mut self, shard: &ShardHandle) -> ShardIndex {
+        let serial = shard.key().shard;
+        let index = self.by_serial.get(&serial).copied().unwrap_or_else(|| self.add(shard));
+        if let Some((_, before)) = self.last.replace((serial, index)) {
+            self.switched_at = Some(Instant::now());
+            self.remove_if_idle(before);
+        }
+        index
+    }
+
+    fn add(&mut self, shard: &ShardHandle) -> ShardIndex {
+        if !self.shard_counts.iter().any(|known| known.is(shard.shard_count())) {
+            self.shard_counts.retain(|known| known.get() > 0);
+            self.shard_counts.push(shard.shard_count().clone());
+        }
+        let index = self.vacant.pop().unwrap_or_else(|| {
+            self.shards.push(None);
+            ShardIndex(self.shards.len() - 1)
+        });
+        let queue = SlotQueue::new();
+        self.shards[index.0] = Some(ShardSlots {
+            shard: shard.clone(),
+            held: 0,
+            last_begun: Ticket::first_of(0),
+            queue,
+            lead: Lead::default(),
+            watch: None,
+        });
+        self.by_serial.insert(shard.key().shard, index);
+        index
+    }
+
+    /// Forgets a shard that holds no slot and has nothing waiting.
+    pub(super) fn remove_if_idle(&mut self, index: ShardIndex) {
+        if self.last.is_some_and(|(_, last)| last == index) {
+            return;
+        }
+        if let Some(idle) = self.shards[index.0].take_if(|shard| shard.held == 0 && shard.queue.is_empty()) {
+            self.by_serial.remove(&idle.shard.key().shard);
+            self.vacant.push(index);
+        }
+    }
+
+    #[inline]
+    fn held_by(&self, index: ShardIndex) -> usize {
+        self.shards[index.0].as_ref().map_or(0, |shard| shard.held)
+    }
+
+    /// Whether the shard may take a slot now, whatever waits.
+    pub(super) fn allows(&self, index: ShardIndex) -> bool {
+        if !self.has_free() {
+            return false;
+        }
+        let own = self.held_by(index);
+        if !(Usage { own, total: self.taken, bound: self.n }).allows_more(|| self.shard_count()) {
+            return false;
+        }
+        let is_last = self.taken + 1 == self.n;
+        !is_last || own == 0 || self.holders >= self.shard_count() || self.has_lone_holder()
+    }
+
+    /// Whether one shard holds all the slots that are taken, its calls end, and all other shards are idle.
+    fn has_lone_holder(&self) -> bool {
+        self.holders == 1 && self.has_ended_a_call && self.switched_at.is_none_or(|at| at.elapsed() >= IDLE_AFTER)
+    }
+
+    /// Whether an item of any other shard waits.
+    pub(super) fn is_awaited_by_others(&self, index: ShardIndex) -> bool {
+        self.turns.iter().any(|waiting| *waiting != index)
+    }
+
+    /// A quick part of [`allows`](Self::allows), for the shard that entered last. False if it depends on other shards.
+    #[inline]
+    pub(super) fn surely_allows_the_last_shard(&self) -> bool {
+        let own = self.last.map_or(0, |(_, index)| self.held_by(index));
+        if self.taken + 1 < self.n {
+            Usage { own, total: self.taken, bound: self.n }.leaves_enough()
+        } else {
+            own == 0 && self.has_free()
+        }
+    }
+
+    /// Takes a slot for a record of this shard.
+    #[inline]
+    pub(super) fn take(&mut self, index: ShardIndex, record: Ticket) {
+        let Some(shard) = &mut self.shards[index.0] else { return };
+        self.taken += 1;
+        shard.held += 1;
+        shard.last_begun = shard.last_begun.max(record);
+        if shard.held == 1 {
+            self.holders += 1;
+            if !self.has_timeout {
+                shard.watch = Some(WatchedCalls::of(&shard.shard));
+            }
+        }
+    }
+
+    /// Frees a slot of this shard, whose call has ended.
+    #[inline]
+    pub(super) fn release(&mut self, index: ShardIndex) {
+        let Some(shard) = &mut self.shards[index.0] else { return };
+        // Only a shard whose calls end would gain from another slot.
+        if self.taken < self.n && self.kept.has_lasted(Instant::now) && !shard.queue.is_empty() {
+            shard.shard.report(Notice::KeptSlot(self.n));
+        }
+        self.taken -= 1;
+        self.has_ended_a_call = true;
+        self.lead.call_ended();
+        shard.held -= 1;
+        shard.lead.call_ended();
+        if shard.held == 0 {
+            shard.watch = None;
+            self.holders -= 1;
+            self.remove_if_idle(index);
+        } else if let Some(watch) = &shard.watch {
+            watch.one_has_ended();
+        }
+    }
+
+    /// Notes that the step can start nothing more. If it `is_held_back`, its items do not wait for a slot.
+    pub(super) fn note_idle(&mut self, is_held_back: bool) {
+        if is_held_back {
+            self.kept = KeptSlot::Unwanted;
+        } else if !self.has_free() {
+            self.kept.note_demand(Instant::now);
+        } else if self.n < FEW_SLOTS {
+            self.kept.note_free(!self.turns.is_empty(), Instant::now);
+        }
+    }
+
+    /// The latest record of this shard that has had a slot since the shard was last idle.
+    pub(super) fn last_begun(&self, index: ShardIndex) -> Option<RecordKey> {
+        let shard = self.shards[index.0].as_ref()?;
+        Some(RecordKey { ticket: shard.last_begun, ..shard.shard.key() })
+    }
+
+    /// Notes a new item of the source, and whether the subscription was asked to hold back.
+    pub(super) fn arrived(&mut self, shard: &ShardHandle, is_held_back: bool) {
+        let index = self.enter(shard);
+        self.lead.arrived(1, is_held_back);
+        if let Some(shard) = &mut self.shards[index.0] {
+            shard.lead.arrived(1, is_held_back || shard.queue.has_backpressure());
+        }
+    }
+
+    /// Lets an item wait for a slot.
+    pub(super) fn push(&mut self, index: ShardIndex, item: I, kind: ItemKind) {
+        let Some(shard) = &mut self.shards[index.0] else { return };
+        if shard.queue.is_empty() {
+            self.turns.push_back(index);
+        }
+        self.waiting += 1;
+        self.kept.note_demand(Instant::now);
+        shard.queue.push(item, kind);
+        self.regulate(index);
+    }
+
+    /// The next waiting item that may take a slot. A shard whose next item `is_suspended` has no turn until
+    /// [`resume`](Self::resume).
+    pub(super) fn pop(&mut self, is_suspended: impl Fn(&I) -> bool) -> Option<(ShardIndex, I)> {
+        let index = loop {
+            let turn = self.turn_of_fewest().filter(|turn| self.allows(self.turns[*turn]))?;
+            let index = self.turns.remove(turn)?;
+            if !self.shards[index.0].as_ref()?.queue.peek().is_some_and(&is_suspended) {
+                break index;
+            }
+            self.suspended.push(index);
+        };
+        let shard = self.shards[index.0].as_mut()?;
+        let item = shard.queue.pop()?;
+        if shard.queue.is_empty() {
+            shard.lead.end_run();
+        } else {
+            self.turns.push_back(index);
+        }
+        self.waiting -= 1;
+        if self.waiting == 0 {
+            self.lead.end_run();
+        }
+        self.regulate(index);
+        Some((index, item))
+    }
+
+    /// The first turn among those of the shards that hold the fewest slots. At most `n` shards hold any.
+    fn turn_of_fewest(&self) -> Option<usize> {
+        let mut fewest = None;
+        for (turn, index) in self.turns.iter().enumerate() {
+            let held = self.held_by(*index);
+            if held == 0 {
+                return Some(turn);
+            }
+            if fewest.is_none_or(|(_, least)| held < least) {
+                fewest = Some((turn, held));
+            }
+        }
+        fewest.map(|(turn, _)| turn)
+    }
+
+    fn regulate(&mut self, index: ShardIndex) {
+        let Some(shard) = &mut self.shards[index.0] else { return };
+        shard.queue.regulate(&shard.shard, &self.stopped, shard.held, || shard.lead.items(Instant::now));
+    }
+
+    pub(super) fn has_suspended(&self) -> bool {
+        !self.suspended.is_empty()
+    }
+
+    /// Gives the suspended shards another turn.
+    pub(super) fn resume(&mut self) {
+        self.turns.extend(self.suspended.drain(..));
+    }
+
+    /// What the step does with its source while its calls are pending, and so many items wait `behind_keys`. While a
+    /// slot is free, backpressure on each shard bounds what waits, so that one shard cannot stop the others.
+    pub(super) fn demand(&mut self, behind_keys: usize) -> Demand {
+        if self.has_free() || self.waiting + behind_keys < self.lead.items(Instant::now) {
+            return Demand::NewRecords;
+        }
+        // One shard has all slots. Its own items may always be ready for the next one, so another shard has to queue.
+        if self.holders == 1 && self.shard_count() > 1 && self.turns.iter().all(|index| self.held_by(*index) > 0) {
+            return Demand::NewRecords;
+        }
+        if self.lead.late().min(self.waiting + behind_keys) < MOST_WAITING {
+            Demand::WhatStepsHold
+        } else {
+            Demand::Nothing
+        }
+    }
+
+    /// Drops all items that wait.
+    pub(super) fn clear(&mut self) {
+        self.turns.clear();
+        self.waiting = 0;
+        self.suspended.clear();
+        for shard in self.shards.iter_mut().flatten() {
+            shard.queue = SlotQueue::new();
+        }
+    }
+}
+
+/// What a step takes from its source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Demand {
+    NewRecords,
+    /// The subscription holds back, and the steps in between finish what they have begun.
+    WhatStepsHold,
+    Nothing,
+}

@@ -1,0 +1,68 @@
+//! A delivery that waits in a [`KeyedWork`](super::KeyedWork): first for its key, then for a slot.
+
+use std::sync::Arc;
+
+use crate::delivery::{
+    Delivery,
+    step::{Assignment, BeforeRetries, Buffered, OutcomeWatch, ShardHandle, TrackedOutcome},
+};
+
+/// The queue that a delivery keeps busy until it is released. None without a key.
+pub(crate) type BusyQueue = Option<Arc<TrackedOutcome>>;
+
+/// Whether a delivery comes after the end of its subscription, for example out of a `collect`. No next owner waits for
+/// such an *orphan*, so its future runs however long it has to wait.
+pub(super) fn is_orphan(shard: &ShardHandle) -> bool {
+    !shard.is_running() && (!shard.can_settle() || shard.assignment() == Assignment::Finishing)
+}
+
+/// What waits for its key. Dropping it nacks its delivery.
+pub(super) enum Queued<T> {
+    /// A waiting delivery, which counts against `max_buffered_bytes` meanwhile.
+    Delivery { buffered: Buffered<Option<Delivery<T>>>, is_orphan: bool },
+    /// The place of a part that was nacked.
+    Placeholder(Arc<TrackedOutcome>),
+}
+
+impl<T> Queued<T> {
+    pub(super) fn release_if_failed(&mut self, watch: &OutcomeWatch, queue: u64) {
+        if let Self::Delivery { buffered, .. } = self
+            && let Some(delivery) = &mut buffered.records
+            && delivery.has_failed_sibling()
+        {
+            *self = Self::Placeholder(delivery.settlement(watch, queue));
+        }
+    }
+}
+
+/// What a delivery has to do with the queues, when its future starts.
+pub(super) enum Start {
+    Keyless,
+    /// The first future of the delivery, which has made this queue busy.
+    InQueue(u64),
+    /// A retry, for which the queue has stayed busy.
+    Retry(Box<BeforeRetries>, BusyQueue),
+}
+
+/// A delivery that waits only for a slot. Dropping it nacks the delivery.
+pub(super) struct Ready<T> {
+    pub(super) buffered: Buffered<Option<Delivery<T>>>,
+    pub(super) start: Start,
+    pub(super) is_orphan: bool,
+}
+
+impl<T> Ready<T> {
+    pub(super) fn new(delivery: Delivery<T>, start: Start) -> Self {
+        Self { is_orphan: is_orphan(delivery.handle()), buffered: Buffered::one(delivery), start }
+    }
+
+    /// Whether the delivery keeps its place while its shard is paused or its lease is in doubt. Without a key, nothing
+    /// else would keep the later records of its shard behind it.
+    pub(super) fn stays(&self) -> bool {
+        let Some(shard) = self.buffered.records.as_ref().map(Delivery::handle) else { return false };
+        matches!(self.start, Start::Keyless)
+            && !self.is_orphan
+            && shard.is_suspended()
+            && shard.assignment().starts_work()
+    }
+}

@@ -1,0 +1,66 @@
+//! The order of a shard. The [`resequencer`] restores it, and holds the early records of each shard in a [`lane`]. It
+//! is a part of `batches` and `buffer_by_shard`, and a stream here. [`overtaking`] warns where the order is lost.
+
+mod lane;
+pub(super) mod overtaking;
+pub(super) mod resequencer;
+
+use std::{
+    fmt,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use futures::{Stream, stream::FusedStream};
+use pin_project::pin_project;
+
+use self::resequencer::{Resequencer, Scope};
+use crate::delivery::Delivery;
+
+/// The stream of [`resequence`](crate::DeliveryStreamExt::resequence). It is fused.
+#[pin_project]
+#[must_use = "streams do nothing unless polled"]
+pub struct Resequence<S, T> {
+    // The first field, so that what it holds goes back while the subscription lives.
+    resequencer: Resequencer<T>,
+    #[pin]
+    source: S,
+}
+
+impl<S, T> Resequence<S, T> {
+    /// With `feeds_sink`, a fold that stores positions follows directly.
+    pub(crate) fn new(source: S, feeds_sink: bool) -> Self {
+        let mut resequencer = Resequencer::new(Scope::All);
+        resequencer.feeds_sink = feeds_sink;
+        Self { resequencer, source }
+    }
+}
+
+impl<S: Stream<Item = Result<Delivery<T>, E>>, T, E> Stream for Resequence<S, T> {
+    type Item = S::Item;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.project();
+        this.resequencer.poll_delivery(this.source, cx)
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        let most = if self.resequencer.has_source() { self.source.size_hint().1 } else { Some(0) };
+        (0, most.and_then(|most| most.checked_add(self.resequencer.len())))
+    }
+}
+
+impl<S: Stream<Item = Result<Delivery<T>, E>>, T, E> FusedStream for Resequence<S, T> {
+    fn is_terminated(&self) -> bool {
+        !self.resequencer.has_source() && self.resequencer.is_empty()
+    }
+}
+
+impl<S: fmt::Debug, T> fmt::Debug for Resequence<S, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Resequence")
+            .field("source", &self.source)
+            .field("held", &self.resequencer.len())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,85 @@
+//! The records of one generation of one shard that a resequencer holds (A12).
+
+use std::collections::BTreeMap;
+
+use tokio::time::Instant;
+
+use crate::delivery::{
+    Delivery,
+    step::{Buffered, GapWatch, ShardHandle, Stage, Ticket},
+};
+
+/// See the module. No handler has seen these records, so dropping it nacks them.
+pub(super) struct HeldRecords<T> {
+    pub(super) shard: ShardHandle,
+    held: BTreeMap<Ticket, HeldRecord<T>>,
+    /// [`ShardHandle::failed_parts`] at the last check.
+    failed_parts: usize,
+    watch: GapWatch,
+}
+
+/// A record, or the parts of it that have arrived: at least one.
+struct HeldRecord<T> {
+    parts: Buffered<Vec<Delivery<T>>>,
+    /// The least stage of the parts.
+    stage: Stage,
+}
+
+impl<T> HeldRecords<T> {
+    pub(super) fn new(shard: &ShardHandle) -> Self {
+        Self { shard: shard.clone(), held: BTreeMap::new(), failed_parts: 0, watch: GapWatch::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.held.values().map(|record| record.parts.records.len()).sum()
+    }
+
+    pub(super) fn hold(&mut self, delivery: Delivery<T>) {
+        let (ticket, stage) = (delivery.handle().key().ticket, delivery.stage());
+        let record = self.held.entry(ticket).or_insert_with(|| HeldRecord { parts: Buffered::default(), stage });
+        record.stage = record.stage.min(stage);
+        record.parts.push(delivery);
+    }
+
+    /// Nacks the parts of a record. It is redelivered only once all of them are.
+    pub(super) fn release(&mut self, ticket: Ticket) {
+        self.held.remove(&ticket);
+    }
+
+    /// The first record, if it is whole and nothing is missing before it. Its parts have the order of their split.
+    pub(super) fn pass(&mut self) -> Option<Vec<Delivery<T>>> {
+        loop {
+            let first = self.held.first_entry()?;
+            match self.shard.gap(first.get().stage) {
+                Ok(Some(gap)) if gap.ticket <= *first.key() => return None,
+                // A part that failed in another branch may have left the record at its stage.
+                Ok(_) if !first.get().parts.records[0].has_failed_sibling() => {
+                    let mut parts = first.remove().parts.take();
+                    parts.sort_by_key(Delivery::rank);
+                    return Some(parts);
+                }
+                Ok(_) | Err(_) => drop(first.remove()),
+            }
+        }
+    }
+
+    /// Nacks what can never pass: failed attempts, and all behind a gap that this instance will not close.
+    pub(super) fn recheck(&mut self, now: Instant) {
+        let failed_parts = self.shard.failed_parts();
+        if std::mem::replace(&mut self.failed_parts, failed_parts) != failed_parts {
+            self.held.retain(|_, record| !record.parts.records[0].has_failed_sibling());
+        }
+        let Some((ticket, first)) = self.held.first_key_value() else { return };
+        match self.shard.gap(first.stage) {
+            Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment().redelivers() => {
+                drop(self.held.split_off(&gap.ticket));
+            }
+            Ok(Some(gap)) if gap.ticket <= *ticket => self.watch.awaits(&self.shard, &gap, now),
+            Ok(_) | Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Notices that a step which keeps order gets its records out of order (A16).
+
+use std::mem;
+
+use foldhash::HashMap;
+
+use crate::delivery::{
+    Delivery,
+    step::{Notice, RecordKey},
+};
+
+/// How many keys are remembered at least. An upstream step holds no more records of a shard by default.
+const KEYS: usize = 10_000;
+
+/// The last record that has begun, for each recent key of each shard.
+#[derive(Debug, Default)]
+pub(crate) struct Overtaking {
+    recent: HashMap<(u64, usize), RecordKey>,
+    earlier: HashMap<(u64, usize), RecordKey>,
+    /// No step follows, so a whole record that comes again cannot have been nacked behind this step.
+    pub(crate) is_last_step: bool,
+}
+
+impl Overtaking {
+    /// Notes that the work on a delivery with this key begins, and warns if that on a later one has begun before.
+    pub(crate) fn begins<T>(&mut self, key: u64, delivery: &Delivery<T>) {
+        // The parts that have succeeded come again with their record.
+        if delivery.is_redelivery() && (delivery.is_part() || !self.is_last_step) {
+            return;
+        }
+        let record = delivery.handle().key();
+        let key = (key, record.shard);
+        let last = self.recent.insert(key, record).or_else(|| self.earlier.get(&key).copied());
+        if last.is_some_and(|last| record.shares_generation(&last) && record.precedes(&last)) {
+            delivery.handle().report(Notice::Overtaken(delivery.sequence_number()));
+        }
+        if self.recent.len() >= KEYS {
+            mem::swap(&mut self.recent, &mut self.earlier);
+            self.recent.clear();
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Puts deliveries back into the order of their shards, in whole records (A12).
+//!
+//! The resequencer stamps each arrival with a [`Stage`], and the shard's tracker says which record is the first that
+//! has not reached that stage. Records before this *gap* pass, and the others wait in their shard's lane, a
+//! [`HeldRecords`]. A record that is settled elsewhere, or nacked below, moves the gap without telling anybody. So
+//! while the resequencer holds records, it also checks on a timer.
+
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    vec,
+};
+
+use futures::Stream;
+use tokio::time::Instant;
+
+use super::lane::HeldRecords;
+use crate::{
+    config::position_sink::PositionSink,
+    delivery::{
+        Delivery,
+        step::{Buffered, Intake, Stage, StageArrival, next_recheck, wait_at_the_end},
+    },
+    util::timer::Timer,
+};
+
+/// Which deliveries a resequencer puts in order. The others pass as they come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The deliveries of a subscription whose positions the user stores.
+    Resumed,
+    All,
+}
+
+/// A record that has passed.
+pub(crate) enum Passed<T> {
+    One(Delivery<T>),
+    Parts(Vec<Delivery<T>>),
+}
+
+/// The serial number and the generation of a shard.
+type LaneKey = (usize, u64);
+
+fn lane_key<T>(delivery: &Delivery<T>) -> LaneKey {
+    let record = delivery.handle().key();
+    (record.shard, record.ticket.generation())
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Open,
+    /// The source ended at this time. Other tasks may still close a gap.
+    Ended(Instant),
+    /// The source is not polled any more, and nothing is awaited.
+    Stopped,
+}
+
+/// See the module.
+pub(crate) struct Resequencer<T> {
+    scope: Scope,
+    /// What passes goes to a sink that stores positions. Parts in other branches then have to be settled first.
+    pub(crate) feeds_sink: bool,
+    /// The rest of the record that is being yielded.
+    parts: Buffered<vec::IntoIter<Delivery<T>>>,
+    /// The held records, in one lane for each generation of a shard. No lane is empty.
+    lanes: BTreeMap<LaneKey, HeldRecords<T>>,
+    /// The lanes whose first record may be able to pass.
+    due: Vec<LaneKey>,
+    source: Source,
+    intake: Intake,
+    /// The serial number of the shard whose subscription was last told of the intake.
+    fed_by: Option<usize>,
+    /// When a record was last held, and when to check the lanes. None before the next poll has read the clock.
+    held_at: Option<Instant>,
+    recheck_at: Option<Instant>,
+    timer: Timer,
+}
+
+impl<T> Resequencer<T> {
+    pub(crate) fn new(scope: Scope) -> Self {
+        Self {
+            scope,
+            feeds_sink: false,
+            parts: Buffered::default(),
+            lanes: BTreeMap::new(),
+            due: Vec::new(),
+            source: Source::Open,
+            intake: Intake::default(),
+            fed_by: None,
+            held_at: None,
+            recheck_at: None,
+            timer: Timer::default(),
+        }
+    }
+
+    /// How many deliveries the resequencer holds.
+    pub(crate) fn len(&self) -> usize {
+        self.parts.records.len() + self.lanes.values().map(HeldRecords::len).sum::<usize>()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lanes.is_empty() && self.parts.records.len() == 0
+    }
+
+    pub(crate) fn has_source(&self) -> bool {
+        self.source == Source::Open
+    }
+
+    /// Stops polling the source. The resequencer ends once it has passed what can pass now.
+    pub(crate) fn stop(&mut self) {
+        self.source = Source::Stopped;
+        self.due.extend(self.lanes.keys());
+    }
+
+    /// Nacks all deliveries that the resequencer holds.
+    pub(crate) fn clear(&mut self) {
+        self.parts = Buffered::default();
+        self.lanes.clear();
+    }
+
+    /// Nacks the records of shards that are leaving.
+    pub(crate) fn nack_leaving(&mut self) {
+        self.lanes.retain(|_, lane| lane.shard.assignment().starts_work());
+    }
+
+    /// The next delivery in order. Errors pass at once.
+    pub(crate) fn poll_delivery<E>(
+        &mut self,
+        mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Delivery<T>, E>>> {
+        loop {
+            if let Some(part) = self.parts.records.next() {
+                return Poll::Ready(Some(Ok(part)));
+            }
+            match ready!(self.poll_record(source.as_mut(), cx)?) {
+                Some(Passed::One(delivery)) => return Poll::Ready(Some(Ok(delivery))),
+                Some(Passed::Parts(parts)) => self.parts.records = parts.into_iter(),
+                None => return Poll::Ready(None),
+            }
+        }
+    }
+
+    /// The next record in order, with all its parts.
+    #[inline]
+    pub(crate) fn poll_record<E>(
+        &mut self,
+        mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Passed<T>, E>>> {
+        loop {
+            if !self.lanes.is_empty()
+                && let Some(parts) = self.pass()
+            {
+                return Poll::Ready(Some(Ok(Passed::Parts(parts))));
+            }
+            if self.source == Source::Open {
+                self.intake.waits();
+                match source.as_mut().poll_next(cx) {
+                    Poll::Ready(Some(Err(error))) => {
+                        self.intake.stops();
+                        return Poll::Ready(Some(Err(error)));
+                    }
+                    Poll::Ready(Some(Ok(mut delivery))) => {
+                        self.intake.took_item();
+                        let Some(arrival) = self.arrive(&mut delivery) else {
+                            return Poll::Ready(Some(Ok(Passed::One(delivery))));
+                        };
+                        self.hold(delivery, arrival);
+                        continue;
+                    }
+                    Poll::Ready(None) => {
+                        self.intake.stops();
+                        (self.source, self.recheck_at) = (Source::Ended(Instant::now()), None);
+                        continue;
+                    }
+                    Poll::Pending if self.lanes.is_empty() => return Poll::Pending,
+                    Poll::Pending => {}
+                }
+            }
+            if self.lanes.is_empty() || self.source == Source::Stopped {
+                self.lanes.clear();
+                return Poll::Ready(None);
+            }
+            ready!(self.timer.poll(self.recheck_at.unwrap_or_else(Instant::now), cx));
+        }
+    }
+
+    /// Takes a delivery. Returns it if it passes at once.
+    pub(crate) fn offer(&mut self, mut delivery: Delivery<T>) -> Option<Delivery<T>> {
+        let Some(arrival) = self.arrive(&mut delivery) else { return Some(delivery) };
+        self.hold(delivery, arrival);
+        None
+    }
+
+    /// Moves a delivery to this stage. None if it passes at once.
+    #[inline]
+    fn arrive(&mut self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
+        let is_ordered = match self.scope {
+            Scope::Resumed => matches!(delivery.handle().settings().position_sink, PositionSink::User),
+            Scope::All => true,
+        };
+        if !is_ordered {
+            return None;
+        }
+        let shard = delivery.handle().key().shard;
+        if self.fed_by.replace(shard) != Some(shard) {
+            delivery.handle().feeds(&self.intake);
+        }
+        let arrival = delivery.arrive(if self.feeds_sink { Stage::SINK } else { delivery.stage().next() });
+        let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));
+        (arrival != StageArrival::Next || has_lane()).then_some(arrival)
+    }
+
+    fn hold(&mut self, delivery: Delivery<T>, arrival: StageArrival) {
+        let key = lane_key(&delivery);
+        if arrival == StageArrival::Void {
+            self.lanes.entry(key).and_modify(|lane| lane.release(delivery.handle().key().ticket));
+            delivery.nack_unseen();
+        } else {
+            self.lanes.entry(key).or_insert_with(|| HeldRecords::new(delivery.handle())).hold(delivery);
+            self.held_at = None;
+        }
+        if arrival != StageArrival::Partial && self.lanes.contains_key(&key) {
+            self.due.push(key);
+        }
+    }
+
+    /// A held record that may pass now.
+    fn pass(&mut self) -> Option<Vec<Delivery<T>>> {
+        let now = Instant::now();
+        if self.held_at.is_none() {
+            self.held_at = Some(now);
+            self.recheck_at = Some(self.recheck_at.unwrap_or(now).min(next_recheck(now, now)));
+        }
+        if self.recheck_at.is_none_or(|at| at <= now) {
+            self.recheck(now);
+        }
+        while let Some(key) = self.due.last().copied() {
+            let parts = self.lanes.get_mut(&key).and_then(HeldRecords::pass);
+            if self.lanes.get(&key).is_some_and(HeldRecords::is_empty) {
+                self.lanes.remove(&key);
+            }
+            if parts.is_none() || !self.lanes.contains_key(&key) {
+                self.due.pop();
+            }
+            if parts.is_some() {
+                return parts;
+            }
+        }
+        if let Source::Ended(since) = self.source {
+            self.lanes.retain(|_, lane| now - since < wait_at_the_end(&lane.shard));
+        }
+        None
+    }
+
+    fn recheck(&mut self, now: Instant) {
+        self.lanes.values_mut().for_each(|lane| lane.recheck(now));
+        self.due.clear();
+        self.due.extend(self.lanes.keys());
+        self.recheck_at = Some(next_recheck(self.held_at.unwrap_or(now), now));
+    }
+}

@@ -1,0 +1,391 @@
+//! A batch that is processed part by part, and the settling of each part.
+//!
+//! **In order, a record that failed stays here for its next attempt.** A redelivery would let later records pass it.
+//! It goes to the stream only once this instance cannot retry it, and then blocks what is behind it.
+//!
+//! **A sink that stores positions gets a part only once all before it is settled** (Z4), and a part has whole records.
+//!
+//! **In order, no later record can succeed while one fails,** so `pause_on_outage` would wait out its grace for each
+//! poison record (B3). [`Evidence`] and [`Trials`] find other signs that the sink works.
+
+use std::{convert::Infallible, fmt::Display, mem, panic::resume_unwind, sync::Arc, thread, time::Duration};
+
+use tokio::time::Instant;
+
+use super::{
+    batch_failures::{AfterCall, BatchFailures, RecordEnd, after_call},
+    halving::Evidence,
+    trials::{Trial, TrialEnd, Trials},
+};
+use crate::{
+    adapters::batches::batch::Batch,
+    config::timing::{ASSIGNMENT_RECHECK, CLONE_LIMIT, CLONE_RECHECK, LATE_CLONE_RECHECK},
+    delivery::{
+        Delivery,
+        step::{
+            Assignment, Buffered, Hold, Nack, Notice, Panic, RecordKey, RetryPlace, SinkId, Stage, StepCall, StepId,
+            Tick, Waiter, ack_all, awaited, next_recheck, reason_of_panic,
+        },
+    },
+};
+
+/// How much is written at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WriteLimits {
+    pub(crate) shards: usize,
+    /// The most items of one call, unless they are the parts of one record.
+    pub(crate) items: usize,
+}
+
+/// The parts of a batch that are not settled yet. Dropping it nacks them.
+pub(super) struct BatchParts<T> {
+    /// The part that the handler has.
+    called: Arc<Batch<T>>,
+    /// The call for that part.
+    call: StepCall,
+    /// What follows for that part, and until when to wait for its last clone.
+    answered: Option<(AfterCall, Instant)>,
+    /// The records that failed, and the pause before their next attempt, until that was begun.
+    retry: Option<(Batch<T>, Option<Duration>)>,
+    /// The end of the last such pause.
+    retry_at: Option<Instant>,
+    /// The parts of the batch that wait for their call, in reverse order: the last element goes next.
+    rest: Vec<Buffered<Batch<T>>>,
+    /// Set with `in_order`.
+    sink: Option<SinkId>,
+    is_halved: bool,
+    evidence: Evidence,
+    /// None if the handler is the user's, and cannot undo a call.
+    trials: Option<Trials>,
+    /// Since when the next part waits for records that are held elsewhere.
+    waits_since: Option<Instant>,
+    _work: Option<Hold>,
+}
+
+/// What comes next for a batch.
+pub(super) enum NextStep<T> {
+    /// The handler gets this part.
+    Call(Arc<Batch<T>>),
+    /// Nothing, for this long.
+    Pause(Duration),
+    /// Nothing until then, because earlier records are held elsewhere.
+    Await(Instant),
+    /// All parts are settled, or settling them has no effect any more.
+    Done,
+    /// This record was nacked, and nothing behind it may start.
+    Blocked(RecordKey),
+}
+
+impl<T> BatchParts<T> {
+    /// The whole batch is one part.
+    pub(super) fn new(batch: Batch<T>, step: StepId, sink: Option<SinkId>, takes_trials: bool) -> Self {
+        let work = batch.deliveries.first().map(|first| Hold::of_work(first.handle()));
+        Self {
+            called: Arc::default(),
+            call: StepCall { step, began: Tick::default() },
+            answered: None,
+            retry: None,
+            retry_at: None,
+            rest: vec![Buffered::new(batch)],
+            sink,
+            is_halved: false,
+            evidence: Evidence::default(),
+            trials: takes_trials.then(Trials::default),
+            waits_since: None,
+            _work: work,
+        }
+    }
+
+    /// Decides the next step of the batch. Call this once [`settle_call`](Self::settle_call) has the last part. The
+    /// next part has at most `items`.
+    pub(super) fn next(&mut self, items: usize) -> NextStep<T> {
+        if self.must_wait() {
+            return NextStep::Pause(ASSIGNMENT_RECHECK);
+        }
+        if let Some(trial) = self.trials.as_mut().and_then(|trials| trials.take(&mut self.rest)) {
+            return self.begin_call(trial);
+        }
+        let mut part = match self.retry.take() {
+            Some((failed, _)) if failed.assignment() == Assignment::Revoked => failed,
+            Some((failed, _)) if !failed.assignment().redelivers() => return self.give_up(failed),
+            Some((failed, Some(pause))) => {
+                self.retry = Some((failed, None));
+                self.retry_at = Some(Instant::now() + pause);
+                return NextStep::Pause(pause);
+            }
+            Some((failed, None)) => {
+                let is_whole = is_for_position(&failed);
+                let again = tried_again(failed, is_whole);
+                if again.is_empty() {
+                    return self.next(items);
+                }
+                again
+            }
+            None => match self.rest.pop() {
+                Some(mut part) => part.take(),
+                None => return NextStep::Done,
+            },
+        };
+        if !part.assignment().starts_work() {
+            self.nack_rest(part);
+            return NextStep::Done;
+        }
+        if let Some(at) = cut(&part, items) {
+            self.rest.push(Buffered::new(part.split_off(at)));
+        }
+        if let Some(until) = self.awaits(&part) {
+            self.rest.push(Buffered::new(part));
+            return NextStep::Await(until);
+        }
+        self.begin_call(part)
+    }
+
+    fn begin_call(&mut self, part: Batch<T>) -> NextStep<T> {
+        if let Some(first) = part.deliveries.first() {
+            self.call = first.handle().begin_call(self.call.step);
+        }
+        self.called = Arc::new(part);
+        NextStep::Call(Arc::clone(&self.called))
+    }
+
+    /// Takes the record of a trial back. After a success, the record that failed is tried again at once.
+    fn end_trial(&mut self, trial: Batch<T>, end: TrialEnd) {
+        let retry = self.retry.as_mut().filter(|_| end == TrialEnd::Succeeded);
+        if let Some((first, (_, pause))) = trial.deliveries.first().zip(retry) {
+            first.handle().call_succeeded(self.call);
+            *pause = None;
+        }
+        if let Some(trials) = &mut self.trials {
+            trials.end(trial, end, &mut self.rest);
+        }
+    }
+
+    /// Whether this batch needs the next batch of its shard for its trials, if a call has at most `items`.
+    pub(super) fn wants_later_records(&self, items: usize) -> bool {
+        let waiting = self.rest.iter().map(|part| part.records.len()).sum();
+        self.retry.is_some() && self.trials.as_ref().is_some_and(|trials| trials.wants_records(waiting, items))
+    }
+
+    /// Takes the next batch of its shard. Returns it if that is of a later generation, which makes this one void.
+    pub(super) fn append(&mut self, batch: Batch<T>) -> Result<(), Batch<T>> {
+        let failed = self.retry.as_ref().and_then(|(failed, _)| failed.deliveries.first());
+        if !failed
+            .zip(batch.deliveries.first())
+            .is_some_and(|(one, other)| one.handle().shares_generation(other.handle()))
+        {
+            return Err(batch);
+        }
+        self.rest.insert(0, Buffered::new(batch));
+        if let Some((_, pause @ None)) = &mut self.retry
+            && self.trials.as_ref().is_some_and(Trials::keeps_pause)
+        {
+            *pause = self.retry_at.map(|at| at - Instant::now());
+        }
+        Ok(())
+    }
+
+    /// When to check again, if the position of this part would pass records that are held elsewhere.
+    fn awaits(&mut self, part: &Batch<T>) -> Option<Instant> {
+        let since = self.waits_since.take();
+        let sink = self.sink.filter(|_| is_for_position(part))?;
+        let (obstacle, now) = (awaited(&part.deliveries)?, Instant::now());
+        let since = *self.waits_since.insert(since.unwrap_or(now));
+        let shard = part.deliveries.first()?.handle();
+        shard.sink_waits(sink);
+        shard.awaits(&obstacle, Waiter::Sink, now);
+        Some(next_recheck(since, now))
+    }
+
+    /// Without `in_order`: the parts of records that failed in the last call, and the pause before their next attempt.
+    pub(super) fn take_failed(&mut self) -> Option<(Batch<T>, Duration)> {
+        let is_in_order = self.sink.is_some();
+        self.retry.take_if(|_| !is_in_order).map(|(failed, pause)| (failed, pause.unwrap_or_default()))
+    }
+
+    /// Whether no other call follows, because the shard of the batch is leaving.
+    pub(super) fn is_leaving(&self) -> bool {
+        match (&self.answered, &self.retry) {
+            (Some(_), _) => false,
+            (None, Some((failed, _))) => !failed.assignment().redelivers(),
+            (None, None) => self.next_record().is_some_and(|next| !next.handle().assignment().starts_work()),
+        }
+    }
+
+    /// Whether the next call for this batch searches for a poison record, although the sink may be down.
+    pub(super) fn is_searching(&self) -> bool {
+        let is_unknown = |first: &Delivery<T>| !first.is_suspect() && first.handle().assignment().starts_work();
+        self.is_halved && self.retry.is_none() && self.next_record().is_some_and(is_unknown)
+    }
+
+    fn next_record(&self) -> Option<&Delivery<T>> {
+        self.rest.last()?.records.deliveries.first()
+    }
+
+    /// The handler has finished with the part that it has. Returns whether a record is done.
+    pub(super) fn called(&mut self, answer: Result<BatchFailures, impl Display>) -> bool {
+        let (deliveries, is_whole) = (&self.called.deliveries, is_for_position(&self.called));
+        let may_cut = |at: usize| !is_whole || deliveries[at - 1].handle().key() != deliveries[at].handle().key();
+        if let Some(trials) = self.trials.as_mut().filter(|_| !self.called.is_trial) {
+            trials.ask(answer.as_ref().ok().and_then(|answer| answer.trial));
+        }
+        let then = after_call(deliveries.len(), answer, may_cut);
+        self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
+    }
+
+    /// The handler has panicked with the part that it has. Resumes a panic that goes on (A15).
+    pub(super) fn panicked(&mut self, panic: Panic) {
+        // A sink of the library catches the panics of the user's function itself: no record is to blame for others.
+        let (Some(first), None) = (self.called.deliveries.first(), &self.trials) else { resume_unwind(panic) };
+        let reason = reason_of_panic(first, self.called.deliveries.last(), panic);
+        self.called(Ok::<_, Infallible>(BatchFailures::panicked(reason)));
+    }
+
+    /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
+    /// again. The records of a part that the handler keeps are settled by their drop.
+    ///
+    /// In order, a part that failed is awaited for as long as somebody has it: what is behind it may not start.
+    pub(super) fn settle_call(&mut self) -> Option<Duration> {
+        let (then, until) = self.answered.take()?;
+        let mut part = match Arc::try_unwrap(mem::take(&mut self.called)) {
+            Ok(part) => part,
+            Err(shared) => {
+                let is_soon = Instant::now() < until;
+                let blocks = self.sink.is_some() && then.has_failed() && shared.assignment() != Assignment::Revoked;
+                if is_soon || blocks {
+                    (self.called, self.answered) = (shared, Some((then, until)));
+                    return Some(if is_soon { CLONE_RECHECK } else { LATE_CLONE_RECHECK });
+                }
+                let last = shared.deliveries.last()?.handle();
+                if then.has_succeeded() {
+                    last.call_succeeded(self.call);
+                }
+                if is_for_position(&shared) {
+                    last.report(Notice::KeptBySink);
+                }
+                return None;
+            }
+        };
+        match then {
+            _ if part.is_trial => self.end_trial(part, then.of_trial()),
+            AfterCall::Again => self.rest.push(Buffered::new(part)),
+            AfterCall::Settle(ends) => self.settle(part, ends),
+            AfterCall::Halve(first, reason) => {
+                if let Some(record) = part.deliveries.first() {
+                    record.handle().report(Notice::BatchHalved);
+                    record.call_failed(&reason);
+                }
+                let second = part.split_off(first);
+                self.is_halved = true;
+                self.evidence.halved();
+                self.rest.extend([second, part].map(Buffered::new));
+            }
+        }
+        None
+    }
+
+    /// Whether the next part has to wait: its shard is paused (B4), or its lease is in doubt (E3).
+    fn must_wait(&self) -> bool {
+        let next = match &self.retry {
+            Some((_, Some(_))) => None,
+            // What this instance will not try again is given up at once.
+            Some((failed, None)) => Some(failed).filter(|failed| failed.assignment().redelivers()),
+            None => self.rest.last().map(|part| &part.records),
+        };
+        next.and_then(|part| part.deliveries.first())
+            .is_some_and(|first| first.handle().is_suspended() && first.handle().assignment().starts_work())
+    }
+
+    /// Settles a part. There is an end for each record.
+    fn settle(&mut self, part: Batch<T>, ends: Vec<RecordEnd>) {
+        let Ok(part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
+        let (mut done, mut failed, mut pause) = (Vec::with_capacity(part.len()), Batch::default(), Duration::ZERO);
+        let is_poison = self.evidence.called(ends.iter().all(|end| *end == RecordEnd::Done)) && self.sink.is_some();
+        for (mut delivery, end) in part.into_iter().zip(ends) {
+            let RecordEnd::Failed(nack, reason) = end else {
+                if self.is_halved || delivery.is_redelivery() {
+                    delivery.recovered();
+                }
+                done.push(delivery);
+                continue;
+            };
+            let place = match self.sink {
+                Some(_) => RetryPlace::HolderInOrder,
+                None if delivery.is_part() => RetryPlace::Holder,
+                None => RetryPlace::Stream,
+            };
+            let (attempt, may_be_poison) = (delivery.attempt(), matches!(nack, Nack::Retry(None) | Nack::Panicked));
+            if is_poison && may_be_poison {
+                delivery.suspect(self.call.step);
+            }
+            if let Some((delivery, own)) = delivery.nack_in_place(self.call.step, nack, reason, place) {
+                // The failure has spent no attempt, because the sink may be down.
+                if let Some(trials) = self.trials.as_mut().filter(|_| may_be_poison && delivery.attempt() < attempt) {
+                    trials.ask(Some(Trial::Last));
+                }
+                pause = pause.max(own);
+                failed.deliveries.push(delivery);
+            }
+        }
+        // After the failures, so that these do not count towards an outage.
+        if let Some(first) = done.first() {
+            first.handle().call_succeeded(self.call);
+        }
+        if let Some(last) = failed.deliveries.last().filter(|_| !done.is_empty() && is_for_position(&failed)) {
+            last.handle().report(Notice::FailedInSink);
+        }
+        ack_all(done);
+        self.retry = (!failed.is_empty()).then_some((failed, Some(pause)));
+    }
+
+    /// Nacks records that failed, and everything behind them.
+    fn give_up(&mut self, failed: Batch<T>) -> NextStep<T> {
+        let first = failed.deliveries.first().map(|first| first.handle().key());
+        self.nack_rest(failed);
+        first.map_or(NextStep::Done, NextStep::Blocked)
+    }
+
+    /// Nacks a part that gets no other call, and everything behind it.
+    fn nack_rest(&mut self, part: Batch<T>) {
+        drop(Buffered::new(part));
+        self.rest.clear();
+    }
+}
+
+impl<T> Drop for BatchParts<T> {
+    /// The handler has not answered for the part that it has, so that call is no attempt. A mere drop would also
+    /// acknowledge the part under `ack_on_drop`.
+    fn drop(&mut self) {
+        self.settle_call();
+        if let Some((failed, _)) = self.retry.take() {
+            failed.nack();
+        }
+        self.rest.clear();
+        if let Ok(part) = Arc::try_unwrap(mem::take(&mut self.called))
+            && !thread::panicking()
+        {
+            drop(Buffered::new(part));
+        }
+    }
+}
+
+/// Where to cut a part that has more than this many items: between two records.
+fn cut<T>(part: &Batch<T>, items: usize) -> Option<usize> {
+    let deliveries = Some(&part.deliveries).filter(|deliveries| deliveries.len() > items)?;
+    let begins_record = |at: &usize| deliveries[at - 1].handle().key() != deliveries[*at].handle().key();
+    (1..=items).rfind(begins_record).or_else(|| (items + 1..deliveries.len()).find(begins_record))
+}
+
+/// Whether the sink stores the position of this part.
+fn is_for_position<T>(part: &Batch<T>) -> bool {
+    part.deliveries.first().is_some_and(|first| first.stage() == Stage::SINK)
+}
+
+/// The records of a part, at their next attempt. Those that are too old by now go back to the stream, which gives them
+/// up. With `drops_failed`, so do the parts of a record that is given up or comes again anyway.
+pub(super) fn tried_again<T>(failed: Batch<T>, drops_failed: bool) -> Batch<T> {
+    let now = Instant::now();
+    let (void, failed): (Batch<T>, Batch<T>) =
+        failed.into_iter().partition(|part| drops_failed && part.has_failed_sibling());
+    drop(Buffered::new(void));
+    failed.into_iter().filter_map(|delivery| delivery.redeliver_in_place(now)).collect()
+}

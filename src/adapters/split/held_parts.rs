@@ -1,0 +1,237 @@
+//! The parts that `split_each` holds back while a later step is full or has stopped their shard (B10, B11).
+//!
+//! Each shard keeps its order, and the others pass a shard that is stopped.
+
+use std::{
+    collections::VecDeque,
+    task::{Context, Poll, ready},
+    vec,
+};
+
+use tokio::time::Instant;
+
+use crate::{
+    adapters::concurrent::lead::{self, Lead},
+    config::timing::ASSIGNMENT_RECHECK,
+    delivery::{
+        Delivery,
+        step::{Assignment, Buffered, MOST_WAITING, Notice, ShardHandle, StoppedShards, Ticket, hold_back},
+    },
+    util::timer::Timer,
+};
+
+/// The parts of one shard. There is at least one.
+struct ShardParts<U> {
+    /// The handle of the latest record.
+    shard: ShardHandle,
+    parts: Buffered<VecDeque<Delivery<U>>>,
+    /// The latest record of which a part may have gone on.
+    last_begun: Ticket,
+    /// An earlier step has yielded a record although the shard was held back. The parts of one record mostly share a
+    /// key, so a keyed step runs calls in parallel only if it gets to see those of several records.
+    has_late_record: bool,
+}
+
+impl<U> ShardParts<U> {
+    /// At a close or a hand-over, nacks the records that no later step would start any more (B1). Passing them on would
+    /// only keep the steps in between busy.
+    fn nack_unwanted(&mut self) {
+        if self.shard.assignment() != Assignment::Draining || !self.shard.can_settle() {
+            return;
+        }
+        for part in self.parts.take() {
+            if part.handle().key().ticket <= self.last_begun {
+                self.parts.records.push_back(part);
+            } else {
+                part.handle().note_left_without_call();
+                part.nack_unseen();
+            }
+        }
+    }
+}
+
+/// Dropping it nacks the parts.
+pub(super) struct HeldParts<U> {
+    /// In the order of their turns.
+    shards: VecDeque<ShardParts<U>>,
+    /// The parts that go on whatever later steps ask for.
+    released: Buffered<VecDeque<Delivery<U>>>,
+    len: usize,
+    /// The input has ended, and its end follows the parts.
+    pub(super) has_ended: bool,
+    stopped: StoppedShards,
+    /// Later steps no longer see that the steps before the split need time to yield again, so the lead is kept here.
+    lead: Lead,
+    recheck_at: Option<Instant>,
+    timer: Timer,
+}
+
+impl<U> Drop for HeldParts<U> {
+    // A program that always ends amid the same record would make no progress, in silence. After the end of the input,
+    // the step that gives up has warned.
+    fn drop(&mut self) {
+        if !self.has_ended
+            && let Some(held) = self.shards.front()
+        {
+            held.shard.report(Notice::DroppedParts(self.len));
+        }
+    }
+}
+
+impl<U> HeldParts<U> {
+    pub(super) fn new(stopped: StoppedShards) -> Self {
+        Self {
+            shards: VecDeque::new(),
+            released: Buffered::default(),
+            len: 0,
+            has_ended: false,
+            stopped,
+            lead: Lead::default(),
+            recheck_at: None,
+            timer: Timer::default(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Takes the parts of a record that has come from the input. Returns them if they need not queue.
+    pub(super) fn admit(&mut self, parts: Vec<Delivery<U>>) -> vec::IntoIter<Delivery<U>> {
+        let Some(first) = parts.first() else { return parts.into_iter() };
+        // A keyed step goes on with a key once the first part of a redelivery is done. Later records would overtake a
+        // sibling that is still held here, so these parts go on together, behind what their shard holds (A9).
+        if first.is_redelivery() {
+            self.release(|shard| shard.shares_shard(first.handle()));
+            self.len += parts.len();
+            self.released.records.extend(parts);
+            return vec::IntoIter::default();
+        }
+        if !self.is_held_back(first.handle()) {
+            self.lead.end_run();
+        }
+        if self.len == 0 && self.lead.items(Instant::now) == 0 {
+            return parts.into_iter();
+        }
+        self.push(parts.into_iter());
+        vec::IntoIter::default()
+    }
+
+    fn is_held_back(&self, shard: &ShardHandle) -> bool {
+        self.stopped.contains(shard) || hold_back::is_asked_for(shard)
+    }
+
+    /// Holds the parts of a record.
+    pub(super) fn push(&mut self, parts: vec::IntoIter<Delivery<U>>) {
+        let Some(shard) = parts.as_slice().first().map(|first| first.handle().clone()) else { return };
+        self.len += parts.len();
+        // A download before the split may have a single slot, and so never yield late. With a lead of one record, it
+        // still overlaps the work on the parts. The cap keeps a single large record from making the step overfull.
+        self.lead.arrived(parts.len().min(lead::MOST), true);
+        let known = self.shards.iter().position(|held| held.shard.shares_generation(&shard));
+        let is_late = known.is_some() && self.is_held_back(&shard);
+        let at = known.unwrap_or_else(|| {
+            self.shards.push_back(ShardParts {
+                shard: shard.clone(),
+                parts: Buffered::default(),
+                last_begun: shard.key().ticket,
+                has_late_record: false,
+            });
+            self.shards.len() - 1
+        });
+        let held = &mut self.shards[at];
+        held.has_late_record |= is_late;
+        held.parts.records.extend(parts);
+        held.parts.hold.keep_read_open(&shard);
+        if held.parts.records.len() > self.lead.items(Instant::now) {
+            held.parts.hold.stop_shard(&shard, &self.stopped);
+        }
+        if held.shard.key().precedes(&shard.key()) {
+            held.shard = shard;
+        }
+    }
+
+    /// Notes a part that the step yields, held or not.
+    #[inline]
+    pub(super) fn note_yield(&mut self) {
+        self.lead.call_ended();
+    }
+
+    /// The next part that may go on. Without one, the task is woken once a later step wants one.
+    pub(super) fn pop(&mut self, cx: &Context<'_>) -> Option<Delivery<U>> {
+        if let Some(part) = self.released.records.pop_front() {
+            self.len -= 1;
+            return Some(part);
+        }
+        if hold_back::poll_is_asked(cx) {
+            return None;
+        }
+        // A later step would nack the part of a paused shard, and all parts of its record would come again.
+        let may_go = |held: &ShardParts<U>| {
+            !hold_back::poll_is_stopped(&held.shard, held.has_late_record, cx) && !held.shard.is_suspended()
+        };
+        let turn = self.shards.iter().position(may_go)?;
+        self.shards.rotate_left(turn);
+        let ShardParts { parts, last_begun, .. } = &mut self.shards[0];
+        let part = parts.records.pop_front()?;
+        *last_begun = part.handle().key().ticket.max(*last_begun);
+        self.len -= 1;
+        if parts.records.is_empty() {
+            self.shards.pop_front();
+        } else if parts.records.len() <= self.lead.items(Instant::now) {
+            parts.hold.lift_backpressure();
+        }
+        Some(part)
+    }
+
+    /// Whether so few parts are ready to go on that the steps before the split have to begin new work now.
+    pub(super) fn is_running_low(&mut self) -> bool {
+        let lead = self.lead.items(Instant::now);
+        if lead == 0 || !self.released.records.is_empty() || hold_back::is_asked() {
+            return false;
+        }
+        let ready = self.shards.iter().filter(|held| !hold_back::is_asked_for(&held.shard));
+        ready.map(|held| held.parts.records.len()).sum::<usize>() <= lead
+    }
+
+    /// Whether the input has yielded so many parts although a later step is full that it is polled no more.
+    pub(super) fn is_overfull(&self) -> bool {
+        hold_back::is_asked() && self.lead.late().min(self.len) >= MOST_WAITING
+    }
+
+    /// Lets the parts of these shards go on.
+    pub(super) fn release(&mut self, is_meant: impl Fn(&ShardHandle) -> bool) {
+        self.shards.retain_mut(|held| {
+            if is_meant(&held.shard) {
+                self.released.records.append(&mut held.parts.records);
+            }
+            !held.parts.records.is_empty()
+        });
+    }
+
+    /// Gives up the parts of shards that are leaving. Later steps decide which of the begun records they finish (B1).
+    pub(super) fn release_leaving(&mut self) {
+        for held in &mut self.shards {
+            self.len -= held.parts.records.len();
+            held.nack_unwanted();
+            self.len += held.parts.records.len();
+        }
+        self.release(|shard| !shard.assignment().starts_work());
+    }
+
+    /// Lets all parts follow an error of the input, which has overtaken them.
+    pub(super) fn release_behind_error(&mut self) {
+        self.shards.iter().for_each(|held| held.shard.note_overtaking_error());
+        self.release(|_| true);
+    }
+
+    /// Ready once it has checked for shards that are leaving.
+    pub(super) fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let at = *self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK);
+        ready!(self.timer.poll(at, cx));
+        self.recheck_at = None;
+        self.release_leaving();
+        Poll::Ready(())
+    }
+}

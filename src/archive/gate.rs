@@ -1,0 +1,84 @@
+//! The input of a sink that has no queue of its own for what comes while it is full, or has stopped a shard (B10, B11).
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use futures::Stream;
+
+use crate::delivery::{
+    Delivery,
+    step::{Buffered, HoldBack, MOST_WAITING},
+};
+
+/// The items that have come although the archive could not take them. Drop it before its source.
+pub(crate) struct Gate<T> {
+    /// By the serial number of the shard. No queue is empty. Each item applies backpressure to its shard, which also
+    /// works behind a channel.
+    waiting: BTreeMap<usize, VecDeque<Buffered<Option<Delivery<T>>>>>,
+    /// How many items have come since the sink last had room.
+    late: usize,
+    hold_back: HoldBack,
+    has_ended: bool,
+}
+
+impl<T> Gate<T> {
+    pub(crate) fn new() -> Self {
+        Self { waiting: BTreeMap::new(), late: 0, hold_back: HoldBack::default(), has_ended: false }
+    }
+
+    /// The next item of a shard that is not stopped. While the sink `is_full`, only errors pass. The sink has to poll
+    /// again once either of these ends.
+    #[inline]
+    pub(crate) fn poll_next<E>(
+        &mut self,
+        mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
+        is_full: bool,
+        is_stopped: impl Fn(usize) -> bool,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Delivery<T>, E>>> {
+        if !is_full
+            && !self.waiting.is_empty()
+            && let Some(delivery) = self.take(&is_stopped)
+        {
+            return Poll::Ready(Some(Ok(delivery)));
+        }
+        if !is_full {
+            self.late = 0;
+        }
+        while !self.has_ended && self.late < MOST_WAITING {
+            match ready!(self.hold_back.poll(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
+                Some(delivery) if is_full || is_stopped(delivery.handle().key().shard) => {
+                    self.late += usize::from(is_full);
+                    self.keep(delivery);
+                }
+                Some(delivery) => return Poll::Ready(Some(Ok(delivery))),
+                None => self.has_ended = true,
+            }
+        }
+        if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }
+    }
+
+    pub(crate) fn has_source_ended(&self) -> bool {
+        self.has_ended
+    }
+
+    fn keep(&mut self, delivery: Delivery<T>) {
+        let shard = delivery.handle().clone();
+        let mut kept = Buffered::one(delivery);
+        kept.hold.keep_read_open(&shard);
+        kept.hold.stop_shard(&shard, &self.hold_back.stopped);
+        self.waiting.entry(shard.key().shard).or_default().push_back(kept);
+    }
+
+    fn take(&mut self, is_stopped: impl Fn(usize) -> bool) -> Option<Delivery<T>> {
+        let (&shard, queue) = self.waiting.iter_mut().find(|(shard, _)| !is_stopped(**shard))?;
+        let first = queue.pop_front();
+        if queue.is_empty() {
+            self.waiting.remove(&shard);
+        }
+        first?.take()
+    }
+}

@@ -1,0 +1,64 @@
+//! The interface between the engine and whatever holds a record: the adapters and the sinks. They import nothing else
+//! of the engine, which `tests/integration/layers.rs` checks.
+//!
+//! A holder follows eight rules:
+//!
+//! 1. **It keeps what no handler has seen in a [`Buffered`].** That counts the bytes of what is pushed into it, and
+//!    nacks the records without an attempt when it is dropped, whatever `on_drop` says. The holder drops it before its
+//!    source.
+//! 2. **It keeps a bounded read open** while it may still nack a record, and applies backpressure once it has enough
+//!    records of a shard. Both are part of a [`Hold`].
+//! 3. **It asks two questions before it starts work,** through the [`ShardHandle`] of the delivery: what the
+//!    [`Assignment`] is, and whether the shard is suspended. Nothing notifies it of a change, so it asks again on a
+//!    timer while it holds records.
+//! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryPlace`], and learns whether the record stays with it.
+//! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::awaits`], and
+//!    how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
+//! 6. **It polls its source also while it is full,** through a [`HoldBack`]. If shards share one of its bounds, it
+//!    stops a shard by the rule of [`Usage`], and lets the others go on.
+//! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`StepCall`] began,
+//!    and whether it has succeeded, failed or panicked. [`guarded`] does all that for a synchronous function.
+//! 8. **It cancels its calls and ends** once its [`Sources`] say that the drain of a close has run out.
+
+mod buffered;
+mod gap_watch;
+pub(super) mod guarded;
+pub(crate) mod hold_back;
+pub(crate) mod sources;
+mod step_retries;
+mod watched_calls;
+
+pub(crate) use crate::{
+    budget::{ShardCount, Usage},
+    delivery::{
+        acker::StageArrival,
+        commit_all::ack_all,
+        delivered_record::RetryPlace,
+        positions::{awaited, sink_positions},
+        shard_handle::{Notice, ShardHandle},
+        step::{
+            buffered::{Buffered, Hold, OpenRead},
+            gap_watch::{GapWatch, next_recheck, wait_at_the_end},
+            guarded::{OwningCall, Panicked, cancel_calls, guarded, nack_untaken, reason_of_panic},
+            hold_back::{HoldBack, MOST_WAITING, StoppedShards},
+            sources::Sources,
+            step_retries::BeforeRetries,
+            watched_calls::WatchedCalls,
+        },
+    },
+    state::{
+        failures::{
+            evidence::{StepCall, Tick},
+            nack::Nack,
+            panics::Panic,
+        },
+        progress::{
+            assignment::Assignment,
+            intake::Intake,
+            settlement::{Outcome, OutcomeWatch, RecordKey, TrackedOutcome},
+            stage::{SinkId, Stage, StepId},
+            tracker::{Obstacle, Place, Ticket},
+        },
+        watchdog::waits::Waiter,
+    },
+};

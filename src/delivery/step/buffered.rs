@@ -1,0 +1,181 @@
+//! Records that wait in an adapter, and what holding them means for their subscription.
+
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering},
+};
+
+use crate::{
+    budget::{CountedBytes, ShardReturnedBytes},
+    delivery::{acker::Acker, record::Delivery, shard_handle::ShardHandle, step::hold_back::StoppedShards},
+    state::{context::SubscriptionContext, shard::Shard},
+};
+
+/// A delivery, a batch or parts that no handler has seen. Dropping it nacks them without spending an attempt, whatever
+/// `on_drop` says, and then ends its hold.
+#[derive(Debug, Default)]
+pub(crate) struct Buffered<C: Default + IntoIterator<Item: Into<Acker>>> {
+    pub(crate) records: C,
+    pub(crate) hold: Hold,
+}
+
+impl<C: Default + IntoIterator<Item: Into<Acker>>> Buffered<C> {
+    /// Holds records without counting their bytes. That suits the rest of a record or a batch on which work has begun.
+    #[inline]
+    pub(crate) fn new(records: C) -> Self {
+        Self { records, hold: Hold::default() }
+    }
+
+    /// Takes the records out. The hold lasts until this is dropped.
+    #[inline]
+    pub(crate) fn take(&mut self) -> C {
+        mem::take(&mut self.records)
+    }
+}
+
+impl<T> Buffered<Option<Delivery<T>>> {
+    /// One delivery, which counts against `max_buffered_bytes`.
+    #[inline]
+    pub(crate) fn one(delivery: Delivery<T>) -> Self {
+        let mut hold = Hold::default();
+        hold.count(&delivery);
+        Self { records: Some(delivery), hold }
+    }
+}
+
+impl<T> Buffered<Vec<Delivery<T>>> {
+    /// Adds a delivery, which counts against `max_buffered_bytes`.
+    #[inline]
+    pub(crate) fn push(&mut self, delivery: Delivery<T>) {
+        self.hold.count(&delivery);
+        self.records.push(delivery);
+    }
+}
+
+impl<C: Default + IntoIterator<Item: Into<Acker>>> Drop for Buffered<C> {
+    fn drop(&mut self) {
+        for record in self.take() {
+            record.into().nack_unseen();
+        }
+    }
+}
+
+/// What a holder asks of its subscription, until it drops this. A running handler and a fold have one without records.
+#[derive(Debug, Default)]
+pub(crate) struct Hold {
+    /// The bytes of each run of records of one shard. Most holds have one run, which needs no allocation.
+    earlier_runs: Vec<CountedBytes>,
+    last_run: Option<CountedBytes>,
+    backpressure: Option<AppliedBackpressure>,
+    read: Option<OpenRead>,
+}
+
+impl Hold {
+    /// A hold that only [keeps the read open](Self::keep_read_open).
+    #[inline]
+    pub(crate) fn of_work(shard: &ShardHandle) -> Self {
+        let mut hold = Self::default();
+        hold.keep_read_open(shard);
+        hold
+    }
+
+    /// A bounded read does not end meanwhile, since a record may still be nacked (B6).
+    #[inline]
+    pub(crate) fn keep_read_open(&mut self, shard: &ShardHandle) {
+        if let Some(read) = OpenRead::of(shard) {
+            self.read = Some(read);
+        }
+    }
+
+    /// The shard delivers no new records: they stay in their pages. Redeliveries continue. This also works through
+    /// other combinators (B1).
+    pub(crate) fn apply_backpressure(&mut self, shard: &ShardHandle) {
+        self.backpressure.get_or_insert_with(|| AppliedBackpressure::new(shard, None));
+    }
+
+    /// Applies backpressure that also holds back the parts in an earlier `split_each`. So the holder must be able to
+    /// lift it without getting the rest of a record.
+    pub(crate) fn stop_shard(&mut self, shard: &ShardHandle, stopped: &StoppedShards) {
+        self.backpressure.get_or_insert_with(|| {
+            // Only `split_each` needs the list, so other pipelines do not pay for it.
+            let is_split = shard.state.context.gauges.is_split.load(Ordering::Relaxed);
+            AppliedBackpressure::new(shard, is_split.then(|| stopped.clone()))
+        });
+    }
+
+    pub(crate) fn lift_backpressure(&mut self) {
+        self.backpressure = None;
+    }
+
+    /// Whether the subscription waits for this hold to end: a shard is at `max_buffered_bytes`, or a bounded read has
+    /// nothing left to yield.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.earlier_runs.iter().chain(&self.last_run).any(CountedBytes::is_full)
+            || self.read.as_ref().is_some_and(|read| read.0.has_yielded_all())
+    }
+
+    #[inline]
+    fn count<T>(&mut self, delivery: &Delivery<T>) {
+        let (shard, bytes) = (&delivery.handle().state.returned_bytes, delivery.bytes());
+        match &mut self.last_run {
+            Some(run) if run.is_of(shard) => run.add(bytes),
+            _ => self.begin_run(shard, bytes),
+        }
+    }
+
+    fn begin_run(&mut self, shard: &ShardReturnedBytes, bytes: usize) {
+        if let Some(earlier) = self.last_run.replace(shard.count_bytes(bytes)) {
+            self.earlier_runs.push(earlier);
+        }
+    }
+}
+
+#[derive(Debug)]
+struct AppliedBackpressure {
+    shard: Arc<Shard>,
+    listed_in: Option<StoppedShards>,
+}
+
+impl AppliedBackpressure {
+    fn new(shard: &ShardHandle, listed_in: Option<StoppedShards>) -> Self {
+        shard.state.backpressure.fetch_add(1, Ordering::SeqCst);
+        if let Some(stopped) = &listed_in {
+            stopped.add(shard.state.serial);
+        }
+        Self { shard: Arc::clone(&shard.state), listed_in }
+    }
+}
+
+impl Drop for AppliedBackpressure {
+    fn drop(&mut self) {
+        if let Some(stopped) = &self.listed_in {
+            stopped.remove(self.shard.serial);
+        }
+        if self.shard.backpressure.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.shard.wake();
+        }
+    }
+}
+
+/// The part of a [`Hold`] that keeps a bounded read open.
+#[derive(Debug)]
+pub(crate) struct OpenRead(Arc<SubscriptionContext>);
+
+impl OpenRead {
+    /// None unless the read is bounded.
+    #[inline]
+    pub(crate) fn of(shard: &ShardHandle) -> Option<Self> {
+        let context = &shard.state.context;
+        context.settings.stop_at.as_ref()?;
+        context.gauges.pending_work.fetch_add(1, Ordering::Relaxed);
+        Some(Self(Arc::clone(context)))
+    }
+}
+
+impl Drop for OpenRead {
+    fn drop(&mut self) {
+        if self.0.gauges.pending_work.fetch_sub(1, Ordering::Release) == 1 {
+            self.0.events.nudge();
+        }
+    }
+}

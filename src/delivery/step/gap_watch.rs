@@ -1,0 +1,62 @@
+//! What an adapter does while it waits for a record that is still above it (A12).
+//!
+//! What waits behind a gap counts towards the bounds, so it can stop the shard. But the missing record may wait for
+//! later ones, as a redelivery does that is alone in `chunks(64)`. So a stopped shard gets growing probes.
+
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    config::timing::{
+        FIRST_GAP_PROBE, GAP_PROBE_INTERVAL, LARGEST_PROBE, LONGEST_RECHECK, SHORTEST_RECHECK, STRAGGLER_WAIT,
+    },
+    delivery::{shard_handle::ShardHandle, step::hold_back},
+    state::{
+        progress::tracker::{Obstacle, Ticket},
+        watchdog::waits::Waiter,
+    },
+};
+
+/// When to check again on what another task may settle: the longer nothing has changed, the later.
+pub(crate) fn next_recheck(changed_at: Instant, now: Instant) -> Instant {
+    now + (now - changed_at).clamp(SHORTEST_RECHECK, LONGEST_RECHECK)
+}
+
+/// How long an adapter waits for other tasks once its source has ended. If the subscription still runs, the user has
+/// cut the stream off, and the missing record may never come.
+pub(crate) fn wait_at_the_end(shard: &ShardHandle) -> Duration {
+    if shard.is_running() { STRAGGLER_WAIT } else { shard.settings().drain_timeout / 2 }
+}
+
+/// The probes for one gap after another.
+#[derive(Debug, Default)]
+pub(crate) struct GapWatch(Option<GapProbes>);
+
+#[derive(Debug)]
+struct GapProbes {
+    gap: Ticket,
+    next_at: Instant,
+    size: usize,
+    admitted: usize,
+}
+
+impl GapWatch {
+    /// Tells the watchdog that the gap is still there, and probes if it is time.
+    pub(crate) fn awaits(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
+        // While a later step is full or has stopped the shard, the missing record is held back on purpose.
+        if hold_back::is_asked_for(shard) {
+            return;
+        }
+        shard.awaits(gap, Waiter::Resequencer, now);
+        self.0.take_if(|probes| probes.gap != gap.ticket);
+        let next_at = now + FIRST_GAP_PROBE;
+        let probes = self.0.get_or_insert(GapProbes { gap: gap.ticket, next_at, size: 1, admitted: 0 });
+        if gap.is_nacked {
+            (probes.next_at, probes.size) = (next_at, 1);
+        }
+        let records = probes.size.min(shard.settings().max_in_flight - probes.admitted);
+        if now >= probes.next_at && records > 0 && shard.state.probe(gap.ticket.generation(), records) {
+            probes.admitted += records;
+            (probes.next_at, probes.size) = (now + GAP_PROBE_INTERVAL, LARGEST_PROBE.min(2 * records));
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Calls of the user's functions, whose panic is a failure of the call (A15).
+
+use std::{
+    cell::{Cell, RefCell},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+};
+
+use crate::{
+    config::redelivery::Reason,
+    delivery::{acker::Acker, delivered_record::RetryPlace, record::Delivery, shard_handle::ShardHandle},
+    state::{
+        failures::{
+            nack::Nack,
+            panics::{Panic, PanickedCall, survive},
+        },
+        progress::stage::{Stage, StepId},
+    },
+    types::extended_sequence_number::ExtendedSequenceNumber,
+    util::mutex::lock,
+};
+
+/// A panic that counts as a failure of its call.
+#[derive(Debug)]
+pub(crate) struct Panicked {
+    step: StepId,
+    pub(crate) reason: Reason,
+}
+
+impl Panicked {
+    /// Nacks the delivery of the call.
+    pub(crate) fn nack<T>(self, delivery: Delivery<T>) {
+        nack_untaken(delivery, |delivery| {
+            drop(delivery.nack_in_place(self.step, Nack::Panicked, self.reason, RetryPlace::Stream));
+        });
+    }
+}
+
+/// Nacks a delivery that no sink has taken. Its next attempt is no repeat, even if it has the stage of a sink (Z4).
+pub(crate) fn nack_untaken<T>(delivery: Delivery<T>, nack: impl FnOnce(Delivery<T>)) {
+    let is_folded = delivery.acker.split_record().is_some_and(|split| lock(&split.verdicts).is_folded);
+    let (shard, is_before_sink) = (delivery.handle().clone(), delivery.stage() == Stage::SINK && !is_folded);
+    nack(delivery);
+    if is_before_sink {
+        shard.state.take_repeat(shard.ticket);
+    }
+}
+
+/// Calls a synchronous function of a step, which borrows this delivery.
+#[inline]
+pub(crate) fn guarded<T, R>(step: StepId, delivery: &Delivery<T>, call: impl FnOnce() -> R) -> Result<R, Panicked> {
+    match catch_unwind(AssertUnwindSafe(call)) {
+        Ok(result) => {
+            let shard = delivery.handle();
+            shard.call_succeeded(shard.begin_call(step));
+            Ok(result)
+        }
+        Err(panic) => Err(Panicked { step, reason: reason_of_panic(delivery, None, panic) }),
+    }
+}
+
+/// The reason of a call that has panicked, for a delivery or for a batch up to `last`. Resumes a panic that goes on.
+#[cold]
+pub(crate) fn reason_of_panic<T>(first: &Delivery<T>, last: Option<&Delivery<T>>, panic: Panic) -> Reason {
+    let last = last.filter(|last| last.handle().key() != first.handle().key()).map(Delivery::extended_sequence_number);
+    survive_in(first.handle(), first.extended_sequence_number(), last, panic)
+}
+
+fn survive_in(
+    shard: &ShardHandle,
+    first: ExtendedSequenceNumber,
+    last: Option<ExtendedSequenceNumber>,
+    panic: Panic,
+) -> Reason {
+    let context = &shard.state.context;
+    survive(context, PanickedCall { shard: shard.id(), first, last, is_broken: context.sink.is_broken() }, panic)
+}
+
+/// Whether an [`OwningCall`] runs on this thread, and whether a panic has dropped deliveries in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Catcher {
+    None,
+    Waits,
+    Holds,
+    /// The library drops calls that have not ended.
+    Cancels,
+}
+
+thread_local! {
+    static CATCHER: Cell<Catcher> = const { Cell::new(Catcher::None) };
+    static DROPPED: RefCell<Vec<Acker>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Hands the duty of a delivery that a panic drops to the [`OwningCall`] around it. False if there is none.
+pub(crate) fn keep_for_catcher(acker: &mut Acker) -> bool {
+    if matches!(CATCHER.get(), Catcher::None | Catcher::Cancels) {
+        return false;
+    }
+    CATCHER.set(Catcher::Holds);
+    DROPPED.with_borrow_mut(|dropped| dropped.push(acker.take()));
+    true
+}
+
+/// Drops calls while their subscription may still run. The deliveries that they own are nacked without an attempt,
+/// whatever `on_drop` says.
+pub(crate) fn cancel_calls(drop_calls: impl FnOnce()) {
+    let outer = CATCHER.replace(Catcher::Cancels);
+    let dropped = catch_unwind(AssertUnwindSafe(drop_calls));
+    CATCHER.set(outer);
+    if let Err(panic) = dropped {
+        resume_unwind(panic);
+    }
+}
+
+/// Whether this thread is in [`cancel_calls`].
+pub(crate) fn is_cancelling() -> bool {
+    CATCHER.get() == Catcher::Cancels
+}
+
+/// The call of a function that owns its delivery. A panic drops the delivery before its message is known, so the nack
+/// is put off until the panic is caught.
+#[derive(Debug)]
+pub(crate) struct OwningCall {
+    shard: ShardHandle,
+    number: ExtendedSequenceNumber,
+}
+
+impl OwningCall {
+    /// Begins the call. From now on, a nack by hand is a failure of this step.
+    #[inline]
+    pub(crate) fn begin<T>(step: StepId, delivery: &mut Delivery<T>) -> Self {
+        delivery.acker.delivered.enter(step);
+        Self { shard: delivery.handle().clone(), number: delivery.extended_sequence_number() }
+    }
+
+    /// Runs a piece of the call. None if it has panicked.
+    #[inline]
+    pub(crate) fn run<R>(&self, piece: impl FnOnce() -> R) -> Option<R> {
+        let outer = CATCHER.replace(Catcher::Waits);
+        let result = catch_unwind(AssertUnwindSafe(piece));
+        let holds = CATCHER.replace(outer) == Catcher::Holds;
+        match result {
+            Ok(result) => {
+                if holds {
+                    // The function has caught its panic itself.
+                    for mut acker in DROPPED.take() {
+                        acker.nack_dropped(true);
+                    }
+                }
+                Some(result)
+            }
+            Err(panic) => {
+                self.fail(panic);
+                None
+            }
+        }
+    }
+
+    #[cold]
+    fn fail(&self, panic: Panic) {
+        let dropped = DROPPED.take();
+        let reason = survive_in(&self.shard, self.number.clone(), None, panic);
+        for mut acker in dropped {
+            acker.delivered.nack(Nack::Panicked, reason.clone(), RetryPlace::Stream);
+        }
+    }
+}

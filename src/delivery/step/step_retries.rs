@@ -1,0 +1,44 @@
+//! A step that retries in place has its own attempts (A14). They must not count against the sink behind it.
+
+use crate::{config::redelivery::Reason, delivery::record::Delivery, state::failures::evidence::FailureHistory};
+
+impl<T> Delivery<T> {
+    /// Tells the watchdog of a failed call that began with this delivery, and after which it is not nacked.
+    pub(crate) fn call_failed(&self, reason: &Reason) {
+        self.acker.delivered.call_failed(reason);
+    }
+
+    /// Tells the watchdog that a call has succeeded for a delivery that may have failed in the same step.
+    pub(crate) fn recovered(&self) {
+        self.acker.delivered.recovered();
+    }
+}
+
+/// What a delivery was when its first call in a step failed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BeforeRetries {
+    attempts: u32,
+    is_redelivery: bool,
+    history: Option<FailureHistory>,
+}
+
+impl BeforeRetries {
+    /// Saves the delivery's count of attempts and its failures. Call this before the nack. A failure elsewhere
+    /// does not make the delivery suspect in this step.
+    pub(crate) fn take<T>(delivery: &mut Delivery<T>) -> Self {
+        delivery.acker.detach();
+        let delivered = &mut *delivery.acker.delivered;
+        let history = delivered.history.take();
+        Self { attempts: delivered.attempts, is_redelivery: delivered.is_redelivery, history }
+    }
+
+    /// Restores the saved state of the delivery. Call this once a retry has succeeded.
+    pub(crate) fn restore<T>(self, delivery: &mut Delivery<T>) {
+        let delivered = &mut *delivery.acker.delivered;
+        if let Some(history) = delivered.history {
+            delivered.handle.state.context.sink.recovered(history);
+        }
+        (delivered.attempts, delivered.is_redelivery) = (self.attempts, self.is_redelivery);
+        delivered.history = self.history;
+    }
+}

@@ -1,0 +1,139 @@
+//! Which records are delivered while the circuit breaker is open (B2): pure, with the time passed in.
+//!
+//! **Probes follow the clock, not their verdicts.** A probe may never get one: it can wait behind its key, or in a
+//! chunk that fills by count. So probes grow until a verdict arrives.
+//!
+//! **Failed and new records take turns.** In one batch, the failed ones would fail the new ones, too. Even a declared
+//! outage tries a new record now and then: the sink may be unavailable for one record alone.
+
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    config::timing::{FIRST_OUTAGE_PAUSE, LARGEST_PROBE, LONGEST_OUTAGE_PAUSE},
+    state::failures::evidence::Tick,
+};
+
+/// Which records the stream may deliver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Admitted {
+    pub(crate) new: bool,
+    pub(crate) redeliveries: bool,
+    /// None if the breaker is closed.
+    pub(crate) next_probe: Option<Instant>,
+}
+
+impl Admitted {
+    pub(super) const ALL: Self = Self { new: true, redeliveries: true, next_probe: None };
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Probes {
+    pauses: ExponentialBackoff,
+    next_at: Instant,
+    /// The records of the current probe, and how many of them are not delivered yet.
+    size: usize,
+    left: usize,
+    has_failed: bool,
+    turn: u64,
+    /// When the current probe began. None before the first one.
+    began: Option<Tick>,
+    /// When the handler said that the sink is unavailable, if that was the last failure.
+    declared_at: Option<Instant>,
+}
+
+impl Probes {
+    pub(super) fn new(seed: u64, now: Instant) -> Self {
+        // Jitter adds up to the pause itself.
+        let pauses =
+            ExponentialBuilder::new().with_min_delay(FIRST_OUTAGE_PAUSE).with_max_delay(LONGEST_OUTAGE_PAUSE / 2);
+        let mut pauses = pauses.without_max_times().with_jitter().with_jitter_seed(seed).build();
+        let next_at = now + pauses.next().unwrap_or(LONGEST_OUTAGE_PAUSE);
+        Self { pauses, next_at, size: 1, left: 0, has_failed: true, turn: 0, began: None, declared_at: None }
+    }
+
+    /// Notes a failure. Returns the time until the next probe.
+    pub(super) fn failed(&mut self, is_declared: bool, now: Instant) -> Duration {
+        self.has_failed = true;
+        self.declared_at = is_declared.then_some(now);
+        self.next_at - now
+    }
+
+    pub(super) fn admitted(&mut self, clock: Tick, now: Instant) -> Admitted {
+        let is_declared = self.declared_at.is_some();
+        if now >= self.next_at {
+            self.begin(if is_declared { 1 } else { LARGEST_PROBE }, now);
+            self.began = Some(clock);
+        }
+        let takes_new = if is_declared { self.turn.is_multiple_of(4) } else { !self.turn.is_multiple_of(2) };
+        // After the longest pause, no failed record is left to probe with.
+        let has_no_other = self.declared_at.is_some_and(|at| now - at > LONGEST_OUTAGE_PAUSE);
+        Admitted {
+            new: self.left > 0 && (takes_new || has_no_other),
+            redeliveries: self.left > 0 && !takes_new,
+            next_probe: Some(self.next_at),
+        }
+    }
+
+    /// Whether a call that began at this tick is one of the current probe.
+    pub(super) fn includes(&self, began: Tick) -> bool {
+        self.began.is_some_and(|probe| probe <= began)
+    }
+
+    /// Notes that the stream has delivered a record of the current probe.
+    pub(super) fn probed(&mut self) {
+        self.left = self.left.saturating_sub(1);
+    }
+
+    /// Begins the next probe. After a failed one it has at most `largest` records.
+    fn begin(&mut self, largest: usize, now: Instant) {
+        let grown = if self.left == 0 { self.size.saturating_mul(2) } else { self.size };
+        self.size = if self.has_failed { grown.min(largest) } else { grown };
+        self.left = self.size;
+        self.has_failed = false;
+        self.turn += 1;
+        self.next_at = now + self.pauses.next().unwrap_or(LONGEST_OUTAGE_PAUSE);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The sizes of the first probes, and the pauses before them. If each fails, `verdict` says whether as declared.
+    fn probes(seed: u64, verdict: Option<bool>) -> (Vec<usize>, Vec<Duration>) {
+        let mut now = Instant::now();
+        let mut probes = Probes::new(seed, now);
+        probes.failed(true, now);
+        let probe = |_| {
+            let pause = probes.admitted(Tick(1), now).next_probe.unwrap() - now;
+            now += pause;
+            let mut size = 0;
+            while probes.admitted(Tick(1), now).new || probes.admitted(Tick(1), now).redeliveries {
+                probes.probed();
+                size += 1;
+            }
+            if let Some(is_declared) = verdict {
+                probes.failed(is_declared, now);
+            }
+            (size, pause)
+        };
+        (0..9).map(probe).unzip()
+    }
+
+    // B2, B3
+    #[test]
+    fn probes_back_off_with_jitter_and_grow_unless_the_sink_is_declared_unavailable() {
+        assert_eq!(probes(1, Some(true)).0, [1; 9]);
+        assert_eq!(probes(1, Some(false)).0, [1, 2, 4, 8, 16, 32, 64, 64, 64]);
+        assert_eq!(probes(1, None).0, [1, 2, 4, 8, 16, 32, 64, 128, 256]);
+        let pauses = probes(1, None).1;
+        assert!(
+            pauses[0] <= 2 * FIRST_OUTAGE_PAUSE
+                && (LONGEST_OUTAGE_PAUSE / 2..=LONGEST_OUTAGE_PAUSE).contains(&pauses[8]),
+            "{pauses:?}"
+        );
+        assert_ne!(pauses, probes(2, None).1);
+    }
+}

@@ -1,0 +1,216 @@
+//! The failures of one function between two of its successes, and what they mean for an attempt (B2, B3, A15): pure,
+//! with the time passed in.
+
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    config::{
+        redelivery::Reason,
+        timing::{BROKEN_AFTER, FAILURE_MEMORY, ONE_CALL},
+    },
+    state::failures::evidence::Tick,
+    status::{stall::Outage, stats::SinkFailure},
+};
+
+/// How many different records fail in a row before the function or the process is to blame.
+pub(crate) const OUTAGE_RECORDS: u64 = 10;
+
+/// What a failure says about its cause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Symptom {
+    /// An error, a nack or a drop.
+    Error,
+    /// The handler says that the sink is unavailable.
+    Declared,
+    /// The library has cancelled the call, which is never clearly the fault of its record.
+    Timeout,
+    Panic,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Streak {
+    /// The first failure.
+    pub(super) first: Tick,
+    pub(super) since: Instant,
+    /// How many different records have failed, and when the last of them first did.
+    records: u64,
+    grew_at: Instant,
+    /// For how long after `grew_at` a failure may be that of an outage, unless the circuit breaker is open.
+    grace: Duration,
+    /// How many of these have panicked, and when they became too many.
+    panics: u64,
+    broken_at: Option<Instant>,
+    /// The last failure.
+    failed_at: Instant,
+    reason: Reason,
+    pub(super) symptom: Symptom,
+    /// A handler has said that the sink is unavailable.
+    is_declared: bool,
+    /// A record kept its last attempt, because nothing showed that the function works.
+    has_spared: bool,
+    /// The failure that has opened the circuit breaker.
+    opened: Option<(Tick, Instant)>,
+}
+
+impl Streak {
+    pub(super) fn new(first: Tick, grace: Duration, now: Instant) -> Self {
+        Self {
+            first,
+            since: now,
+            records: 0,
+            grew_at: now,
+            grace,
+            panics: 0,
+            broken_at: None,
+            failed_at: now,
+            reason: Reason::Nacked,
+            symptom: Symptom::Error,
+            is_declared: false,
+            has_spared: false,
+            opened: None,
+        }
+    }
+
+    /// Notes a failure, of this many records that have not failed in the streak before.
+    pub(super) fn add(&mut self, symptom: Symptom, new_records: u64, reason: &Reason, now: Instant) {
+        self.failed_at = now;
+        self.reason = reason.clone();
+        self.symptom = symptom;
+        self.is_declared |= symptom == Symptom::Declared;
+        if new_records > 0 {
+            self.records += new_records;
+            self.grew_at = now;
+        }
+        if symptom == Symptom::Panic {
+            self.panics += new_records;
+        }
+        if self.panics >= OUTAGE_RECORDS {
+            self.broken_at.get_or_insert(now);
+        }
+    }
+
+    /// Opens the circuit breaker at this failure if the streak calls for that. `infers`: `pause_on_outage` is set.
+    pub(super) fn open_if_due(&mut self, infers: bool, tick: Tick, now: Instant) {
+        if self.symptom == Symptom::Declared || self.broken_at.is_some() || infers && self.is_long() {
+            self.opened.get_or_insert((tick, now));
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.opened.is_some()
+    }
+
+    /// Why the streak has opened the circuit breaker, if it has.
+    pub(super) fn outage(&self) -> Option<Outage> {
+        self.is_open().then_some(if self.is_declared { Outage::Declared } else { Outage::Inferred })
+    }
+
+    /// Whether the function is taken to be down. Timeouts alone do not pause delivery: the slots limit such calls.
+    /// They count as an outage only for the grace, or ten records that hang would keep a backfill from ending.
+    pub(super) fn is_outage(&self) -> bool {
+        let is_in_grace = self.failed_at - self.grew_at < self.grace;
+        self.is_open() || self.symptom == Symptom::Timeout && self.is_long() && is_in_grace
+    }
+
+    /// Whether so many records have failed in a row that they are hardly all bad.
+    pub(super) fn is_long(&self) -> bool {
+        self.records >= OUTAGE_RECORDS
+    }
+
+    /// Whether the last failure may be that of an outage rather than of its record.
+    pub(super) fn is_in_doubt(&self, infers: bool) -> bool {
+        infers || self.broken_at.is_some() || matches!(self.symptom, Symptom::Declared | Symptom::Timeout)
+    }
+
+    /// Whether the process is broken. The calls that ran at the tenth panic, and some probes, have had their time.
+    pub(super) fn is_broken(&self, now: Instant) -> bool {
+        self.broken_at.is_some_and(|at| now - at >= BROKEN_AFTER)
+    }
+
+    /// Whether a success of the function ends the streak. Only a later call ends an outage that has lasted for a
+    /// second. Until then any call does: of calls that run together, those that fail often end first.
+    pub(super) fn is_ended_by(&self, began: Tick, now: Instant) -> bool {
+        self.opened.is_none_or(|(tick, at)| began >= tick || now - at < ONE_CALL)
+    }
+
+    /// The pause of a record that keeps its last attempt. None once no new record has failed for the grace.
+    pub(super) fn spare(&mut self, usual: Duration, now: Instant) -> Option<Duration> {
+        let pause = spared_pause(usual, now - self.grew_at, self.grace)?;
+        self.has_spared = true;
+        Some(pause)
+    }
+
+    /// The streak, if the sink is to blame for it.
+    pub(super) fn failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
+        if !has_unsettled && now - self.failed_at >= FAILURE_MEMORY {
+            return None;
+        }
+        let is_paused = self.is_open();
+        let fails_all = self.is_long() && self.failed_at - self.since >= ONE_CALL;
+        (is_paused || fails_all || self.has_spared && has_unsettled).then(|| SinkFailure {
+            reason: self.reason.redacted(),
+            lasted: now - self.since,
+            is_paused,
+            outage: self.outage(),
+        })
+    }
+}
+
+/// The pause of a record that keeps its last attempt and has `waited` for a success. None once the grace is over.
+///
+/// The pause doubles up to a quarter of the grace, because an ordered shard stays stopped for as long after an outage.
+fn spared_pause(usual: Duration, waited: Duration, grace: Duration) -> Option<Duration> {
+    (waited < grace).then(|| usual.max(waited.min(grace / 4)).min(grace.saturating_sub(waited)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // B3
+    #[test]
+    fn the_pause_of_a_record_that_keeps_its_last_attempt_doubles_until_the_grace_is_over() {
+        // The usual pause, the wait so far, and the next pause, in seconds.
+        let table = [
+            (1, 0, Some(1)),
+            (1, 8, Some(8)),
+            (16, 15, Some(16)),
+            (1, 64, Some(30)),
+            (60, 100, Some(20)),
+            (1, 120, None),
+        ];
+        for (usual, waited, next) in table {
+            let pause = spared_pause(Duration::from_secs(usual), Duration::from_secs(waited), Duration::from_mins(2));
+            assert_eq!(pause, next.map(Duration::from_secs), "{usual}, {waited}");
+        }
+    }
+
+    // B2
+    #[test]
+    fn an_older_call_ends_an_outage_only_in_its_first_second() {
+        let start = Instant::now();
+        let mut streak = Streak::new(Tick(5), Duration::from_mins(2), start);
+        streak.add(Symptom::Declared, 1, &Reason::Nacked, start);
+        streak.open_if_due(false, Tick(5), start);
+        // When the call began, the milliseconds since the failure, and whether its success ends the outage.
+        for (began, millis, ends) in [(4, 999, true), (4, 1_000, false), (5, 1_000, true)] {
+            let now = start + Duration::from_millis(millis);
+            assert_eq!(streak.is_ended_by(Tick(began), now), ends, "{began}, {millis}");
+        }
+    }
+
+    // A15
+    #[test]
+    fn the_process_is_broken_fifteen_seconds_after_the_tenth_record_has_panicked() {
+        let start = Instant::now();
+        // The records that have panicked, those that have failed otherwise, the seconds since, and the verdict.
+        for (panics, errors, seconds, is_broken) in [(10, 0, 15, true), (10, 0, 14, false), (9, 50, 999, false)] {
+            let mut streak = Streak::new(Tick(1), Duration::from_mins(2), start);
+            streak.add(Symptom::Error, errors, &Reason::Nacked, start);
+            streak.add(Symptom::Panic, panics, &Reason::Nacked, start);
+            streak.add(Symptom::Panic, 0, &Reason::Nacked, start);
+            assert_eq!(streak.is_broken(start + Duration::from_secs(seconds)), is_broken, "{panics}, {seconds}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! An aggregated record whose user records are being delivered (R12).
+
+use crate::{
+    kinesis::RecordView,
+    state::page::page_entry::PageEntry,
+    types::{
+        extended_sequence_number::ExtendedSequenceNumber,
+        id::SequenceNumber,
+        record::{Aggregated, Kept},
+    },
+    wire::{aggregate::UserRecords, envelope, hash_keys::HashKeys},
+};
+
+/// See the module. It has at least one entry: a record without user records has to be settled as well.
+#[derive(Debug)]
+pub(super) struct OpenAggregate {
+    sequence_number: SequenceNumber,
+    arrived_at: Option<i64>,
+    user_records: UserRecords,
+    /// The sub-sequence number of the next entry, and how many entries are left.
+    next: u64,
+    left: u64,
+}
+
+/// How many entries an aggregated record has, with this many user records.
+pub(super) fn entries(user_records: u64) -> u64 {
+    user_records.max(1)
+}
+
+/// Whether a user record of this aggregated record does not belong to these hash keys.
+pub(super) fn has_foreign(record: &RecordView, hash_keys: HashKeys) -> bool {
+    UserRecords::new(&record.data).any(|user| !hash_keys.has(&user.partition_key, user.explicit_hash_key.as_deref()))
+}
+
+impl OpenAggregate {
+    /// A record with this many user records, without those before `first`.
+    pub(super) fn new(sequence_number: SequenceNumber, record: &RecordView, user_records: u64, first: u64) -> Self {
+        let mut open = Self {
+            sequence_number,
+            arrived_at: record.arrived_at,
+            user_records: UserRecords::new(&record.data),
+            next: first,
+            left: entries(user_records).saturating_sub(first),
+        };
+        (0..first).for_each(|_| drop(open.user_records.next()));
+        open
+    }
+
+    pub(super) fn position(&self) -> ExtendedSequenceNumber {
+        ExtendedSequenceNumber::new(self.sequence_number.clone(), self.next)
+    }
+
+    pub(super) fn left(&self) -> u64 {
+        self.left
+    }
+
+    /// The next entry. A user record is foreign if it does not belong to these hash keys.
+    pub(super) fn take(&mut self, hash_keys: Option<HashKeys>) -> PageEntry {
+        let sub_sequence_number = self.next;
+        self.next += 1;
+        self.left = self.left.saturating_sub(1);
+        let Some(user_record) = self.user_records.next() else { return PageEntry::Nothing };
+        let explicit_hash_key = user_record.explicit_hash_key;
+        if hash_keys.is_some_and(|keys| !keys.has(&user_record.partition_key, explicit_hash_key.as_deref())) {
+            return PageEntry::Foreign;
+        }
+        let (headers, payload) = envelope::decode(user_record.data);
+        PageEntry::Plain(Kept {
+            payload,
+            headers,
+            partition_key: Some(String::from(user_record.partition_key).into()),
+            sequence_number: self.sequence_number.clone(),
+            arrived_at: self.arrived_at,
+            aggregated: Some(Box::new(Aggregated { sub_sequence_number, explicit_hash_key })),
+        })
+    }
+}

@@ -1,0 +1,9 @@
+//! How far the deliveries of a shard have come. The [`tracker`] has the [`stage`] of each open one, and moves the
+//! checkpoint over those that are settled. The [`assignment`] says what may still be done with them. A [`settlement`]
+//! tells a keyed step the outcome of a record, and an [`intake`] tells the stream whether its sink still takes any.
+
+pub(crate) mod assignment;
+pub(crate) mod intake;
+pub(crate) mod settlement;
+pub(crate) mod stage;
+pub(crate) mod tracker;
