@@ -223,7 +223,7 @@ impl DeliveredRecord {
     fn tell_watchdog(&self, nack: Nack, decided: Disposition, reason: &Reason, place: RetryPlace) {
         if nack.symptom().is_some() || nack == Nack::Reject {
             let pause = if let Disposition::Redeliver(pause) = decided { pause } else { Duration::ZERO };
-            let part = self.part_id().filter(|_| place != RetryPlace::Stream);
+            let part = if place == RetryPlace::Stream { None } else { self.part_id() };
             let setback = Setback { reason, pause, is_deferral: nack.pause().is_some(), part };
             self.handle.state.attempt_failed(self.handle.ticket, &setback, nack == Nack::Reject);
         }

@@ -48,7 +48,7 @@ use crate::{
     status::{
         failures::Failures,
         metering::Meter,
-        stall::Outage,
+        stall::OutageKind,
         stats::{ErrorCounts, OngoingFailure},
         warnings::{Cause, Warnings, log_failure},
     },
@@ -382,7 +382,7 @@ impl SubscriptionContext {
         if !self.lifecycle.is_running() {
             return;
         }
-        let what = if failure.outage == Some(Outage::Inferred) {
+        let what = if failure.outage == Some(OutageKind::Inferred) {
             "the sink is unavailable: delivery is paused until a probe succeeds. The outage is inferred from ten \
              records that failed in a row. If the sink is down, restore it. If the records are bad, reject them, as \
              with `HandlerError::reject`"

@@ -12,13 +12,13 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// The causes and remedies of an [`Outage::Inferred`].
+/// The causes and remedies of an [`OutageKind::Inferred`].
 pub(crate) const SINK_OR_RECORDS: &str =
     "If the sink is down, restore it. If the records are bad, reject them, as with `HandlerError::reject`";
 
 /// Why the circuit breaker is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Outage {
+pub(crate) enum OutageKind {
     /// A handler has said that the sink is unavailable (B2).
     Declared,
     /// Many records have failed in a row (B3), as they also do if they are all bad.
@@ -101,7 +101,7 @@ pub(crate) struct Circumstances {
     /// The shard has delivered nothing for [`SILENCE_LIMIT`], because it is at a bound or at its end.
     pub(crate) is_stopped: bool,
     /// Set while the circuit breaker is open, so that a failure says nothing about its record.
-    pub(crate) outage: Option<Outage>,
+    pub(crate) outage: Option<OutageKind>,
     /// Who has a record that is with the program: [`HeldBy::Program`], or [`HeldBy::Call`] if the calls seem to hang.
     pub(crate) in_program: HeldBy,
     /// How long batches and chunks, and folds, hold a record on purpose.
@@ -126,7 +126,7 @@ pub(crate) struct Judgement {
     /// The time that health compares with its limit for a stall.
     pub(crate) stalled_for: Duration,
     pub(crate) alarm: Alarm,
-    pub(crate) outage: Option<Outage>,
+    pub(crate) outage: Option<OutageKind>,
 }
 
 /// Judges a record.
@@ -204,10 +204,11 @@ impl Judgement {
 
 impl fmt::Display for Judgement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let outage = self.outage.filter(|_| self.record.holder != HeldBy::DeadLetter && self.record.failure.is_some());
-        if outage == Some(Outage::Inferred) {
+        let is_retried = self.record.holder != HeldBy::DeadLetter && self.record.failure.is_some();
+        let outage = if is_retried { self.outage } else { None };
+        if outage == Some(OutageKind::Inferred) {
             write!(f, "the record is retried until any record succeeds. {SINK_OR_RECORDS}")
-        } else if outage == Some(Outage::Declared) {
+        } else if outage == Some(OutageKind::Declared) {
             f.write_str("the record is retried until the outage of the sink ends. Restore the sink")
         } else if self.keeps_failing() {
             f.write_str("the record keeps failing. Fix the cause that the error names. If the record itself is bad, `reject` it")

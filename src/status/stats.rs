@@ -9,7 +9,7 @@ use std::{
 use crate::{
     error::KinesisError,
     position::Checkpoint,
-    status::stall::{Judgement, Outage, SINK_OR_RECORDS},
+    status::stall::{Judgement, OutageKind, SINK_OR_RECORDS},
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -174,14 +174,14 @@ pub struct SinkFailure {
     pub is_paused: bool,
     /// Why only probes are delivered.
     #[cfg_attr(feature = "serde", serde(skip))]
-    pub(crate) outage: Option<Outage>,
+    pub(crate) outage: Option<OutageKind>,
 }
 
 impl fmt::Display for SinkFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = if self.is_paused { "paused, the sink has been unavailable" } else { "every record has failed" };
         write!(f, "{what} for {} s: {:?}", self.lasted.as_secs(), self.reason)?;
-        if self.outage == Some(Outage::Inferred) {
+        if self.outage == Some(OutageKind::Inferred) {
             write!(f, ". {SINK_OR_RECORDS}")?;
         }
         Ok(())

@@ -96,7 +96,8 @@ impl Trials {
 
     /// Puts the record of a trial back.
     pub(super) fn end<T>(&mut self, trial: Batch<T>, end: TrialEnd, rest: &mut Rest<T>) {
-        let refused = trial.deliveries.first().filter(|_| end == TrialEnd::Refused).map(|record| record.handle().key());
+        let key = trial.deliveries.first().map(|record| record.handle().key());
+        let refused = if end == TrialEnd::Refused { key } else { None };
         self.is_due = match (self.asked, refused) {
             (Some(Trial::Each), Some(_)) => {
                 self.refused_upto = refused;

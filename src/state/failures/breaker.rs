@@ -19,7 +19,7 @@ use crate::{
         probes::{Admitted, Probes},
         streak::{Streak, Symptom},
     },
-    status::{stall::Outage, stats::SinkFailure},
+    status::{stall::OutageKind, stats::SinkFailure},
 };
 
 /// How many functions are remembered. A program may make a new step for each chunk of its records.
@@ -245,7 +245,7 @@ impl Breaker {
     }
 
     /// Why the breaker is open. An inferred outage goes first, because its advice also covers a declared one.
-    pub(super) fn outage(&self) -> Option<Outage> {
+    pub(super) fn outage(&self) -> Option<OutageKind> {
         self.streaks().filter_map(Streak::outage).max()
     }
 

@@ -19,7 +19,7 @@ use crate::{
         probes::Admitted,
         streak::Symptom,
     },
-    status::{stall::Outage, stats::SinkFailure},
+    status::{stall::OutageKind, stats::SinkFailure},
     util::mutex::lock,
 };
 
@@ -95,7 +95,7 @@ impl SinkWatch {
         self.awaits_success() && lock(&self.breaker).is_open()
     }
 
-    pub(crate) fn outage(&self) -> Option<Outage> {
+    pub(crate) fn outage(&self) -> Option<OutageKind> {
         if self.awaits_success() { lock(&self.breaker).outage() } else { None }
     }
 

@@ -9,7 +9,7 @@ use crate::{
         timing::{BROKEN_AFTER, FAILURE_MEMORY, ONE_CALL},
     },
     state::failures::evidence::Tick,
-    status::{stall::Outage, stats::SinkFailure},
+    status::{stall::OutageKind, stats::SinkFailure},
 };
 
 /// How many different records fail in a row before the function or the process is to blame.
@@ -102,8 +102,8 @@ impl Streak {
     }
 
     /// Why the streak has opened the circuit breaker, if it has.
-    pub(super) fn outage(&self) -> Option<Outage> {
-        self.is_open().then_some(if self.is_declared { Outage::Declared } else { Outage::Inferred })
+    pub(super) fn outage(&self) -> Option<OutageKind> {
+        self.is_open().then_some(if self.is_declared { OutageKind::Declared } else { OutageKind::Inferred })
     }
 
     /// Whether the function is taken to be down. Timeouts alone do not pause delivery: the slots limit such calls.
