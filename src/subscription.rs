@@ -11,7 +11,6 @@
 //! Nothing here runs while the user does not poll: the tasks of a subscription live in `coordination`, `reading` and
 //! `dead_letters`.
 
-mod busy;
 mod carried;
 pub(crate) mod close;
 mod close_on;

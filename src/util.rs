@@ -33,6 +33,5 @@ pub(crate) mod redacted;
 pub(crate) mod serialized;
 pub(crate) mod signals;
 pub(crate) mod surrogates;
-pub(crate) mod task_mark;
 pub(crate) mod timer;
 pub(crate) mod watched;

@@ -25,14 +25,13 @@ use crate::{
     state::{
         context::SubscriptionContext,
         failures::{nack::Nack, probes::Admitted},
-        lifecycle::CutOff,
+        lifecycle::{CutOff, abandonment::StreamEnd},
         queues::events::{Event, Nacked, Redelivery},
         shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
         watchdog::subscription_watch::IntendedWaits,
     },
     status::stats::SubscriptionStats,
     subscription::{
-        busy::BusySpell,
         close::Closer,
         last_verdicts::{Ending, LastVerdicts},
         merge::{Item, Merge},
@@ -89,16 +88,23 @@ pub struct Subscription {
     /// looks ahead, such as `buffer_unordered`, returns this error before it takes the next one. That one may carry a
     /// settled record, which a pipeline that ends at the first error would lose.
     last_error: Option<ErrorClass>,
-    busy: BusySpell,
+    /// [`LONGEST_BUSY`] after the first poll since the stream was last pending.
+    busy_until: Option<Instant>,
     /// When the last item was delivered, if that was a record of the current page.
     delivered_at: Option<Instant>,
     last_verdicts: LastVerdicts,
     /// The longest time for which the adapters that poll it have said that they hold a record.
     declared_wait: Duration,
     introduction: Introduction,
-    /// When the stream has yielded its end.
-    end: Option<Instant>,
+    end: Option<StreamEnd>,
 }
+
+/// The longest time for which the stream returns one item after another. Then it is pending once, so that other futures
+/// of its task, and other tasks, can run. Otherwise records that were read ahead could block them for many seconds.
+///
+/// The time that the consumer awaits between two items counts too, because a deadline around `next()` is only polled
+/// while the stream is pending. An idle timeout cannot be spared: it is polled in the same way (B12).
+const LONGEST_BUSY: Duration = Duration::from_millis(10);
 
 impl Subscription {
     pub(crate) fn new(
@@ -116,7 +122,7 @@ impl Subscription {
             timer: Timer::default(),
             has_redelivered: false,
             last_error: None,
-            busy: BusySpell::default(),
+            busy_until: None,
             delivered_at: None,
             last_verdicts: LastVerdicts::default(),
             declared_wait: Duration::ZERO,
@@ -186,6 +192,10 @@ impl Subscription {
         if self.end.is_some() {
             return Poll::Ready(None);
         }
+        // Not at the end of the stream, because a second `handle` returns before it has got that far.
+        if self.context.gauges.cut_off.get() == Some(&CutOff::HandleEnded) {
+            self.context.warn_of_read_after_handle();
+        }
         hold_back::count_subscription_poll();
         self.context.gauges.awaits_next_poll.store(false, Ordering::Relaxed);
         // A subscription that closes has only its error and its end to yield, and a full step needs both.
@@ -200,7 +210,8 @@ impl Subscription {
         loop {
             let reading = self.read_clock();
             let now = reading.time();
-            if self.busy.take_pause(now) {
+            if now > *self.busy_until.get_or_insert_with(|| now + LONGEST_BUSY) {
+                self.busy_until = None;
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -269,7 +280,7 @@ impl Subscription {
         if self.context.events.has_news() || admitted != self.context.sink.admitted(now) {
             return Poll::Ready(());
         }
-        self.busy = BusySpell::default();
+        self.busy_until = None;
         if self.declared_wait < linger::total() {
             self.declared_wait = linger::total();
             self.context.watchdog.allow(IntendedWaits { batches: self.declared_wait, ..IntendedWaits::default() });
@@ -293,10 +304,11 @@ impl Subscription {
     /// Notes an item that the stream yields.
     fn note(&mut self, item: &Poll<Option<Item>>, admitted: Admitted) {
         self.last_verdicts = LastVerdicts::default();
-        self.busy.note_item();
         self.context.gauges.awaits_next_poll.store(true, Ordering::Relaxed);
         match item {
-            Poll::Ready(None) => self.end = Some(Instant::now()),
+            Poll::Ready(None) => {
+                self.end = Some(StreamEnd::now(self.context.gauges.reached_stop.load(Ordering::Acquire)));
+            }
             Poll::Ready(Some(Err(error))) => {
                 self.last_error = Some(error.class());
                 // The error may carry a record, which a later poll settles.
@@ -339,9 +351,6 @@ impl Subscription {
                 }
                 Event::End => {
                     self.merge.clear();
-                    if self.context.gauges.cut_off.get() == Some(&CutOff::HandleEnded) {
-                        self.context.warn_of_read_after_handle();
-                    }
                     return Poll::Ready(None);
                 }
             }
@@ -413,8 +422,7 @@ impl FusedStream for Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         let context = &self.context;
-        let has_reached_stop = context.gauges.reached_stop.load(Ordering::Acquire);
-        context.gauges.abandonment.note_drop(self.end.map(|end| end.elapsed()), has_reached_stop);
+        context.gauges.abandonment.note_drop(self.end);
         // `handle` lives on with the last deliveries, and waits for the close.
         let (cut_off, drain) = if self.introduction.is_in_poll_of_handle() {
             (CutOff::InputMovedOn, context.settings.drain_timeout)

@@ -1,6 +1,10 @@
 //! With `ack_on_drop()`, the end of a call acknowledges, and the drop of a pipeline does not (A2).
 
-use std::{collections::BTreeSet, future::ready, sync::Mutex};
+use std::{
+    collections::BTreeSet,
+    future::ready,
+    sync::{Arc, Mutex},
+};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use kinesis_stream_seeds::{Rng, seeds};
@@ -52,6 +56,24 @@ async fn a_pipeline_that_is_dropped_during_a_close_acknowledges_nothing() {
             assert!(harness.millis() < 9_000);
         }
     }
+}
+
+// A2
+#[tokio::test(start_paused = true)]
+async fn a_pipeline_that_is_dropped_just_after_the_end_of_its_bounded_read_acknowledges_nothing() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 10);
+    let subscription = harness.instance("me").subscribe(horizon().ack_on_drop().stop_at_tip()).await;
+    let context = Arc::clone(subscription.context());
+    // The only chunk is not full, so it goes out at the end of the read.
+    let mut calls = HOLDERS[0](items(subscription).chunks(500).flat_map(stream::iter).boxed());
+    while context.lifecycle.is_running() {
+        timeout(millis(2), calls.next()).await.unwrap_err();
+    }
+    timeout(millis(2), calls.next()).await.unwrap_err();
+    drop(calls);
+    context.close().await;
+    assert_eq!(harness.checkpoint("a").await, "at a0");
 }
 
 // A2
@@ -125,7 +147,7 @@ async fn drop_merged_pipeline(after: u64) {
     for harness in &harnesses {
         harness.kinesis.put("a", 10);
         let subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
-        contexts.push(std::sync::Arc::clone(subscription.context()));
+        contexts.push(Arc::clone(subscription.context()));
         merged = stream::select(merged, items(subscription)).boxed();
     }
     let mut pipeline = HOLDERS[0](merged).count();

@@ -83,8 +83,8 @@ async fn play((name, _, combine): Combinator, ending: Ending, event: Event) -> R
 enum Limit {
     /// At a close, items that wait for a call are left to the next start (B1).
     Close,
-    /// A full step polls its input and gets nothing, so an idle timeout fires (B12).
-    FullStep,
+    /// An idle timeout fires after a longer call, or while a step is full, also before the oracle (B12).
+    LongCall,
     /// No call begins for an item of a dropped subscription (B12).
     DroppedSubscription,
     /// No redelivery follows the end of the input, so what waits behind a failed record is left (B9).
@@ -94,8 +94,8 @@ enum Limit {
 fn limit(kind: Kind, ending: Ending, event: Event) -> Option<Limit> {
     match (kind, ending, event) {
         (_, _, Event::Stop) => Some(Limit::Close),
+        (Kind::IdleTimeout, _, Event::SlowCalls) => Some(Limit::LongCall),
         (_, Ending::Chunks, _) | (Kind::DropsSubscription, Ending::Handle | Ending::KeyOrder, _) => None,
-        (Kind::IdleTimeout, _, Event::SlowCalls) => Some(Limit::FullStep),
         (Kind::DropsSubscription, ..) => Some(Limit::DroppedSubscription),
         (Kind::Ends, Ending::ByShard, Event::Failure) => Some(Limit::Blocked),
         _ => None,
@@ -109,7 +109,7 @@ fn has_the_items_of(oracle: &Outcome, ours: &Outcome, limit: Option<Limit>) -> b
     match limit {
         None => has_no_others && missing.next().is_none(),
         Some(Limit::Close) => true,
-        Some(Limit::FullStep) => has_no_others && ours.written.len() >= 4,
+        Some(Limit::LongCall) => ours.written.len() >= 4,
         Some(Limit::DroppedSubscription) => has_no_others && (missing.next().is_none() || ours.has_warned_of_a_drop),
         Some(Limit::Blocked) => has_no_others && missing.all(|name| name.as_str() > FAILING),
     }

@@ -8,7 +8,10 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
-use tokio::{sync::mpsc, time::sleep};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep, timeout_at},
+};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::steps::{Item, Items, items, look_up, run_for, to_end};
@@ -42,30 +45,29 @@ impl Counter {
 
 // B12
 #[tokio::test(start_paused = true)]
-async fn an_idle_timeout_does_not_fire_while_records_are_ready() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 5);
-    let mut subscription = harness.instance("me").subscribe(horizon()).await;
-    next(&mut subscription).await.ack();
-    let timed = tokio_stream::StreamExt::timeout(subscription, seconds(2));
-    let call = async |record: Result<crate::Delivery, _>| {
-        sleep(seconds(3)).await;
-        record.unwrap().ack();
-    };
-    assert_eq!(tokio_stream::StreamExt::map_while(timed, Result::ok).then(call).count().await, 4);
+async fn a_deadline_around_next_ends_a_loop_amid_a_backlog() {
+    for call in [millis(2), millis(20), seconds(3)] {
+        let (_harness, mut records) = subscribe(5_000).await;
+        let deadline = Instant::now() + seconds(5);
+        while let Ok(record) = timeout_at(deadline, records.next()).await {
+            sleep(call).await;
+            record.unwrap().unwrap().ack();
+            assert!(deadline.elapsed() <= call + millis(20), "calls of {call:?}");
+        }
+    }
 }
 
 // B12
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_idle_timeout_does_not_fire_in_the_main_function_of_a_threaded_runtime() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 4);
-    let mut subscription = harness.instance("me").subscribe(horizon()).await;
-    next(&mut subscription).await.ack();
-    for _ in 0..3 {
-        sleep(millis(30)).await;
-        tokio::task::yield_now().await;
-        assert!(futures::poll!(subscription.next()).map(|record| record.unwrap().unwrap().ack()).is_ready());
+#[tokio::test(start_paused = true)]
+async fn an_idle_timeout_fires_with_records_ready_only_after_a_longer_call() {
+    for (idle, handled) in [(2, 1), (4, 5)] {
+        let (_harness, records) = subscribe(5).await;
+        let timed = tokio_stream::StreamExt::timeout(records, seconds(idle));
+        let call = async |record: Result<Item, _>| {
+            sleep(seconds(3)).await;
+            record.unwrap().ack();
+        };
+        assert_eq!(tokio_stream::StreamExt::map_while(timed, Result::ok).then(call).count().await, handled);
     }
 }
 

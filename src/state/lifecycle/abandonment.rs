@@ -13,11 +13,12 @@ use std::{
     },
 };
 
-use tokio::time::Duration;
+use tokio::time::{Duration, Instant};
 
-use crate::util::{mutex::lock, task_mark::TaskMark};
+use super::task_mark::TaskMark;
+use crate::util::mutex::lock;
 
-/// A drop this soon after the end of a stream is that of the combinator which has got the end.
+/// The longest time for which the mark of a stream's end is trusted. A task without a budget shows no yield.
 const AT_THE_END: Duration = Duration::from_millis(10);
 
 thread_local! {
@@ -46,6 +47,19 @@ pub(crate) fn end_teardown() {
     TEARDOWN.set(None);
 }
 
+/// How a subscription has yielded its end.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum StreamEnd {
+    Closed,
+    AtStop(Instant, TaskMark),
+}
+
+impl StreamEnd {
+    pub(crate) fn now(has_reached_stop: bool) -> Self {
+        if has_reached_stop { Self::AtStop(Instant::now(), TaskMark::set()) } else { Self::Closed }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 enum Abandoned {
     #[default]
@@ -63,13 +77,16 @@ impl Abandonment {
         *lock(&self.0) = Abandoned::All;
     }
 
-    /// Notes the drop of the subscription, so long after it has yielded its end, if it has.
-    pub(crate) fn note_drop(&self, since_end: Option<Duration>, has_reached_stop: bool) {
+    /// Notes the drop of the subscription, which may not have yielded its end.
+    pub(crate) fn note_drop(&self, end: Option<StreamEnd>) {
         let mut abandoned = lock(&self.0);
-        *abandoned = match (*abandoned, since_end) {
+        *abandoned = match (*abandoned, end) {
             (Abandoned::All, _) | (_, None) => Abandoned::All,
-            // This holds only for a bounded read: one signal may both end a subscription and drop its pipeline.
-            (_, Some(time)) if has_reached_stop && time < AT_THE_END => Abandoned::Nothing,
+            // The combinator that has got the end drops the subscription. That holds only for a bounded read, because
+            // one signal may both close a subscription and drop its pipeline.
+            (_, Some(StreamEnd::AtStop(time, mark))) if mark.is_current() && time.elapsed() < AT_THE_END => {
+                Abandoned::Nothing
+            }
             // The subscriptions of one pipeline share its teardown.
             (_, Some(_)) => Abandoned::InTeardown(current_teardown().unwrap_or_else(begin_teardown)),
         };

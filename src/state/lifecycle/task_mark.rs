@@ -1,7 +1,6 @@
 //! Tells whether the current task has yielded, or has done anything, since an earlier moment.
 //!
-//! A stream is not polled while its consumer works, and the clock does not say whether that work has awaited or has
-//! blocked. Tokio's cooperative budget does: only a new poll of the task refills it, and each operation of tokio that
+//! Tokio's cooperative budget shows that: only a new poll of the task refills it, and each operation of tokio that
 //! completes spends some.
 
 use std::task::{Context, Poll, Waker};
@@ -17,7 +16,7 @@ pub(crate) struct TaskMark(u32);
 
 impl TaskMark {
     /// Spends an eighth of the budget, so that a refill shows even after a few operations of the next poll.
-    pub(crate) fn set() -> Self {
+    pub(super) fn set() -> Self {
         let budget = budget();
         if budget == MOST_COUNTED {
             return Self(budget);
@@ -25,13 +24,8 @@ impl TaskMark {
         Self(budget - spend(budget / 8))
     }
 
-    /// True only if the task has yielded. May be false after a poll with many operations, and is without a budget.
-    pub(crate) fn has_yielded(self) -> bool {
-        budget() > self.0
-    }
-
     /// Whether the task shows no yield and no operation since the mark.
-    pub(crate) fn is_current(self) -> bool {
+    pub(super) fn is_current(self) -> bool {
         budget() == self.0
     }
 }
@@ -71,19 +65,19 @@ mod tests {
 
     use super::*;
 
-    // A2, B12
+    // A2
     #[tokio::test]
-    async fn a_mark_tells_nothing_from_an_operation_and_from_a_yield() {
+    async fn a_mark_is_current_until_an_operation_or_a_yield() {
         let mark = TaskMark::set();
-        assert_eq!((mark.has_yielded(), mark.is_current()), (false, true));
+        assert!(mark.is_current());
         coop::consume_budget().await;
-        assert_eq!((mark.has_yielded(), mark.is_current()), (false, false));
+        assert!(!mark.is_current());
         yield_now().await;
         coop::consume_budget().await;
-        assert_eq!((mark.has_yielded(), mark.is_current()), (true, false));
+        assert!(!mark.is_current());
     }
 
-    // B12
+    // A2
     #[tokio::test]
     async fn marks_never_exhaust_the_budget() {
         for _ in 0..1_000 {
@@ -92,10 +86,10 @@ mod tests {
         assert!(has_budget_remaining());
     }
 
-    // A2, B12
+    // A2
     #[test]
     fn without_a_budget_a_mark_stays_current() {
         let mark = TaskMark::set();
-        assert_eq!((mark.has_yielded(), mark.is_current()), (false, true));
+        assert!(mark.is_current());
     }
 }
