@@ -260,7 +260,7 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
         self
     }
 
-    /// For a sink of the library: it gets [trials](self::trials), and sets the limits.
+    /// For a sink of the library: it gets [trials], and sets the limits.
     pub(crate) fn of_own_sink(mut self, limits: Arc<Mutex<WriteLimits>>) -> Self {
         self.calls.own_limits = Some(limits);
         self
