@@ -52,6 +52,7 @@ pub(crate) use crate::{
             nack::Nack,
             panics::Panic,
         },
+        lifecycle::CloseCause,
         progress::{
             assignment::Assignment,
             intake::Intake,

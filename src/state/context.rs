@@ -34,7 +34,7 @@ use crate::{
     state::{
         context::advice::GivenAdvice,
         failures::{evidence::Success, sink_watch::SinkWatch, streak::Symptom},
-        lifecycle::{CutOff, Lifecycle, abandonment::Abandonment, input_end::InputEnd},
+        lifecycle::{CloseCause, Lifecycle, abandonment::Abandonment, input_end::InputEnd},
         pauses::Pauses,
         progress::{intake::IntakeWatch, stage::Stage},
         queues::{dead_letter_queue::DeadLetterQueue, events::Events, wakeups::Wakeups},
@@ -64,7 +64,7 @@ use crate::{
 
 mod advice;
 
-/// See the module.
+/// What the tasks, the stream and the deliveries of one subscription share.
 #[derive(Debug)]
 pub(crate) struct SubscriptionContext {
     pub(crate) consumer: Arc<str>,
@@ -87,7 +87,7 @@ pub(crate) struct SubscriptionContext {
     /// From all tasks to the renewer and the coordinator.
     pub(crate) wakeups: Wakeups,
     /// Running, closing, or over: all tasks watch it.
-    pub(crate) lifecycle: Lifecycle,
+    pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) gauges: Gauges,
     /// Where reading stops. Set before the first reader starts, if it stops at all.
     pub(crate) stop: OnceLock<StopPoint>,
@@ -140,12 +140,9 @@ pub(crate) struct Gauges {
     pub(crate) given_up: AtomicU64,
     /// How many holders of records keep a bounded read open.
     pub(crate) pending_work: AtomicUsize,
-    /// The stream has ended because a bounded read reached its stop.
-    pub(crate) reached_stop: AtomicBool,
     /// The pipeline ends in `handle`.
     pub(crate) is_handled: AtomicBool,
     pub(crate) abandonment: Abandonment,
-    pub(crate) cut_off: OnceLock<CutOff>,
     pub(crate) input_end: Arc<InputEnd>,
     /// The pipeline has a `split_each`.
     pub(crate) is_split: AtomicBool,
@@ -175,9 +172,9 @@ impl SubscriptionContext {
         let Identity { consumer, stream, owner } = identity;
         let lifecycle = Lifecycle::new();
         if let PositionSink::Own(sink) = &settings.position_sink {
-            let lifecycle = lifecycle.clone();
+            let lifecycle = Arc::clone(&lifecycle);
             let report = move || {
-                let lifecycle = lifecycle.clone();
+                let lifecycle = Arc::clone(&lifecycle);
                 (!lifecycle.is_running()).then(|| async move { lifecycle.over().await }.boxed())
             };
             sink.attach([&consumer, &stream].map(Arc::clone), settings.must_reach_stop.then(|| Box::new(report) as _));
@@ -471,7 +468,7 @@ impl SubscriptionContext {
 
     /// Ends the subscription with this report.
     pub(crate) fn finish(&self, mut report: CloseReport) {
-        report.reached_stop = self.gauges.reached_stop.load(Ordering::Acquire);
+        report.reached_stop = self.lifecycle.has_reached_stop();
         if !report.unfinished.is_empty() {
             tracing::warn!(%report, "the bounded read is incomplete: run it again to deliver the rest");
         }
@@ -507,20 +504,20 @@ impl SubscriptionContext {
         lock(&self.failures).last_loss(Instant::now())
     }
 
-    /// Stops reading and ends the subscription's stream. Deliveries in flight may be settled during the drain time.
-    pub(crate) fn wind_down(&self, drain: Duration) {
-        self.lifecycle.close(drain);
-        self.events.end();
-    }
-
-    /// Begins a close that the program or a signal has asked for. Calls that outlast its drain are cancelled (L9).
-    pub(crate) fn begin_close(&self) {
-        self.lifecycle.close_on_request(self.settings.drain_timeout);
-        // The subscription may be over, while its `handle` waits for the next one (B12).
-        if self.gauges.cut_off.get() == Some(&CutOff::InputMovedOn) {
-            self.lifecycle.note_request(Instant::now());
-        }
-        self.events.end();
+    /// Begins every close: stops reading, and ends the stream. Deliveries in flight may be settled during the drain.
+    pub(crate) fn close_because(&self, cause: &CloseCause) {
+        let (CloseCause::Failed(error) | CloseCause::Rejections(error)) = cause else {
+            self.lifecycle.close(cause, self.settings.drain_timeout);
+            return self.events.end();
+        };
+        tracing::error!(
+            stream = %self.stream, consumer = %self.consumer, error = %Chain(error), "the subscription ends"
+        );
+        self.count_error(error);
+        // The error comes first, so that whoever sees the close also finds the error.
+        self.ended_by.get_or_init(|| error.clone());
+        self.events.fatal(error.clone());
+        self.lifecycle.close(cause, self.settings.drain_timeout);
     }
 
     /// Closes the subscription, and waits for its report.
@@ -529,24 +526,13 @@ impl SubscriptionContext {
     ///
     /// Once this was polled, closing continues without it.
     pub(crate) async fn close(&self) -> CloseReport {
-        self.begin_close();
+        self.close_because(&CloseCause::Request);
         (*self.lifecycle.over().await).clone()
     }
 
     /// Ends the subscription with this error, at once.
     pub(crate) fn fail(&self, error: KinesisError) {
-        self.close_with(error, Duration::ZERO);
-    }
-
-    /// Ends the subscription with this error. Deliveries in flight may be settled during the drain time.
-    pub(crate) fn close_with(&self, error: KinesisError, drain: Duration) {
-        tracing::error!(
-            stream = %self.stream, consumer = %self.consumer, error = %Chain(&error), "the subscription ends"
-        );
-        self.count_error(&error);
-        self.ended_by.get_or_init(|| error.clone());
-        self.events.fatal(error);
-        self.lifecycle.close(drain);
+        self.close_because(&CloseCause::Failed(error));
     }
 
     /// Ends a subscription whose tasks end although no one closed it.

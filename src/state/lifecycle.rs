@@ -1,5 +1,5 @@
-//! The lifecycle of a subscription: running, closing, over. Before a close, [`input_end`] tells `handle` that one is
-//! due. After it, [`abandonment`] says which drops of deliveries acknowledge nothing.
+//! The lifecycle of a subscription: running, closing for a [`CloseCause`], over. Before a close, [`input_end`] tells
+//! `handle` that one is due. After it, [`abandonment`] says which drops of deliveries acknowledge nothing.
 
 pub(crate) mod abandonment;
 pub(crate) mod input_end;
@@ -7,7 +7,7 @@ mod task_mark;
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     time::Duration,
@@ -15,7 +15,9 @@ use std::{
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::{status::stats::SubscriptionState, types::close_report::CloseReport, util::watched::Watched};
+use crate::{
+    error::KinesisError, status::stats::SubscriptionState, types::close_report::CloseReport, util::watched::Watched,
+};
 
 /// The stage of a subscription.
 #[derive(Clone, Debug)]
@@ -37,33 +39,53 @@ pub(crate) struct CloseRequest {
     pub(crate) is_signal: bool,
 }
 
-/// What has closed a running subscription, if the program has not asked for that and nothing has failed (B12).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CutOff {
-    /// The input of `handle` has ended.
+/// Why a subscription closes.
+#[derive(Clone, Debug)]
+pub(crate) enum CloseCause {
+    /// The program asks for the close. Calls that outlast its drain are cancelled (L9).
+    Request,
+    /// A signal asks the process to stop, so the pipeline has to end also if the subscription has ended before.
+    Signal,
+    /// A bounded read has delivered all its records (B6).
+    ReachedStop,
+    /// The input of `handle` has yielded an error (B9).
+    InputFailed,
+    /// `handle` is done, as at the end of its input.
     HandleEnded,
     /// A combinator such as `chain` has dropped the subscription while `handle` polled it, and may go on to another.
     InputMovedOn,
-    /// Any other drop, which has left so many records unsettled.
+    /// Any other drop, which has left so many records unsettled. There is no drain.
     Dropped { unsettled: usize },
+    /// The stream ends with this error. There is no drain.
+    Failed(KinesisError),
+    /// The stream ends with this error, because too many records were rejected.
+    Rejections(KinesisError),
 }
 
-/// See the module. It only moves forward.
-#[derive(Clone, Debug)]
+/// The stage of a subscription, which only moves forward, and what has moved it.
+#[derive(Debug)]
 pub(crate) struct Lifecycle {
     stage: Watched<LifecycleStage>,
+    cause: OnceLock<CloseCause>,
     request: Watched<Option<CloseRequest>>,
     /// Spares each record the lock. It changes only under the lock.
-    is_running: Arc<AtomicBool>,
+    is_running: AtomicBool,
 }
 
 impl Lifecycle {
-    pub(crate) fn new() -> Self {
-        Self {
-            stage: Watched::new(LifecycleStage::Running),
-            request: Watched::new(None),
-            is_running: Arc::new(true.into()),
-        }
+    pub(crate) fn new() -> Arc<Self> {
+        let stage = Watched::new(LifecycleStage::Running);
+        Arc::new(Self { stage, cause: OnceLock::new(), request: Watched::new(None), is_running: true.into() })
+    }
+
+    /// The cause that has begun the close. Of the later ones, only a [request](Self::request) is kept.
+    #[inline]
+    pub(crate) fn cause(&self) -> Option<&CloseCause> {
+        self.cause.get()
+    }
+
+    pub(crate) fn has_reached_stop(&self) -> bool {
+        matches!(self.cause(), Some(CloseCause::ReachedStop))
     }
 
     #[inline]
@@ -98,16 +120,17 @@ impl Lifecycle {
         self.stage.read(|stage| matches!(stage, LifecycleStage::Closing { drains: false, .. }))
     }
 
-    /// Begins closing, unless that has begun.
-    pub(crate) fn close(&self, drain: Duration) {
-        self.begin_closing(drain);
-    }
-
-    /// Returns the end of the drain, unless the subscription has ended without one, or is over.
-    fn begin_closing(&self, drain: Duration) -> Option<Instant> {
+    /// Begins closing, unless that has begun. Causes add up: a drain that has begun for another cause counts as
+    /// requested from a request on, and a signal counts even after a failure.
+    pub(super) fn close(&self, cause: &CloseCause, drain_timeout: Duration) {
+        let has_drain = !matches!(cause, CloseCause::Dropped { .. } | CloseCause::Failed(_));
+        let drain = if has_drain { drain_timeout } else { Duration::ZERO };
         let mut drains_until = None;
         self.stage.change(|stage| {
-            if self.is_running.swap(false, SeqCst) {
+            if self.is_running() {
+                // The cause comes first, because readers of both take no lock.
+                _ = self.cause.set(cause.clone());
+                self.is_running.store(false, SeqCst);
                 let until = Instant::now() + drain;
                 *stage = LifecycleStage::Closing { until, drains: !drain.is_zero() };
                 drains_until = Some(until);
@@ -115,29 +138,16 @@ impl Lifecycle {
                 drains_until = Some(*until);
             }
         });
-        drains_until
-    }
-
-    /// Like [`close`](Self::close), for a request of the program. A drain that has begun for another reason counts as
-    /// requested from now on.
-    pub(crate) fn close_on_request(&self, drain: Duration) {
-        if let Some(until) = self.begin_closing(drain) {
-            self.note_request(until);
-        }
-    }
-
-    /// Notes a request of the program, unless there is an earlier one.
-    pub(crate) fn note_request(&self, until: Instant) {
-        self.request.change(|request| _ = request.get_or_insert(CloseRequest { until, is_signal: false }));
-    }
-
-    /// Like [`close_on_request`](Self::close_on_request), for a signal. The pipeline has to end also if the
-    /// subscription has ended before.
-    pub(crate) fn close_on_signal(&self, drain: Duration) {
-        let until = self.begin_closing(drain).unwrap_or_else(|| Instant::now() + drain);
+        let until = match (cause, drains_until) {
+            (CloseCause::Request | CloseCause::Signal, Some(until)) => until,
+            (CloseCause::Signal, None) => Instant::now() + drain,
+            // The subscription is over, while its `handle` waits for the next one (B12).
+            (CloseCause::Request, None) if matches!(self.cause(), Some(CloseCause::InputMovedOn)) => Instant::now(),
+            _ => return,
+        };
         self.request.change(|request| {
-            let until = request.map_or(until, |earlier| earlier.until);
-            *request = Some(CloseRequest { until, is_signal: true });
+            let request = request.get_or_insert(CloseRequest { until, is_signal: false });
+            request.is_signal |= matches!(cause, CloseCause::Signal);
         });
     }
 

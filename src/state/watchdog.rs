@@ -24,6 +24,7 @@ use crate::{
     error::KinesisError,
     state::{
         context::{EndsTheSubscription, SubscriptionContext},
+        lifecycle::CloseCause,
         shard::Shards,
     },
     util::mutex::lock,
@@ -65,7 +66,7 @@ fn check(context: &SubscriptionContext, shards: &Shards) {
     }
     let stop = lock(&context.watchdog.deferred_stop).take_if(|_| !shards.iter().any(|shard| shard.has_given_up()));
     if let Some(error) = stop {
-        context.close_with(error, context.settings.drain_timeout);
+        context.close_because(&CloseCause::Rejections(error));
     }
 }
 
@@ -75,7 +76,7 @@ pub(crate) fn stop(context: &SubscriptionContext, error: KinesisError) {
         return;
     }
     if context.settings.position_sink != PositionSink::User {
-        return context.close_with(error, context.settings.drain_timeout);
+        return context.close_because(&CloseCause::Rejections(error));
     }
     // A sink of the user's may have passed the records that were given up, so their dead letters come first. Until then
     // nothing is delivered, and a bounded read stays open.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::select;
 
 use super::{signals::StopListener, stream::Subscription, tolerant::Tolerant};
-use crate::error::KinesisError;
+use crate::{error::KinesisError, state::lifecycle::CloseCause};
 
 impl Subscription {
     /// Closes the subscription when `signal` completes: a graceful shutdown. Reading stops and the stream ends, so the
@@ -72,7 +72,7 @@ impl Subscription {
             select! {
                 biased;
                 _ = context.lifecycle.closing() => {}
-                () = signal => context.begin_close(),
+                () = signal => context.close_because(&CloseCause::Request),
             }
         });
     }

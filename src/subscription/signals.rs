@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::{
     config::timing::ONE_REQUEST,
     error::KinesisError,
-    state::context::SubscriptionContext,
+    state::{context::SubscriptionContext, lifecycle::CloseCause},
     util::{mutex::lock, signals, watched::Watched},
 };
 
@@ -55,8 +55,7 @@ impl Stop {
                 }
             });
         }
-        context.lifecycle.close_on_signal(drain);
-        context.events.end();
+        context.close_because(&CloseCause::Signal);
         if ends_drain {
             context.lifecycle.end_drain();
         }

@@ -25,7 +25,7 @@ use crate::{
     state::{
         context::SubscriptionContext,
         failures::{nack::Nack, probes::Admitted},
-        lifecycle::{CutOff, abandonment::StreamEnd},
+        lifecycle::{CloseCause, abandonment::StreamEnd},
         queues::events::{Event, Nacked, Redelivery},
         shard::{ClockReading, Permit, Recipient, Shard, Shards, Unsettled},
         watchdog::subscription_watch::IntendedWaits,
@@ -193,7 +193,7 @@ impl Subscription {
             return Poll::Ready(None);
         }
         // Not at the end of the stream, because a second `handle` returns before it has got that far.
-        if self.context.gauges.cut_off.get() == Some(&CutOff::HandleEnded) {
+        if matches!(self.context.lifecycle.cause(), Some(CloseCause::HandleEnded)) {
             self.context.warn_of_read_after_handle();
         }
         hold_back::count_subscription_poll();
@@ -268,8 +268,7 @@ impl Subscription {
         let ending = unsettled.map(|unsettled| self.last_verdicts.next(unsettled, now));
         let look_at = match ending {
             Some(Ending::End) => {
-                self.context.gauges.reached_stop.store(true, Ordering::Release);
-                self.context.wind_down(self.context.settings.drain_timeout);
+                self.context.close_because(&CloseCause::ReachedStop);
                 return Poll::Ready(());
             }
             Some(Ending::Wait(until) | Ending::Flush(until)) => Some(until),
@@ -307,7 +306,7 @@ impl Subscription {
         self.context.gauges.awaits_next_poll.store(true, Ordering::Relaxed);
         match item {
             Poll::Ready(None) => {
-                self.end = Some(StreamEnd::now(self.context.gauges.reached_stop.load(Ordering::Acquire)));
+                self.end = Some(StreamEnd::now(self.context.lifecycle.has_reached_stop()));
             }
             Poll::Ready(Some(Err(error))) => {
                 self.last_error = Some(error.class());
@@ -421,18 +420,14 @@ impl FusedStream for Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let context = &self.context;
-        context.gauges.abandonment.note_drop(self.end);
+        self.context.gauges.abandonment.note_drop(self.end);
         // `handle` lives on with the last deliveries, and waits for the close.
-        let (cut_off, drain) = if self.introduction.is_in_poll_of_handle() {
-            (CutOff::InputMovedOn, context.settings.drain_timeout)
+        let cause = if self.introduction.is_in_poll_of_handle() {
+            CloseCause::InputMovedOn
         } else {
-            (CutOff::Dropped { unsettled: self.unsettled().records }, Duration::ZERO)
+            CloseCause::Dropped { unsettled: self.unsettled().records }
         };
-        if context.lifecycle.is_running() {
-            _ = context.gauges.cut_off.set(cut_off);
-        }
-        context.wind_down(drain);
+        self.context.close_because(&cause);
     }
 }
 

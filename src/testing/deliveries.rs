@@ -1,6 +1,6 @@
 //! Deliveries without a subscription: the state of their shards, and the renewer, which makes `commit` work.
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
 use futures::FutureExt;
 use tokio::time::Instant;
@@ -18,6 +18,7 @@ use crate::{
     position::Checkpoint,
     state::{
         context::{Identity, SubscriptionContext},
+        lifecycle::CloseCause,
         shard::{ClockReading, OpenCause, Permit, Shard, Shards},
     },
 };
@@ -86,7 +87,7 @@ fn deliver(shard: Arc<Shard>, generation: u64, record: TestRecord, index: usize)
 
 /// Starts the renewer, which stores the checkpoints of commits. It works until the runtime ends.
 fn keep_leases(context: Arc<SubscriptionContext>, shards: Arc<Shards>) {
-    let lifecycle = context.lifecycle.clone();
+    let lifecycle = Arc::clone(&context.lifecycle);
     let coordinator = tokio::spawn(async move { _ = lifecycle.closing().await });
     tokio::spawn(async move {
         let renewer = pin!(renewer::run(Arc::clone(&context), shards, coordinator));
@@ -100,6 +101,6 @@ struct CloseOnDrop(Arc<SubscriptionContext>);
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.0.wind_down(Duration::ZERO);
+        self.0.close_because(&CloseCause::Dropped { unsettled: 0 });
     }
 }

@@ -18,7 +18,10 @@ use pin_project::pin_project;
 
 use super::{Called, Calls};
 use crate::{
-    delivery::{Delivery, step::Sources},
+    delivery::{
+        Delivery,
+        step::{CloseCause, Sources},
+    },
     error::KinesisError,
 };
 
@@ -147,7 +150,7 @@ where
                 Ok(Poll::Ready(())) => {}
                 Ok(Poll::Pending) => {
                     if this.error.is_some() {
-                        sources.close();
+                        sources.close(&CloseCause::InputFailed);
                     }
                     // Once all subscriptions have closed, the calls that have outlasted their drains are cancelled.
                     ready!(sources.poll_reports(cx));

@@ -20,7 +20,7 @@ use crate::{
     error::{KinesisError, service::StoreError},
     state::{
         context::SubscriptionContext,
-        lifecycle::{CutOff, Lifecycle, input_end::AnnouncedEnd},
+        lifecycle::{CloseCause, Lifecycle, input_end::AnnouncedEnd},
         progress::stage::StepId,
     },
     types::close_report::CloseReport,
@@ -91,9 +91,9 @@ struct Source {
 
 impl Source {
     fn new(context: &Arc<SubscriptionContext>) -> Self {
-        let lifecycle = context.lifecycle.clone();
+        let lifecycle = Arc::clone(&context.lifecycle);
         let progress = Progress::Open(Box::pin(async move { lifecycle.over().await }));
-        let lifecycle = context.lifecycle.clone();
+        let lifecycle = Arc::clone(&context.lifecycle);
         let drain: Wait<()> = Box::pin(async move { lifecycle.request_expires().await });
         Self { context: Arc::clone(context), progress, drain: drain.fuse(), is_polled: false, announced_end: None }
     }
@@ -107,7 +107,7 @@ impl Source {
         if let Progress::Open(over) = &mut self.progress
             && let Poll::Ready(report) = over.poll_unpin(cx)
         {
-            if self.context.gauges.cut_off.get() == Some(&CutOff::InputMovedOn) {
+            if matches!(self.context.lifecycle.cause(), Some(CloseCause::InputMovedOn)) {
                 self.context.warn_of_dropped_subscription(report.given_back.iter().map(|shard| shard.deliveries).sum());
             }
             self.progress = Progress::Over(report);
@@ -117,7 +117,7 @@ impl Source {
 
     /// Warns if a drop has closed the subscription under the step, which cannot settle its records any more.
     fn warn_if_dropped(&self) {
-        if let Some(&CutOff::Dropped { unsettled }) = self.context.gauges.cut_off.get() {
+        if let Some(&CloseCause::Dropped { unsettled }) = self.context.lifecycle.cause() {
             self.context.warn_of_dropped_subscription(unsettled);
         }
     }
@@ -125,7 +125,7 @@ impl Source {
     /// Whether the subscription has closed only because the input is done with it, and has left no call that hangs.
     fn is_used_up(&self) -> bool {
         let Progress::Over(report) = &self.progress else { return false };
-        let is_dropped = self.context.gauges.cut_off.get() == Some(&CutOff::InputMovedOn);
+        let is_dropped = matches!(self.context.lifecycle.cause(), Some(CloseCause::InputMovedOn));
         report.reached_stop || is_dropped && report.open.is_empty() && self.context.lifecycle.request().is_none()
     }
 
@@ -239,7 +239,7 @@ impl Sources {
         if self.are_all_running() {
             return false;
         }
-        let lifecycles = self.found.iter().map(|source| &source.context.lifecycle);
+        let lifecycles = self.found.iter().map(|source| &*source.context.lifecycle);
         let mut requests = lifecycles.clone().filter_map(Lifecycle::request);
         requests.any(|request| request.until <= Instant::now() && (request.is_signal || !self.may_get_more))
             && !lifecycles.into_iter().any(Lifecycle::can_settle)
@@ -278,9 +278,9 @@ impl Sources {
     }
 
     /// Begins to close the subscriptions, each with its drain.
-    pub(crate) fn close(&self) {
+    pub(crate) fn close(&self, cause: &CloseCause) {
         for Source { context, .. } in self.found.iter().filter(|source| source.context.lifecycle.is_running()) {
-            context.wind_down(context.settings.drain_timeout);
+            context.close_because(cause);
         }
     }
 
@@ -356,11 +356,8 @@ impl Sources {
         for source in &self.found {
             source.warn_if_dropped();
             source.context.gauges.abandonment.abandon_all();
-            if source.context.lifecycle.is_running() {
-                _ = source.context.gauges.cut_off.set(CutOff::HandleEnded);
-            }
         }
-        self.close();
+        self.close(&CloseCause::HandleEnded);
     }
 
     /// Whether the input may go on to another subscription, now that all known ones have closed.

@@ -17,6 +17,7 @@ use super::steps::{Item, Items, in_chunks, index, items, look_up, to_end};
 use crate::{
     ChunkStreamExt, DeliveryStreamExt, KinesisError,
     simulation::model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
+    state::lifecycle::CloseCause,
     util::mutex::lock,
 };
 
@@ -153,7 +154,7 @@ async fn drop_merged_pipeline(after: u64) {
     let mut pipeline = HOLDERS[0](merged).count();
     timeout(seconds(1), &mut pipeline).await.unwrap_err();
     for context in &contexts {
-        context.begin_close();
+        context.close_because(&CloseCause::Request);
     }
     assert!(futures::poll!(&mut pipeline).is_pending());
     if after > 0 {

@@ -217,7 +217,7 @@ impl Shard {
     pub(super) fn with_lifecycle(&self, of_the_lease: Assignment) -> Assignment {
         // In this order: the stop is noted before the subscription closes.
         let is_running = self.context.lifecycle.is_running();
-        of_the_lease.within(is_running, self.context.gauges.reached_stop.load(Ordering::Acquire))
+        of_the_lease.within(is_running, self.context.lifecycle.has_reached_stop())
     }
 
     /// Wakes all that wait for room.
