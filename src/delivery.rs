@@ -7,9 +7,9 @@
 //! Read in this order:
 //!
 //! - `record`: [`Delivery`], the record with its payload,
-//! - `acker`: [`Acker`], which settles one record, or one part of it; `delivered_record`: the way of a nack,
+//! - `acker`: [`Acker`], which settles one record, or one part of it, and says what a drop means,
+//! - `delivered_record`: the way of an ack or a nack, and what parts share (`part_verdicts`, `part_stages`),
 //! - [`step`]: the interface for adapters and sinks, which reach the shard of a delivery through its `shard_handle`,
-//! - `split_record`: what the parts share: their outcomes (`part_verdicts`), and where they are (`part_stages`),
 //! - `ack_set`: [`AckSet`], many ackers without their records,
 //! - `positions`: what a sink may store with some deliveries,
 //! - `commit_all`: settling many deliveries with one checkpoint write per shard,
@@ -31,7 +31,6 @@ mod part_verdicts;
 mod positions;
 mod record;
 mod shard_handle;
-mod split_record;
 pub(crate) mod step;
 
 pub use crate::delivery::{

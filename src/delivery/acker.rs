@@ -1,16 +1,20 @@
 //! Settling one delivery: ack, commit, nack, or drop.
 
-use std::{fmt, mem, sync::Arc, thread, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    fmt, mem,
+    sync::Arc,
+    thread,
+    time::Duration,
+};
 
 use crate::{
     config::redelivery::Reason,
     delivery::{
-        delivered_record::{DeliveredRecord, RecordHolder, RetryPlace},
+        delivered_record::{DeliveredRecord, RecordHolder, RetryPlace, SplitRecord},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
-        split_record::SplitRecord,
-        step::guarded::{is_cancelling, keep_for_catcher},
     },
     error::KinesisError,
     state::{
@@ -18,7 +22,7 @@ use crate::{
         progress::{stage::Stage, tracker::Ticket},
         shard::Shard,
     },
-    types::{commit::Commit, record::Kept},
+    types::commit::Commit,
 };
 
 /// The duty to settle one delivery, without its payload. [`Delivery::into_parts`](crate::Delivery::into_parts) returns
@@ -52,21 +56,20 @@ impl Acker {
         let rank = self.rank();
         let split = if let Some(split) = self.split_record().cloned() {
             split.change(|stages| stages.add(stage, parts));
-            self.note_settled();
+            self.delivered.note_settled();
             split
         } else {
-            Arc::new(SplitRecord::new(self, parts))
+            Arc::new(SplitRecord::new(self.delivered.take(), parts))
         };
         let part = |rank| {
-            let (shard, record) =
-                (Arc::clone(&split.whole.delivered.handle.state), RecordHolder::Part(Arc::clone(&split), rank));
+            let (shard, record) = (Arc::clone(&split.whole.handle.state), RecordHolder::Part(Arc::clone(&split), rank));
             let mut part = Self::new(shard, ticket, epoch, record, attempts);
             let delivered = &mut *part.delivered;
             delivered.is_redelivery = is_redelivery;
             delivered.delivered_at = delivered_at;
             delivered.history = history;
             delivered.stage = stage;
-            delivered.verdict.clone_from(&split.whole.delivered.verdict);
+            delivered.verdict.clone_from(&split.whole.verdict);
             part
         };
         rank.divide(parts).map(part).collect()
@@ -104,21 +107,9 @@ impl Acker {
 
     #[inline]
     pub(super) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: RecordHolder, attempts: u32) -> Self {
-        let delivered = DeliveredRecord {
-            is_regrouped: false,
-            stage: Stage::DELIVERED,
-            delivered_at: shard.context.sink.now(),
-            handle: ShardHandle { state: shard, ticket, epoch },
-            attempts,
-            is_redelivery: false,
-            record,
-            owning_call: None,
-            history: None,
-            settled: false,
-            settlement: None,
-            verdict: None,
-        };
-        Self { delivered: Box::new(delivered) }
+        Self {
+            delivered: Box::new(DeliveredRecord::new(ShardHandle { state: shard, ticket, epoch }, record, attempts)),
+        }
     }
 
     /// See [`Delivery::lease`](crate::Delivery::lease).
@@ -145,7 +136,7 @@ impl Acker {
         } else {
             self.delivered.acked();
             let pending = shard.commit(&[ticket]);
-            self.note_settled();
+            self.delivered.note_settled();
             drop(self);
             pending
         };
@@ -154,12 +145,12 @@ impl Acker {
 
     /// See [`Delivery::ack`](crate::Delivery::ack).
     pub fn ack(mut self) {
-        self.settle(true);
+        self.delivered.settle(true);
     }
 
     /// See [`Delivery::skip`](crate::Delivery::skip).
     pub fn skip(mut self) {
-        self.settle(false);
+        self.delivered.settle(false);
     }
 
     /// See [`Delivery::nack`](crate::Delivery::nack).
@@ -187,33 +178,6 @@ impl Acker {
         self.delivered.nack(Nack::Reject, Reason::because(reason), RetryPlace::Stream);
     }
 
-    /// Notes that the shard has settled the record.
-    pub(super) fn note_settled(&mut self) {
-        self.delivered.settled = true;
-        let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, history, stage, .. } = &*self.delivered;
-        match record {
-            RecordHolder::Whole(_) => _ = history.inspect(|history| shard.context.sink.recovered(*history)),
-            RecordHolder::Part(split, _) => _ = split.change(|stages| stages.remove(*stage)),
-        }
-        if let Some(settlement) = self.delivered.settlement.take() {
-            settlement.settled();
-        }
-    }
-
-    #[inline]
-    pub(super) fn settle(&mut self, is_written: bool) {
-        match self.split_record() {
-            Some(split) if is_written => split.written(),
-            Some(_) => {}
-            None if is_written => {
-                self.delivered.acked();
-                self.delivered.handle.state.ack(&[self.delivered.handle.ticket]);
-            }
-            None => self.delivered.handle.state.skip(&[self.delivered.handle.ticket]),
-        }
-        self.note_settled();
-    }
-
     /// Whether the record becomes a dead letter if it is rejected.
     pub(crate) fn has_dead_letters(&self) -> bool {
         self.delivered.handle.state.context.settings.retries.has_dead_letters()
@@ -229,14 +193,6 @@ impl Acker {
     /// Nacks a record that no handler received, so that this delivery does not count as an attempt.
     pub(crate) fn nack_unseen(mut self) {
         self.delivered.nack(Nack::Unseen, Reason::Nacked, RetryPlace::Stream);
-    }
-
-    /// Moves the duty into a new acker, and leaves this one without any.
-    pub(super) fn take(&mut self) -> Self {
-        let ShardHandle { state, ticket, epoch } = self.delivered.handle.clone();
-        let mut spent = Self::new(state, ticket, epoch, RecordHolder::Whole(Kept::clone(&self.delivered.record)), 0);
-        spent.delivered.settled = true;
-        mem::replace(self, spent)
     }
 
     /// Nacks a delivery that was dropped, and warns of that.
@@ -264,21 +220,38 @@ fn part_arrives(split: &SplitRecord, from: Stage, to: Stage) -> StageArrival {
     least.map_or(StageArrival::Void, |least| if least < to { StageArrival::Partial } else { StageArrival::Whole })
 }
 
+/// What the library is doing around a drop on this thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Catcher {
+    None,
+    /// A function that owns its delivery runs, and its panic will be caught.
+    Waits,
+    /// The panic of such a function has dropped deliveries, whose ackers are in [`DROPPED`].
+    Holds,
+    /// The library drops calls that have not ended.
+    Cancels,
+}
+
+thread_local! {
+    pub(super) static CATCHER: Cell<Catcher> = const { Cell::new(Catcher::None) };
+    pub(super) static DROPPED: RefCell<Vec<Acker>> = const { RefCell::new(Vec::new()) };
+}
+
 impl Drop for Acker {
     fn drop(&mut self) {
         if self.delivered.settled {
             return;
         }
-        if thread::panicking() {
-            if !keep_for_catcher(self) {
-                self.nack_dropped(true);
+        match (thread::panicking(), CATCHER.get()) {
+            // The message of the panic is not known yet, so whoever catches it nacks the record.
+            (true, Catcher::Waits | Catcher::Holds) => {
+                CATCHER.set(Catcher::Holds);
+                DROPPED.with_borrow_mut(|dropped| dropped.push(Self { delivered: Box::new(self.delivered.take()) }));
             }
-        } else if is_cancelling() {
-            self.take().nack_unseen();
-        } else if self.delivered.handle.state.context.acks_on_drop() {
-            self.settle(true);
-        } else {
-            self.nack_dropped(false);
+            (true, Catcher::None | Catcher::Cancels) => self.nack_dropped(true),
+            (false, Catcher::Cancels) => _ = self.delivered.nack(Nack::Unseen, Reason::Nacked, RetryPlace::Stream),
+            (false, _) if self.delivered.handle.state.context.acks_on_drop() => self.delivered.settle(true),
+            (false, _) => self.nack_dropped(false),
         }
     }
 }

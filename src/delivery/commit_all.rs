@@ -70,7 +70,7 @@ fn settle<D: Into<Acker>>(deliveries: impl IntoIterator<Item = D>) -> Vec<(Arc<S
         }
         for acker in &mut ackers {
             acker.delivered.acked();
-            acker.note_settled();
+            acker.delivered.note_settled();
         }
     }
     shards

@@ -1,6 +1,16 @@
-//! What an acker knows of its record, and the way of a nack from there to the shard.
+//! What an acker knows of its record, and the way of an ack or a nack from there to the shard.
+//!
+//! A part is a [`DeliveredRecord`] too. Its way leads through the [`SplitRecord`] that holds the whole one.
 
-use std::{ops::Deref, sync::Arc, time::Duration};
+use std::{
+    mem,
+    ops::Deref,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use crate::{
     config::{
@@ -9,7 +19,9 @@ use crate::{
         redelivery::{LONGEST_PAUSE, Reason, pause_in_step},
     },
     delivery::{
-        part_stages::PartRank, part_verdicts::FailedPart, shard_handle::ShardHandle, split_record::SplitRecord,
+        part_stages::{PartRank, PartStages},
+        part_verdicts::{FailedPart, PartVerdicts},
+        shard_handle::ShardHandle,
     },
     state::{
         failures::{
@@ -81,12 +93,65 @@ impl Deref for RecordHolder {
     fn deref(&self) -> &Kept {
         match self {
             Self::Whole(record) => record,
-            Self::Part(split, _) => &split.record,
+            Self::Part(split, _) => &split.whole.record,
         }
     }
 }
 
 impl DeliveredRecord {
+    #[inline]
+    pub(super) fn new(handle: ShardHandle, record: RecordHolder, attempts: u32) -> Self {
+        Self {
+            is_regrouped: false,
+            stage: Stage::DELIVERED,
+            delivered_at: handle.state.context.sink.now(),
+            handle,
+            attempts,
+            is_redelivery: false,
+            record,
+            owning_call: None,
+            history: None,
+            settled: false,
+            settlement: None,
+            verdict: None,
+        }
+    }
+
+    /// Moves the duty to settle out, and leaves a record without any.
+    pub(super) fn take(&mut self) -> Self {
+        let spent = Self::new(self.handle.clone(), RecordHolder::Whole(Kept::clone(&self.record)), 0);
+        mem::replace(self, Self { settled: true, ..spent })
+    }
+
+    /// Settles the record, which has reached the sink if it `is_written`.
+    #[inline]
+    pub(super) fn settle(&mut self, is_written: bool) {
+        match &self.record {
+            RecordHolder::Part(split, _) if is_written => split.is_written.store(true, Relaxed),
+            RecordHolder::Part(..) => {}
+            RecordHolder::Whole(_) if is_written => {
+                self.acked();
+                self.handle.state.ack(&[self.handle.ticket]);
+            }
+            RecordHolder::Whole(_) => self.handle.state.skip(&[self.handle.ticket]),
+        }
+        self.note_settled();
+    }
+
+    /// Notes that the shard has settled the record.
+    pub(super) fn note_settled(&mut self) {
+        self.settled = true;
+        match &self.record {
+            RecordHolder::Whole(_) => {
+                _ = self.history.inspect(|history| self.handle.state.context.sink.recovered(*history))
+            }
+            RecordHolder::Part(split, _) => _ = split.change(|stages| stages.remove(self.stage)),
+        }
+        if let Some(settlement) = self.settlement.take() {
+            settlement.settled();
+        }
+    }
+
     /// Notes that an attempt of a whole record begins.
     #[inline]
     pub(super) fn open_verdict(&mut self) {
@@ -285,7 +350,7 @@ impl DeliveredRecord {
     }
 
     /// Passes the duty on: that of a part to its record, and that of a record to its shard.
-    pub(super) fn release(&mut self, nack: Nack, decided: Disposition, reason: Reason) -> Disposition {
+    fn release(&mut self, nack: Nack, decided: Disposition, reason: Reason) -> Disposition {
         self.settled = true;
         let Self {
             handle: ShardHandle { state: shard, ticket, .. }, attempts, record, settlement, stage, history, ..
@@ -310,5 +375,81 @@ impl DeliveredRecord {
             settlement,
         };
         shard.take_back(nacked, nack, decided)
+    }
+}
+
+/// A record that was split. Its parts share it, and the last one to go settles it (A9). It tells the shard its stage
+/// under its own lock, so that the changes arrive in order.
+pub(super) struct SplitRecord {
+    pub(super) whole: DeliveredRecord,
+    /// The bytes of the record that each part stands for.
+    pub(super) share: usize,
+    /// A part has reached the sink.
+    is_written: AtomicBool,
+    pub(super) verdicts: Mutex<PartVerdicts>,
+}
+
+impl SplitRecord {
+    pub(super) fn new(whole: DeliveredRecord, parts: usize) -> Self {
+        let mut verdicts = PartVerdicts { history: whole.history, ..PartVerdicts::default() };
+        verdicts.stages.add(whole.stage, parts);
+        let share = whole.record.bytes() / parts.max(1);
+        Self { whole, share, is_written: false.into(), verdicts: verdicts.into() }
+    }
+
+    /// Changes the open parts. Returns the stage of the record, or none if a part has failed or none is open.
+    pub(super) fn change(&self, change: impl FnOnce(&mut PartStages)) -> Option<Stage> {
+        let (whole, mut verdicts) = (&self.whole, lock(&self.verdicts));
+        let before = verdicts.stages.least();
+        change(&mut verdicts.stages);
+        let stage = verdicts.stages.least().filter(|_| verdicts.worst.is_none())?;
+        if Some(stage) > before {
+            _ = whole.handle.state.arrive(whole.handle.ticket, stage);
+            whole.arrived(stage);
+        } else if Some(stage) < before {
+            whole.handle.state.set_back(whole.handle.ticket, stage, false);
+        }
+        Some(stage)
+    }
+
+    /// Notes that a part at this stage was nacked.
+    fn failed(&self, stage: Stage, part: FailedPart, settlement: Option<Settlement>) {
+        let (whole, mut verdicts) = (&self.whole, lock(&self.verdicts));
+        let is_retried = part.decided.is_retry();
+        verdicts.stages.remove(stage);
+        verdicts.add(part, settlement);
+        if is_retried {
+            verdicts.is_retried = true;
+            whole.handle.state.set_back(whole.handle.ticket, Stage::DELIVERED, verdicts.is_folded);
+        }
+        whole.handle.state.part_failed();
+    }
+
+    /// Notes that a fold is about to take a part. Returns whether it is the last open one, or none if the record comes
+    /// again anyway.
+    pub(super) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
+        let mut verdicts = lock(&self.verdicts);
+        verdicts.is_folded |= stores_position && !verdicts.is_retried;
+        (!verdicts.is_retried).then(|| verdicts.stages.open() == 1)
+    }
+
+    /// How many parts are open. None if one has failed.
+    pub(super) fn open_parts(&self) -> Option<usize> {
+        let verdicts = lock(&self.verdicts);
+        verdicts.worst.is_none().then(|| verdicts.stages.open())
+    }
+}
+
+impl Drop for SplitRecord {
+    fn drop(&mut self) {
+        let verdicts = mem::take(self.verdicts.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let whole = &mut self.whole;
+        whole.history = verdicts.history;
+        Settlement::adopt(&mut whole.settlement, verdicts.settlements);
+        let Some(FailedPart { attempts, nack, decided, reason }) = verdicts.worst else {
+            return whole.settle(*self.is_written.get_mut());
+        };
+        whole.attempts = attempts;
+        whole.release(nack, decided, reason);
     }
 }

@@ -15,11 +15,10 @@ use crate::{
     dead_letters::dead_letter::DeadLetter,
     delivery::{
         acker::{Acker, StageArrival},
-        delivered_record::{RecordHolder, RetryPlace},
+        delivered_record::{RecordHolder, RetryPlace, SplitRecord},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
-        split_record::SplitRecord,
     },
     error::KinesisError,
     position::KinesisPosition,
@@ -518,7 +517,7 @@ impl<T> Delivery<T> {
     }
 }
 
-// For the holders of records: see `holder.rs`.
+// For the holders of records: see `step.rs`.
 impl<T> Delivery<T> {
     /// The handle of the delivery's shard and subscription.
     #[inline]

@@ -22,7 +22,7 @@
 
 mod buffered;
 mod gap_watch;
-pub(super) mod guarded;
+mod guarded;
 pub(crate) mod hold_back;
 pub(crate) mod sources;
 mod step_retries;

@@ -1,13 +1,15 @@
 //! Calls of the user's functions, whose panic is a failure of the call (A15).
 
-use std::{
-    cell::{Cell, RefCell},
-    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use crate::{
     config::redelivery::Reason,
-    delivery::{acker::Acker, delivered_record::RetryPlace, record::Delivery, shard_handle::ShardHandle},
+    delivery::{
+        acker::{CATCHER, Catcher, DROPPED},
+        delivered_record::RetryPlace,
+        record::Delivery,
+        shard_handle::ShardHandle,
+    },
     state::{
         failures::{
             nack::Nack,
@@ -75,31 +77,6 @@ fn survive_in(
     survive(context, PanickedCall { shard: shard.id(), first, last, is_broken: context.sink.is_broken() }, panic)
 }
 
-/// Whether an [`OwningCall`] runs on this thread, and whether a panic has dropped deliveries in it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Catcher {
-    None,
-    Waits,
-    Holds,
-    /// The library drops calls that have not ended.
-    Cancels,
-}
-
-thread_local! {
-    static CATCHER: Cell<Catcher> = const { Cell::new(Catcher::None) };
-    static DROPPED: RefCell<Vec<Acker>> = const { RefCell::new(Vec::new()) };
-}
-
-/// Hands the duty of a delivery that a panic drops to the [`OwningCall`] around it. False if there is none.
-pub(crate) fn keep_for_catcher(acker: &mut Acker) -> bool {
-    if matches!(CATCHER.get(), Catcher::None | Catcher::Cancels) {
-        return false;
-    }
-    CATCHER.set(Catcher::Holds);
-    DROPPED.with_borrow_mut(|dropped| dropped.push(acker.take()));
-    true
-}
-
 /// Drops calls while their subscription may still run. The deliveries that they own are nacked without an attempt,
 /// whatever `on_drop` says.
 pub(crate) fn cancel_calls(drop_calls: impl FnOnce()) {
@@ -109,11 +86,6 @@ pub(crate) fn cancel_calls(drop_calls: impl FnOnce()) {
     if let Err(panic) = dropped {
         resume_unwind(panic);
     }
-}
-
-/// Whether this thread is in [`cancel_calls`].
-pub(crate) fn is_cancelling() -> bool {
-    CATCHER.get() == Catcher::Cancels
 }
 
 /// The call of a function that owns its delivery. A panic drops the delivery before its message is known, so the nack
