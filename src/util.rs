@@ -5,8 +5,6 @@
 //! - `circuit`: a circuit breaker, which lets fewer calls through after failures.
 //! - `clock`: wall time. Every other part measures time with tokio's monotonic clock.
 //! - `cut`: shortens texts that come from outside.
-//! - `flush`: how a stream asks the adapters above it to yield what they hold.
-//! - `linger`: how adapters tell a stream how long they hold its items.
 //! - `mutex`: how this crate locks a mutex.
 //! - `queued`: how a call that is abandoned tells that it waited for a pool.
 //! - `redacted`: what `Debug` shows of payloads and keys, and what errors and logs show of a reason.
@@ -24,8 +22,6 @@ pub(crate) mod backoff;
 pub(crate) mod circuit;
 pub(crate) mod clock;
 pub(crate) mod cut;
-pub(crate) mod flush;
-pub(crate) mod linger;
 pub(crate) mod mutex;
 pub(crate) mod queued;
 pub(crate) mod redacted;

@@ -40,11 +40,11 @@ use crate::{
     config::limits::{RECORDS_OF_A_READ, within},
     delivery::{
         Delivery,
-        step::{Buffered, HoldBack, MOST_WAITING, Notice, ShardHandle, Stage},
+        step::{Buffered, FlushRequests, MOST_WAITING, Notice, ShardHandle, Stage, StepInput, StepRole, poll_scope},
     },
     error::KinesisError,
     subscription::{Subscription, Tolerant, read_control::ReadControl},
-    util::{flush::FlushRequests, linger::Lingering, timer::Timer},
+    util::timer::Timer,
 };
 
 /// How long a batch waits for more records by default: a quarter of the 200 ms between two reads of a shard at full
@@ -128,7 +128,7 @@ struct Filling<T, E> {
     timer: Timer,
     /// None behind other combinators.
     reads: Option<ReadControl>,
-    hold_back: HoldBack,
+    input: StepInput,
     /// Steps before the batches hold or pace records: one has come although the subscription held back, or the source
     /// was pending without asking the subscription.
     has_steps_before: bool,
@@ -183,8 +183,8 @@ impl<S, T, E> Batches<S, T, E> {
     }
 
     fn new(source: S, size: usize, grouping: Grouping, reads: Option<ReadControl>) -> Self {
-        let hold_back = HoldBack::default();
-        let builder = BatchBuilder::new(size, MAX_WAIT, grouping, hold_back.stopped.clone());
+        let input = StepInput::new(StepRole::Collects);
+        let builder = BatchBuilder::new(size, MAX_WAIT, grouping, input.stopped().clone());
         let resequencer = Resequencer::new(Scope::Resumed);
         let filling = Filling {
             resequencer,
@@ -193,7 +193,7 @@ impl<S, T, E> Batches<S, T, E> {
             ended: false,
             timer: Timer::default(),
             reads,
-            hold_back,
+            input,
             has_steps_before: false,
             after_stop: None,
         };
@@ -340,7 +340,7 @@ where
     pub(super) fn take_overtaken_parts(mut self: Pin<&mut Self>, cx: &mut Context<'_>) {
         while self.filling.resequencer.has_source() {
             let this = self.as_mut().project();
-            match this.filling.hold_back.poll(true, cx, |cx| this.source.poll_next(cx)) {
+            match this.filling.input.poll(true, cx, |cx| this.source.poll_next(cx)) {
                 Poll::Ready(Some(Ok(part))) if part.handle().precedes_an_error() => self.as_mut().retry(part),
                 Poll::Ready(Some(Ok(later))) => return later.nack_unseen(),
                 Poll::Ready(Some(Err(_)) | None) => this.filling.resequencer.stop(),
@@ -354,7 +354,7 @@ where
     pub(super) fn keep_moving(self: Pin<&mut Self>, cx: &mut Context<'_>) {
         let mut this = self.project();
         while let Some(left) = this.filling.after_stop.as_mut().filter(|left| left.records.len() < MOST_WAITING) {
-            match this.filling.hold_back.poll(true, cx, |cx| this.source.as_mut().poll_next(cx)) {
+            match this.filling.input.poll(true, cx, |cx| this.source.as_mut().poll_next(cx)) {
                 Poll::Ready(Some(Ok(delivery))) => left.push(delivery),
                 Poll::Ready(Some(Err(_)) | None) => this.filling.after_stop = None,
                 Poll::Pending => return,
@@ -372,7 +372,7 @@ where
     ) -> Poll<Option<Result<Batch<T>, E>>> {
         let mut this = self.project();
         let (filling, flush) = (this.filling, FlushRequests::from_now());
-        let _lingering = Lingering::up_to(filling.builder.max_wait);
+        let _lingering = poll_scope::linger(filling.builder.max_wait);
         let is_free = |first: &Delivery<T>| taker == Taker::HasRoom && is_shard_free(first);
         let mut holds_back = filling.holds_back(taker, &is_shard_free);
         let mut has_closed = filling.builder.has_closed(is_free);
@@ -381,8 +381,7 @@ where
             if filling.ended || has_closed {
                 break if filling.ended { Supply::Ended } else { Supply::Flowing };
             }
-            match filling.hold_back.poll(holds_back, cx, |cx| filling.resequencer.poll_record(this.source.as_mut(), cx))
-            {
+            match filling.input.poll(holds_back, cx, |cx| filling.resequencer.poll_record(this.source.as_mut(), cx)) {
                 Poll::Ready(Some(Ok(record))) => {
                     let closes = match record {
                         Passed::One(delivery) => {

@@ -27,12 +27,12 @@ use self::{
     handler_error::{FunctionError, nack_for},
     retry_queue::{Due, Retry, RetryQueue, is_void},
 };
-use super::concurrent::{KeyedWork, QueueBy, standstill::RetryWait, waiting::BusyQueue};
+use super::concurrent::{KeyedWork, key_order::QueueBy, waiting::BusyQueue};
 use crate::{
     config::redelivery::Reason,
     delivery::{
         Delivery,
-        step::{BeforeRetries, Nack, Panic, RetryPlace, StepCall, StepId, reason_of_panic},
+        step::{BeforeRetries, Nack, Panic, Polled, RetryPlace, StepCall, StepId, StepRole, reason_of_panic},
     },
 };
 
@@ -146,9 +146,9 @@ pub(super) struct Calls<T, F, Fut> {
     f: F,
     /// [`call`], whose future has no name.
     call: fn(F, Attempt<T>, StepId, Option<Duration>) -> Fut,
-    timeout: Option<Duration>,
     in_place: InPlace,
-    pub(super) wait: RetryWait,
+    /// The last failure was a timeout.
+    has_timed_out: bool,
     id: StepId,
 }
 
@@ -161,28 +161,16 @@ where
     F: AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     X: FunctionError<Kind>,
 {
-    let mut work = KeyedWork::new(QueueBy::Nothing, n);
-    if in_place == InPlace::Parts {
-        work.be_last_step();
-    }
-    Calls {
-        work,
-        retries: RetryQueue::new(),
-        f,
-        call,
-        timeout: None,
-        in_place,
-        wait: RetryWait::default(),
-        id: StepId::unique(),
-    }
+    let work = match in_place {
+        InPlace::All => KeyedWork::new(StepRole::Works, QueueBy::Nothing, n),
+        // A single slot keeps the order of a resequencer, although deliveries wait here while one of them fails.
+        InPlace::Parts if n <= 1 => KeyedWork::new(StepRole::Handles, QueueBy::ResequencedShard, n),
+        InPlace::Parts => KeyedWork::new(StepRole::Handles, QueueBy::Nothing, n),
+    };
+    Calls { work, retries: RetryQueue::new(), f, call, in_place, has_timed_out: false, id: StepId::unique() }
 }
 
 impl<T, F, Fut> Calls<T, F, Fut> {
-    pub(super) fn set_timeout(&mut self, timeout: Duration) {
-        self.timeout = Some(timeout);
-        self.work.note_timeout(timeout);
-    }
-
     /// How many deliveries wait for a retry.
     pub(super) fn retries(&self) -> usize {
         self.retries.len()
@@ -195,7 +183,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     #[inline]
     pub(super) fn poll_next<R, E>(
         &mut self,
-        mut poll_source: impl FnMut(&mut Context<'_>) -> Poll<Option<Result<Delivery<T>, E>>>,
+        mut poll_source: impl FnMut(&mut Context<'_>) -> Polled<T, E>,
         finish: impl FnOnce(Delivery<T>, U) -> R,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<R, E>>> {
@@ -203,8 +191,9 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
             if !self.retries.is_empty() {
                 self.restart_due();
             }
+            let limit = self.work.input.rule.timeout;
             let mut call =
-                |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.id, self.timeout);
+                |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.id, limit);
             match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     let Some((result, mut delivery)) =
@@ -231,8 +220,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
                         self.retries.source_ended();
                     }
                     if self.retries.is_empty() || self.retries.poll_due(self.work.has_slot(), cx).is_pending() {
-                        self.wait.items = self.retries.len();
-                        ready!(self.work.poll_standstill(self.wait, cx));
+                        ready!(self.work.poll_standstill(self.retries.len(), self.has_timed_out, cx));
                         self.retries.give_back();
                         return Poll::Ready(None);
                     }
@@ -266,11 +254,10 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
             drop(delivery.nack_in_place(self.id, nack, reason, RetryPlace::Stream));
             return self.work.release(queue);
         }
-        self.wait.has_timed_out = nack == Nack::TimedOut;
+        self.has_timed_out = nack == Nack::TimedOut;
         // The end of the input may be a request to stop, which must not turn the records of an outage into dead
         // letters. They are finished if the outage ends within the drain, and otherwise left to the next start.
-        let may_be_stopping = !self.wait.has_length && !self.work.has_open_input();
-        if may_be_stopping && matches!(nack, Nack::Retry(_) | Nack::TimedOut) && self.work.sources.have_outage() {
+        if matches!(nack, Nack::Retry(_) | Nack::TimedOut) && self.work.input.is_stopping_in_outage() {
             nack = Nack::Unavailable;
         }
         let before = before.unwrap_or_else(|| BeforeRetries::take(&mut delivery));
@@ -282,8 +269,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
 
     fn restart_due(&mut self) {
         let now = Instant::now();
-        let mut call =
-            |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.id, self.timeout);
+        let limit = self.work.input.rule.timeout;
+        let mut call = |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.id, limit);
         while let Some(due) = self.retries.next(self.work.has_slot(), now) {
             match due {
                 Due::Again(delivery, before, queue) => self.work.retry(delivery, before, queue, &mut call),

@@ -16,7 +16,10 @@ use futures::{Stream, stream::FusedStream};
 use pin_project::pin_project;
 use tokio::time::Instant;
 
-use crate::util::{flush::FlushRequests, linger::Lingering, timer::Timer};
+use crate::{
+    delivery::step::{FlushRequests, poll_scope},
+    util::timer::Timer,
+};
 
 /// Adds chunks with a time limit to every stream. In the [`prelude`](crate::prelude).
 pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
@@ -193,7 +196,7 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
-        let (flush, _lingering) = (FlushRequests::from_now(), Lingering::up_to(this.chunk.timeout));
+        let (flush, _lingering) = (FlushRequests::from_now(), poll_scope::linger(this.chunk.timeout));
         while !*this.ended {
             match this.source.as_mut().poll_next(cx) {
                 Poll::Ready(Some(item)) => {
@@ -259,7 +262,7 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
         if let Some(error) = this.error.take() {
             return Poll::Ready(Some(Err(error)));
         }
-        let (flush, _lingering) = (FlushRequests::from_now(), Lingering::up_to(this.chunk.timeout));
+        let (flush, _lingering) = (FlushRequests::from_now(), poll_scope::linger(this.chunk.timeout));
         while !*this.ended {
             match this.source.as_mut().poll_next(cx) {
                 Poll::Ready(Some(Ok(item))) => {

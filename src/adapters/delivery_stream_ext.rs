@@ -8,7 +8,7 @@ use super::{
     batches::{Batches, batch_builder::Grouping},
     calls::{Called, InPlace, calls, handle::Handle, handler_error::FunctionError, map_retrying::MapRetrying},
     closable::Closable,
-    concurrent::{QueueBy, buffer_by::BufferBy},
+    concurrent::{buffer_by::BufferBy, key_order::QueueBy},
     fold::FoldByShard,
     measure::Measure,
     order::Resequence,
@@ -149,7 +149,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         X: FunctionError<Kind>,
     {
         let mut calls = calls(n, f, InPlace::All);
-        calls.wait.has_length = self.size_hint().1.is_some();
+        calls.work.input.rule.has_length = self.size_hint().1.is_some();
         MapRetrying::new(self, calls)
     }
 

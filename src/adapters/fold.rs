@@ -29,9 +29,9 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{Assignment, Notice, SinkId, Stage, StepId, guarded, nack_untaken},
+        step::{Assignment, FlushRequests, Notice, SinkId, Stage, StepId, guarded, nack_untaken, poll_scope},
     },
-    util::{flush::FlushRequests, timer::Timer},
+    util::timer::Timer,
 };
 
 /// The stream of [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard).
@@ -78,7 +78,7 @@ impl<A> Folds<A> {
         let folds = self.shards.entry((record.shard, record.ticket.generation())).or_insert_with(|| {
             let stores_positions = self.is_own_sink || delivery.handle().settings().position_sink == PositionSink::User;
             let is_per_record = self.repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);
-            delivery.handle().report(Notice::FoldWait(self.limits.max_wait));
+            delivery.handle().report(Notice::FoldWait(poll_scope::intended_wait(self.limits.max_wait)));
             ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_per_record, &self.stragglers)
         });
         if folds.stores_positions() && delivery.repeats() {
@@ -139,7 +139,7 @@ impl<A> Folds<A> {
         self.repeats.retain(|_, (at, _)| now - *at < REPEATS_WITHIN);
         self.shards.retain(|(shard, _), folds| {
             folds.is_per_record &= self.repeats.contains_key(shard);
-            let is_flushed = flush.is_some_and(|flush| folds.shard.asks_to_flush(flush));
+            let is_flushed = flush.is_some_and(|flush| flush.includes(&folds.shard));
             let is_due = |since| {
                 is_flushed
                     || self.ended.is_some()

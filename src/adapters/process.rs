@@ -18,6 +18,7 @@ pub(crate) mod trials;
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     fmt::{self, Display},
+    ops::ControlFlow,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
     sync::{Arc, Mutex},
@@ -46,7 +47,9 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{Buffered, Notice, RecordKey, ShardHandle, SinkId, Sources, Stage, StepId, WatchedCalls, hold_back},
+        step::{
+            Awaited, Buffered, Notice, RecordKey, ShardHandle, SinkId, Stage, StepId, StepInput, StepRole, WatchedCalls,
+        },
     },
     util::{mutex::lock, timer::Timer},
 };
@@ -156,31 +159,20 @@ where
             timer: Timer::default(),
         };
         let batches = self.grouped(Grouping::ByShard);
-        let has_length = batches.get_ref().size_hint().1.is_some();
-        Process {
-            batches,
-            calls,
-            has_length,
-            sources: Sources::new(),
-            polls_subscription: false,
-            error: None,
-            quiet_since: None,
-        }
+        let mut input = StepInput::new(StepRole::Works);
+        input.rule.has_length = batches.get_ref().size_hint().1.is_some();
+        Process { batches, calls, input, error: None, quiet_since: None }
     }
 }
 
 /// The future of [`Batches::process`]. It is `Send` if the source, the handler and its futures are.
 #[must_use = "futures do nothing unless polled"]
-#[pin_project(PinnedDrop)]
+#[pin_project(PinnedDrop, project = PinnedProcess)]
 pub struct Process<S, T, E, F, Fut> {
     #[pin]
     batches: Batches<S, T, E>,
     calls: Calls<T, F, Fut>,
-    sources: Sources,
-    /// The source has said how many items it has at most, as after `take`. Its end is then no request to stop.
-    has_length: bool,
-    /// A poll of the batches has reached a subscription, so no channel stands before them.
-    polls_subscription: bool,
+    input: StepInput,
     /// The first error of the source, and when it came.
     error: Option<(E, Instant)>,
     /// Since when the source has been at its end without a call having finished.
@@ -385,6 +377,14 @@ where
         self.advance(key.shard, BatchParts::new(batch, self.id, self.sink, self.own_limits.is_some()));
     }
 
+    /// Goes on with a batch whose call has finished.
+    fn finish(&mut self, shard: usize, parts: BatchParts<T>, has_succeeded: bool) {
+        if has_succeeded {
+            self.pace = HalvingPace::default();
+        }
+        self.advance(shard, parts);
+    }
+
     /// Goes on with a batch: calls the handler with its next part, rests, or leaves the shard to the next batch.
     fn advance(&mut self, shard: usize, mut parts: BatchParts<T>) {
         let now = Instant::now();
@@ -442,20 +442,6 @@ where
         }
     }
 
-    /// Until when calls may run after the source has failed at this time.
-    fn deadline(&self, failed_at: Instant) -> Instant {
-        let shard = self.last_shard.as_ref().filter(|shard| shard.can_settle());
-        failed_at + shard.map_or(Duration::ZERO, |shard| shard.settings().drain_timeout)
-    }
-
-    /// Until when the running calls are awaited, if a step has cut a running subscription off and none has finished
-    /// since this time. A bounded read is a job, which waits for its calls.
-    fn patience(&self, quiet_since: Instant) -> Option<Instant> {
-        let shard =
-            self.last_shard.as_ref().filter(|shard| shard.is_running() && shard.settings().stop_at.is_none())?;
-        Some(quiet_since + shard.settings().drain_timeout)
-    }
-
     /// Waits until a rest or a pause is over, until it is time to check for shards that are leaving, or until
     /// `deadline`.
     fn poll_timer(
@@ -476,6 +462,124 @@ where
     }
 }
 
+impl<S, T, E, R, X, F, Fut> PinnedProcess<'_, S, T, E, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    F: FnMut(Arc<Batch<T>>) -> Fut,
+    Fut: Future<Output = Result<R, X>>,
+    R: Into<BatchFailures>,
+    X: Display,
+{
+    /// Runs the phases below, and begins again after each one that has made progress.
+    fn poll_end(mut self, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
+        loop {
+            // 1. The deadline of a close comes first, because a call that blocks its thread would put it off (L9).
+            if !self.calls.running.is_empty() && self.input.is_past_drain() {
+                ready!(self.input.poll_overdue(true, cx));
+                break;
+            }
+            // 2. What has waited is older than the next batch, so it takes the free slots first.
+            let now = Instant::now();
+            self.resume_due(now);
+            // 3. A call that has finished frees its slot and its shard, which decide what batch can be taken.
+            if let Poll::Ready(Some(Some((shard, parts, has_succeeded)))) = self.calls.running.poll_next_unpin(cx) {
+                *self.quiet_since = None;
+                self.calls.finish(shard, parts, has_succeeded);
+                continue;
+            }
+            // 4. The input is polled however full the step is, so that the calls of earlier steps run on (B11).
+            match self.poll_input(now, cx) {
+                Poll::Ready(Some(())) => continue,
+                Poll::Ready(None) if self.calls.is_idle() && self.error.is_none() => break,
+                Poll::Ready(None) | Poll::Pending => {}
+            }
+            // 5. Only a step that has nothing to start or take waits, or gives its calls up.
+            if ready!(self.poll_idle(now, cx)).is_break() {
+                break;
+            }
+        }
+        self.calls.cancel();
+        Poll::Ready(self.error.take().map_or(Ok(()), |(error, _)| Err(error)))
+    }
+
+    /// Nacks what waits for a shard that is leaving, and goes on with the retries and the rests that are due.
+    fn resume_due(&mut self, now: Instant) {
+        let Self { calls, batches, .. } = self;
+        if calls.recheck_at.take_if(|at| *at <= now).is_some() {
+            batches.as_mut().nack_leaving();
+            calls.retries.nack_leaving();
+            calls.wake(|_, batch| batch.parts.is_leaving());
+        }
+        calls.retries.take_due(now, |part| batches.as_mut().retry(part));
+        calls.wake(|calls, batch| batch.until <= now && calls.has_room());
+        calls.awaiting.drain(..).for_each(|shard| batches.as_mut().lift_backpressure(shard));
+    }
+
+    /// Starts the next batch of a free shard, or keeps the error that comes instead. None after the last batch.
+    fn poll_input(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<Option<()>> {
+        let Self { calls, batches, input, .. } = self;
+        let taker = if calls.has_room() { Taker::HasRoom } else { Taker::Full(calls.limits().shards) };
+        let is_free = |first: &Delivery<T>| !calls.busy.contains(&first.handle().key().shard);
+        // The batches decide when to hold their source back, because they go on filling while all slots are taken.
+        let next = input.poll(false, cx, |cx| batches.as_mut().poll_free(cx, taker, is_free));
+        if batches.has_source_ended() {
+            input.note_end();
+        }
+        match ready!(next) {
+            Some(Ok(batch)) => {
+                if let Some(first) = batch.deliveries.first() {
+                    input.note_item(first.handle());
+                }
+                calls.start(batch);
+            }
+            // What has come before the error still gets its call, or else the next start would meet the same error.
+            Some(Err(error)) => {
+                self.error.get_or_insert((error, now));
+                if input.has_overtaken_parts() {
+                    batches.as_mut().take_overtaken_parts(cx);
+                }
+                batches.as_mut().stop(!input.may_be_channel());
+            }
+            None => return Poll::Ready(None),
+        }
+        Poll::Ready(Some(()))
+    }
+
+    /// Waits for the next timer. Breaks once the step has to end: after an error, a close or a standstill.
+    fn poll_idle(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<ControlFlow<()>> {
+        let has_calls = !self.calls.running.is_empty();
+        if has_calls {
+            self.batches.as_mut().keep_moving(cx);
+        }
+        let deadline = if has_calls { self.deadline(now) } else { None };
+        let is_late = deadline.is_some_and(|deadline| deadline <= now);
+        // No retry is awaited after an error, and the error needs no warning beside it.
+        if self.error.is_some() && (is_late || !has_calls) || self.input.poll_overdue(has_calls, cx).is_ready() {
+            return Poll::Ready(ControlFlow::Break(()));
+        }
+        if is_late && let Some(shard) = &self.calls.last_shard {
+            shard.report(Notice::CallsCancelled);
+            return Poll::Ready(ControlFlow::Break(()));
+        }
+        self.calls.poll_timer(cx, self.batches.holds_records(), deadline, now).map(ControlFlow::Continue)
+    }
+
+    /// Until when the running calls are awaited, if the input has failed or ended. The wait begins at the first check.
+    fn deadline(&mut self, now: Instant) -> Option<Instant> {
+        let shard = self.calls.last_shard.as_ref()?;
+        let (awaited, since) = match self.error {
+            Some((_, failed_at)) => (Awaited::BatchesAfterError { can_settle: shard.can_settle() }, *failed_at),
+            // A close has a deadline of its own.
+            None if !self.input.has_ended() || !shard.is_running() => return None,
+            None => {
+                let is_bounded = shard.settings().stop_at.is_some();
+                (Awaited::Batches { is_bounded }, *self.quiet_since.get_or_insert(now))
+            }
+        };
+        Some(since + self.input.rule.limit(awaited, shard.settings().drain_timeout, false)?)
+    }
+}
+
 impl<S, T, E, R, X, F, Fut> Future for Process<S, T, E, F, Fut>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
@@ -487,85 +591,7 @@ where
     type Output = Result<(), E>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut this = self.project();
-        let calls = this.calls;
-        loop {
-            if !calls.running.is_empty() && this.sources.is_past_drain() {
-                ready!(this.sources.poll_overdue(true, cx));
-                break;
-            }
-            let now = Instant::now();
-            if calls.recheck_at.take_if(|at| *at <= now).is_some() {
-                this.batches.as_mut().nack_leaving();
-                calls.retries.nack_leaving();
-                calls.wake(|_, batch| batch.parts.is_leaving());
-            }
-            calls.retries.take_due(now, |part| this.batches.as_mut().retry(part));
-            calls.wake(|calls, batch| batch.until <= now && calls.has_room());
-            calls.awaiting.drain(..).for_each(|shard| this.batches.as_mut().lift_backpressure(shard));
-            if let Poll::Ready(Some(Some((shard, parts, has_succeeded)))) = calls.running.poll_next_unpin(cx) {
-                if has_succeeded {
-                    calls.pace = HalvingPace::default();
-                }
-                *this.quiet_since = None;
-                calls.advance(shard, parts);
-                continue;
-            }
-            let taker = if calls.has_room() { Taker::HasRoom } else { Taker::Full(calls.limits().shards) };
-            let is_free = |first: &Delivery<T>| !calls.busy.contains(&first.handle().key().shard);
-            let polls = hold_back::subscription_polls();
-            let asking = this.sources.ask();
-            let next = this.batches.as_mut().poll_free(cx, taker, is_free);
-            drop(asking);
-            this.sources.collect();
-            if this.batches.has_source_ended() {
-                this.sources.note_end_of_input();
-            }
-            *this.polls_subscription |= polls != hold_back::subscription_polls();
-            match next {
-                Poll::Ready(Some(Ok(batch))) => {
-                    if let Some(first) = batch.deliveries.first() {
-                        this.sources.note(first.handle());
-                    }
-                    calls.start(batch);
-                    continue;
-                }
-                Poll::Ready(Some(Err(error))) => {
-                    this.error.get_or_insert((error, now));
-                    if this.sources.has_overtaken_parts() {
-                        this.batches.as_mut().take_overtaken_parts(cx);
-                    }
-                    this.batches.as_mut().stop(*this.polls_subscription);
-                    continue;
-                }
-                Poll::Ready(None) if calls.is_idle() && this.error.is_none() => return Poll::Ready(Ok(())),
-                Poll::Ready(None) | Poll::Pending => {}
-            }
-            if !calls.running.is_empty() {
-                this.batches.as_mut().keep_moving(cx);
-            }
-            let deadline = this.error.as_ref().map(|(_, at)| calls.deadline(*at));
-            if let Some((error, _)) = this.error.take_if(|_| calls.running.is_empty() || deadline <= Some(now)) {
-                return Poll::Ready(Err(error));
-            }
-            if this.sources.poll_overdue(!calls.running.is_empty(), cx).is_ready() {
-                break;
-            }
-            let mut patience = None;
-            if this.batches.has_source_ended() && !*this.has_length && !calls.running.is_empty() {
-                patience = calls.patience(*this.quiet_since.get_or_insert(now));
-            }
-            if let Some(shard) = &calls.last_shard
-                && patience.is_some_and(|until| until <= now)
-            {
-                shard.report(Notice::CallsCancelled);
-                break;
-            }
-            let wake_at = deadline.into_iter().chain(patience).min();
-            ready!(calls.poll_timer(cx, this.batches.holds_records(), wake_at, now));
-        }
-        calls.cancel();
-        Poll::Ready(this.error.take().map_or(Ok(()), |(error, _)| Err(error)))
+        self.project().poll_end(cx)
     }
 }
 

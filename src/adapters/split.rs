@@ -15,7 +15,7 @@ use pin_project::pin_project;
 use self::held_parts::HeldParts;
 use crate::delivery::{
     Delivery,
-    step::{Buffered, HoldBack, Sources, StepId, guarded, hold_back},
+    step::{Buffered, StepId, StepInput, StepRole, guarded, poll_scope},
 };
 
 /// The delivery with what `decode` makes of its payload. None if an error has rejected it, or a panic has nacked it.
@@ -44,22 +44,14 @@ pub struct SplitEach<S, F, U> {
     pub(super) source: S,
     split: F,
     id: StepId,
-    hold_back: HoldBack,
-    sources: Sources,
+    input: StepInput,
 }
 
 impl<S, F, U> SplitEach<S, F, U> {
     pub(super) fn new(source: S, split: F) -> Self {
-        let hold_back = HoldBack::default();
-        Self {
-            parts: Buffered::default(),
-            held: HeldParts::new(hold_back.stopped.clone()),
-            source,
-            split,
-            id: StepId::unique(),
-            hold_back,
-            sources: Sources::new(),
-        }
+        let input = StepInput::new(StepRole::Works);
+        let held = HeldParts::new(input.stopped().clone());
+        Self { parts: Buffered::default(), held, source, split, id: StepId::unique(), input }
     }
 }
 
@@ -77,7 +69,7 @@ where
         let mut is_source_pending = false;
         loop {
             if let Some(next) = this.parts.records.as_slice().first() {
-                if !hold_back::is_asked_for(next.handle()) {
+                if !poll_scope::is_shard_held_back(next.handle()) {
                     this.held.note_yield();
                     return Poll::Ready(this.parts.records.next().map(Ok));
                 }
@@ -87,9 +79,9 @@ where
             let polls_source = !is_source_pending && !this.held.has_ended && !this.held.is_overfull();
             if this.held.has_ended {
                 // A sink that hangs has to learn of the end. Unless `handle` hears of it, the end has to get there.
-                let is_heard = this.sources.is_heard();
+                let is_heard = this.input.is_heard();
                 this.held.release(|shard| !is_heard || !shard.is_running() || shard.is_suspended());
-                this.sources.announce_end(this.held.len());
+                this.input.announce_end(this.held.len());
             }
             if this.held.len() > 0
                 && !(polls_source && this.held.is_running_low())
@@ -105,11 +97,7 @@ where
                 ready!(this.held.poll_recheck(cx));
                 continue;
             }
-            let asking = this.sources.ask();
-            let next = this.hold_back.poll(false, cx, |cx| this.source.as_mut().poll_next(cx));
-            drop(asking);
-            this.sources.collect();
-            match next {
+            match this.input.poll(false, cx, |cx| this.source.as_mut().poll_next(cx)) {
                 Poll::Ready(Some(Ok(delivery))) => {
                     delivery.handle().note_split();
                     // The iterator is code of the user's, too.

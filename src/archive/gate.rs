@@ -10,7 +10,7 @@ use futures::Stream;
 
 use crate::delivery::{
     Delivery,
-    step::{Buffered, HoldBack, MOST_WAITING},
+    step::{Buffered, MOST_WAITING, Polled, StepInput, StepRole},
 };
 
 /// The items that have come although the archive could not take them. Drop it before its source.
@@ -20,13 +20,12 @@ pub(crate) struct Gate<T> {
     waiting: BTreeMap<usize, VecDeque<Buffered<Option<Delivery<T>>>>>,
     /// How many items have come since the sink last had room.
     late: usize,
-    hold_back: HoldBack,
-    has_ended: bool,
+    pub(crate) input: StepInput,
 }
 
 impl<T> Gate<T> {
     pub(crate) fn new() -> Self {
-        Self { waiting: BTreeMap::new(), late: 0, hold_back: HoldBack::default(), has_ended: false }
+        Self { waiting: BTreeMap::new(), late: 0, input: StepInput::new(StepRole::Works) }
     }
 
     /// The next item of a shard that is not stopped. While the sink `is_full`, only errors pass. The sink has to poll
@@ -38,7 +37,7 @@ impl<T> Gate<T> {
         is_full: bool,
         is_stopped: impl Fn(usize) -> bool,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Delivery<T>, E>>> {
+    ) -> Polled<T, E> {
         if !is_full
             && !self.waiting.is_empty()
             && let Some(delivery) = self.take(&is_stopped)
@@ -48,28 +47,24 @@ impl<T> Gate<T> {
         if !is_full {
             self.late = 0;
         }
-        while !self.has_ended && self.late < MOST_WAITING {
-            match ready!(self.hold_back.poll(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
+        while !self.input.has_ended() && self.late < MOST_WAITING {
+            match ready!(self.input.poll_next(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
                 Some(delivery) if is_full || is_stopped(delivery.handle().key().shard) => {
                     self.late += usize::from(is_full);
                     self.keep(delivery);
                 }
                 Some(delivery) => return Poll::Ready(Some(Ok(delivery))),
-                None => self.has_ended = true,
+                None => {}
             }
         }
         if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }
-    }
-
-    pub(crate) fn has_source_ended(&self) -> bool {
-        self.has_ended
     }
 
     fn keep(&mut self, delivery: Delivery<T>) {
         let shard = delivery.handle().clone();
         let mut kept = Buffered::one(delivery);
         kept.hold.keep_read_open(&shard);
-        kept.hold.stop_shard(&shard, &self.hold_back.stopped);
+        kept.hold.stop_shard(&shard, self.input.stopped());
         self.waiting.entry(shard.key().shard).or_default().push_back(kept);
     }
 

@@ -25,10 +25,7 @@ use crate::{
     adapters::{delivery_stream_ext::DeliveryStreamExt, order::Resequence},
     archive::gate::Gate,
     config::position_sink::{OwnSink, PositionSink},
-    delivery::{
-        Delivery,
-        step::{ShardHandle, Sources},
-    },
+    delivery::{Delivery, step::ShardHandle},
     error::{KinesisError, chain::Chain},
     position::resume::SinkKey,
     subscription::descriptor::KinesisStream,
@@ -114,25 +111,20 @@ impl Archive {
         self.check_stream()?;
         files.check(&self.logs.store.to_string())?;
         let memory = Memory::new(files.total_bound(), Arc::clone(&self.sink.memory));
-        let (mut error, mut source) = (None, None);
-        let sources = Mutex::new(Sources::new());
+        let (mut error, source) = (None, Mutex::new(None));
         // An error ends the items. Their subscription lives on until the commits are done.
         let items = items.scan((), |(), item| {
-            let item = item.and_then(|item| Ok(self.admit(item, &mut source, &sources)?));
+            let item = item.and_then(|item| Ok(self.admit(item, &mut lock(&source))?));
             ready(item.map_err(|failed| error = Some(failed)).ok().map(Ok))
         });
         {
             let mut items = pin!(Resequence::new(items, true));
-            let mut gate = Gate::new();
+            let gate = Mutex::new(Gate::new());
             let queued = QueuedCommits::default();
             let items = stream::poll_fn(|cx| {
                 queued.register(cx);
                 let is_full = memory.poll_room(cx).is_pending();
-                let polled = gate.poll_next(items.as_mut(), is_full, |shard| queued.contains(shard), cx);
-                if gate.has_source_ended() {
-                    lock(&sources).note_end_of_input();
-                }
-                polled
+                lock(&gate).poll_next(items.as_mut(), is_full, |shard| queued.contains(shard), cx)
             });
             let open = |first: &Delivery<T>| OpenFiles::new(self.logs.names(first.handle().id()), &memory);
             let folds = items
@@ -141,20 +133,20 @@ impl Archive {
             let commits = Commits::new(&self.logs, &files);
             let mut committed = pin!(commits.commit_all(folds, &queued));
             let committed_or_overdue = poll_fn(|cx| {
-                let asking = lock(&sources).ask();
-                let polled = committed.as_mut().poll(cx);
-                drop(asking);
-                let mut sources = lock(&sources);
-                sources.collect();
-                match polled {
-                    Poll::Ready(result) => Poll::Ready(result),
-                    Poll::Pending => sources.poll_overdue(commits.has_unfinished(), cx).map(Ok),
+                if let Poll::Ready(result) = committed.as_mut().poll(cx) {
+                    return Poll::Ready(result);
                 }
+                let input = &mut lock(&gate).input;
+                // The resequencer may hold all items that have come through a channel.
+                if let Some(shard) = &*lock(&source) {
+                    input.note_item(shard);
+                }
+                input.poll_overdue(commits.has_unfinished(), cx).map(Ok)
             });
             committed_or_overdue.await?;
         }
         // The items are dropped by now, so a bounded read that the user has cut off has ended.
-        let read = source.and_then(|source| {
+        let read = lock(&source).take().and_then(|source| {
             let SinkKey { consumer, stream, .. } = source.sink_key();
             self.sink.take(&[consumer, stream])
         });
@@ -170,12 +162,7 @@ impl Archive {
     }
 
     /// Refuses an item for whose shard the archive has no claim. `source` is a shard of the item before.
-    fn admit<T>(
-        &self,
-        item: Delivery<T>,
-        source: &mut Option<ShardHandle>,
-        sources: &Mutex<Sources>,
-    ) -> Result<Delivery<T>, KinesisError> {
+    fn admit<T>(&self, item: Delivery<T>, source: &mut Option<ShardHandle>) -> Result<Delivery<T>, KinesisError> {
         let shard = item.handle();
         if source.as_ref().is_some_and(|source| source.shares_subscription(shard)) {
             return Ok(item);
@@ -185,7 +172,6 @@ impl Archive {
             "they come from two subscriptions; give each its own archive and prefix"
         } else if is_resumed || shard.is_ephemeral() && self.logs.stream.get().is_some() {
             *source = Some(shard.clone());
-            lock(sources).note(shard);
             return Ok(item);
         } else {
             NOT_CLAIMED

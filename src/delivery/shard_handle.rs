@@ -24,7 +24,7 @@ use crate::{
         id::{SequenceNumber, ShardId},
         sink_position::SinkPosition,
     },
-    util::{flush::FlushRequests, linger, mutex::lock},
+    util::mutex::lock,
 };
 
 /// One generation of a shard, seen from one of its records. A clone has no duty to settle.
@@ -198,9 +198,7 @@ impl ShardHandle {
             Notice::CallsCancelled => context.warn_of_cancelled_calls(),
             Notice::KeptSlot(n) => context.warn_of_kept_slot(&shard.id, n),
             Notice::DroppedParts(left) => context.warn_of_dropped_parts(left),
-            Notice::FoldWait(wait) => {
-                context.watchdog.allow(IntendedWaits { folds: linger::intended(wait), ..IntendedWaits::default() });
-            }
+            Notice::FoldWait(folds) => context.watchdog.allow(IntendedWaits { folds, ..IntendedWaits::default() }),
         }
     }
 
@@ -225,11 +223,6 @@ impl ShardHandle {
     /// Whether the subscription runs or drains.
     pub(crate) fn can_settle(&self) -> bool {
         self.state.context.lifecycle.can_settle()
-    }
-
-    /// Whether the subscription made one of these requests.
-    pub(crate) fn asks_to_flush(&self, flush: FlushRequests) -> bool {
-        flush.includes(&self.state.context.gauges.flush_request)
     }
 
     /// Whether the subscription has not been polled since its last item.

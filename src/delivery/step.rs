@@ -14,17 +14,23 @@
 //! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryPlace`], and learns whether the record stays with it.
 //! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::awaits`], and
 //!    how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
-//! 6. **It polls its source also while it is full,** through a [`HoldBack`]. If shards share one of its bounds, it
+//! 6. **It polls its source also while it is full,** through a [`StepInput`]. If shards share one of its bounds, it
 //!    stops a shard by the rule of [`Usage`], and lets the others go on.
 //! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`StepCall`] began,
 //!    and whether it has succeeded, failed or panicked. [`guarded()`] does all that for a synchronous function.
-//! 8. **It cancels its calls and ends** once its [`Sources`] say that the drain of a close has run out.
+//! 8. **It cancels its calls and ends** once its [`StepInput`] says that a close or a standstill has lasted too long.
+//!
+//! [`input`] is the only way from a step to its subscriptions. It speaks to them through the [`poll_scope`], keeps them
+//! in its [`sources`], and asks the [`end_rule`] how long to wait.
 
 mod buffered;
+mod end_rule;
 mod gap_watch;
 mod guarded;
-pub(crate) mod hold_back;
-pub(crate) mod sources;
+mod hold_back;
+mod input;
+pub(crate) mod poll_scope;
+mod sources;
 mod step_retries;
 mod watched_calls;
 
@@ -38,10 +44,12 @@ pub(crate) use crate::{
         shard_handle::{Notice, ShardHandle},
         step::{
             buffered::{Buffered, Hold, OpenRead},
+            end_rule::Awaited,
             gap_watch::{GapWatch, next_recheck, wait_at_the_end},
             guarded::{OwningCall, Panicked, cancel_calls, guarded, nack_untaken, reason_of_panic},
-            hold_back::{HoldBack, MOST_WAITING, StoppedShards},
-            sources::Sources,
+            hold_back::{MOST_WAITING, StoppedShards},
+            input::{Polled, StepInput, StepRole},
+            poll_scope::FlushRequests,
             step_retries::BeforeRetries,
             watched_calls::WatchedCalls,
         },
@@ -52,7 +60,6 @@ pub(crate) use crate::{
             nack::Nack,
             panics::Panic,
         },
-        lifecycle::CloseCause,
         progress::{
             assignment::Assignment,
             intake::Intake,

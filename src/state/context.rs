@@ -156,8 +156,8 @@ pub(crate) struct Gauges {
     last_stage: AtomicU8,
     /// The intake of the resequencer that a delivery has reached last.
     intake: Mutex<Option<IntakeWatch>>,
-    /// The number of the stream's last [request to flush](crate::util::flush).
-    pub(crate) flush_request: AtomicUsize,
+    /// The number of the stream's last request to flush.
+    pub(crate) flush_request: AtomicU64,
     /// The serial number of the shard whose set last moved a checkpoint, and when. None if that shard has failed since.
     pub(crate) last_commit: Mutex<Option<(usize, Instant)>>,
 }

@@ -18,7 +18,7 @@ use tokio::{sync::mpsc, time::Instant};
 use crate::{
     delivery::{
         Delivery,
-        step::{hold_back, sources::Introduction},
+        step::poll_scope::{self, Introduction},
     },
     error::{ErrorClass, KinesisError},
     reading::read_ahead::Pages,
@@ -41,7 +41,7 @@ use crate::{
         stats_handle::StatsHandle,
     },
     types::close_report::CloseReport,
-    util::{flush, linger, timer::Timer},
+    util::timer::Timer,
 };
 
 /// The records of all shards that this instance reads, merged into one stream. Made by
@@ -196,10 +196,9 @@ impl Subscription {
         if matches!(self.context.lifecycle.cause(), Some(CloseCause::HandleEnded)) {
             self.context.warn_of_read_after_handle();
         }
-        hold_back::count_subscription_poll();
         self.context.gauges.awaits_next_poll.store(false, Ordering::Relaxed);
         // A subscription that closes has only its error and its end to yield, and a full step needs both.
-        if hold_back::poll_is_asked(cx) && self.context.lifecycle.is_running() {
+        if poll_scope::poll_held_back(cx) && self.context.lifecycle.is_running() {
             return Poll::Pending;
         }
         if self.last_error.take_if(|class| *class != ErrorClass::Fatal).is_some() {
@@ -280,12 +279,12 @@ impl Subscription {
             return Poll::Ready(());
         }
         self.busy_until = None;
-        if self.declared_wait < linger::total() {
-            self.declared_wait = linger::total();
+        if self.declared_wait < poll_scope::total_linger() {
+            self.declared_wait = poll_scope::total_linger();
             self.context.watchdog.allow(IntendedWaits { batches: self.declared_wait, ..IntendedWaits::default() });
         }
         if admitted.next_probe.is_some() || matches!(ending, Some(Ending::Flush(_))) {
-            flush::request(&self.context.gauges.flush_request);
+            poll_scope::request_flush(&self.context);
         }
         let times = [self.check_events_at.filter(|_| admitted.redeliveries), admitted.next_probe, look_at];
         times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx))

@@ -21,9 +21,8 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        step::{Assignment, Buffered, Notice, Panicked, ShardHandle, Stage, StoppedShards},
+        step::{Assignment, Buffered, FlushRequests, Notice, Panicked, ShardHandle, Stage, StoppedShards},
     },
-    util::flush::FlushRequests,
 };
 
 /// After this many small batches that a change of key has ended, a warning says so.
@@ -74,7 +73,7 @@ impl<T> WaitingBatch<T> {
     }
 
     fn is_flushed(&self, flush: FlushRequests) -> bool {
-        flush.any() && self.shards().any(|shard| shard.asks_to_flush(flush))
+        flush.any() && self.shards().any(|shard| flush.includes(shard))
     }
 
     /// Whether a bound, a hand-over, the end of a shard or the end of the stream waits for its records.

@@ -18,9 +18,10 @@ use pin_project::pin_project;
 
 use super::{Called, Calls};
 use crate::{
+    adapters::concurrent::key_order::QueueBy,
     delivery::{
         Delivery,
-        step::{CloseCause, Sources},
+        step::{StepInput, StepRole},
     },
     error::KinesisError,
 };
@@ -33,8 +34,8 @@ pub struct Handle<S, T, F, Fut> {
     /// The source and the running calls. None once the future only waits for the subscriptions to close.
     #[pin]
     pipeline: Option<Pipeline<S, T, F, Fut>>,
-    /// The subscriptions that the future reads. Empty while the pipeline holds the subscriptions.
-    sources: Sources,
+    /// The input of the pipeline, once that is dropped.
+    input: StepInput,
     /// The first error of the source that the library does not handle.
     error: Option<KinesisError>,
     panic: Option<Box<dyn Any + Send>>,
@@ -50,7 +51,12 @@ struct Pipeline<S, T, F, Fut> {
 
 impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     pub(in crate::adapters) fn new(source: S, calls: Calls<T, F, Fut>) -> Self {
-        Self { pipeline: Some(Pipeline { calls, source }), sources: Sources::new(), error: None, panic: None }
+        Self {
+            pipeline: Some(Pipeline { calls, source }),
+            input: StepInput::new(StepRole::Handles),
+            error: None,
+            panic: None,
+        }
     }
 
     /// Calls the function for the items of one partition key one after another, in their order. An item that fails
@@ -68,7 +74,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// ```
     pub fn in_key_order(mut self) -> Self {
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.calls.work.queue_by_partition_key();
+            pipeline.calls.work.keys.queue_by = QueueBy::PartitionKey;
         }
         self
     }
@@ -90,7 +96,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.calls.set_timeout(timeout);
+            pipeline.calls.work.set_timeout(timeout);
         }
         self
     }
@@ -144,27 +150,18 @@ where
         let mut this = self.project();
         if let Some(mut pipeline) = this.pipeline.as_mut().as_pin_mut() {
             let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_end(this.error, cx)));
-            let sources = &mut pipeline.project().calls.work.sources;
-            sources.collect();
+            let input = &mut pipeline.project().calls.work.input;
             match polled {
                 Ok(Poll::Ready(())) => {}
-                Ok(Poll::Pending) => {
-                    if this.error.is_some() {
-                        sources.close(&CloseCause::InputFailed);
-                    }
-                    // Once all subscriptions have closed, the calls that have outlasted their drains are cancelled.
-                    ready!(sources.poll_reports(cx));
-                    if this.error.is_none() && sources.may_be_followed() {
-                        return Poll::Pending;
-                    }
-                }
+                // Once all subscriptions have closed, the calls that have outlasted their drains are cancelled.
+                Ok(Poll::Pending) => ready!(input.poll_closed(this.error.is_some(), cx)),
                 Err(panic) => *this.panic = Some(panic),
             }
-            sources.abandon();
-            mem::swap(this.sources, sources);
+            input.abandon();
+            mem::swap(this.input, input);
             this.pipeline.set(None);
         }
-        let outcome = ready!(this.sources.poll_outcome(cx));
+        let outcome = ready!(this.input.poll_outcome(cx));
         if let Some(panic) = this.panic.take() {
             resume_unwind(panic);
         }

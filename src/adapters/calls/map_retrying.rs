@@ -48,7 +48,7 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     /// }
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.calls.set_timeout(timeout);
+        self.calls.work.set_timeout(timeout);
         self
     }
 }

@@ -10,12 +10,12 @@ use std::{
 use futures::{Stream, stream::FusedStream};
 use pin_project::{pin_project, pinned_drop};
 
-use super::{KeyedWork, QueueBy, standstill::RetryWait};
+use super::{KeyedWork, key_order::QueueBy};
 use crate::{
     adapters::order::resequencer::Resequencer,
     delivery::{
         Delivery,
-        step::{OwningCall, StepId},
+        step::{OwningCall, StepId, StepRole},
     },
 };
 
@@ -79,7 +79,7 @@ impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
 
 impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     pub(in crate::adapters) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self {
-        let work = KeyedWork::new(queue_by, n);
+        let work = KeyedWork::new(StepRole::Works, queue_by, n);
         Self { source, f, work, id: StepId::unique() }
     }
 
@@ -91,7 +91,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     /// Raise it if some keys are much more frequent than others: more waiting deliveries mean that more other keys are
     /// found. Each one counts against [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
     pub fn max_waiting(mut self, max: usize) -> Self {
-        self.work.max_waiting = max.max(1);
+        self.work.keys.max_waiting = max.max(1);
         self
     }
 
@@ -126,7 +126,7 @@ where
                 return Poll::Ready(result);
             }
         }
-        this.work.poll_standstill(RetryWait::default(), cx).map(|()| None)
+        this.work.poll_standstill(0, false, cx).map(|()| None)
     }
 
     /// At least the running futures. Waiting deliveries may still be dropped without a result.

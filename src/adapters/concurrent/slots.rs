@@ -89,10 +89,6 @@ impl<I> Slots<I> {
         }
     }
 
-    pub(super) fn n(&self) -> usize {
-        self.n
-    }
-
     #[inline]
     pub(super) fn has_free(&self) -> bool {
         self.taken < self.n

@@ -15,7 +15,7 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        step::{Assignment, Buffered, MOST_WAITING, Notice, ShardHandle, StoppedShards, Ticket, hold_back},
+        step::{Assignment, Buffered, MOST_WAITING, Notice, ShardHandle, StoppedShards, Ticket, poll_scope},
     },
     util::timer::Timer,
 };
@@ -119,7 +119,7 @@ impl<U> HeldParts<U> {
     }
 
     fn is_held_back(&self, shard: &ShardHandle) -> bool {
-        self.stopped.contains(shard) || hold_back::is_asked_for(shard)
+        self.stopped.contains(shard) || poll_scope::is_shard_held_back(shard)
     }
 
     /// Holds the parts of a record.
@@ -164,12 +164,12 @@ impl<U> HeldParts<U> {
             self.len -= 1;
             return Some(part);
         }
-        if hold_back::poll_is_asked(cx) {
+        if poll_scope::poll_held_back(cx) {
             return None;
         }
         // A later step would nack the part of a paused shard, and all parts of its record would come again.
         let may_go = |held: &ShardParts<U>| {
-            !hold_back::poll_is_stopped(&held.shard, held.has_late_record, cx) && !held.shard.is_suspended()
+            !poll_scope::poll_stopped(&held.shard, held.has_late_record, cx) && !held.shard.is_suspended()
         };
         let turn = self.shards.iter().position(may_go)?;
         self.shards.rotate_left(turn);
@@ -188,16 +188,16 @@ impl<U> HeldParts<U> {
     /// Whether so few parts are ready to go on that the steps before the split have to begin new work now.
     pub(super) fn is_running_low(&mut self) -> bool {
         let lead = self.lead.items(Instant::now);
-        if lead == 0 || !self.released.records.is_empty() || hold_back::is_asked() {
+        if lead == 0 || !self.released.records.is_empty() || poll_scope::is_held_back() {
             return false;
         }
-        let ready = self.shards.iter().filter(|held| !hold_back::is_asked_for(&held.shard));
+        let ready = self.shards.iter().filter(|held| !poll_scope::is_shard_held_back(&held.shard));
         ready.map(|held| held.parts.records.len()).sum::<usize>() <= lead
     }
 
     /// Whether the input has yielded so many parts although a later step is full that it is polled no more.
     pub(super) fn is_overfull(&self) -> bool {
-        hold_back::is_asked() && self.lead.late().min(self.len) >= MOST_WAITING
+        poll_scope::is_held_back() && self.lead.late().min(self.len) >= MOST_WAITING
     }
 
     /// Lets the parts of these shards go on.

@@ -9,7 +9,7 @@ use crate::{
     config::timing::{
         FIRST_GAP_PROBE, GAP_PROBE_INTERVAL, LARGEST_PROBE, LONGEST_RECHECK, SHORTEST_RECHECK, STRAGGLER_WAIT,
     },
-    delivery::{shard_handle::ShardHandle, step::hold_back},
+    delivery::{shard_handle::ShardHandle, step::poll_scope},
     state::{
         progress::tracker::{Obstacle, Ticket},
         watchdog::waits::Waiter,
@@ -43,7 +43,7 @@ impl GapWatch {
     /// Tells the watchdog that the gap is still there, and probes if it is time.
     pub(crate) fn awaits(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
         // While a later step is full or has stopped the shard, the missing record is held back on purpose.
-        if hold_back::is_asked_for(shard) {
+        if poll_scope::is_shard_held_back(shard) {
             return;
         }
         shard.awaits(gap, Waiter::Resequencer, now);

@@ -1,0 +1,144 @@
+//! What the end or an error of its input means for a step (B9, L9): pure, with the time passed in.
+//!
+//! The end of the input means "finish what you have", however long that takes. Only a step that finishes nothing for
+//! `drain_timeout` cancels its calls, so that a call which hangs cannot keep the program from ending. The archive has
+//! no such limit, and a step with slots has one only in a pipeline that ends in `handle`.
+
+use tokio::time::{Duration, Instant};
+
+use crate::config::timing::{LONGEST_REPORT_GAP, UNSETTLED_LIMIT};
+
+/// What a step waits for, once its input or that of an earlier step has ended or failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Awaited {
+    /// A step with slots waits for its calls or retries. The last failure may have been a timeout.
+    Calls { has_timed_out: bool },
+    /// The items of a step with slots wait for a shard that is paused.
+    PausedShard,
+    /// A later step is full.
+    LaterStep,
+    /// An earlier step of the library still has items, and judges its own wait.
+    EarlierStep,
+    /// A combinator of another crate, which may be working on many items without yielding one.
+    Combinator,
+    /// `process` waits for its calls, while the subscription runs. It may be that of a bounded read.
+    Batches { is_bounded: bool },
+    /// `process` waits for its calls after an error, which may have ended the subscription.
+    BatchesAfterError { can_settle: bool },
+}
+
+/// What the program has said of one step.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EndRule {
+    /// The input of `map_retrying` or `process` has stated its length, as after `take`. Its end is no request to stop.
+    pub(crate) has_length: bool,
+    /// How long a call may take.
+    pub(crate) timeout: Option<Duration>,
+}
+
+impl EndRule {
+    /// How long the step may go without progress before it cancels its calls. None if it waits without a limit.
+    pub(crate) fn limit(self, awaited: Awaited, drain: Duration, has_max_attempts: bool) -> Option<Duration> {
+        // A call within its timeout does not hang: the user has said that it may take so long.
+        let own = drain.max(self.timeout.unwrap_or_default());
+        match awaited {
+            // The program has asked for a number of items, and must get them also after an outage. Calls that hang are
+            // the exception, unless `max_attempts` ends them.
+            Awaited::Calls { has_timed_out } if self.has_length && (has_max_attempts || !has_timed_out) => None,
+            Awaited::Calls { .. } | Awaited::PausedShard => Some(own),
+            Awaited::LaterStep | Awaited::EarlierStep => None,
+            Awaited::Combinator => Some(own.max(UNSETTLED_LIMIT)),
+            // A job waits for its calls.
+            Awaited::Batches { is_bounded } if is_bounded || self.has_length => None,
+            Awaited::Batches { .. } | Awaited::BatchesAfterError { can_settle: true } => Some(drain),
+            Awaited::BatchesAfterError { can_settle: false } => Some(Duration::ZERO),
+        }
+    }
+}
+
+/// The time for which a step has neither got nor finished an item.
+#[derive(Debug, Default)]
+pub(super) struct Standstill {
+    /// The last check, and the time that had counted by then.
+    checked: Option<(Instant, Duration)>,
+}
+
+impl Standstill {
+    #[inline]
+    pub(super) fn end(&mut self) {
+        self.checked = None;
+    }
+
+    /// When to check again. None once the standstill has lasted for the `limit`.
+    pub(super) fn check(&mut self, limit: Option<Duration>, now: Instant) -> Option<Instant> {
+        let Some(limit) = limit else {
+            self.end();
+            return Some(now + LONGEST_REPORT_GAP);
+        };
+        // A longer gap means that a later combinator has not polled the step, whose calls could not run then.
+        let lasted = self.checked.map_or(Duration::ZERO, |(at, lasted)| lasted + (now - at).min(LONGEST_REPORT_GAP));
+        self.checked = Some((now, lasted));
+        (lasted < limit).then(|| now + limit.saturating_sub(lasted).min(LONGEST_REPORT_GAP / 2))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // B9
+    #[test]
+    fn the_limit_is_the_drain_unless_a_setting_or_another_step_explains_the_wait() {
+        const CALLS: Awaited = Awaited::Calls { has_timed_out: false };
+        // Whether the input has a length; the timeout and the limit, in seconds.
+        let table = [
+            (CALLS, false, None, Some(20)),
+            (CALLS, false, Some(5), Some(20)),
+            (CALLS, false, Some(60), Some(60)),
+            (CALLS, true, Some(5), None),
+            (Awaited::PausedShard, true, Some(5), Some(20)),
+            (Awaited::LaterStep, false, None, None),
+            (Awaited::EarlierStep, false, None, None),
+            (Awaited::Combinator, false, None, Some(300)),
+            (Awaited::Batches { is_bounded: false }, false, None, Some(20)),
+            (Awaited::Batches { is_bounded: false }, true, None, None),
+            (Awaited::Batches { is_bounded: true }, false, None, None),
+            (Awaited::BatchesAfterError { can_settle: true }, true, None, Some(20)),
+            (Awaited::BatchesAfterError { can_settle: false }, false, None, Some(0)),
+        ];
+        for row @ (awaited, has_length, timeout, limit) in table {
+            let rule = EndRule { has_length, timeout: timeout.map(Duration::from_secs) };
+            assert_eq!(rule.limit(awaited, Duration::from_secs(20), false), limit.map(Duration::from_secs), "{row:?}");
+        }
+    }
+
+    // B9
+    #[test]
+    fn retries_are_owed_after_take_unless_calls_hang_without_a_limit() {
+        let table = [
+            (true, false, false, true),
+            (true, true, true, true),
+            (true, true, false, false),
+            (false, false, true, false),
+        ];
+        for row @ (has_length, has_timed_out, has_max_attempts, is_owed) in table {
+            let rule = EndRule { has_length, timeout: None };
+            let limit = rule.limit(Awaited::Calls { has_timed_out }, Duration::from_secs(20), has_max_attempts);
+            assert_eq!(limit.is_none(), is_owed, "{row:?}");
+        }
+    }
+
+    // B9
+    #[test]
+    fn the_time_in_which_a_step_is_held_back_or_not_polled_does_not_count() {
+        let start = Instant::now();
+        let mut standstill = Standstill::default();
+        // The second of the check, its limit, and whether the step goes on waiting.
+        let table =
+            [(0, Some(2), true), (1, None, true), (2, Some(2), true), (60, Some(2), true), (61, Some(2), false)];
+        for (second, limit, waits) in table {
+            let next = standstill.check(limit.map(Duration::from_secs), start + Duration::from_secs(second));
+            assert_eq!(next.is_some(), waits, "at {second} s");
+        }
+    }
+}

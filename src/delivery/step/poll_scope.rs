@@ -1,0 +1,249 @@
+//! All that travels through the user's combinators during one poll.
+//!
+//! `Poll` has no room for it, and combinators of other crates stand between the steps. So it travels in thread-locals,
+//! as tokio's budget does, and does not pass a channel.
+//!
+//! | towards | what | why |
+//! |---|---|---|
+//! | the source | who asks | An idle subscription has no delivery that names it, and still holds leases (B9, L9). |
+//! | the source | hold back, stopped shards | A step wants no new work to begin: see [`HoldBack`]. |
+//! | the source | linger | A step holds records on purpose, which is no stall (L10). |
+//! | the sink | subscriptions | Each answers the nearest step that asks, which passes the answer on. |
+//! | the sink | wakers | Those who have held back are woken once the step has room. |
+//! | the sink | flush | No more items come until those that were yielded are settled. |
+
+use std::{
+    cell::{Cell, RefCell},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    task::{Context, Waker},
+    time::Duration,
+};
+
+use super::hold_back::{HoldBack, StoppedShards};
+use crate::{
+    delivery::shard_handle::ShardHandle,
+    state::{context::SubscriptionContext, progress::stage::StepId},
+};
+
+/// How many requests to flush this process has made.
+static FLUSHES: AtomicU64 = AtomicU64::new(0);
+
+// The lists stand apart, because a thread-local with a destructor is slower.
+thread_local! {
+    static SCOPE: Cell<PollScope> = const { Cell::new(PollScope::EMPTY) };
+    static LAST_FLUSH: Cell<u64> = const { Cell::new(0) };
+    static LISTS: RefCell<Lists> = RefCell::default();
+}
+
+/// What the steps that are polling on this thread say to their sources.
+#[derive(Clone, Copy)]
+struct PollScope {
+    asker: Option<Asker>,
+    is_held_back: bool,
+    /// How many of the last [`Lists::stopped`] are those of these steps.
+    stops: u32,
+    /// The sum of the times for which they hold items on purpose.
+    linger: Duration,
+}
+
+impl PollScope {
+    const EMPTY: Self = Self { asker: None, is_held_back: false, stops: 0, linger: Duration::ZERO };
+}
+
+#[derive(Default)]
+struct Lists {
+    stopped: Vec<StoppedShards>,
+    /// The subscriptions that have answered, each with the step that has yet to take the answer.
+    answers: Vec<(StepId, Arc<SubscriptionContext>)>,
+    held: Vec<Waker>,
+}
+
+/// Who wants to know the subscriptions: a step, and the last one of those that are polling it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Asker {
+    step: StepId,
+    last_step: StepId,
+    is_for_handle: bool,
+}
+
+/// Restores the scope from before when it is dropped.
+pub(crate) struct OuterScope(PollScope);
+
+impl Drop for OuterScope {
+    #[inline]
+    fn drop(&mut self) {
+        SCOPE.set(self.0);
+    }
+}
+
+/// What one step adds to the scope while it polls its input. Dropping it collects the wakers of those who held back.
+pub(super) struct StepScope<'a> {
+    outer: OuterScope,
+    hold_back: &'a mut HoldBack,
+    /// If the step is full: its waker, and how many of the [`Lists::held`] belong to later steps.
+    request: Option<(&'a Waker, usize)>,
+}
+
+impl<'a> StepScope<'a> {
+    /// A step that `asks` gives its id and whether it is `handle`. One that is `full` gives its waker.
+    #[inline]
+    pub(super) fn enter(asks: Option<(StepId, bool)>, full: Option<&'a Waker>, hold_back: &'a mut HoldBack) -> Self {
+        let mut scope = SCOPE.get();
+        if let Some((step, is_handle)) = asks {
+            let last_step = scope.asker.map_or(step, |later| later.last_step);
+            scope.asker = Some(Asker { step, last_step, is_for_handle: is_handle || is_polled_by_handle() });
+        }
+        scope.is_held_back |= full.is_some();
+        if !hold_back.stopped.is_empty() {
+            LISTS.with_borrow_mut(|lists| lists.stopped.push(hold_back.stopped.clone()));
+            scope.stops += 1;
+        }
+        let request = full.map(|own| (own, LISTS.with_borrow(|lists| lists.held.len())));
+        Self { outer: OuterScope(SCOPE.replace(scope)), hold_back, request }
+    }
+}
+
+impl Drop for StepScope<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if SCOPE.get().stops > self.outer.0.stops {
+            LISTS.with_borrow_mut(|lists| lists.stopped.pop());
+        }
+        let Some((own, others)) = self.request else { return };
+        // Dropping a waker may drop its task, and with it another step. So the lists are not borrowed meanwhile.
+        let pop = |lists: &mut Lists| if lists.held.len() > others { lists.held.pop() } else { None };
+        while let Some(waker) = LISTS.with_borrow_mut(pop) {
+            self.hold_back.wake_later(waker, own);
+        }
+    }
+}
+
+/// Suspends the request to hold back until the result is dropped: the user's calls may read streams of their own.
+pub(crate) fn exempt() -> OuterScope {
+    OuterScope(SCOPE.replace(PollScope { is_held_back: false, ..SCOPE.get() }))
+}
+
+/// The side of a subscription: whom it has answered last.
+#[derive(Debug, Default)]
+pub(crate) struct Introduction(Option<Asker>);
+
+impl Introduction {
+    /// Introduces the subscription to the steps that poll it, if those are new ones. Call this at each poll.
+    #[inline]
+    pub(crate) fn answer(&mut self, context: &Arc<SubscriptionContext>) {
+        if let Some(asker) = SCOPE.get().asker.filter(|asker| self.0 != Some(*asker)) {
+            self.0 = Some(asker);
+            // The first item may be an error that carries a record (Z7).
+            context.gauges.is_handled.fetch_or(asker.is_for_handle, Relaxed);
+            LISTS.with_borrow_mut(|lists| lists.answers.push((asker.step, Arc::clone(context))));
+        }
+    }
+
+    /// Whether the `handle` that reads the subscription is polling its input right now.
+    pub(crate) fn is_in_poll_of_handle(&self) -> bool {
+        let askers = self.0.zip(SCOPE.get().asker);
+        askers.is_some_and(|(known, asker)| asker.is_for_handle && asker.last_step == known.last_step)
+    }
+}
+
+#[inline]
+pub(super) fn has_answers() -> bool {
+    LISTS.with_borrow(|lists| !lists.answers.is_empty())
+}
+
+/// Takes the subscriptions that have answered this step, and passes them on to the step that polls it.
+pub(super) fn take_answers(step: StepId) -> Vec<Arc<SubscriptionContext>> {
+    LISTS.with_borrow_mut(|Lists { answers, .. }| {
+        let own: Vec<_> = answers.extract_if(.., |(asker, _)| *asker == step).map(|(_, context)| context).collect();
+        if let Some(later) = SCOPE.get().asker {
+            answers.extend(own.iter().map(|context| (later.step, Arc::clone(context))));
+        }
+        own
+    })
+}
+
+#[inline]
+pub(super) fn is_polled_by_handle() -> bool {
+    SCOPE.get().asker.is_some_and(|asker| asker.is_for_handle)
+}
+
+/// Whether a later step is full.
+#[inline]
+pub(crate) fn is_held_back() -> bool {
+    SCOPE.get().is_held_back
+}
+
+/// Like [`is_held_back`], and wakes the caller once that step has room again.
+#[inline]
+pub(crate) fn poll_held_back(cx: &Context<'_>) -> bool {
+    if is_held_back() {
+        LISTS.with_borrow_mut(|lists| lists.held.push(cx.waker().clone()));
+    }
+    is_held_back()
+}
+
+/// Whether a later step is full, or has stopped this shard.
+#[inline]
+pub(crate) fn is_shard_held_back(shard: &ShardHandle) -> bool {
+    is_held_back() || any_later_step(|stopped| stopped.contains(shard))
+}
+
+/// Whether a later step has stopped this shard. Wakes the caller once that step lets the shard go on. Busy keys do not
+/// stop a caller that `has_other_keys`.
+pub(crate) fn poll_stopped(shard: &ShardHandle, has_other_keys: bool, cx: &Context<'_>) -> bool {
+    any_later_step(|stopped| stopped.register(shard, has_other_keys, cx.waker()))
+}
+
+#[inline]
+fn any_later_step(has_stopped: impl Fn(&StoppedShards) -> bool) -> bool {
+    let stops = SCOPE.get().stops as usize;
+    stops > 0 && LISTS.with_borrow(|lists| lists.stopped[lists.stopped.len() - stops..].iter().any(has_stopped))
+}
+
+/// What counts of a wait that the user has set. Kinesis may keep a record for only a day, so a longer wait means that
+/// the user has set no limit.
+pub(crate) fn intended_wait(wait: Duration) -> Duration {
+    if wait <= Duration::from_hours(24) { wait } else { Duration::ZERO }
+}
+
+/// Says that the caller holds its items for up to this long, until the result is dropped.
+#[inline]
+pub(crate) fn linger(wait: Duration) -> OuterScope {
+    let linger = total_linger().saturating_add(intended_wait(wait));
+    OuterScope(SCOPE.replace(PollScope { linger, ..SCOPE.get() }))
+}
+
+/// For how long the later steps together hold an item on purpose.
+#[inline]
+pub(crate) fn total_linger() -> Duration {
+    SCOPE.get().linger
+}
+
+/// Asks the later steps to yield what they hold. The subscription keeps the number of its request, by which a step
+/// behind merged streams knows whose it is.
+pub(crate) fn request_flush(context: &SubscriptionContext) {
+    LAST_FLUSH.set(FLUSHES.fetch_add(1, Relaxed) + 1);
+    context.gauges.flush_request.store(LAST_FLUSH.get(), Relaxed);
+}
+
+/// Sees the requests to flush within one poll.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FlushRequests(u64);
+
+impl FlushRequests {
+    pub(crate) fn from_now() -> Self {
+        Self(FLUSHES.load(Relaxed))
+    }
+
+    pub(crate) fn any(self) -> bool {
+        LAST_FLUSH.get() > self.0
+    }
+
+    /// Whether the subscription of this shard has made one of them.
+    pub(crate) fn includes(self, shard: &ShardHandle) -> bool {
+        (self.0 + 1..=LAST_FLUSH.get()).contains(&shard.state.context.gauges.flush_request.load(Relaxed))
+    }
+}
