@@ -32,7 +32,10 @@ use crate::{
     config::redelivery::Reason,
     delivery::{
         Delivery,
-        step::{BeforeRetries, Nack, Panic, Polled, RetryPlace, StepCall, StepId, StepRole, reason_of_panic},
+        step::{
+            BeforeRetries, Moment, Nack, Panic, Polled, RetryPlace, StepCall, StepId, StepRole, admit_start,
+            reason_of_panic,
+        },
     },
 };
 
@@ -80,9 +83,12 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
 ) -> impl Future<Output = Called<T, U>> {
     let was_running = attempt.delivery.as_ref().is_some_and(|delivery| delivery.handle().is_running());
     async move {
-        let Some(delivery) = attempt.delivery.as_ref().filter(|delivery| begins(delivery, was_running)) else {
+        let Some(delivery) = &attempt.delivery else { return Called { attempt, result: None } };
+        // The parts of a record may have waited in `split_each` for long.
+        if !admit_start(delivery.handle(), Moment::FirstPoll { was_running }) || delivery.is_part() && is_void(delivery)
+        {
             return Called { attempt, result: None };
-        };
+        }
         let call = delivery.handle().begin_call(step);
         // No reference to the delivery is kept across the await: the future would be `Send` only if `T` is `Sync`.
         let answer = 'called: {
@@ -105,22 +111,6 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         };
         Called { attempt, result }
     }
-}
-
-/// Whether a call begins at its first poll, which comes late if other calls block the thread. `was_running`: its
-/// subscription had not begun to close when the call got its slot.
-#[inline]
-fn begins<T>(delivery: &Delivery<T>, was_running: bool) -> bool {
-    let shard = delivery.handle();
-    if !shard.is_running() {
-        let is_too_late = !shard.can_settle() || was_running && shard.is_asked_to_close();
-        if is_too_late || shard.follows_one_left_without_call() {
-            shard.note_left_without_call();
-            return false;
-        }
-    }
-    // The parts of a record may have waited in `split_each` for long.
-    !delivery.is_part() || !is_void(delivery)
 }
 
 fn panicked<T>(delivery: &Delivery<T>, panic: Panic) -> (Nack, Reason) {

@@ -1,11 +1,9 @@
 //! Runs a future for each delivery: up to `n` at once, and one at a time for each key.
 //!
 //! [`KeyedWork`] polls a source and runs the futures. A delivery is [`waiting`] first for its key, in the
-//! [`key_order`], and then for one of the [`slots`]. The [`frontiers`] say whether it may still start by then.
-//! [`buffer_by`] makes a stream of the results.
+//! [`key_order`], and then for one of the [`slots`]. [`buffer_by`] makes a stream of the results.
 
 pub(crate) mod buffer_by;
-mod frontiers;
 mod kept_slot;
 pub(super) mod key_order;
 mod key_queues;
@@ -25,7 +23,6 @@ use pin_project::pin_project;
 use tokio::time::{Duration, Instant};
 
 use self::{
-    frontiers::Frontiers,
     key_order::{KeyOrder, Parts, QueueBy},
     slot_queue::ItemKind,
     slots::{Demand, ShardIndex, Slots},
@@ -36,7 +33,10 @@ use crate::{
     config::timing::LONGEST_RECHECK,
     delivery::{
         Delivery,
-        step::{Awaited, BeforeRetries, OpenRead, Outcome, Polled, StepInput, StepRole, cancel_calls, poll_scope},
+        step::{
+            Awaited, BeforeRetries, Frontiers, Moment, OpenRead, Outcome, Polled, StepInput, StepRole, admit_start,
+            cancel_calls, leave_without_call, poll_scope,
+        },
     },
     util::timer::Timer,
 };
@@ -417,12 +417,13 @@ impl<T, Fut> KeyedWork<T, Fut> {
     fn start_or_nack(&mut self, shard: ShardIndex, ready: Ready<T>, f: &mut impl MakeFuture<T, Fut>) {
         let Ready { mut buffered, start, is_orphan } = ready;
         let Some(mut delivery) = buffered.take() else { return };
+        // Records without a key mostly start at once, and do not tell the frontiers.
         if !matches!(start, Start::InQueue(_))
             && let Some(record) = self.slots.last_begun(shard)
         {
             self.frontiers.advance_to(record);
         }
-        let is_wanted = is_orphan || !delivery.handle().is_suspended() && self.frontiers.begins(&delivery);
+        let is_wanted = is_orphan || admit_start(delivery.handle(), Moment::Slot(&mut self.frontiers));
         if is_wanted && !delivery.has_failed_sibling() {
             return self.start(shard, delivery, start, f);
         }
@@ -431,8 +432,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Start::InQueue(queue) => Some(delivery.settlement(&self.keys.watch, queue)),
             Start::Retry(_, queue) => queue,
         };
-        delivery.handle().note_left_without_call();
-        delivery.nack_unseen();
+        leave_without_call(delivery);
         self.slots.remove_if_idle(shard);
         if let Some(settlement) = queue {
             self.keys.finish(&settlement);

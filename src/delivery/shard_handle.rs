@@ -244,23 +244,8 @@ impl ShardHandle {
     }
 
     /// Whether the program or a signal has asked the subscription to close.
-    pub(crate) fn is_asked_to_close(&self) -> bool {
+    pub(super) fn is_asked_to_close(&self) -> bool {
         self.state.context.lifecycle.request().is_some()
-    }
-
-    /// Notes that this record gets no call. After a request to close, the checkpoint cannot pass it any more.
-    pub(crate) fn note_left_without_call(&self) {
-        if self.is_asked_to_close() {
-            let (mut first, ticket) = (lock(&self.state.first_left), self.key().ticket);
-            *first = Some(first.map_or(ticket, |first| first.min(ticket)));
-        }
-    }
-
-    /// Whether this record follows one that was [left without a call](Self::note_left_without_call), so that the next
-    /// start would repeat its call.
-    pub(crate) fn follows_one_left_without_call(&self) -> bool {
-        let ticket = self.key().ticket;
-        lock(&self.state.first_left).is_some_and(|first| first.generation() == ticket.generation() && first < ticket)
     }
 
     /// Notes that `split_each` splits this record, and so needs to know which shards later steps have stopped.

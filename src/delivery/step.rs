@@ -10,7 +10,7 @@
 //!    records of a shard. Both are part of a [`Hold`].
 //! 3. **It asks two questions before it starts work,** through the [`ShardHandle`] of the delivery: what the
 //!    [`Assignment`] is, and whether the shard is suspended. Nothing notifies it of a change, so it asks again on a
-//!    timer while it holds records.
+//!    timer while it holds records. A record that has waited for a slot starts only if [`admit_start`] says so.
 //! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryPlace`], and learns whether the record stays with it.
 //! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::awaits`], and
 //!    how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
@@ -29,6 +29,7 @@ mod gap_watch;
 mod guarded;
 mod hold_back;
 mod input;
+mod late_start;
 pub(crate) mod poll_scope;
 mod sources;
 mod step_retries;
@@ -49,6 +50,7 @@ pub(crate) use crate::{
             guarded::{OwningCall, Panicked, cancel_calls, guarded, nack_untaken, reason_of_panic},
             hold_back::{MOST_WAITING, StoppedShards},
             input::{Polled, StepInput, StepRole},
+            late_start::{Frontiers, Moment, admit_start, leave_without_call},
             poll_scope::FlushRequests,
             step_retries::BeforeRetries,
             watched_calls::WatchedCalls,

@@ -15,7 +15,10 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        step::{Assignment, Buffered, MOST_WAITING, Notice, ShardHandle, StoppedShards, Ticket, poll_scope},
+        step::{
+            Assignment, Buffered, MOST_WAITING, Notice, ShardHandle, StoppedShards, Ticket, leave_without_call,
+            poll_scope,
+        },
     },
     util::timer::Timer,
 };
@@ -43,8 +46,7 @@ impl<U> ShardParts<U> {
             if part.handle().key().ticket <= self.last_begun {
                 self.parts.records.push_back(part);
             } else {
-                part.handle().note_left_without_call();
-                part.nack_unseen();
+                leave_without_call(part);
             }
         }
     }
