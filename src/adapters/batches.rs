@@ -272,8 +272,8 @@ impl<S, T, E> Batches<S, T, E> {
         self.filling.resequencer.feeds_sink = true;
     }
 
-    /// For a sink of the library, which needs the order whoever stores the positions.
-    pub(crate) fn of_own_sink(mut self) -> Self {
+    /// Puts all records in order, and not only those under `resume_from`.
+    pub(super) fn resequencing_all(mut self) -> Self {
         self.filling.resequencer = Resequencer::new(Scope::All);
         self
     }

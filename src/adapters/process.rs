@@ -18,6 +18,7 @@ pub(crate) mod trials;
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     fmt::{self, Display},
+    future::poll_fn,
     ops::ControlFlow,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
@@ -31,7 +32,7 @@ use pin_project::{pin_project, pinned_drop};
 use tokio::time::Instant;
 
 use self::{
-    batch_failures::BatchFailures,
+    batch_failures::{BatchFailures, CallAnswer},
     batch_parts::{BatchParts, NextStep, WriteLimits},
     halving::HalvingPace,
     part_retries::PartRetries,
@@ -140,6 +141,23 @@ where
         R: Into<BatchFailures>,
         X: Display,
     {
+        self.calling(n, handler)
+    }
+
+    /// `process(..).in_order()` for a sink of the library, which needs the order whoever stores the positions. Such a
+    /// sink gets [trials], and changes the `limits` while it runs.
+    pub(crate) fn process_in_own_sink<X: Display, Fut: Future<Output = Result<CallAnswer, X>>>(
+        self,
+        limits: Arc<Mutex<WriteLimits>>,
+        handler: impl FnMut(Arc<Batch<T>>) -> Fut,
+    ) -> impl Future<Output = Result<(), E>> {
+        let mut process = self.resequencing_all().calling(lock(&limits).shards, handler).in_order();
+        process.calls.own_limits = Some(limits);
+        let mut process = Box::pin(process);
+        poll_fn(move |cx| process.as_mut().project().poll_end(cx))
+    }
+
+    fn calling<F, Fut>(self, n: usize, handler: F) -> Process<S, T, E, F, Fut> {
         let calls = Calls {
             handler,
             id: StepId::unique(),
@@ -251,12 +269,6 @@ impl<S, T, E, F, Fut> Process<S, T, E, F, Fut> {
         self.batches.feed_sink();
         self
     }
-
-    /// For a sink of the library: it gets [trials], and sets the limits.
-    pub(crate) fn of_own_sink(mut self, limits: Arc<Mutex<WriteLimits>>) -> Self {
-        self.calls.own_limits = Some(limits);
-        self
-    }
 }
 
 /// A batch between two of its calls.
@@ -283,7 +295,7 @@ struct HandlerCall<T, Fut> {
 impl<T, Fut, R, X> Future for HandlerCall<T, Fut>
 where
     Fut: Future<Output = Result<R, X>>,
-    R: Into<BatchFailures>,
+    R: Into<CallAnswer>,
     X: Display,
 {
     type Output = Option<(usize, BatchParts<T>, bool)>;
@@ -467,7 +479,7 @@ where
     S: Stream<Item = Result<Delivery<T>, E>>,
     F: FnMut(Arc<Batch<T>>) -> Fut,
     Fut: Future<Output = Result<R, X>>,
-    R: Into<BatchFailures>,
+    R: Into<CallAnswer>,
     X: Display,
 {
     /// Runs the phases below, and begins again after each one that has made progress.

@@ -19,7 +19,10 @@ use crate::{
     adapters::{
         batches::batch::Batch,
         delivery_stream_ext::DeliveryStreamExt,
-        process::{batch_failures::BatchFailures, batch_parts::WriteLimits},
+        process::{
+            batch_failures::{BatchFailures, CallAnswer},
+            batch_parts::WriteLimits,
+        },
     },
     config::{
         position_sink::{FinalReport, OwnSink, PositionSink, ReadKey},
@@ -177,7 +180,7 @@ impl Writes {
         this: &Try,
         items: usize,
         FailedWrite { failed, reached }: FailedWrite,
-    ) -> Result<BatchFailures, Reason> {
+    ) -> Result<CallAnswer, Reason> {
         let (mut fault, mut reason, begun) = (failed.fault, failed.reason(), self.begun);
         if fault == Fault::Conflict {
             self.throttle.conflicted(this.number, begun, Instant::now());
@@ -192,32 +195,36 @@ impl Writes {
             fault = Fault::TooLarge;
             reason = Reason::because(format!("{LOSES_CONNECTION}: {reason}"));
         }
-        let mut answer = BatchFailures::unavailable(&reason);
-        match remedy(fault, Signs { is_alone, history, has_written, has_max_attempts }) {
-            Remedy::Halve if fault == Fault::Panicked => answer = BatchFailures::panicked(reason),
+        let trial = match remedy(fault, Signs { is_alone, history, has_written, has_max_attempts }) {
+            Remedy::Halve if fault == Fault::Panicked => return Ok(CallAnswer::Panicked(reason)),
             Remedy::Halve => return Err(reason),
             Remedy::Reject => {
                 shard.sink_works();
-                answer = BatchFailures::none();
-                (0..items).for_each(|part| answer.reject(part, &reason));
+                let mut rejected = BatchFailures::none();
+                (0..items).for_each(|part| rejected.reject(part, &reason));
+                return Ok(rejected.into());
             }
             Remedy::Again => {
                 shard.call_failed(&reason);
-                answer.is_again = true;
+                return Ok(CallAnswer::Again);
             }
-            Remedy::Wait(trial) => answer.trial = trial,
+            Remedy::Wait(trial) => trial,
             Remedy::Escalate(trial) => {
                 shard.sink_denied(&reason);
-                answer.trial = trial;
+                trial
             }
             Remedy::Rewind => {
                 tracing::warn!(stream = %shard.stream(), shard = %shard.id(), %reason, "the shard is claimed again");
                 shard.call_failed(&reason);
                 shard.rewind();
+                None
             }
-            Remedy::End => self.end(shard, KinesisError::invalid("sink", reason.redacted())),
-        }
-        Ok(answer)
+            Remedy::End => {
+                self.end(shard, KinesisError::invalid("sink", reason.redacted()));
+                None
+            }
+        };
+        Ok(CallAnswer::Settle(BatchFailures::unavailable(&reason), trial))
     }
 
     /// Logs the remedy, once, of a fault that slows the sink down and loses nothing.
@@ -264,20 +271,20 @@ where
         let begun = lock(writes).begin(batch, own);
         let (shard, to, this, transaction) = match begun {
             Ok((write, this)) => (write.shard.clone(), write.to.clone(), this, transact(write)),
-            Err(answer) => return std::future::ready(Ok(answer)).left_future(),
+            Err(answer) => return std::future::ready(Ok(answer.into())).left_future(),
         };
         let answer = move |outcome: Result<(), FailedWrite>| match outcome {
             Ok(()) => {
                 lock(writes).succeeded(&shard, &this, (!is_trial).then_some(to));
-                Ok(BatchFailures::none())
+                Ok(BatchFailures::none().into())
             }
             Err(failed) if !is_trial => lock(writes).failed(&shard, &this, items, failed),
             Err(FailedWrite { failed, .. }) if failed.fault.may_be_of_row() => Err(failed.reason()),
-            Err(FailedWrite { failed, .. }) => Ok(BatchFailures::unavailable(failed.reason())),
+            Err(FailedWrite { failed, .. }) => Ok(BatchFailures::unavailable(failed.reason()).into()),
         };
         transaction.map(answer).right_future()
     };
-    let written = items.batches(size)?.of_own_sink().process(n, handler).in_order().of_own_sink(limits).await;
+    let written = items.batches(size)?.process_in_own_sink(limits, handler).await;
     let (reads, ended_by) = {
         let mut writes = lock(writes);
         (std::mem::take(&mut writes.reads), writes.ended_by.take())

@@ -35,12 +35,23 @@ pub struct BatchFailures {
     /// What becomes of all records.
     all: Option<RecordEnd>,
     by_index: BTreeMap<usize, RecordEnd>,
-    /// Only from a sink of the library: the same records get another call at once.
-    pub(crate) is_again: bool,
-    /// Only from a sink of the library: the trials that precede the retry.
-    pub(crate) trial: Option<Trial>,
-    /// The handler has panicked for this reason, which halves the batch as an error does.
-    panic: Option<Reason>,
+}
+
+/// The answer to one call. A handler of the user's gives only [`BatchFailures`]; a sink of the library can say more.
+#[derive(Clone, Debug)]
+pub(crate) enum CallAnswer {
+    /// Settle the records like this. These trials precede the retry.
+    Settle(BatchFailures, Option<Trial>),
+    /// The same records get another call at once.
+    Again,
+    /// The function has panicked for this reason, which halves the batch as an error does.
+    Panicked(Reason),
+}
+
+impl<R: Into<BatchFailures>> From<R> for CallAnswer {
+    fn from(failures: R) -> Self {
+        Self::Settle(failures.into(), None)
+    }
 }
 
 /// A failure for which the handler gave no reason.
@@ -121,11 +132,6 @@ impl BatchFailures {
         self.by_index.insert(index, RecordEnd::because(Nack::Reject, reason));
     }
 
-    /// The answer of a handler that has panicked.
-    pub(crate) fn panicked(reason: Reason) -> Self {
-        Self { panic: Some(reason), ..Self::none() }
-    }
-
     /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then all
     /// records are nacked.
     fn ends(self, len: usize) -> Vec<RecordEnd> {
@@ -148,13 +154,13 @@ impl BatchFailures {
 /// index.
 pub(super) fn after_call(
     len: usize,
-    answer: Result<BatchFailures, impl Display>,
+    answer: Result<CallAnswer, impl Display>,
     may_cut: impl Fn(usize) -> bool,
 ) -> AfterCall {
     let (nack, reason) = match answer {
-        Ok(BatchFailures { panic: Some(reason), .. }) => (Nack::Panicked, reason),
-        Ok(failures) if failures.is_again => return AfterCall::Again,
-        Ok(failures) => return AfterCall::Settle(failures.ends(len)),
+        Ok(CallAnswer::Settle(failures, _)) => return AfterCall::Settle(failures.ends(len)),
+        Ok(CallAnswer::Again) => return AfterCall::Again,
+        Ok(CallAnswer::Panicked(reason)) => (Nack::Panicked, reason),
         Err(error) => (Nack::Retry(None), Reason::because(error)),
     };
     let cut = (1..len).filter(|at| may_cut(*at)).min_by_key(|at| at.abs_diff(len.div_ceil(2)));
@@ -223,7 +229,7 @@ mod tests {
             (0, Err("poison"), settled(Vec::new())),
         ];
         for (len, answer, expected) in table {
-            assert_eq!(after_call(len, answer.clone(), |_| true), expected, "{len}, {answer:?}");
+            assert_eq!(after_call(len, answer.clone().map(CallAnswer::from), |_| true), expected, "{len}, {answer:?}");
         }
         assert_eq!(
             after_call(9, Err("poison"), |at| at == 1 || at == 7),

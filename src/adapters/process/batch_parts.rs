@@ -13,7 +13,7 @@ use std::{convert::Infallible, fmt::Display, mem, panic::resume_unwind, sync::Ar
 use tokio::time::Instant;
 
 use super::{
-    batch_failures::{AfterCall, BatchFailures, RecordEnd, after_call},
+    batch_failures::{AfterCall, CallAnswer, RecordEnd, after_call},
     halving::Evidence,
     trials::{Trial, TrialEnd, Trials},
 };
@@ -222,11 +222,11 @@ impl<T> BatchParts<T> {
     }
 
     /// The handler has finished with the part that it has. Returns whether a record is done.
-    pub(super) fn called(&mut self, answer: Result<BatchFailures, impl Display>) -> bool {
+    pub(super) fn called(&mut self, answer: Result<CallAnswer, impl Display>) -> bool {
         let (deliveries, is_whole) = (&self.called.deliveries, is_for_position(&self.called));
         let may_cut = |at: usize| !is_whole || deliveries[at - 1].handle().key() != deliveries[at].handle().key();
         if let Some(trials) = self.trials.as_mut().filter(|_| !self.called.is_trial) {
-            trials.ask(answer.as_ref().ok().and_then(|answer| answer.trial));
+            trials.ask(if let Ok(CallAnswer::Settle(_, trial)) = &answer { *trial } else { None });
         }
         let then = after_call(deliveries.len(), answer, may_cut);
         self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
@@ -237,7 +237,7 @@ impl<T> BatchParts<T> {
         // A sink of the library catches the panics of the user's function itself: no record is to blame for others.
         let (Some(first), None) = (self.called.deliveries.first(), &self.trials) else { resume_unwind(panic) };
         let reason = reason_of_panic(first, self.called.deliveries.last(), panic);
-        self.called(Ok::<_, Infallible>(BatchFailures::panicked(reason)));
+        self.called(Ok::<_, Infallible>(CallAnswer::Panicked(reason)));
     }
 
     /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
