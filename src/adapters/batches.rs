@@ -33,6 +33,7 @@ use self::{
     batch_builder::{BatchBuilder, Grouping, Supply},
 };
 use super::{
+    closable::Closable,
     measure::Measure,
     order::resequencer::{Passed, Resequencer, Scope},
 };
@@ -175,7 +176,11 @@ impl<S, T, E> Batches<S, T, E> {
     }
 
     /// Batches of a subscription, which set its reads.
-    fn of_subscription(source: S, reads: ReadControl, size: usize, grouping: Grouping) -> Result<Self, KinesisError> {
+    fn of_subscription(source: S, size: usize, grouping: Grouping) -> Result<Self, KinesisError>
+    where
+        S: Closable,
+    {
+        let reads = source.subscription().read_control();
         check(size)?;
         check_bound(size, reads.max_in_flight())?;
         reads.set_limit(u32::try_from(size).unwrap_or(RECORDS_OF_A_READ));
@@ -479,7 +484,7 @@ impl Subscription {
     /// [`KinesisError::Invalid`] if `size` is outside of these limits: it names them and the value. The subscription is
     /// dropped then.
     pub fn batches(self, size: usize) -> Result<Batches, KinesisError> {
-        self.in_batches(size, Grouping::Mixed)
+        Batches::of_subscription(self, size, Grouping::Mixed)
     }
 
     /// Like [`batches`](Self::batches), but a batch holds records of one shard only, delivered under one
@@ -490,12 +495,7 @@ impl Subscription {
     ///
     /// This method fails as [`batches`](Self::batches) does.
     pub fn batches_by_shard(self, size: usize) -> Result<Batches, KinesisError> {
-        self.in_batches(size, Grouping::ByShard)
-    }
-
-    fn in_batches(self, size: usize, grouping: Grouping) -> Result<Batches, KinesisError> {
-        let reads = self.read_control();
-        Batches::of_subscription(self, reads, size, grouping)
+        Batches::of_subscription(self, size, Grouping::ByShard)
     }
 }
 
@@ -506,7 +506,7 @@ impl<F> Tolerant<F> {
     ///
     /// This method fails as [`Subscription::batches`] does.
     pub fn batches(self, size: usize) -> Result<Batches<Self>, KinesisError> {
-        self.in_batches(size, Grouping::Mixed)
+        Batches::of_subscription(self, size, Grouping::Mixed)
     }
 
     /// [`Subscription::batches_by_shard`] without the errors that the library handles.
@@ -515,12 +515,7 @@ impl<F> Tolerant<F> {
     ///
     /// This method fails as [`Subscription::batches`] does.
     pub fn batches_by_shard(self, size: usize) -> Result<Batches<Self>, KinesisError> {
-        self.in_batches(size, Grouping::ByShard)
-    }
-
-    fn in_batches(self, size: usize, grouping: Grouping) -> Result<Batches<Self>, KinesisError> {
-        let reads = self.get_ref().read_control();
-        Batches::of_subscription(self, reads, size, grouping)
+        Batches::of_subscription(self, size, Grouping::ByShard)
     }
 }
 

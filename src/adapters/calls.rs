@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, Stream};
+use futures::FutureExt;
 use tokio::time::{Instant, timeout};
 
 use self::{
@@ -48,13 +48,6 @@ struct Attempt<T> {
     before: Option<Box<BeforeRetries>>,
 }
 
-impl<T> Attempt<T> {
-    #[inline]
-    fn new(delivery: Delivery<T>, before: Option<Box<BeforeRetries>>) -> Self {
-        Self { delivery: Some(delivery), before }
-    }
-}
-
 impl<T> Drop for Attempt<T> {
     #[inline]
     fn drop(&mut self) {
@@ -77,11 +70,13 @@ pub struct Called<T, U> {
 
 fn call<T, U, X: FunctionError<Kind>, Kind>(
     f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
-    attempt: Attempt<T>,
+    delivery: Delivery<T>,
+    before: Option<Box<BeforeRetries>>,
     step: StepId,
     limit: Option<Duration>,
 ) -> impl Future<Output = Called<T, U>> {
-    let was_running = attempt.delivery.as_ref().is_some_and(|delivery| delivery.handle().is_running());
+    let was_running = delivery.handle().is_running();
+    let attempt = Attempt { delivery: Some(delivery), before };
     async move {
         let Some(delivery) = &attempt.delivery else { return Called { attempt, result: None } };
         // The parts of a record may have waited in `split_each` for long.
@@ -122,21 +117,13 @@ fn too_slow(limit: Duration) -> (Nack, Reason) {
     (Nack::TimedOut, reason)
 }
 
-/// Which deliveries are retried in place. The others are redelivered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum InPlace {
-    All,
-    Parts,
-}
-
 /// The running calls of one step, and its retries. Drop it before its source.
 pub(super) struct Calls<T, F, Fut> {
     pub(super) work: KeyedWork<T, Fut>,
     retries: RetryQueue<T>,
     f: F,
     /// [`call`], whose future has no name.
-    call: fn(F, Attempt<T>, StepId, Option<Duration>) -> Fut,
-    in_place: InPlace,
+    call: fn(F, Delivery<T>, Option<Box<BeforeRetries>>, StepId, Option<Duration>) -> Fut,
     /// The last failure was a timeout.
     has_timed_out: bool,
     id: StepId,
@@ -145,26 +132,16 @@ pub(super) struct Calls<T, F, Fut> {
 pub(super) fn calls<T, U, X, Kind, F>(
     n: usize,
     f: F,
-    in_place: InPlace,
+    role: StepRole,
 ) -> Calls<T, F, impl Future<Output = Called<T, U>> + use<T, U, X, Kind, F>>
 where
     F: AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     X: FunctionError<Kind>,
 {
-    let work = match in_place {
-        InPlace::All => KeyedWork::new(StepRole::Works, QueueBy::Nothing, n),
-        // A single slot keeps the order of a resequencer, although deliveries wait here while one of them fails.
-        InPlace::Parts if n <= 1 => KeyedWork::new(StepRole::Handles, QueueBy::ResequencedShard, n),
-        InPlace::Parts => KeyedWork::new(StepRole::Handles, QueueBy::Nothing, n),
-    };
-    Calls { work, retries: RetryQueue::new(), f, call, in_place, has_timed_out: false, id: StepId::unique() }
-}
-
-impl<T, F, Fut> Calls<T, F, Fut> {
-    /// How many deliveries wait for a retry.
-    pub(super) fn retries(&self) -> usize {
-        self.retries.len()
-    }
+    // A single slot keeps the order of a resequencer, although deliveries wait here while one of them fails.
+    let queue_by = if role == StepRole::Handles && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
+    let work = KeyedWork::new(role, queue_by, n);
+    Calls { work, retries: RetryQueue::new(), f, call, has_timed_out: false, id: StepId::unique() }
 }
 
 impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
@@ -182,8 +159,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
                 self.restart_due();
             }
             let limit = self.work.input.rule.timeout;
-            let mut call =
-                |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.id, limit);
+            let mut call = |delivery, before| (self.call)(self.f.clone(), delivery, before, self.id, limit);
             match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     let Some((result, mut delivery)) =
@@ -219,11 +195,6 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         }
     }
 
-    /// The most items that may still come.
-    pub(super) fn most(&self, source: &impl Stream) -> Option<usize> {
-        self.work.most(source)?.checked_add(self.retries.len())
-    }
-
     #[inline]
     fn succeeded(&mut self, delivery: &mut Delivery<T>, before: Option<&BeforeRetries>) {
         self.retries.succeeded();
@@ -240,7 +211,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         (mut nack, reason): (Nack, Reason),
         queue: BusyQueue,
     ) {
-        if self.in_place == InPlace::Parts && !delivery.is_part() {
+        // `handle` retries only parts in place. No step follows it, so a whole record can be redelivered.
+        if self.work.input.role == StepRole::Handles && !delivery.is_part() {
             drop(delivery.nack_in_place(self.id, nack, reason, RetryPlace::Stream));
             return self.work.release(queue);
         }
@@ -260,7 +232,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     fn restart_due(&mut self) {
         let now = Instant::now();
         let limit = self.work.input.rule.timeout;
-        let mut call = |delivery, before| (self.call)(self.f.clone(), Attempt::new(delivery, before), self.id, limit);
+        let mut call = |delivery, before| (self.call)(self.f.clone(), delivery, before, self.id, limit);
         while let Some(due) = self.retries.next(self.work.has_slot(), now) {
             match due {
                 Due::Again(delivery, before, queue) => self.work.retry(delivery, before, queue, &mut call),

@@ -128,13 +128,13 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     /// Whether the source has ended and all futures have finished.
     pub(super) fn is_done(&self) -> bool {
-        self.input.has_ended() && self.running.is_empty() && self.waiting() == 0
+        self.input.has_ended && self.running.is_empty() && self.waiting() == 0
     }
 
     /// The most futures that may still finish.
     pub(super) fn most(&self, source: &impl Stream) -> Option<usize> {
         let here = self.running.len() + self.waiting() + self.keys.resequencer.len();
-        let has_source = self.keys.resequencer.has_source() && !self.input.has_ended();
+        let has_source = self.keys.resequencer.has_source() && !self.input.has_ended;
         if has_source { source.size_hint().1?.checked_add(here) } else { Some(here) }
     }
 
@@ -176,7 +176,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             self.keys.apply_settlements(cx);
         }
         // False once the input has nothing more for this poll.
-        let mut has_input = !self.input.has_ended();
+        let mut has_input = !self.input.has_ended;
         // How many futures ran when they were last found pending.
         let mut pending = None;
         loop {
@@ -196,7 +196,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             } else if self.has_silent_waits() {
                 // 4. With nothing to start or take, the step waits: on a timer, if nothing else would wake it.
                 ready!(self.poll_recheck(cx));
-                has_input = !self.input.has_ended();
+                has_input = !self.input.has_ended;
             } else {
                 return self.poll_idle(is_held_back, cx).map(|()| None);
             }
@@ -327,7 +327,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// Waits while the step can start nothing and take nothing. Ready once the step has ended.
     fn poll_idle(&mut self, is_held_back: bool, cx: &mut Context<'_>) -> Poll<()> {
         let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
-        if self.input.has_ended() && !has_work {
+        if self.input.has_ended && !has_work {
             self.input.announce_end(0);
             if let Some(blocked @ 1..) = self.keys.blocked.replace(0) {
                 self.input.warn_of_blocked_items(blocked);
@@ -348,7 +348,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         let calls = self.running.len() + retries;
         let awaited = if poll_scope::is_held_back() {
             Awaited::LaterStep
-        } else if !self.input.has_ended() && self.slots.has_free() && self.waiting() == 0 {
+        } else if !self.input.has_ended && self.slots.has_free() && self.waiting() == 0 {
             // A step that still takes items does not keep the end of the input from reaching it.
             Awaited::EarlierStep
         } else if calls > 0 {
@@ -377,7 +377,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// Lets a queue go on, unless its delivery was nacked.
     #[inline]
     pub(super) fn release(&mut self, queue: BusyQueue) {
-        self.input.note_progress();
+        self.input.standstill.end();
         let Some(settlement) = queue else { return };
         self.keys.finish(&settlement);
         if settlement.outcome() == Outcome::Nacked {

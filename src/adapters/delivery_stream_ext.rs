@@ -6,7 +6,7 @@ use futures::Stream;
 
 use super::{
     batches::{Batches, batch_builder::Grouping},
-    calls::{Called, InPlace, calls, handle::Handle, handler_error::FunctionError, map_retrying::MapRetrying},
+    calls::{Called, calls, handle::Handle, handler_error::FunctionError, map_retrying::MapRetrying},
     closable::Closable,
     concurrent::{buffer_by::BufferBy, key_order::QueueBy},
     fold::FoldByShard,
@@ -15,7 +15,10 @@ use super::{
     split::{DecodeEach, FilterAcking, SplitEach},
 };
 use crate::{
-    delivery::{Delivery, step::StepId},
+    delivery::{
+        Delivery,
+        step::{StepId, StepRole},
+    },
     error::KinesisError,
 };
 
@@ -106,7 +109,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         X: FunctionError<Kind>,
         E: Into<KinesisError>,
     {
-        let calls = calls(n, f, InPlace::Parts);
+        let calls = calls(n, f, StepRole::Handles);
         Handle::new(self, calls)
     }
 
@@ -148,7 +151,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
         X: FunctionError<Kind>,
     {
-        let mut calls = calls(n, f, InPlace::All);
+        let mut calls = calls(n, f, StepRole::Works);
         calls.work.input.rule.has_length = self.size_hint().1.is_some();
         MapRetrying::new(self, calls)
     }

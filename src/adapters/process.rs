@@ -389,14 +389,6 @@ where
         self.advance(key.shard, BatchParts::new(batch, self.id, self.sink, self.own_limits.is_some()));
     }
 
-    /// Goes on with a batch whose call has finished.
-    fn finish(&mut self, shard: usize, parts: BatchParts<T>, has_succeeded: bool) {
-        if has_succeeded {
-            self.pace = HalvingPace::default();
-        }
-        self.advance(shard, parts);
-    }
-
     /// Goes on with a batch: calls the handler with its next part, rests, or leaves the shard to the next batch.
     fn advance(&mut self, shard: usize, mut parts: BatchParts<T>) {
         let now = Instant::now();
@@ -496,7 +488,10 @@ where
             // 3. A call that has finished frees its slot and its shard, which decide what batch can be taken.
             if let Poll::Ready(Some(Some((shard, parts, has_succeeded)))) = self.calls.running.poll_next_unpin(cx) {
                 *self.quiet_since = None;
-                self.calls.finish(shard, parts, has_succeeded);
+                if has_succeeded {
+                    self.calls.pace = HalvingPace::default();
+                }
+                self.calls.advance(shard, parts);
                 continue;
             }
             // 4. The input is polled however full the step is, so that the calls of earlier steps run on (B11).
@@ -550,7 +545,7 @@ where
                 if input.has_overtaken_parts() {
                     batches.as_mut().take_overtaken_parts(cx);
                 }
-                batches.as_mut().stop(!input.may_be_channel());
+                batches.as_mut().stop(!input.may_be_channel);
             }
             None => return Poll::Ready(None),
         }
@@ -582,7 +577,7 @@ where
         let (awaited, since) = match self.error {
             Some((_, failed_at)) => (Awaited::BatchesAfterError { can_settle: shard.can_settle() }, *failed_at),
             // A close has a deadline of its own.
-            None if !self.input.has_ended() || !shard.is_running() => return None,
+            None if !self.input.has_ended || !shard.is_running() => return None,
             None => {
                 let is_bounded = shard.settings().stop_at.is_some();
                 (Awaited::Batches { is_bounded }, *self.quiet_since.get_or_insert(now))

@@ -47,7 +47,7 @@ impl<T> Gate<T> {
         if !is_full {
             self.late = 0;
         }
-        while !self.input.has_ended() && self.late < MOST_WAITING {
+        while !self.input.has_ended && self.late < MOST_WAITING {
             match ready!(self.input.poll_next(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
                 Some(delivery) if is_full || is_stopped(delivery.handle().key().shard) => {
                     self.late += usize::from(is_full);

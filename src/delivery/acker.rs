@@ -19,8 +19,7 @@ use crate::{
     error::KinesisError,
     state::{
         failures::nack::{Disposition, Nack},
-        progress::{stage::Stage, tracker::Ticket},
-        shard::Shard,
+        progress::stage::Stage,
     },
     types::commit::Commit,
 };
@@ -52,7 +51,6 @@ impl Acker {
     pub fn split(mut self, parts: usize) -> Vec<Self> {
         self.delivered.leave_call();
         let DeliveredRecord { attempts, is_redelivery, delivered_at, history, stage, .. } = *self.delivered;
-        let ShardHandle { ticket, epoch, .. } = self.delivered.handle;
         let rank = self.rank();
         let split = if let Some(split) = self.split_record().cloned() {
             split.change(|stages| stages.add(stage, parts));
@@ -62,15 +60,14 @@ impl Acker {
             Arc::new(SplitRecord::new(self.delivered.take(), parts))
         };
         let part = |rank| {
-            let (shard, record) = (Arc::clone(&split.whole.handle.state), RecordHolder::Part(Arc::clone(&split), rank));
-            let mut part = Self::new(shard, ticket, epoch, record, attempts);
-            let delivered = &mut *part.delivered;
+            let record = RecordHolder::Part(Arc::clone(&split), rank);
+            let mut delivered = Box::new(DeliveredRecord::new(split.whole.handle.clone(), record, attempts));
             delivered.is_redelivery = is_redelivery;
             delivered.delivered_at = delivered_at;
             delivered.history = history;
             delivered.stage = stage;
             delivered.verdict.clone_from(&split.whole.verdict);
-            part
+            Self { delivered }
         };
         rank.divide(parts).map(part).collect()
     }
@@ -95,20 +92,19 @@ impl Acker {
         let DeliveredRecord { handle: ShardHandle { state: shard, ticket, .. }, .. } = &*self.delivered;
         shard.context.has_stage(stage);
         if let Some(split) = self.split_record() {
-            return part_arrives(split, before, stage);
+            let least = split.change(|stages| {
+                stages.remove(before);
+                stages.add(stage, 1);
+            });
+            return least.map_or(StageArrival::Void, |least| {
+                if least < stage { StageArrival::Partial } else { StageArrival::Whole }
+            });
         }
         self.delivered.arrived(stage);
         match shard.arrive(*ticket, stage) {
             Ok(true) => StageArrival::Next,
             Ok(false) => StageArrival::Whole,
             Err(_) => StageArrival::Void,
-        }
-    }
-
-    #[inline]
-    pub(super) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: RecordHolder, attempts: u32) -> Self {
-        Self {
-            delivered: Box::new(DeliveredRecord::new(ShardHandle { state: shard, ticket, epoch }, record, attempts)),
         }
     }
 
@@ -210,14 +206,6 @@ impl Acker {
             shard.context.warn_of_drop(&shard.id, &record.sequence_number, is_panic, becomes);
         }
     }
-}
-
-fn part_arrives(split: &SplitRecord, from: Stage, to: Stage) -> StageArrival {
-    let least = split.change(|stages| {
-        stages.remove(from);
-        stages.add(to, 1);
-    });
-    least.map_or(StageArrival::Void, |least| if least < to { StageArrival::Partial } else { StageArrival::Whole })
 }
 
 /// What the library is doing around a drop on this thread.

@@ -15,7 +15,7 @@ use crate::{
     dead_letters::dead_letter::DeadLetter,
     delivery::{
         acker::{Acker, StageArrival},
-        delivered_record::{RecordHolder, RetryPlace, SplitRecord},
+        delivered_record::{DeliveredRecord, RecordHolder, RetryPlace, SplitRecord},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
@@ -105,9 +105,10 @@ impl<T> Payload<T> {
 impl Delivery {
     #[inline]
     pub(crate) fn new(shard: Arc<Shard>, ticket: Ticket, epoch: u64, record: Kept, attempts: u32) -> Self {
-        let mut acker = Acker::new(shard, ticket, epoch, RecordHolder::Whole(record), attempts);
-        acker.delivered.open_verdict();
-        Self { payload: Payload::KEPT, acker }
+        let handle = ShardHandle { state: shard, ticket, epoch };
+        let mut delivered = Box::new(DeliveredRecord::new(handle, RecordHolder::Whole(record), attempts));
+        delivered.open_verdict();
+        Self { payload: Payload::KEPT, acker: Acker { delivered } }
     }
 
     /// A redelivery of this record.

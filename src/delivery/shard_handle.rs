@@ -243,11 +243,6 @@ impl ShardHandle {
         self.state.context.lifecycle.is_running()
     }
 
-    /// Whether the program or a signal has asked the subscription to close.
-    pub(super) fn is_asked_to_close(&self) -> bool {
-        self.state.context.lifecycle.request().is_some()
-    }
-
     /// Notes that `split_each` splits this record, and so needs to know which shards later steps have stopped.
     pub(crate) fn note_split(&self) {
         self.state.context.gauges.is_split.store(true, Ordering::Relaxed);

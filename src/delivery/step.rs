@@ -20,8 +20,8 @@
 //!    and whether it has succeeded, failed or panicked. [`guarded()`] does all that for a synchronous function.
 //! 8. **It cancels its calls and ends** once its [`StepInput`] says that a close or a standstill has lasted too long.
 //!
-//! [`input`] is the only way from a step to its subscriptions. It speaks to them through the [`poll_scope`], keeps them
-//! in its [`sources`], and asks the [`end_rule`] how long to wait.
+//! [`input`] is the only way from a step to its subscriptions. It speaks to them through the [`poll_scope`], keeps each
+//! as a [`source`], and asks the [`end_rule`] how long to wait.
 
 mod buffered;
 mod end_rule;
@@ -31,7 +31,7 @@ mod hold_back;
 mod input;
 mod late_start;
 pub(crate) mod poll_scope;
-mod sources;
+mod source;
 mod step_retries;
 mod watched_calls;
 

@@ -62,7 +62,7 @@ pub(crate) enum CloseCause {
     Rejections(KinesisError),
 }
 
-/// The stage of a subscription, which only moves forward, and what has moved it.
+/// The stage of a subscription, which only moves forward, and what has moved it. Its waits are cancel safe.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
     stage: Watched<LifecycleStage>,
@@ -178,10 +178,6 @@ impl Lifecycle {
     }
 
     /// Waits until closing begins. Returns the time until which deliveries may be settled.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe: it changes nothing.
     pub(crate) async fn closing(&self) -> Instant {
         let closing = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Running => None,
@@ -192,10 +188,6 @@ impl Lifecycle {
     }
 
     /// Waits until the time of the drain is up, which a second signal brings forward.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe: it changes nothing.
     pub(crate) async fn drain_ends(&self) {
         let planned = self.closing().await;
         let is_ended = self.stage.wait_for(|stage| match stage {
@@ -206,10 +198,6 @@ impl Lifecycle {
     }
 
     /// Waits until there is a [request](Self::request), and its time is up.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe: it changes nothing.
     pub(crate) async fn request_expires(&self) {
         let Some(planned) = self.request.wait_for(|request| *request).await else { return };
         let is_ended = self.request.wait_for(|request| request.filter(|request| request.until <= Instant::now()));
@@ -217,10 +205,6 @@ impl Lifecycle {
     }
 
     /// Waits until the subscription is over.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe: it changes nothing.
     pub(crate) async fn over(&self) -> Arc<CloseReport> {
         let over = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Over(report) => Some(Arc::clone(report)),

@@ -1,8 +1,4 @@
 //! Records that are delivered and settled together.
-//!
-//! **An error passes the batch that is being filled,** because it does not have to wait; a fatal error is yielded after
-//! the batch, as the end of the stream is. Records that no handler saw are nacked, whatever a drop means for this
-//! subscription.
 
 use std::{
     fmt::{self, Display},

@@ -5,7 +5,6 @@
 //! `take_until`, is followed by a close once its items are finished.
 
 use std::{
-    any::Any,
     fmt, mem,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
@@ -21,7 +20,7 @@ use crate::{
     adapters::concurrent::key_order::QueueBy,
     delivery::{
         Delivery,
-        step::{StepInput, StepRole},
+        step::{Panic, StepInput, StepRole},
     },
     error::KinesisError,
 };
@@ -38,7 +37,7 @@ pub struct Handle<S, T, F, Fut> {
     input: StepInput,
     /// The first error of the source that the library does not handle.
     error: Option<KinesisError>,
-    panic: Option<Box<dyn Any + Send>>,
+    panic: Option<Panic>,
 }
 
 #[pin_project]

@@ -67,7 +67,7 @@ where
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (0, self.calls.most(&self.source))
+        (0, self.calls.work.most(&self.source).and_then(|most| most.checked_add(self.calls.retries.len())))
     }
 }
 
@@ -76,7 +76,7 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for MapRetrying<S, T, F, Fut> {
         f.debug_struct("MapRetrying")
             .field("source", &self.source)
             .field("running", &self.calls.work.running())
-            .field("retries", &self.calls.retries())
+            .field("retries", &self.calls.retries.len())
             .finish_non_exhaustive()
     }
 }

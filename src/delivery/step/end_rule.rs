@@ -58,14 +58,16 @@ impl EndRule {
 
 /// The time for which a step has neither got nor finished an item.
 #[derive(Debug, Default)]
-pub(super) struct Standstill {
+pub(crate) struct Standstill {
+    /// How often earlier steps had been polled with their last items, at the last check.
+    pub(super) busy_polls: usize,
     /// The last check, and the time that had counted by then.
     checked: Option<(Instant, Duration)>,
 }
 
 impl Standstill {
     #[inline]
-    pub(super) fn end(&mut self) {
+    pub(crate) fn end(&mut self) {
         self.checked = None;
     }
 

@@ -1,22 +1,30 @@
 //! The input of a step: polls it, holds it back, finds its subscriptions, and says when the step has to end.
+//!
+//! A step finds a subscription in the [scope](poll_scope) of a poll. Behind a channel, only a delivery names it.
 
 use std::{
-    sync::atomic::Ordering::Relaxed,
-    task::{Context, Poll, ready},
+    mem,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    task::{Context, Poll, Waker, ready},
 };
 
+use futures::FutureExt;
 use tokio::time::Instant;
 
 use super::{
     end_rule::{Awaited, EndRule, Standstill},
     hold_back::{HoldBack, StoppedShards},
     poll_scope::{self, StepScope},
-    sources::Sources,
+    source::Source,
 };
 use crate::{
     delivery::{record::Delivery, shard_handle::ShardHandle},
     error::KinesisError,
-    state::lifecycle::CloseCause,
+    state::{
+        context::SubscriptionContext,
+        lifecycle::{CloseCause, input_end::AnnouncedEnd},
+        progress::stage::StepId,
+    },
     util::timer::Timer,
 };
 
@@ -34,29 +42,34 @@ pub(crate) enum StepRole {
     Handles,
 }
 
-/// The side of one step that faces its source. The step owns the source, and polls it only through this type.
+/// The side of one step that faces its source. The step owns the source, and polls it through this type.
 pub(crate) struct StepInput {
+    pub(crate) role: StepRole,
     pub(crate) rule: EndRule,
-    role: StepRole,
+    id: StepId,
     hold_back: HoldBack,
-    sources: Sources,
-    has_ended: bool,
-    standstill: Standstill,
-    /// How often earlier steps had been polled with their last items, at the last check of the standstill.
-    busy_polls: usize,
+    sources: Vec<Source>,
+    /// The input may be a channel that is still open, into which the program feeds further subscriptions.
+    pub(crate) may_be_channel: bool,
+    pub(crate) has_ended: bool,
+    /// The waker that the close of each source wakes.
+    registered: Option<Waker>,
+    pub(crate) standstill: Standstill,
     timer: Timer,
 }
 
 impl StepInput {
     pub(crate) fn new(role: StepRole) -> Self {
         Self {
-            rule: EndRule::default(),
             role,
+            rule: EndRule::default(),
+            id: StepId::unique(),
             hold_back: HoldBack::default(),
-            sources: Sources::new(role == StepRole::Handles),
+            sources: Vec::new(),
+            may_be_channel: true,
             has_ended: false,
+            registered: None,
             standstill: Standstill::default(),
-            busy_polls: 0,
             timer: Timer::default(),
         }
     }
@@ -77,14 +90,14 @@ impl StepInput {
         if !is_full {
             self.hold_back.release();
         }
-        let asks = (self.role != StepRole::Collects).then_some((self.sources.id, self.sources.is_handle));
+        let asks = (self.role != StepRole::Collects).then_some((self.id, self.role == StepRole::Handles));
         // Batches poll once for each record, and mostly have nothing to say.
         let has_message = asks.is_some() || is_full || !self.stopped().is_empty();
         let scope = has_message.then(|| StepScope::enter(asks, is_full.then_some(cx.waker()), &mut self.hold_back));
         let polled = poll(cx);
         drop(scope);
         if asks.is_some() && poll_scope::has_answers() {
-            self.sources.take_answers();
+            self.take_answers();
         }
         polled
     }
@@ -109,102 +122,167 @@ impl StepInput {
     /// Notes that an item of this shard has come.
     #[inline]
     pub(crate) fn note_item(&mut self, shard: &ShardHandle) {
-        self.sources.add(&shard.state.context);
-        self.note_progress();
-    }
-
-    /// Notes that the step has finished an item.
-    #[inline]
-    pub(crate) fn note_progress(&mut self) {
         self.standstill.end();
+        if !self.sources.iter().rev().any(|source| Arc::ptr_eq(&source.context, &shard.state.context)) {
+            self.add_source(&shard.state.context, false);
+        }
     }
 
     /// Notes that the step gets no more items.
     pub(crate) fn note_end(&mut self) {
         self.has_ended = true;
-        self.sources.note_end_of_input();
+        self.may_be_channel = false;
+        self.sources.iter().for_each(Source::warn_if_dropped);
     }
 
-    #[inline]
-    pub(crate) fn has_ended(&self) -> bool {
-        self.has_ended
+    #[cold]
+    fn take_answers(&mut self) {
+        for context in poll_scope::take_answers(self.id) {
+            self.may_be_channel = false;
+            match self.sources.iter_mut().find(|source| Arc::ptr_eq(&source.context, &context)) {
+                Some(known) => known.is_polled = true,
+                None => self.add_source(&context, true),
+            }
+        }
+    }
+
+    #[cold]
+    fn add_source(&mut self, context: &Arc<SubscriptionContext>, is_polled: bool) {
+        // A sink may outlive any number of subscriptions. Only `handle` needs their reports.
+        if self.role == StepRole::Handles {
+            context.gauges.is_handled.store(true, Relaxed);
+        } else {
+            self.sources.retain(|source| !source.context.lifecycle.is_over());
+        }
+        self.sources.push(Source::new(context, is_polled));
+        self.registered = None;
+    }
+
+    fn contexts(&self) -> impl Iterator<Item = &SubscriptionContext> {
+        self.sources.iter().map(|source| &*source.context)
+    }
+
+    /// The running subscriptions that `handle` will close once this step has ended (B9).
+    fn handled(&self) -> impl Iterator<Item = &SubscriptionContext> {
+        let is_handled = |source: &&Source| match self.role {
+            StepRole::Handles => source.context.lifecycle.is_running(),
+            StepRole::Collects | StepRole::Works => source.feeds_handle(),
+        };
+        self.sources.iter().filter(is_handled).map(|source| &*source.context)
     }
 
     /// Whether a subscription still feeds `handle` through this step, and no earlier step has announced an end.
     #[inline]
     pub(crate) fn is_open(&self) -> bool {
-        !self.has_ended && self.sources.handled().any(|context| !context.gauges.input_end.is_announced())
-    }
-
-    /// Whether the input may be a channel, which would not hold back.
-    pub(crate) fn may_be_channel(&self) -> bool {
-        self.sources.may_get_more
+        !self.has_ended && self.handled().any(|context| !context.gauges.input_end.is_announced())
     }
 
     /// Whether an error has overtaken parts that `split_each` held back.
     pub(crate) fn has_overtaken_parts(&self) -> bool {
-        self.sources.all().any(|context| context.gauges.has_overtaken_parts.load(Relaxed))
+        self.contexts().any(|context| context.gauges.has_overtaken_parts.load(Relaxed))
     }
 
     /// Whether a function fails for every record (B3), after an end of the input that may be a request to stop.
     pub(crate) fn is_stopping_in_outage(&self) -> bool {
-        !self.rule.has_length && !self.is_open() && self.sources.handled().any(|context| context.sink.fails_all())
+        !self.rule.has_length && !self.is_open() && self.handled().any(|context| context.sink.fails_all())
     }
 
     /// Tells the later steps up to `handle` that the input has ended, and how many items this step still has.
     pub(crate) fn announce_end(&mut self, items: usize) {
-        self.sources.announce_end(items);
+        for source in self.sources.iter_mut().filter(|source| self.role != StepRole::Handles && source.feeds_handle()) {
+            source.announced_end = Some(AnnouncedEnd::new(&source.context.gauges.input_end, items));
+        }
     }
 
     /// Whether a `handle` is polling this step, and so would notice an announcement at once.
     pub(crate) fn is_heard(&self) -> bool {
-        poll_scope::is_polled_by_handle() && self.sources.handled().next().is_some()
+        poll_scope::is_polled_by_handle() && self.handled().next().is_some()
     }
 
     /// Warns of the items that the step has given back because a record before them cannot be redelivered any more.
     pub(crate) fn warn_of_blocked_items(&self, left: usize) {
-        if let Some(context) = self.sources.handled().next() {
+        if let Some(context) = self.handled().next() {
             context.warn_of_blocked_items(left);
         }
-    }
-
-    /// Whether the drain of a close has run out. No call may be polled from then on: one that blocks its thread would
-    /// put the end of the close off.
-    #[inline]
-    pub(crate) fn is_past_drain(&self) -> bool {
-        self.sources.is_past_drain()
-    }
-
-    /// Ready once the step has outlasted a close, so that it has to cancel its calls and end (L9).
-    pub(crate) fn poll_overdue(&mut self, has_calls: bool, cx: &mut Context<'_>) -> Poll<()> {
-        self.sources.poll_overdue(has_calls, cx)
     }
 
     /// Ready once a step whose input is not [open](Self::is_open) has made no progress for as long as its rule allows.
     /// The step then has to give up its `items`, and a warning has said so (B9).
     pub(crate) fn poll_standstill(&mut self, mut awaited: Awaited, items: usize, cx: &mut Context<'_>) -> Poll<()> {
-        // Otherwise no `handle` waits for the step, or a close has begun, which has a deadline of its own.
-        let drains = self.sources.handled().map(|context| context.settings.drain_timeout);
-        let Some(drain) = drains.max() else { return Poll::Pending };
+        // Without a drain, no `handle` waits for the step, or a close has begun, which has a deadline of its own.
+        let Some(drain) = self.handled().map(|context| context.settings.drain_timeout).max() else {
+            return Poll::Pending;
+        };
         self.announce_end(items);
-        let ends = self.sources.handled().map(|context| &context.gauges.input_end);
-        let busy_polls = ends.map(|end| end.busy_polls()).fold(0, usize::wrapping_add);
+        let polls = self.handled().map(|context| context.gauges.input_end.busy_polls()).fold(0, usize::wrapping_add);
+        let is_unwatched = mem::replace(&mut self.standstill.busy_polls, polls) == polls;
         // No earlier step has been polled with items since the last check, so only `handle` is left to end the wait.
-        if awaited == Awaited::EarlierStep && self.role == StepRole::Handles && busy_polls == self.busy_polls {
+        if awaited == Awaited::EarlierStep && is_unwatched && self.role == StepRole::Handles {
             awaited = Awaited::Combinator;
         }
-        self.busy_polls = busy_polls;
-        let has_max_attempts = self.sources.handled().all(|context| context.settings.retries.max_attempts.is_some());
+        let has_max_attempts = self.handled().all(|context| context.settings.retries.max_attempts.is_some());
         let limit = self.rule.limit(awaited, drain, has_max_attempts);
         while let Some(at) = self.standstill.check(limit, Instant::now()) {
             ready!(self.timer.poll(at, cx));
         }
         // The warning also counts the items of the earlier steps, which are given up with these.
         self.announce_end(0);
-        if let Some(context) = self.sources.handled().max_by_key(|context| context.gauges.input_end.items()) {
+        if let Some(context) = self.handled().max_by_key(|context| context.gauges.input_end.items()) {
             context.warn_of_unfinished_items(items + context.gauges.input_end.items(), limit.unwrap_or(drain));
         }
         Poll::Ready(())
+    }
+
+    /// Whether the drain of a requested close has run out, no delivery can be settled any more, and no channel may
+    /// bring more. No call may be polled from then on: one that blocks its thread would put the end of the close off.
+    #[inline]
+    pub(crate) fn is_past_drain(&self) -> bool {
+        if self.contexts().all(|context| context.lifecycle.is_running()) {
+            return false;
+        }
+        let mut requests = self.contexts().filter_map(|context| context.lifecycle.request());
+        requests.any(|request| request.until <= Instant::now() && (request.is_signal || !self.may_be_channel))
+            && !self.contexts().any(|context| context.lifecycle.can_settle())
+    }
+
+    /// Ready once the step has to cancel its work and end (L9): the subscriptions have closed
+    /// [past their drain](Self::is_past_drain), and it `has_calls`, or some step still held deliveries. Without a
+    /// signal, an idle step goes on, because another subscription may follow.
+    pub(crate) fn poll_overdue(&mut self, has_calls: bool, cx: &mut Context<'_>) -> Poll<()> {
+        let is_registered = self.registered.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
+        if is_registered && self.contexts().all(|context| context.lifecycle.is_running()) {
+            return Poll::Pending;
+        }
+        self.registered = Some(cx.waker().clone());
+        for source in &mut self.sources {
+            _ = source.drain.poll_unpin(cx);
+            source.warn_if_dropped();
+        }
+        if self.poll_over(cx).is_pending() || !self.is_past_drain() {
+            return Poll::Pending;
+        }
+        // The subscription has warned of the deliveries that it has left in hand.
+        if self.sources.iter().filter_map(Source::report).any(|report| !report.open.is_empty()) {
+            return Poll::Ready(());
+        }
+        if !has_calls {
+            // No report counts the deliveries of a shard that has left, and the call for one of them may hang.
+            let mut requests = self.contexts().filter_map(|context| context.lifecycle.request());
+            return if requests.any(|request| request.is_signal) { Poll::Ready(()) } else { Poll::Pending };
+        }
+        if let Some(source) = self.sources.last() {
+            source.context.warn_of_cancelled_calls();
+        }
+        Poll::Ready(())
+    }
+
+    /// Ready once all subscriptions are over.
+    fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.sources.iter_mut().all(|source| source.poll_over(cx).is_ready()) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 
     /// For `handle`: ready once all subscriptions have closed, and no other one can follow. If the input `has_failed`,
@@ -213,28 +291,28 @@ impl StepInput {
         if has_failed {
             self.close(&CloseCause::InputFailed);
         }
-        ready!(self.sources.poll_reports(cx));
-        if !has_failed && self.sources.may_be_followed() { Poll::Pending } else { Poll::Ready(()) }
+        ready!(self.poll_over(cx));
+        if !has_failed && self.sources.iter().all(Source::is_used_up) { Poll::Pending } else { Poll::Ready(()) }
     }
 
-    /// For `handle`: closes the subscriptions, because it is about to drop its pipeline. That drop acknowledges nothing.
+    /// For `handle`: closes the subscriptions before it drops its pipeline. That drop acknowledges nothing.
     pub(crate) fn abandon(&mut self) {
         // A panic may have kept the last poll from taking its answers.
-        self.sources.take_answers();
+        self.take_answers();
         self.note_end();
         self.hold_back.release();
-        self.sources.all().for_each(|context| context.gauges.abandonment.abandon_all());
+        self.contexts().for_each(|context| context.gauges.abandonment.abandon_all());
         self.close(&CloseCause::HandleEnded);
     }
 
     fn close(&self, cause: &CloseCause) {
-        for context in self.sources.all().filter(|context| context.lifecycle.is_running()) {
+        for context in self.contexts().filter(|context| context.lifecycle.is_running()) {
             context.close_because(cause);
         }
     }
 
     /// For `handle`: the first failure of a subscription, once all have closed.
     pub(crate) fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), KinesisError>> {
-        self.sources.poll_outcome(cx)
+        self.poll_over(cx).map(|()| self.sources.iter().try_for_each(Source::outcome))
     }
 }

@@ -30,9 +30,9 @@ pub(crate) fn admit_start(shard: &ShardHandle, moment: Moment<'_>) -> bool {
         Moment::Slot(frontiers) => !shard.is_suspended() && frontiers.admit(shard),
         Moment::FirstPoll { .. } if shard.is_running() => true,
         Moment::FirstPoll { was_running } => {
-            let is_too_late = !shard.can_settle() || was_running && shard.is_asked_to_close();
+            let is_asked_meanwhile = was_running && shard.state.context.lifecycle.request().is_some();
             let is_before = |left: Ticket| left.shares_generation(shard.ticket) && left < shard.ticket;
-            !is_too_late && !lock(&shard.state.first_left).is_some_and(is_before)
+            shard.can_settle() && !is_asked_meanwhile && !lock(&shard.state.first_left).is_some_and(is_before)
         }
     };
     if !starts {
@@ -49,7 +49,7 @@ pub(crate) fn leave_without_call<T>(delivery: Delivery<T>) {
 
 /// After a request to close, the checkpoint cannot pass a record that is left without a call.
 fn note_left(shard: &ShardHandle) {
-    if shard.is_asked_to_close() {
+    if shard.state.context.lifecycle.request().is_some() {
         let mut first = lock(&shard.state.first_left);
         *first = Some(first.map_or(shard.ticket, |first| first.min(shard.ticket)));
     }

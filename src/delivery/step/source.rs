@@ -1,0 +1,91 @@
+//! One subscription behind the input of a step, and how far its close has come (B9, L9).
+
+use std::{
+    pin::Pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    task::{Context, Poll, ready},
+};
+
+use futures::{
+    FutureExt,
+    future::{Fuse, MaybeDone, maybe_done},
+};
+
+use crate::{
+    error::{KinesisError, service::StoreError},
+    state::{
+        context::SubscriptionContext,
+        lifecycle::{CloseCause, input_end::AnnouncedEnd},
+    },
+    types::close_report::CloseReport,
+};
+
+/// `Sync`, as the streams are that keep one.
+type Wait<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
+
+/// A subscription that a step has found.
+pub(super) struct Source {
+    pub(super) context: Arc<SubscriptionContext>,
+    report: MaybeDone<Wait<Arc<CloseReport>>>,
+    /// Completes when the drain of a requested close ends.
+    pub(super) drain: Fuse<Wait<()>>,
+    /// The step's polls reach the subscription. Otherwise its input may be a mere chunk of the deliveries.
+    pub(super) is_polled: bool,
+    pub(super) announced_end: Option<AnnouncedEnd>,
+}
+
+impl Source {
+    pub(super) fn new(context: &Arc<SubscriptionContext>, is_polled: bool) -> Self {
+        let lifecycle = Arc::clone(&context.lifecycle);
+        let report = maybe_done::<Wait<_>>(Box::pin(async move { lifecycle.over().await }));
+        let lifecycle = Arc::clone(&context.lifecycle);
+        let drain: Wait<()> = Box::pin(async move { lifecycle.request_expires().await });
+        Self { context: Arc::clone(context), report, drain: drain.fuse(), is_polled, announced_end: None }
+    }
+
+    /// Whether the subscription runs, and the step stands between it and a `handle`.
+    pub(super) fn feeds_handle(&self) -> bool {
+        self.is_polled && self.context.lifecycle.is_running() && self.context.gauges.is_handled.load(Relaxed)
+    }
+
+    /// None until the subscription is over.
+    pub(super) fn report(&self) -> Option<&Arc<CloseReport>> {
+        if let MaybeDone::Done(report) = &self.report { Some(report) } else { None }
+    }
+
+    pub(super) fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        ready!(self.report.poll_unpin(cx));
+        if let (Some(CloseCause::InputMovedOn), Some(report)) = (self.context.lifecycle.cause(), self.report()) {
+            self.context.warn_of_dropped_subscription(report.given_back.iter().map(|shard| shard.deliveries).sum());
+        }
+        Poll::Ready(())
+    }
+
+    /// Warns if a drop has closed the subscription under the step, which cannot settle its records any more.
+    pub(super) fn warn_if_dropped(&self) {
+        if let Some(&CloseCause::Dropped { unsettled }) = self.context.lifecycle.cause() {
+            self.context.warn_of_dropped_subscription(unsettled);
+        }
+    }
+
+    /// Whether the subscription has closed only because the input is done with it, and has left no call that hangs.
+    pub(super) fn is_used_up(&self) -> bool {
+        let Some(report) = self.report() else { return false };
+        let is_dropped = matches!(self.context.lifecycle.cause(), Some(CloseCause::InputMovedOn));
+        report.reached_stop || is_dropped && report.open.is_empty() && self.context.lifecycle.request().is_none()
+    }
+
+    /// Fails if the subscription has ended without its work done and stored.
+    pub(super) fn outcome(&self) -> Result<(), KinesisError> {
+        if let Some(error) = self.context.ended_by.get() {
+            return Err(error.clone());
+        }
+        let Some(report) = self.report() else { return Ok(()) };
+        if let Some(shard) = report.unsaved.first() {
+            let source = StoreError::new("the checkpoint may not be stored, so the next start may repeat records");
+            let (stream, shard) = (Arc::clone(&report.stream), Some(shard.clone()));
+            return Err(KinesisError::Store { stream, shard, action: "closing", source });
+        }
+        if self.context.settings.must_reach_stop { KinesisError::if_incomplete(Arc::clone(report)) } else { Ok(()) }
+    }
+}
