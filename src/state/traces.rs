@@ -18,66 +18,40 @@ const TARGET: &str = "kinesis_stream::trace";
 /// OpenTelemetry has no name for Kinesis yet. This one follows `aws.sns`.
 const SYSTEM: &str = "aws.kinesis";
 
+/// The span of an operation on a shard, with the fields that all have. The brackets hold its parent and its level.
+macro_rules! operation {
+    ($name:literal, $kind:literal, $shard:ident, [$($start:tt)+], $($fields:tt)+) => {
+        span!(
+            target: TARGET,
+            $($start)+,
+            $name,
+            otel.name = %format_args!("{} {}", $name, $shard.context.stream),
+            otel.kind = $kind,
+            otel.status_code = Empty,
+            messaging.system = SYSTEM,
+            messaging.operation.name = $name,
+            messaging.operation.type = $name,
+            messaging.destination.name = %$shard.context.stream,
+            messaging.destination.partition.id = %$shard.id,
+            messaging.consumer.group.name = %$shard.context.consumer,
+            $($fields)+
+        )
+    };
+}
+
 /// One `GetRecords` call.
 pub(crate) fn receive(shard: &Shard, epoch: u64) -> Span {
-    span!(
-        target: TARGET,
-        parent: None,
-        Level::DEBUG,
-        "receive",
-        otel.name = %format_args!("receive {}", shard.context.stream),
-        otel.kind = "client",
-        otel.status_code = Empty,
-        messaging.system = SYSTEM,
-        messaging.operation.name = "receive",
-        messaging.operation.type = "receive",
-        messaging.destination.name = %shard.context.stream,
-        messaging.destination.partition.id = %shard.id,
-        messaging.consumer.group.name = %shard.context.consumer,
-        messaging.batch.message_count = Empty,
-        epoch,
-    )
+    operation!("receive", "client", shard, [parent: None, Level::DEBUG], messaging.batch.message_count = Empty, epoch)
 }
 
 /// One write of a checkpoint.
 pub(crate) fn settle(shard: &Shard, epoch: u64) -> Span {
-    span!(
-        target: TARGET,
-        parent: None,
-        Level::DEBUG,
-        "settle",
-        otel.name = %format_args!("settle {}", shard.context.stream),
-        otel.kind = "client",
-        otel.status_code = Empty,
-        messaging.system = SYSTEM,
-        messaging.operation.name = "settle",
-        messaging.operation.type = "settle",
-        messaging.destination.name = %shard.context.stream,
-        messaging.destination.partition.id = %shard.id,
-        messaging.consumer.group.name = %shard.context.consumer,
-        epoch,
-    )
+    operation!("settle", "client", shard, [parent: None, Level::DEBUG], epoch)
 }
 
 /// The work on one record, below the current span.
 pub(crate) fn process(shard: &Shard, epoch: u64, record: &SequenceNumber, attempt: u32) -> Span {
-    span!(
-        target: TARGET,
-        Level::INFO,
-        "process",
-        otel.name = %format_args!("process {}", shard.context.stream),
-        otel.kind = "consumer",
-        otel.status_code = Empty,
-        messaging.system = SYSTEM,
-        messaging.operation.name = "process",
-        messaging.operation.type = "process",
-        messaging.destination.name = %shard.context.stream,
-        messaging.destination.partition.id = %shard.id,
-        messaging.consumer.group.name = %shard.context.consumer,
-        messaging.message.id = %record,
-        epoch,
-        attempt,
-    )
+    operation!("process", "consumer", shard, [Level::INFO], messaging.message.id = %record, epoch, attempt)
 }
 
 /// Notes the response of a read in its span.

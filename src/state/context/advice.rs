@@ -38,60 +38,59 @@ fn is_first(given: &AtomicBool) -> bool {
     !given.swap(true, Ordering::Relaxed)
 }
 
+/// Logs a line at this level, with the stream and the consumer of a context, unless this advice was given before.
+macro_rules! log_once {
+    ($context:ident.$advice:ident => $level:ident, $($line:tt)+) => {
+        if is_first(&$context.given_advice.$advice) {
+            tracing::$level!(stream = %$context.stream, consumer = %$context.consumer, $($line)+);
+        }
+    };
+}
+
 impl SubscriptionContext {
     /// Warns, once per subscription, that a shard lags because its reads ask for few records (R7).
     pub(crate) fn warn_of_small_reads(&self, shard: &ShardId, behind: Duration) {
-        if is_first(&self.given_advice.small_reads) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer, %shard, ?behind, read_limit = self.read_limit(),
-                "the shard falls behind while every read returns all the records it asked for, which is one batch: use \
-                 larger batches, or let reads ask for more than a batch with `keep_read_limit` (logged once)"
-            );
-        }
+        log_once!(
+            self.small_reads => warn, %shard, ?behind, read_limit = self.read_limit(),
+            "the shard falls behind while every read returns all the records it asked for, which is one batch: use \
+             larger batches, or let reads ask for more than a batch with `keep_read_limit` (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that the pages of paused shards keep the other shards from reading (A5).
     pub(crate) fn warn_of_parked_pages(&self, waited: Duration) {
-        if is_first(&self.given_advice.parked_pages) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer, ?waited, bytes_held = self.budget.held(),
-                "reads wait for room: the pages of shards that are paused or wait for the sink fill \
-                 `max_buffered_bytes`. Fix what holds those shards up, or raise the setting (logged once)"
-            );
-        }
+        log_once!(
+            self.parked_pages => warn, ?waited, bytes_held = self.budget.held(),
+            "reads wait for room: the pages of shards that are paused or wait for the sink fill \
+             `max_buffered_bytes`. Fix what holds those shards up, or raise the setting (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that batches of this size cannot fill (A5).
     pub(crate) fn warn_of_small_bound(&self, size: usize) {
-        if is_first(&self.given_advice.small_bound) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer, size, max_in_flight = self.settings.max_in_flight,
-                "batches can go out less than full: set `max_in_flight` to at least twice their size, so that one is \
-                 filled while another is worked on (logged once)"
-            );
-        }
+        log_once!(
+            self.small_bound => warn, size, max_in_flight = self.settings.max_in_flight,
+            "batches can go out less than full: set `max_in_flight` to at least twice their size, so that one is \
+             filled while another is worked on (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that a step with few slots keeps one of them from a busy shard (B10).
     pub(crate) fn warn_of_kept_slot(&self, shard: &ShardId, n: usize) {
-        if is_first(&self.given_advice.kept_slot) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer, %shard, n,
-                "a slot is kept for other shards while records of this shard wait: raise `n` of `handle`, \
-                 `map_retrying` or `buffer_by_key` by at least one (logged once)"
-            );
-        }
+        log_once!(
+            self.kept_slot => warn, %shard, n,
+            "a slot is kept for other shards while records of this shard wait: raise `n` of `handle`, \
+             `map_retrying` or `buffer_by_key` by at least one (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that `split_each` is dropped with parts that it has held back (B11).
     pub(crate) fn warn_of_dropped_parts(&self, left: usize) {
-        if is_first(&self.given_advice.dropped_parts) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer, left,
-                "`split_each` is dropped with parts left: their records come again with all their parts. If a later \
-                 step such as `take_until` ends the stream, move that step before `split_each` (logged once)"
-            );
-        }
+        log_once!(
+            self.dropped_parts => warn, left,
+            "`split_each` is dropped with parts left: their records come again with all their parts. If a later \
+             step such as `take_until` ends the stream, move that step before `split_each` (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that a step has outlived it and could not finish so many records (B12).
@@ -108,90 +107,74 @@ impl SubscriptionContext {
 
     /// Warns, once per subscription, that a drop has not acknowledged in spite of `ack_on_drop` (A2).
     pub(crate) fn warn_of_abandoned_delivery(&self) {
-        if is_first(&self.given_advice.cut_off) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer,
-                "a delivery was dropped after its subscription: it may not have been handled, so the next start \
-                 delivers it again. If it was handled, call `ack` instead of dropping it (logged once)"
-            );
-        }
+        log_once!(
+            self.cut_off => warn,
+            "a delivery was dropped after its subscription: it may not have been handled, so the next start \
+             delivers it again. If it was handled, call `ack` instead of dropping it (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that the program reads on after `handle` has closed it (B9).
     pub(crate) fn warn_of_read_after_handle(&self) {
-        if is_first(&self.given_advice.cut_off) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer,
-                "the subscription is read after `handle` has closed it: `handle` does so when its input ends, and no \
-                 more records come. If you want more, subscribe again, or use `map_retrying` or \
-                 `try_for_each_concurrent` for each portion (logged once)"
-            );
-        }
+        log_once!(
+            self.cut_off => warn,
+            "the subscription is read after `handle` has closed it: `handle` does so when its input ends, and no \
+             more records come. If you want more, subscribe again, or use `map_retrying` or \
+             `try_for_each_concurrent` for each portion (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that keyed batches go out early (A11).
     pub(crate) fn warn_of_many_groups(&self, max_groups: usize) {
-        if is_first(&self.given_advice.many_groups) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer, max_groups,
-                "more keys are active than `max_groups` of `group_by`: the oldest batch goes out early (logged once)"
-            );
-        }
+        log_once!(
+            self.many_groups => warn, max_groups,
+            "more keys are active than `max_groups` of `group_by`: the oldest batch goes out early (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that batches end early because their key changes (A11).
     pub(crate) fn warn_of_small_groups(&self) {
-        if is_first(&self.given_advice.small_groups) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer,
-                "batches are small because their keys alternate: under `resume_from`, `in_order` ends a batch at each \
-                 change of key. Group inside the handler instead of with `group_by` (logged once)"
-            );
-        }
+        log_once!(
+            self.small_groups => warn,
+            "batches are small because their keys alternate: under `resume_from`, `in_order` ends a batch at each \
+             change of key. Group inside the handler instead of with `group_by` (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that a batch was written without a position (Z4).
     pub(crate) fn warn_of_no_position(&self, shard: &ShardId) {
-        if is_first(&self.given_advice.no_position) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer, %shard,
-                "a batch without a position was acknowledged: its rows are lost unless they were written, and a \
-                 restart repeats them. Use `process(..).in_order()` (logged once)"
-            );
-        }
+        log_once!(
+            self.no_position => warn, %shard,
+            "a batch without a position was acknowledged: its rows are lost unless they were written, and a \
+             restart repeats them. Use `process(..).in_order()` (logged once)"
+        );
     }
 
     /// Logs, once per subscription, that a sink's position has passed a record that was still under way (Z4).
     pub(crate) fn warn_of_late_record(&self, shard: &ShardId) {
-        if is_first(&self.given_advice.late_record) {
-            tracing::error!(
-                stream = %self.stream, consumer = %self.consumer, %shard,
-                "a record reached the sink after a later one: the position of the sink has passed it, so it may be \
-                 lost. Put `resequence()` directly before the sink (logged once)"
-            );
-        }
+        log_once!(
+            self.late_record => error, %shard,
+            "a record reached the sink after a later one: the position of the sink has passed it, so it may be \
+             lost. Put `resequence()` directly before the sink (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that a fold had taken parts of a record that came again (A10).
     pub(crate) fn warn_of_repeated_parts(&self, shard: &ShardId) {
-        if is_first(&self.given_advice.repeated_parts) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer, %shard,
-                "a record came again after it had reached the sink: its shard is read again, and if that repeats, each \
-                 record gets its own fold. Put `resequence()` before `fold_by_shard` (logged once)"
-            );
-        }
+        log_once!(
+            self.repeated_parts => warn, %shard,
+            "a record came again after it had reached the sink: its shard is read again, and if that repeats, each \
+             record gets its own fold. Put `resequence()` before `fold_by_shard` (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that a step which keeps order has got a record after a later one (A16).
     pub(crate) fn warn_of_overtaken_record(&self, shard: &ShardId, sequence_number: &SequenceNumber) {
-        if is_first(&self.given_advice.overtaken) {
-            tracing::warn!(
-                stream = %self.stream, consumer = %self.consumer, %shard, %sequence_number,
-                "a record was overtaken before the step that keeps order: an earlier step, such as `map_retrying` or \
-                 `buffer_unordered`, reorders or nacks records. Put `resequence()` between the two (logged once)"
-            );
-        }
+        log_once!(
+            self.overtaken => warn, %shard, %sequence_number,
+            "a record was overtaken before the step that keeps order: an earlier step, such as `map_retrying` or \
+             `buffer_unordered`, reorders or nacks records. Put `resequence()` between the two (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that commits cost many writes, unless the user has chosen their rate (A4).
@@ -220,13 +203,11 @@ impl SubscriptionContext {
     /// Says, once per subscription, that a record was nacked without a reason. That may be routine, so it is no
     /// warning.
     pub(crate) fn advise_a_reason(&self, shard: &ShardId) {
-        if is_first(&self.given_advice.no_reason) {
-            tracing::info!(
-                stream = %self.stream, consumer = %self.consumer, %shard,
-                "a record was given back without a reason: use `nack_because`, so that log, health and dead letters say \
-                 why (logged once)"
-            );
-        }
+        log_once!(
+            self.no_reason => info, %shard,
+            "a record was given back without a reason: use `nack_because`, so that log, health and dead letters say \
+             why (logged once)"
+        );
     }
 
     /// Warns that a delivery was dropped unsettled, and what becomes of its record (A2, A7): once per subscription for
