@@ -145,7 +145,7 @@ impl<T, E> Filling<T, E> {
             first.handle().report(Notice::SmallBound(self.builder.size));
         }
         // A handler has kept it and nacked it. Later batches wait for it, so it can have no place before them.
-        if first.stage() == Stage::SINK && first.repeats() {
+        if first.stage() == Stage::SINK && first.take_repeat() {
             first.handle().rewind();
         }
     }

@@ -445,7 +445,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         let (settlement, before) = match start {
             Start::Keyless => (None, None),
             Start::InQueue(queue) => {
-                self.keys.overtaking.begins(queue, &delivery);
+                self.keys.overtaking.note_start(queue, &delivery);
                 (Some(delivery.settlement(&self.keys.watch, queue)), None)
             }
             Start::Retry(before, queue) => (queue, Some(before)),

@@ -81,7 +81,7 @@ impl<A> Folds<A> {
             delivery.handle().report(Notice::FoldWait(poll_scope::intended_wait(self.limits.max_wait)));
             ShardFolds::new(&delivery, stores_positions.then_some(self.sink), is_per_record, &self.stragglers)
         });
-        if folds.stores_positions() && delivery.repeats() {
+        if folds.stores_positions() && delivery.take_repeat() {
             let is_frequent = self.repeats.contains_key(&record.shard);
             self.repeats.insert(record.shard, (Instant::now(), is_frequent));
             if !folds.discard(record.ticket) {

@@ -12,7 +12,7 @@ use crate::delivery::{
 
 type Function<T, R> = dyn Fn(&Delivery<T>) -> R + Send + Sync;
 
-/// See the module.
+/// A function that gives each delivery a key or a weight.
 pub(super) struct Measure<T, R>(Box<Function<T, R>>, StepId);
 
 /// Stands for a key of the user's: 128 bits of a randomly keyed hash, so two keys never share one in practice.

@@ -374,7 +374,7 @@ where
         if let Some(overtaking) = &mut self.overtaking
             && first.stage() != Stage::SINK
         {
-            batch.deliveries.iter().for_each(|delivery| overtaking.begins(0, delivery));
+            batch.deliveries.iter().for_each(|delivery| overtaking.note_start(0, delivery));
         }
         self.blocked.remove(&key.shard);
         self.busy.insert(key.shard);

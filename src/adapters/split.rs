@@ -84,7 +84,7 @@ where
                 this.input.announce_end(this.held.len());
             }
             if this.held.len() > 0
-                && !(polls_source && this.held.is_running_low())
+                && !(polls_source && this.held.check_low_supply())
                 && let Some(part) = this.held.pop(cx)
             {
                 this.held.note_yield();

@@ -90,7 +90,7 @@ impl Acker {
         let before = mem::replace(&mut self.delivered.stage, stage);
         self.delivered.leave_call();
         let DeliveredRecord { handle: ShardHandle { state: shard, ticket, .. }, .. } = &*self.delivered;
-        shard.context.has_stage(stage);
+        shard.context.note_stage(stage);
         if let Some(split) = self.split_record() {
             let least = split.change(|stages| {
                 stages.remove(before);

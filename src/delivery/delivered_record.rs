@@ -161,15 +161,6 @@ impl DeliveredRecord {
         }
     }
 
-    /// Notes that the record is probably poison, so that its failures in this step spend attempts (B3).
-    pub(super) fn suspect(&mut self, step: StepId) {
-        let history = Some(FailureHistory::of_poison(step));
-        match &self.record {
-            RecordHolder::Whole(_) => self.history = history,
-            RecordHolder::Part(split, _) => lock(&split.verdicts).history = history,
-        }
-    }
-
     /// Notes what is known of the function that has failed the record, as its next attempt begins.
     pub(super) fn review_history(&mut self) {
         let sink = &self.handle.state.context.sink;
@@ -267,21 +258,8 @@ impl DeliveredRecord {
     }
 
     /// None for a whole record.
-    fn part_id(&self) -> Option<u64> {
+    pub(super) fn part_id(&self) -> Option<u64> {
         if let RecordHolder::Part(_, rank) = self.record { Some(rank.id()) } else { None }
-    }
-
-    /// Reports a failed call after which the delivery is not nacked.
-    pub(super) fn call_failed(&self, reason: &Reason) {
-        let setback = Setback { part: self.part_id(), ..Setback::without_pause(reason) };
-        self.handle.state.attempt_failed(self.handle.ticket, &setback, false);
-    }
-
-    /// Ends the failures of a part. Those of a whole record end when it is settled.
-    pub(super) fn recovered(&self) {
-        if let Some(part) = self.part_id() {
-            self.handle.state.part_recovered(self.handle.ticket, part);
-        }
     }
 
     /// Reports a failed attempt.

@@ -30,7 +30,7 @@ impl FailedPart {
     }
 }
 
-/// See the module.
+/// The outcomes and the stages of the parts of one record.
 #[derive(Debug, Default)]
 pub(super) struct PartVerdicts {
     /// None while no part has failed.

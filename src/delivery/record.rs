@@ -24,7 +24,7 @@ use crate::{
     position::KinesisPosition,
     state::{
         failures::{
-            evidence::Function,
+            evidence::{FailureHistory, Function},
             nack::{Disposition, Nack},
         },
         lifecycle::abandonment::end_teardown,
@@ -44,7 +44,7 @@ use crate::{
         record::{Aggregated, Headers, Kept, Record, system_time},
         sink_position::SinkPosition,
     },
-    util::redacted::HiddenPayload,
+    util::{mutex::lock, redacted::HiddenPayload},
 };
 
 /// A delivered record, and the duty to settle it. `T` is the type of the payload: the record's bytes, or a
@@ -547,7 +547,11 @@ impl<T> Delivery<T> {
 
     /// Notes that the record is probably poison, so that its failures spend attempts (B3).
     pub(crate) fn suspect(&mut self, step: StepId) {
-        self.acker.delivered.suspect(step);
+        let history = Some(FailureHistory::of_poison(step));
+        match self.acker.split_record() {
+            Some(split) => lock(&split.verdicts).history = history,
+            None => self.acker.delivered.history = history,
+        }
     }
 
     /// The same delivery with another payload.
@@ -585,7 +589,7 @@ impl<T> Delivery<T> {
     #[inline]
     pub(crate) fn enter_fold(&self, stores_position: bool) -> Option<bool> {
         let context = &self.handle().state.context;
-        context.has_stage(Stage::SINK);
+        context.note_stage(Stage::SINK);
         let is_whole = self.acker.split_record().map_or(Some(true), |split| split.enter_fold(stores_position))?;
         if is_whole {
             self.acker.delivered.arrived(Stage::SINK);
@@ -596,7 +600,7 @@ impl<T> Delivery<T> {
     /// Whether an earlier attempt of its record has reached the sink, of which it warns. Only the first delivery of an
     /// attempt says so.
     #[inline]
-    pub(crate) fn repeats(&self) -> bool {
+    pub(crate) fn take_repeat(&self) -> bool {
         let ShardHandle { state: shard, ticket, .. } = self.handle();
         let repeats = self.is_redelivery() && shard.take_repeat(*ticket);
         if repeats {

@@ -119,13 +119,13 @@ impl ShardHandle {
 
     /// Tells the watchdog that the holder cannot go on until this record has arrived or is settled. Repeat the call for
     /// as long as that lasts.
-    pub(crate) fn awaits(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
-        self.state.awaits(record, waiter, now);
+    pub(crate) fn report_wait(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
+        self.state.report_wait(record, waiter, now);
     }
 
     /// Notes that a sink waits with its position, and ends the subscription if another one does, too (Z4).
-    pub(crate) fn sink_waits(&self, sink: SinkId) {
-        if self.state.sink_waits(sink) {
+    pub(crate) fn note_waiting_sink(&self, sink: SinkId) {
+        if self.state.note_waiting_sink(sink) {
             let problem = format!(
                 "two sinks wait for each other's records of shard {}; under resume_from, only one `in_order` or \
                  `fold_by_shard` may store its position: give the other sink its own consumer",
@@ -214,9 +214,9 @@ impl ShardHandle {
     }
 
     /// Tells the subscription that its deliveries reach a resequencer with this intake.
-    pub(crate) fn feeds(&self, intake: &Intake) {
+    pub(crate) fn note_intake(&self, intake: &Intake) {
         if self.settings().position_sink != PositionSink::None {
-            self.state.context.feeds(intake.watch());
+            self.state.context.note_intake(intake.watch());
         }
     }
 

@@ -349,14 +349,14 @@ impl SubscriptionContext {
 
     /// Notes that the pipeline has this stage.
     #[inline]
-    pub(crate) fn has_stage(&self, stage: Stage) {
+    pub(crate) fn note_stage(&self, stage: Stage) {
         if self.gauges.last_stage.load(Ordering::Relaxed) < stage.0 {
             self.gauges.last_stage.fetch_max(stage.0, Ordering::Relaxed);
         }
     }
 
     /// Notes that deliveries reach a resequencer with this intake.
-    pub(crate) fn feeds(&self, intake: IntakeWatch) {
+    pub(crate) fn note_intake(&self, intake: IntakeWatch) {
         *lock(&self.gauges.intake) = Some(intake);
     }
 
@@ -415,25 +415,6 @@ impl SubscriptionContext {
         tracing::warn!(
             stream = %self.stream, consumer = %self.consumer, drain = ?self.settings.drain_timeout,
             "the drain ran out: calls that still run are cancelled. Give them a timeout, or raise `drain_timeout`"
-        );
-    }
-
-    /// Warns of the items that a step gives up after the end of its input (B9).
-    pub(crate) fn warn_of_unfinished_items(&self, left: usize, waited: Duration) {
-        tracing::warn!(
-            stream = %self.stream, consumer = %self.consumer, left, ?waited,
-            "the drain ran out: the input has ended, and no item has been finished for this long. Calls are \
-             cancelled, and the next start delivers the items that are left. If calls take so long, raise \
-             `drain_timeout`"
-        );
-    }
-
-    /// Warns of the items that waited behind a failed record of their key when the input had ended (B9).
-    pub(crate) fn warn_of_blocked_items(&self, left: usize) {
-        tracing::warn!(
-            stream = %self.stream, consumer = %self.consumer, left,
-            "items are left behind a failed record of their key: the input has ended, so only the next start can \
-             deliver that record again. To retry within a fixed range, use `stop_at`"
         );
     }
 

@@ -119,7 +119,7 @@ impl<I> KeyQueues<I> {
 
     /// The record was settled elsewhere. If its queue waits for it, the queue becomes ready.
     pub(super) fn settled(&mut self, id: u64, record: RecordKey) {
-        if self.stops_waiting(id, record) {
+        if self.end_wait(id, record) {
             self.release(id);
         }
     }
@@ -128,7 +128,7 @@ impl<I> KeyQueues<I> {
     /// other shards or generations. Returns the records that were behind it: no checkpoint passes it, so they are read
     /// again after it.
     pub(super) fn lost(&mut self, id: u64, record: RecordKey) -> Vec<I> {
-        if !self.stops_waiting(id, record) {
+        if !self.end_wait(id, record) {
             return Vec::new();
         }
         let Some(queue) = self.by_id.get_mut(&id) else { return Vec::new() };
@@ -201,7 +201,7 @@ impl<I> KeyQueues<I> {
         queue.state = QueueState::Waits(record);
     }
 
-    fn stops_waiting(&mut self, id: u64, record: RecordKey) -> bool {
+    fn end_wait(&mut self, id: u64, record: RecordKey) -> bool {
         let waited = self.by_id.get(&id).is_some_and(|queue| queue.state == QueueState::Waits(record));
         self.awaiting -= usize::from(waited);
         waited

@@ -12,7 +12,7 @@ const WINDOW: Duration = Duration::from_secs(5);
 /// The most items that wait for this reason.
 pub(crate) const MOST: usize = 1_000;
 
-/// See the module. Counting reads no clock.
+/// The counts from which the lead follows. Counting reads no clock.
 #[derive(Debug, Default)]
 pub(crate) struct Lead {
     /// How many items in a row have come although their supply was stopped, and the most ever.

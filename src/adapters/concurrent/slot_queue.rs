@@ -12,7 +12,7 @@ pub(super) enum ItemKind {
     Again,
 }
 
-/// See the module. New items and repeated ones alternate, so that records which keep failing do not stop the others.
+/// A queue in which new and repeated items alternate, so that records which keep failing do not stop the others.
 #[derive(Debug)]
 pub(super) struct SlotQueue<I> {
     new: VecDeque<I>,

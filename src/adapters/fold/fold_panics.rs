@@ -19,8 +19,7 @@ pub(super) enum Precaution<'a> {
     Reject(&'a Reason),
 }
 
-/// See the module. It has, by the serial number of the shard, how many folds each record has spoilt, and the last
-/// reason.
+/// By the serial number of the shard: how many folds each record has spoilt, and the last reason.
 #[derive(Debug, Default)]
 pub(super) struct FoldPanics(HashMap<(usize, ExtendedSequenceNumber), (u32, Reason)>);
 

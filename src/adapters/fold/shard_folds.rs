@@ -51,7 +51,7 @@ pub(super) struct FoldLimits {
     pub(super) max_wait: Duration,
 }
 
-/// See the module.
+/// The open fold of a shard, and the sealed ones before it.
 pub(super) struct ShardFolds<A> {
     pub(super) shard: ShardHandle,
     /// Set if the sink stores the positions of the folds.
@@ -268,9 +268,9 @@ impl<A> ShardFolds<A> {
 
     fn wait(&mut self, obstacle: &Obstacle, now: Instant) {
         if let Some(sink) = self.sink {
-            self.shard.sink_waits(sink);
+            self.shard.note_waiting_sink(sink);
             if obstacle.stage.is_some_and(|stage| stage < Stage::SINK) {
-                self.watch.awaits(&self.shard, obstacle, now);
+                self.watch.report_wait(&self.shard, obstacle, now);
             }
         }
     }

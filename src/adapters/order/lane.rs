@@ -9,7 +9,7 @@ use crate::delivery::{
     step::{Buffered, GapWatch, ShardHandle, Stage, Ticket},
 };
 
-/// See the module. No handler has seen these records, so dropping it nacks them.
+/// One lane of a resequencer. No handler has seen these records, so dropping it nacks them.
 pub(super) struct HeldRecords<T> {
     pub(super) shard: ShardHandle,
     held: BTreeMap<Ticket, HeldRecord<T>>,
@@ -78,7 +78,7 @@ impl<T> HeldRecords<T> {
             Ok(Some(gap)) if gap.is_nacked && !self.shard.assignment().redelivers() => {
                 drop(self.held.split_off(&gap.ticket));
             }
-            Ok(Some(gap)) if gap.ticket <= *ticket => self.watch.awaits(&self.shard, &gap, now),
+            Ok(Some(gap)) if gap.ticket <= *ticket => self.watch.report_wait(&self.shard, &gap, now),
             Ok(_) | Err(_) => {}
         }
     }

@@ -23,7 +23,7 @@ pub(crate) struct Overtaking {
 
 impl Overtaking {
     /// Notes that the work on a delivery with this key begins, and warns if that on a later one has begun before.
-    pub(crate) fn begins<T>(&mut self, key: u64, delivery: &Delivery<T>) {
+    pub(crate) fn note_start<T>(&mut self, key: u64, delivery: &Delivery<T>) {
         // The parts that have succeeded come again with their record.
         if delivery.is_redelivery() && (delivery.is_part() || !self.is_last_step) {
             return;

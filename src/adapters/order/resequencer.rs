@@ -56,7 +56,7 @@ enum Source {
     Stopped,
 }
 
-/// See the module.
+/// Holds the records that come early, and lets each pass once nothing is missing before it.
 pub(crate) struct Resequencer<T> {
     scope: Scope,
     /// What passes goes to a sink that stores positions. Parts in other branches then have to be settled first.
@@ -206,7 +206,7 @@ impl<T> Resequencer<T> {
         }
         let shard = delivery.handle().key().shard;
         if self.fed_by.replace(shard) != Some(shard) {
-            delivery.handle().feeds(&self.intake);
+            delivery.handle().note_intake(&self.intake);
         }
         let arrival = delivery.arrive(if self.feeds_sink { Stage::SINK } else { delivery.stage().next() });
         let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));

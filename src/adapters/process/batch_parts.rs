@@ -133,7 +133,7 @@ impl<T> BatchParts<T> {
         if let Some(at) = cut(&part, items) {
             self.rest.push(Buffered::new(part.split_off(at)));
         }
-        if let Some(until) = self.awaits(&part) {
+        if let Some(until) = self.wait_for_earlier(&part) {
             self.rest.push(Buffered::new(part));
             return NextStep::Await(until);
         }
@@ -185,14 +185,14 @@ impl<T> BatchParts<T> {
     }
 
     /// When to check again, if the position of this part would pass records that are held elsewhere.
-    fn awaits(&mut self, part: &Batch<T>) -> Option<Instant> {
+    fn wait_for_earlier(&mut self, part: &Batch<T>) -> Option<Instant> {
         let since = self.waits_since.take();
         let sink = self.sink.filter(|_| is_for_position(part))?;
         let (obstacle, now) = (awaited(&part.deliveries)?, Instant::now());
         let since = *self.waits_since.insert(since.unwrap_or(now));
         let shard = part.deliveries.first()?.handle();
-        shard.sink_waits(sink);
-        shard.awaits(&obstacle, Waiter::Sink, now);
+        shard.note_waiting_sink(sink);
+        shard.report_wait(&obstacle, Waiter::Sink, now);
         Some(next_recheck(since, now))
     }
 

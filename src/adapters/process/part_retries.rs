@@ -11,7 +11,7 @@ use crate::{
     delivery::{Delivery, step::Buffered},
 };
 
-/// See the module. Dropping it nacks the parts.
+/// The failed parts of one `process`. Dropping it nacks the parts.
 pub(super) struct PartRetries<T> {
     /// By due time, then by arrival.
     waiting: BTreeMap<(Instant, u64), FailedParts<T>>,

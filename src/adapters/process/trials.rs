@@ -33,7 +33,7 @@ pub(super) enum TrialEnd {
 /// The parts of a batch that wait. The next one is the last.
 type Rest<T> = [Buffered<Batch<T>>];
 
-/// See the module. It belongs to one batch.
+/// Which record of one batch gets the next trial.
 #[derive(Debug, Default)]
 pub(super) struct Trials {
     /// What the last failure has asked for.

@@ -188,7 +188,7 @@ impl<U> HeldParts<U> {
     }
 
     /// Whether so few parts are ready to go on that the steps before the split have to begin new work now.
-    pub(super) fn is_running_low(&mut self) -> bool {
+    pub(super) fn check_low_supply(&mut self) -> bool {
         let lead = self.lead.items(Instant::now);
         if lead == 0 || !self.released.records.is_empty() || poll_scope::is_held_back() {
             return false;

@@ -41,12 +41,12 @@ struct GapProbes {
 
 impl GapWatch {
     /// Tells the watchdog that the gap is still there, and probes if it is time.
-    pub(crate) fn awaits(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
+    pub(crate) fn report_wait(&mut self, shard: &ShardHandle, gap: &Obstacle, now: Instant) {
         // While a later step is full or has stopped the shard, the missing record is held back on purpose.
         if poll_scope::is_shard_held_back(shard) {
             return;
         }
-        shard.awaits(gap, Waiter::Resequencer, now);
+        shard.report_wait(gap, Waiter::Resequencer, now);
         self.0.take_if(|probes| probes.gap != gap.ticket);
         let next_at = now + FIRST_GAP_PROBE;
         let probes = self.0.get_or_insert(GapProbes { gap: gap.ticket, next_at, size: 1, admitted: 0 });

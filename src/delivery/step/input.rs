@@ -202,7 +202,11 @@ impl StepInput {
     /// Warns of the items that the step has given back because a record before them cannot be redelivered any more.
     pub(crate) fn warn_of_blocked_items(&self, left: usize) {
         if let Some(context) = self.handled().next() {
-            context.warn_of_blocked_items(left);
+            tracing::warn!(
+                stream = %context.stream, consumer = %context.consumer, left,
+                "items are left behind a failed record of their key: the input has ended, so only the next start can \
+                 deliver that record again. To retry within a fixed range, use `stop_at`"
+            );
         }
     }
 
@@ -228,7 +232,13 @@ impl StepInput {
         // The warning also counts the items of the earlier steps, which are given up with these.
         self.announce_end(0);
         if let Some(context) = self.handled().max_by_key(|context| context.gauges.input_end.items()) {
-            context.warn_of_unfinished_items(items + context.gauges.input_end.items(), limit.unwrap_or(drain));
+            let left = items + context.gauges.input_end.items();
+            tracing::warn!(
+                stream = %context.stream, consumer = %context.consumer, left, waited = ?limit.unwrap_or(drain),
+                "the drain ran out: the input has ended, and no item has been finished for this long. Calls are \
+                 cancelled, and the next start delivers the items that are left. If calls take so long, raise \
+                 `drain_timeout`"
+            );
         }
         Poll::Ready(())
     }

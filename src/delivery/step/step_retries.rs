@@ -1,16 +1,24 @@
 //! A step that retries in place has its own attempts (A14). They must not count against the sink behind it.
 
-use crate::{config::redelivery::Reason, delivery::record::Delivery, state::failures::evidence::FailureHistory};
+use crate::{
+    config::redelivery::Reason,
+    delivery::record::Delivery,
+    state::{failures::evidence::FailureHistory, watchdog::failed_records::Setback},
+};
 
 impl<T> Delivery<T> {
     /// Tells the watchdog of a failed call that began with this delivery, and after which it is not nacked.
     pub(crate) fn call_failed(&self, reason: &Reason) {
-        self.acker.delivered.call_failed(reason);
+        let setback = Setback { part: self.acker.delivered.part_id(), ..Setback::without_pause(reason) };
+        self.handle().state.attempt_failed(self.handle().ticket, &setback, false);
     }
 
-    /// Tells the watchdog that a call has succeeded for a delivery that may have failed in the same step.
+    /// Tells the watchdog that a call has succeeded for a part that may have failed in the same step. The failures of a
+    /// whole record end when it is settled.
     pub(crate) fn recovered(&self) {
-        self.acker.delivered.recovered();
+        if let Some(part) = self.acker.delivered.part_id() {
+            self.handle().state.part_recovered(self.handle().ticket, part);
+        }
     }
 }
 

@@ -103,7 +103,7 @@ impl Shard {
     }
 
     /// Notes that a sink waits with its position. True if another one does, too.
-    pub(crate) fn sink_waits(&self, sink: SinkId) -> bool {
+    pub(crate) fn note_waiting_sink(&self, sink: SinkId) -> bool {
         self.write(|inner| {
             let [before, last] = inner.marks.waiting_sinks;
             if last != Some(sink) {

@@ -61,12 +61,12 @@ impl Shard {
     }
 
     /// Notes that an adapter cannot go on until this record has arrived or is settled.
-    pub(crate) fn awaits(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
+    pub(crate) fn report_wait(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
         let is_excused = self.is_paused() || self.context.sink.is_open();
         self.write(|inner| {
             let is_exhausted = inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted);
             let is_stopped = is_exhausted || !self.is_within_bounds(&inner.tracker);
-            inner.watch.awaits(record, waiter, is_stopped && !is_excused, now);
+            inner.watch.report_wait(record, waiter, is_stopped && !is_excused, now);
         });
     }
 

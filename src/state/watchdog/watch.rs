@@ -84,7 +84,7 @@ impl ShardWatch {
 
     /// Notes that an adapter waits for a record. `is_stopped`: the shard delivers nothing more, and no pause or outage
     /// is to blame.
-    pub(crate) fn awaits(&mut self, record: &Obstacle, waiter: Waiter, is_stopped: bool, now: Instant) {
+    pub(crate) fn report_wait(&mut self, record: &Obstacle, waiter: Waiter, is_stopped: bool, now: Instant) {
         let is_with_library = record.is_nacked || record.is_given_up || self.failed.awaits_retry(record.ticket, now);
         let is_for_set = waiter == Waiter::Sink && record.pins > 0;
         AwaitedRecord::report(&mut self.awaited, record.ticket, is_for_set, is_stopped && !is_with_library, now);
