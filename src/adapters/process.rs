@@ -24,7 +24,6 @@ use std::{
     pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use futures::{Stream, StreamExt, stream::FuturesUnordered};
