@@ -81,7 +81,7 @@ fn imports(text: &str) -> BTreeSet<String> {
     found.into_iter().filter(|name| ORDER.contains(&name.as_str())).collect()
 }
 
-/// The modules of the engine. Holders of records reach them through `delivery::holder`.
+/// The modules of the engine. Holders of records reach them through `delivery::step`.
 const ENGINE: &[&str] = &["budget", "state", "reading", "coordination", "dead_letters", "kinesis", "lease"];
 
 /// The modules of the engine that a file names in any path, and its calls that return the state of a subscription.
@@ -93,6 +93,15 @@ fn engine_paths(text: &str) -> Vec<&'static str> {
     named.chain(code.contains(".context()").then_some("context()")).collect()
 }
 
+/// The files of the adapters and the sinks.
+fn holders() -> Vec<PathBuf> {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("src");
+    let mut holders = sources(&src);
+    holders.retain(|file| ["adapters", "archive", "database", "postgres_sink"].contains(&module(file, &src).as_str()));
+    assert!(holders.len() > 20, "{holders:?}");
+    holders
+}
+
 #[test]
 fn holders_of_records_know_nothing_of_the_engine() {
     assert_eq!(
@@ -100,12 +109,21 @@ fn holders_of_records_know_nothing_of_the_engine() {
         ["budget", "state"]
     );
     assert_eq!(engine_paths("// state::Shard\nlet state = source.context();"), ["context()"]);
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("src");
-    let mut holders = sources(&src);
-    holders.retain(|file| ["adapters", "archive", "database", "postgres_sink"].contains(&module(file, &src).as_str()));
-    assert!(holders.len() > 20, "{holders:?}");
-    for file in holders {
+    for file in holders() {
         assert_eq!(engine_paths(&fs::read_to_string(&file).unwrap()), [""; 0], "{}", file.display());
+    }
+}
+
+/// What a step would need in order to find its subscriptions or to hold them back by itself.
+const BEHIND_THE_INPUT: &[&str] =
+    &["Sources", "source::Source", "HoldBack", "StepScope", "Introduction", "thread_local"];
+
+#[test]
+fn steps_reach_their_subscriptions_only_through_their_input() {
+    for file in holders() {
+        let text = fs::read_to_string(&file).unwrap();
+        let named: Vec<_> = BEHIND_THE_INPUT.iter().filter(|name| text.contains(**name)).collect();
+        assert!(named.is_empty(), "{} names {named:?}: use `StepInput`", file.display());
     }
 }
 
