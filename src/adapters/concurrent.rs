@@ -246,8 +246,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         if input_goes_first || *pending == Some(self.running.len()) {
             return Poll::Pending;
         }
-        let _outer = poll_scope::exempt();
-        if let Poll::Ready(Some((finished, shard))) = self.running.poll_next_unpin(cx) {
+        if let Poll::Ready(Some((finished, shard))) = poll_scope::cleared(|| self.running.poll_next_unpin(cx)) {
             self.slots.release(shard);
             return Poll::Ready(finished);
         }

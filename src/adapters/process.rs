@@ -48,7 +48,8 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Awaited, Buffered, Notice, RecordKey, ShardHandle, SinkId, Stage, StepId, StepInput, StepRole, WatchedCalls,
+            Awaited, Buffered, Notice, RecordKey, ShardHandle, SinkId, Stage, StepId, StepInput, StepRole,
+            WatchedCalls, poll_scope,
         },
     },
     util::{mutex::lock, timer::Timer},
@@ -409,7 +410,7 @@ where
         match parts.next(items) {
             NextStep::Call(part) => {
                 let watch = part.deliveries.first().map(|first| WatchedCalls::of(first.handle()));
-                let future = catch_unwind(AssertUnwindSafe(|| (self.handler)(part)));
+                let future = poll_scope::cleared(|| catch_unwind(AssertUnwindSafe(|| (self.handler)(part))));
                 let future = future.map_err(|panic| parts.panicked(panic)).ok();
                 let (of, timer) = (Some((shard, parts)), Timer::default());
                 self.running.push(HandlerCall { future, of, has_succeeded: false, timer, _watch: watch });
@@ -485,7 +486,8 @@ where
             let now = Instant::now();
             self.resume_due(now);
             // 3. A call that has finished frees its slot and its shard, which decide what batch can be taken.
-            if let Poll::Ready(Some(Some((shard, parts, has_succeeded)))) = self.calls.running.poll_next_unpin(cx) {
+            let finished = poll_scope::cleared(|| self.calls.running.poll_next_unpin(cx));
+            if let Poll::Ready(Some(Some((shard, parts, has_succeeded)))) = finished {
                 *self.quiet_since = None;
                 if has_succeeded {
                     self.calls.pace = HalvingPace::default();

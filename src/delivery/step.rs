@@ -17,7 +17,8 @@
 //! 6. **It polls its source also while it is full,** through a [`StepInput`]. If shards share one of its bounds, it
 //!    stops a shard by the rule of [`Usage`], and lets the others go on.
 //! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`StepCall`] began,
-//!    and whether it has succeeded, failed or panicked. [`guarded()`] does all that for a synchronous function.
+//!    and whether it has succeeded, failed or panicked. The function runs in a [cleared](poll_scope::cleared) scope.
+//!    [`guarded()`] does all that for a synchronous function.
 //! 8. **It cancels its calls and ends** once its [`StepInput`] says that a close or a standstill has lasted too long.
 //!
 //! [`input`] is the only way from a step to its subscriptions. It speaks to them through the [`poll_scope`], keeps each

@@ -11,6 +11,7 @@ mod evidence;
 mod folds;
 mod guards;
 mod held_parts;
+mod inner_reads;
 mod last_items;
 mod matrix;
 mod outages;

@@ -9,7 +9,11 @@ use std::{
 use futures::{Stream, stream::FusedStream};
 
 use super::{close::Closer, pause::Pauser, seek::Seeker, stats_handle::StatsHandle, stream::Subscription};
-use crate::{delivery::Delivery, error::KinesisError, status::stats::SubscriptionStats};
+use crate::{
+    delivery::{Delivery, step::poll_scope},
+    error::KinesisError,
+    status::stats::SubscriptionStats,
+};
 
 /// A subscription without the errors that the library handles: see [`Subscription::tolerant`].
 ///
@@ -104,7 +108,7 @@ impl<F: FnMut(&KinesisError)> Stream for Tolerant<F> {
         subscription.poll_item(cx, |error| {
             let hides = error.is_handled();
             if hides {
-                hidden(error);
+                poll_scope::cleared(|| hidden(error));
             }
             hides
         })

@@ -15,7 +15,7 @@ use crate::{
     adapters::order::resequencer::Resequencer,
     delivery::{
         Delivery,
-        step::{OwningCall, StepId, StepRole},
+        step::{OwningCall, StepId, StepRole, poll_scope},
     },
 };
 
@@ -117,7 +117,7 @@ where
         };
         let mut first_call = |mut delivery, _| {
             let call = OwningCall::begin(*this.id, &mut delivery);
-            KeyedCall { future: call.run(|| (this.f)(delivery)), call }
+            KeyedCall { future: call.run(|| poll_scope::cleared(|| (this.f)(delivery))), call }
         };
         while let Poll::Ready(finished) = this.work.poll_finished(&mut poll_source, &mut first_call, cx)? {
             let Some((result, queue)) = finished else { return Poll::Ready(None) };

@@ -2,6 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use super::poll_scope;
 use crate::{
     config::redelivery::Reason,
     delivery::{
@@ -50,7 +51,7 @@ pub(crate) fn nack_untaken<T>(delivery: Delivery<T>, nack: impl FnOnce(Delivery<
 /// Calls a synchronous function of a step, which borrows this delivery.
 #[inline]
 pub(crate) fn guarded<T, R>(step: StepId, delivery: &Delivery<T>, call: impl FnOnce() -> R) -> Result<R, Panicked> {
-    match catch_unwind(AssertUnwindSafe(call)) {
+    match poll_scope::cleared(|| catch_unwind(AssertUnwindSafe(call))) {
         Ok(result) => {
             let shard = delivery.handle();
             shard.call_succeeded(shard.begin_call(step));

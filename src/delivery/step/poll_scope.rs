@@ -1,7 +1,7 @@
 //! All that travels through the user's combinators during one poll.
 //!
 //! `Poll` has no room for it, and combinators of other crates stand between the steps. So it travels in thread-locals,
-//! as tokio's budget does, and does not pass a channel.
+//! as tokio's budget does, and passes neither a channel nor [a function that a step calls](cleared).
 //!
 //! | towards | what | why |
 //! |---|---|---|
@@ -121,9 +121,14 @@ impl Drop for StepScope<'_> {
     }
 }
 
-/// Suspends the request to hold back until the result is dropped: the user's calls may read streams of their own.
-pub(crate) fn exempt() -> OuterScope {
-    OuterScope(SCOPE.replace(PollScope { is_held_back: false, ..SCOPE.get() }))
+/// Runs code of the user's outside of the pipeline's scope: it may read subscriptions of its own.
+#[inline]
+pub(crate) fn cleared<R>(run: impl FnOnce() -> R) -> R {
+    let _outer = OuterScope(SCOPE.replace(PollScope::EMPTY));
+    let last_flush = LAST_FLUSH.get();
+    let result = run();
+    LAST_FLUSH.set(last_flush);
+    result
 }
 
 /// The side of a subscription: whom it has answered last.
