@@ -6,7 +6,7 @@ use super::{
 };
 use crate::subscription::{Subscription, Tolerant};
 
-/// A subscription, or one of the library's steps in front of one.
+/// A subscription, or one of the library's steps behind one.
 #[diagnostic::on_unimplemented(
     message = "this stream no longer knows its subscription",
     label = "move this call up, to directly after `subscribe(..).await?`"

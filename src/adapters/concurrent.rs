@@ -167,7 +167,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     where
         Fut: Future,
     {
-        // The deadline of a close comes first, because a future that blocks its thread would put it off (L9).
+        // 1. The deadline of a close comes first, because a future that blocks its thread would put it off (L9).
         if !self.running.is_empty() && self.input.is_past_drain() {
             return self.poll_overdue(cx).map(|()| None);
         }
@@ -180,21 +180,21 @@ impl<T, Fut> KeyedWork<T, Fut> {
         // How many futures ran when they were last found pending.
         let mut pending = None;
         loop {
-            // 1. What waits is older than what the input has, so it takes the free slots first.
+            // 2. What waits is older than what the input has, so it takes the free slots first.
             if self.keys.has_queues() || self.slots.waiting() > 0 {
                 self.start_waiting(f);
             }
-            // 2. Finished futures go before an item that would have to wait. So a step whose futures end at once
+            // 3. Finished futures go before an item that would have to wait. So a step whose futures end at once
             // queues nothing, and gets long runs of one shard.
             let has_room = has_input && !is_held_back && self.has_room_for_the_next();
             if !has_room && let Poll::Ready(finished) = self.poll_futures(has_input, &mut pending, cx) {
                 return Poll::Ready(Some(Ok(finished)));
             }
             if has_input {
-                // 3. The input is polled however full the step is, so that the calls of earlier steps run on (B11).
+                // 4. The input is polled also while the step is full, so that the calls of earlier steps run on (B11).
                 has_input = self.take_input(has_room, &mut poll_source, f, cx)?;
             } else if self.has_silent_waits() {
-                // 4. With nothing to start or take, the step waits: on a timer, if nothing else would wake it.
+                // 5. With nothing to start or take, the step waits: on a timer, if nothing else would wake it.
                 ready!(self.poll_recheck(cx));
                 has_input = !self.input.has_ended;
             } else {

@@ -495,7 +495,7 @@ where
                 self.calls.advance(shard, parts);
                 continue;
             }
-            // 4. The input is polled however full the step is, so that the calls of earlier steps run on (B11).
+            // 4. The input is polled also while the step is full, so that the calls of earlier steps run on (B11).
             match self.poll_input(now, cx) {
                 Poll::Ready(Some(())) => continue,
                 Poll::Ready(None) if self.calls.is_idle() && self.error.is_none() => break,

@@ -19,7 +19,7 @@
 //! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`StepCall`] began,
 //!    and whether it has succeeded, failed or panicked. The function runs in a [cleared](poll_scope::cleared) scope.
 //!    [`guarded()`] does all that for a synchronous function.
-//! 8. **It cancels its calls and ends** once its [`StepInput`] says that a close or a standstill has lasted too long.
+//! 8. **It cancels its calls and ends** once its [`StepInput`] is overdue, or the limit of its [`end_rule`] has passed.
 //!
 //! [`input`] is the only way from a step to its subscriptions. It speaks to them through the [`poll_scope`], keeps each
 //! as a [`source`], and asks the [`end_rule`] how long to wait.

@@ -28,8 +28,8 @@ use crate::{
 #[must_use = "streams do nothing unless polled"]
 #[pin_project(PinnedDrop)]
 pub struct BufferBy<S, T, F, Fut> {
-    // The first field, so it is dropped first: what dropping a delivery means depends on whether its source still
-    // lives.
+    // The first field, so it is dropped first: the user's futures own their deliveries, and `ack_on_drop` would
+    // acknowledge those while the subscription lives.
     #[pin]
     source: S,
     work: KeyedWork<T, KeyedCall<Fut>>,
@@ -129,7 +129,7 @@ where
         this.work.poll_standstill(0, false, cx).map(|()| None)
     }
 
-    /// At least the running futures. Waiting deliveries may still be dropped without a result.
+    /// There is no lower bound, because deliveries may still be given back without a result.
     fn size_hint(&self) -> (usize, Option<usize>) {
         (0, self.work.most(&self.source))
     }
