@@ -111,10 +111,12 @@ impl Archive {
         self.check_stream()?;
         files.check(&self.logs.store.to_string())?;
         let memory = Memory::new(files.total_bound(), Arc::clone(&self.sink.memory));
-        let (mut error, source) = (None, Mutex::new(None));
+        let (mut error, mut source) = (None, None);
+        // A shard of a new subscription. The gate is polling when it comes, and may not get its item for a long time.
+        let arrived = Mutex::new(None);
         // An error ends the items. Their subscription lives on until the commits are done.
         let items = items.scan((), |(), item| {
-            let item = item.and_then(|item| Ok(self.admit(item, &mut lock(&source))?));
+            let item = item.and_then(|item| Ok(self.admit(item, &mut source, &arrived)?));
             ready(item.map_err(|failed| error = Some(failed)).ok().map(Ok))
         });
         {
@@ -137,16 +139,15 @@ impl Archive {
                     return Poll::Ready(result);
                 }
                 let input = &mut lock(&gate).input;
-                // The resequencer may hold all items that have come through a channel.
-                if let Some(shard) = &*lock(&source) {
-                    input.note_item(shard);
+                if let Some(shard) = lock(&arrived).take() {
+                    input.note_item(&shard);
                 }
                 input.poll_overdue(commits.has_unfinished(), cx).map(Ok)
             });
             committed_or_overdue.await?;
         }
         // The items are dropped by now, so a bounded read that the user has cut off has ended.
-        let read = lock(&source).take().and_then(|source| {
+        let read = source.and_then(|source| {
             let SinkKey { consumer, stream, .. } = source.sink_key();
             self.sink.take(&[consumer, stream])
         });
@@ -162,7 +163,12 @@ impl Archive {
     }
 
     /// Refuses an item for whose shard the archive has no claim. `source` is a shard of the item before.
-    fn admit<T>(&self, item: Delivery<T>, source: &mut Option<ShardHandle>) -> Result<Delivery<T>, KinesisError> {
+    fn admit<T>(
+        &self,
+        item: Delivery<T>,
+        source: &mut Option<ShardHandle>,
+        arrived: &Mutex<Option<ShardHandle>>,
+    ) -> Result<Delivery<T>, KinesisError> {
         let shard = item.handle();
         if source.as_ref().is_some_and(|source| source.shares_subscription(shard)) {
             return Ok(item);
@@ -172,6 +178,7 @@ impl Archive {
             "they come from two subscriptions; give each its own archive and prefix"
         } else if is_resumed || shard.is_ephemeral() && self.logs.stream.get().is_some() {
             *source = Some(shard.clone());
+            lock(arrived).clone_from(source);
             return Ok(item);
         } else {
             NOT_CLAIMED
