@@ -270,14 +270,17 @@ impl<T, Fut> KeyedWork<T, Fut> {
         }
         let is_full = demand == Demand::WhatStepsHold;
         let resequencer = matches!(self.keys.queue_by, QueueBy::Shard).then_some(&mut self.keys.resequencer);
-        match self.input.poll_next(is_full, cx, |cx| poll_source(resequencer, cx)) {
+        match self.input.poll(is_full, cx, |cx| poll_source(resequencer, cx)) {
             Poll::Ready(Some(Ok(delivery))) => {
+                self.input.note_item(delivery.handle());
                 // `has_room` speaks only of the shard before, and a delivery with a key may have to wait for that.
-                match self.slots.last_index(delivery.handle()) {
-                    Some(shard) if has_room && !self.keys.has_queues() => {
-                        self.start(shard, delivery, Start::Keyless, f)
-                    }
-                    _ => self.accept(delivery, is_full, f),
+                if has_room
+                    && !self.keys.has_queues()
+                    && let Some(shard) = self.slots.last_index(delivery.handle())
+                {
+                    self.start(shard, delivery, Start::Keyless, f);
+                } else {
+                    self.accept(delivery, is_full, f);
                 }
                 Ok(true)
             }
@@ -286,6 +289,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
                 Err(error)
             }
             Poll::Ready(None) => {
+                self.input.note_end();
                 self.input.announce_end(self.running.len() + self.waiting());
                 self.keys.end(cx);
                 Ok(false)

@@ -48,13 +48,13 @@ impl<T> Gate<T> {
             self.late = 0;
         }
         while !self.input.has_ended && self.late < MOST_WAITING {
-            match ready!(self.input.poll_next(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
+            match ready!(self.input.poll(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
                 Some(delivery) if is_full || is_stopped(delivery.handle().key().shard) => {
                     self.late += usize::from(is_full);
                     self.keep(delivery);
                 }
                 Some(delivery) => return Poll::Ready(Some(Ok(delivery))),
-                None => {}
+                None => self.input.note_end(),
             }
         }
         if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }

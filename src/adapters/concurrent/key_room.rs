@@ -54,6 +54,7 @@ impl KeyRoom {
     }
 
     /// Lets the shards go on that have room again because fewer of their own records wait.
+    #[inline]
     pub(super) fn resume(&mut self, bound: usize, shards: impl Fn() -> usize) {
         while let Some(shard) = self.relieved.pop() {
             if self.allows_more(shard, bound, shards()) {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{
     end_rule::{Awaited, EndRule, Standstill},
     hold_back::{HoldBack, StoppedShards},
-    poll_scope::{self, StepScope},
+    poll_scope,
     source::Source,
 };
 use crate::{
@@ -79,7 +79,7 @@ impl StepInput {
         &self.hold_back.stopped
     }
 
-    /// Polls the source, and asks it to hold back if the step `is_full`.
+    /// Polls the source, and asks it to hold back if the step `is_full`. The step then notes an item or the end.
     #[inline]
     pub(crate) fn poll<R>(
         &mut self,
@@ -90,33 +90,17 @@ impl StepInput {
         if !is_full {
             self.hold_back.release();
         }
-        let asks = (self.role != StepRole::Collects).then_some((self.id, self.role == StepRole::Handles));
-        // Batches poll once for each record, and mostly have nothing to say.
-        let has_message = asks.is_some() || is_full || !self.stopped().is_empty();
-        let scope = has_message.then(|| StepScope::enter(asks, is_full.then_some(cx.waker()), &mut self.hold_back));
+        let asks = self.role != StepRole::Collects;
+        let asking = asks.then(|| poll_scope::ask(self.id, self.role == StepRole::Handles));
+        let holds_back = is_full || !self.stopped().is_empty();
+        let holding = holds_back.then(|| poll_scope::hold_back(&mut self.hold_back, is_full.then_some(cx.waker())));
         let polled = poll(cx);
-        drop(scope);
-        if asks.is_some() && poll_scope::has_answers() {
+        drop(holding);
+        drop(asking);
+        if asks && poll_scope::has_answers() {
             self.take_answers();
         }
         polled
-    }
-
-    /// Like [`poll`](Self::poll), and notes the delivery or the end that comes.
-    #[inline]
-    pub(crate) fn poll_next<T, E>(
-        &mut self,
-        is_full: bool,
-        cx: &mut Context<'_>,
-        poll: impl FnOnce(&mut Context<'_>) -> Polled<T, E>,
-    ) -> Polled<T, E> {
-        let next = self.poll(is_full, cx, poll);
-        match &next {
-            Poll::Ready(Some(Ok(delivery))) => self.note_item(delivery.handle()),
-            Poll::Ready(None) => self.note_end(),
-            Poll::Ready(Some(Err(_))) | Poll::Pending => {}
-        }
-        next
     }
 
     /// Notes that an item of this shard has come.

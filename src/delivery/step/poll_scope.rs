@@ -31,17 +31,17 @@ use crate::{
 /// How many requests to flush this process has made.
 static FLUSHES: AtomicU64 = AtomicU64::new(0);
 
-// The lists stand apart, because a thread-local with a destructor is slower.
+// The asker stands apart because it changes for each record, and the lists because their destructor makes access slower.
 thread_local! {
+    static ASKER: Cell<Option<Asker>> = const { Cell::new(None) };
     static SCOPE: Cell<PollScope> = const { Cell::new(PollScope::EMPTY) };
     static LAST_FLUSH: Cell<u64> = const { Cell::new(0) };
     static LISTS: RefCell<Lists> = RefCell::default();
 }
 
-/// What the steps that are polling on this thread say to their sources.
-#[derive(Clone, Copy)]
+/// What the steps that are polling on this thread say to their sources, besides who asks.
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct PollScope {
-    asker: Option<Asker>,
     is_held_back: bool,
     /// How many of the last [`Lists::stopped`] are those of these steps.
     stops: u32,
@@ -50,7 +50,7 @@ struct PollScope {
 }
 
 impl PollScope {
-    const EMPTY: Self = Self { asker: None, is_held_back: false, stops: 0, linger: Duration::ZERO };
+    const EMPTY: Self = Self { is_held_back: false, stops: 0, linger: Duration::ZERO };
 }
 
 #[derive(Default)]
@@ -69,66 +69,66 @@ struct Asker {
     is_for_handle: bool,
 }
 
-/// Restores the scope from before when it is dropped.
-pub(crate) struct OuterScope(PollScope);
+/// Undoes a change of the scope when it is dropped, also at a panic.
+struct Undo<F: FnMut()>(F);
 
-impl Drop for OuterScope {
+impl<F: FnMut()> Drop for Undo<F> {
     #[inline]
     fn drop(&mut self) {
-        SCOPE.set(self.0);
+        self.0();
     }
 }
 
-/// What one step adds to the scope while it polls its input. Dropping it collects the wakers of those who held back.
-pub(super) struct StepScope<'a> {
-    outer: OuterScope,
-    hold_back: &'a mut HoldBack,
-    /// If the step is full: its waker, and how many of the [`Lists::held`] belong to later steps.
-    request: Option<(&'a Waker, usize)>,
+/// Asks the subscriptions that are polled to answer this step, until the result is dropped.
+#[inline]
+pub(super) fn ask(step: StepId, is_handle: bool) -> impl Drop {
+    let outer = ASKER.get();
+    let last_step = outer.map_or(step, |later| later.last_step);
+    ASKER.set(Some(Asker { step, last_step, is_for_handle: is_handle || is_polled_by_handle() }));
+    Undo(move || ASKER.set(outer))
 }
 
-impl<'a> StepScope<'a> {
-    /// A step that `asks` gives its id and whether it is `handle`. One that is `full` gives its waker.
-    #[inline]
-    pub(super) fn enter(asks: Option<(StepId, bool)>, full: Option<&'a Waker>, hold_back: &'a mut HoldBack) -> Self {
-        let mut scope = SCOPE.get();
-        if let Some((step, is_handle)) = asks {
-            let last_step = scope.asker.map_or(step, |later| later.last_step);
-            scope.asker = Some(Asker { step, last_step, is_for_handle: is_handle || is_polled_by_handle() });
-        }
-        scope.is_held_back |= full.is_some();
-        if !hold_back.stopped.is_empty() {
-            LISTS.with_borrow_mut(|lists| lists.stopped.push(hold_back.stopped.clone()));
-            scope.stops += 1;
-        }
-        let request = full.map(|own| (own, LISTS.with_borrow(|lists| lists.held.len())));
-        Self { outer: OuterScope(SCOPE.replace(scope)), hold_back, request }
+/// Shows the shards that a step has stopped, until the result is dropped. A step that is `full` gives its waker: it also
+/// asks to hold back, and collects the wakers of those who do.
+pub(super) fn hold_back(step: &mut HoldBack, full: Option<&Waker>) -> impl Drop {
+    let (outer, has_stops) = (SCOPE.get(), !step.stopped.is_empty());
+    let is_held_back = outer.is_held_back || full.is_some();
+    SCOPE.set(PollScope { is_held_back, stops: outer.stops + u32::from(has_stops), ..outer });
+    if has_stops {
+        LISTS.with_borrow_mut(|lists| lists.stopped.push(step.stopped.clone()));
     }
-}
-
-impl Drop for StepScope<'_> {
-    #[inline]
-    fn drop(&mut self) {
-        if SCOPE.get().stops > self.outer.0.stops {
+    let of_later_steps = LISTS.with_borrow(|lists| lists.held.len());
+    Undo(move || {
+        SCOPE.set(outer);
+        if has_stops {
             LISTS.with_borrow_mut(|lists| lists.stopped.pop());
         }
-        let Some((own, others)) = self.request else { return };
+        let Some(own) = full else { return };
         // Dropping a waker may drop its task, and with it another step. So the lists are not borrowed meanwhile.
-        let pop = |lists: &mut Lists| if lists.held.len() > others { lists.held.pop() } else { None };
+        let pop = |lists: &mut Lists| if lists.held.len() > of_later_steps { lists.held.pop() } else { None };
         while let Some(waker) = LISTS.with_borrow_mut(pop) {
-            self.hold_back.wake_later(waker, own);
+            step.wake_later(waker, own);
         }
-    }
+    })
 }
 
 /// Runs code of the user's outside of the pipeline's scope: it may read subscriptions of its own.
 #[inline]
 pub(crate) fn cleared<R>(run: impl FnOnce() -> R) -> R {
-    let _outer = OuterScope(SCOPE.replace(PollScope::EMPTY));
+    // The last step of a pipeline has nothing to clear, and calls this for each record.
+    let has_scope = ASKER.get().is_some() || SCOPE.get() != PollScope::EMPTY;
+    let _scope = has_scope.then(clear);
     let last_flush = LAST_FLUSH.get();
-    let result = run();
-    LAST_FLUSH.set(last_flush);
-    result
+    let _flush = Undo(move || LAST_FLUSH.set(last_flush));
+    run()
+}
+
+fn clear() -> impl Drop {
+    let (asker, outer) = (ASKER.take(), SCOPE.replace(PollScope::EMPTY));
+    Undo(move || {
+        ASKER.set(asker);
+        SCOPE.set(outer);
+    })
 }
 
 /// The side of a subscription: whom it has answered last.
@@ -139,7 +139,7 @@ impl Introduction {
     /// Introduces the subscription to the steps that poll it, if those are new ones. Call this at each poll.
     #[inline]
     pub(crate) fn answer(&mut self, context: &Arc<SubscriptionContext>) {
-        if let Some(asker) = SCOPE.get().asker.filter(|asker| self.0 != Some(*asker)) {
+        if let Some(asker) = ASKER.get().filter(|asker| self.0 != Some(*asker)) {
             self.0 = Some(asker);
             // The first item may be an error that carries a record (Z7).
             context.gauges.is_handled.fetch_or(asker.is_for_handle, Relaxed);
@@ -149,7 +149,7 @@ impl Introduction {
 
     /// Whether the `handle` that reads the subscription is polling its input right now.
     pub(crate) fn is_in_poll_of_handle(&self) -> bool {
-        let askers = self.0.zip(SCOPE.get().asker);
+        let askers = self.0.zip(ASKER.get());
         askers.is_some_and(|(known, asker)| asker.is_for_handle && asker.last_step == known.last_step)
     }
 }
@@ -163,7 +163,7 @@ pub(super) fn has_answers() -> bool {
 pub(super) fn take_answers(step: StepId) -> Vec<Arc<SubscriptionContext>> {
     LISTS.with_borrow_mut(|Lists { answers, .. }| {
         let own: Vec<_> = answers.extract_if(.., |(asker, _)| *asker == step).map(|(_, context)| context).collect();
-        if let Some(later) = SCOPE.get().asker {
+        if let Some(later) = ASKER.get() {
             answers.extend(own.iter().map(|context| (later.step, Arc::clone(context))));
         }
         own
@@ -172,7 +172,7 @@ pub(super) fn take_answers(step: StepId) -> Vec<Arc<SubscriptionContext>> {
 
 #[inline]
 pub(super) fn is_polled_by_handle() -> bool {
-    SCOPE.get().asker.is_some_and(|asker| asker.is_for_handle)
+    ASKER.get().is_some_and(|asker| asker.is_for_handle)
 }
 
 /// Whether a later step is full.
@@ -216,9 +216,10 @@ pub(crate) fn intended_wait(wait: Duration) -> Duration {
 
 /// Says that the caller holds its items for up to this long, until the result is dropped.
 #[inline]
-pub(crate) fn linger(wait: Duration) -> OuterScope {
-    let linger = total_linger().saturating_add(intended_wait(wait));
-    OuterScope(SCOPE.replace(PollScope { linger, ..SCOPE.get() }))
+pub(crate) fn linger(wait: Duration) -> impl Drop {
+    let outer = SCOPE.get();
+    SCOPE.set(PollScope { linger: outer.linger.saturating_add(intended_wait(wait)), ..outer });
+    Undo(move || SCOPE.set(outer))
 }
 
 /// For how long the later steps together hold an item on purpose.
