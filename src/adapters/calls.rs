@@ -117,13 +117,15 @@ fn too_slow(limit: Duration) -> (Nack, Reason) {
     (Nack::TimedOut, reason)
 }
 
+/// [`call`], whose future has no name.
+type Call<T, F, Fut> = fn(F, Delivery<T>, Option<Box<BeforeRetries>>, StepId, Option<Duration>) -> Fut;
+
 /// The running calls of one step, and its retries. Drop it before its source.
 pub(super) struct Calls<T, F, Fut> {
     pub(super) work: KeyedWork<T, Fut>,
     retries: RetryQueue<T>,
     f: F,
-    /// [`call`], whose future has no name.
-    call: fn(F, Delivery<T>, Option<Box<BeforeRetries>>, StepId, Option<Duration>) -> Fut,
+    call: Call<T, F, Fut>,
     /// The last failure was a timeout.
     has_timed_out: bool,
     id: StepId,

@@ -209,7 +209,9 @@ impl<T, Fut> KeyedWork<T, Fut> {
         while self.has_slot() {
             if let Some((queue, queued)) = self.keys.queues.next() {
                 self.leave_queue(queue, queued, f);
-            } else if let Some((shard, ready)) = self.slots.pop(Ready::stays) {
+            } else if self.slots.waiting() > 0
+                && let Some((shard, ready)) = self.slots.pop(Ready::stays)
+            {
                 self.start_or_nack(shard, ready, f);
             } else {
                 break;

@@ -146,6 +146,7 @@ where
 
     /// `process(..).in_order()` for a sink of the library, which needs the order whoever stores the positions. Such a
     /// sink gets [trials], and changes the `limits` while it runs.
+    #[expect(clippy::future_not_send, reason = "the future is `Send` if the source and the handler are")]
     pub(crate) fn process_in_own_sink<X: Display, Fut: Future<Output = Result<CallAnswer, X>>>(
         self,
         limits: Arc<Mutex<WriteLimits>>,

@@ -139,13 +139,13 @@ impl DeliveredRecord {
     }
 
     /// Notes that the shard has settled the record.
+    #[inline]
     pub(super) fn note_settled(&mut self) {
         self.settled = true;
-        match &self.record {
-            RecordHolder::Whole(_) => {
-                _ = self.history.inspect(|history| self.handle.state.context.sink.recovered(*history))
-            }
-            RecordHolder::Part(split, _) => _ = split.change(|stages| stages.remove(self.stage)),
+        if let RecordHolder::Part(split, _) = &self.record {
+            split.change(|stages| stages.remove(self.stage));
+        } else if let Some(history) = self.history {
+            self.handle.state.context.sink.recovered(history);
         }
         if let Some(settlement) = self.settlement.take() {
             settlement.settled();

@@ -12,8 +12,8 @@
 //!    [`Assignment`] is, and whether the shard is suspended. Nothing notifies it of a change, so it asks again on a
 //!    timer while it holds records. A record that has waited for a slot starts only if [`admit_start`] says so.
 //! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryPlace`], and learns whether the record stays with it.
-//! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::report_wait`], and
-//!    how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
+//! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::report_wait`],
+//!    and how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
 //! 6. **It polls its source also while it is full,** through a [`StepInput`]. If shards share one of its bounds, it
 //!    stops a shard by the rule of [`Usage`], and lets the others go on.
 //! 7. **It reports each call of a function of the user's,** under a [`StepId`] of its own: when the [`StepCall`] began,

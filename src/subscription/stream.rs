@@ -223,7 +223,8 @@ impl Subscription {
                 has_called_the_user = true;
                 hides(error)
             };
-            if let event @ Poll::Ready(_) = self.poll_event(now, admitted, &mut hides) {
+            if let Poll::Ready(event) = self.poll_event(now, admitted, &mut hides) {
+                let event = Poll::Ready(event);
                 self.note(&event, admitted);
                 return event;
             }

@@ -92,7 +92,8 @@ impl<T> KeyOrder<T> {
     }
 
     /// Finds the queue of a delivery that has just come. None if it waits for no other.
-    #[inline]
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call costs each delivery more than the work")]
     pub(super) fn assign(&mut self, delivery: &Delivery<T>) -> Result<Option<u64>, Panicked> {
         let of_shard = || self.hasher.hash_one((delivery.stream(), delivery.shard()));
         let queue = match &self.queue_by {

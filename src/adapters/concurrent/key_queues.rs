@@ -211,9 +211,10 @@ impl<I> KeyQueues<I> {
 impl<I> KeyQueue<I> {
     /// At the end; a redelivery goes before the records that follow it in its shard.
     fn insert(&mut self, record: QueuedRecord<I>, again: bool) {
-        let followed = || self.records.iter().position(|queued| record.key.precedes(&queued.key));
-        let at = if again { followed() } else { None };
-        self.records.insert(at.unwrap_or(self.records.len()), record);
+        if again && let Some(at) = self.records.iter().position(|queued| record.key.precedes(&queued.key)) {
+            return self.records.insert(at, record);
+        }
+        self.records.push_back(record);
     }
 }
 

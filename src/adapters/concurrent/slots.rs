@@ -285,7 +285,7 @@ impl<I> Slots<I> {
     pub(super) fn pop(&mut self, is_suspended: impl Fn(&I) -> bool) -> Option<(ShardIndex, I)> {
         let index = loop {
             let turn = self.turn_of_fewest().filter(|turn| self.allows(self.turns[*turn]))?;
-            let index = self.turns.remove(turn)?;
+            let index = if turn == 0 { self.turns.pop_front() } else { self.turns.remove(turn) }?;
             if !self.shards[index.0].as_ref()?.queue.peek().is_some_and(&is_suspended) {
                 break index;
             }

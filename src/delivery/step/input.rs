@@ -79,14 +79,9 @@ impl StepInput {
         &self.hold_back.stopped
     }
 
-    /// Polls the source, and asks it to hold back if the step `is_full`. The step then notes an item or the end.
+    /// Polls the source with `f`, and asks it to hold back if the step `is_full`. The step notes an item or the end.
     #[inline]
-    pub(crate) fn poll<R>(
-        &mut self,
-        is_full: bool,
-        cx: &mut Context<'_>,
-        poll: impl FnOnce(&mut Context<'_>) -> R,
-    ) -> R {
+    pub(crate) fn poll<R>(&mut self, is_full: bool, cx: &mut Context<'_>, f: impl FnOnce(&mut Context<'_>) -> R) -> R {
         if !is_full {
             self.hold_back.release();
         }
@@ -94,8 +89,9 @@ impl StepInput {
         let asking = asks.then(|| poll_scope::ask(self.id, self.role == StepRole::Handles));
         let holds_back = is_full || !self.stopped().is_empty();
         let holding = holds_back.then(|| poll_scope::hold_back(&mut self.hold_back, is_full.then_some(cx.waker())));
-        let polled = poll(cx);
-        drop(holding);
+        let polled = f(cx);
+        // The drop of the whole `Option` would cost each record a call.
+        _ = holding.map(drop);
         drop(asking);
         if asks && poll_scope::has_answers() {
             self.take_answers();
@@ -272,11 +268,8 @@ impl StepInput {
 
     /// Ready once all subscriptions are over.
     fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.sources.iter_mut().all(|source| source.poll_over(cx).is_ready()) {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
-        }
+        let is_over = self.sources.iter_mut().all(|source| source.poll_over(cx).is_ready());
+        if is_over { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// For `handle`: ready once all subscriptions have closed, and no other one can follow. If the input `has_failed`,

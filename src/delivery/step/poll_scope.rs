@@ -31,7 +31,7 @@ use crate::{
 /// How many requests to flush this process has made.
 static FLUSHES: AtomicU64 = AtomicU64::new(0);
 
-// The asker stands apart because it changes for each record, and the lists because their destructor makes access slower.
+// The asker stands apart because it changes for each record, and the lists because their destructor slows access.
 thread_local! {
     static ASKER: Cell<Option<Asker>> = const { Cell::new(None) };
     static SCOPE: Cell<PollScope> = const { Cell::new(PollScope::EMPTY) };
@@ -88,8 +88,9 @@ pub(super) fn ask(step: StepId, is_handle: bool) -> impl Drop {
     Undo(move || ASKER.set(outer))
 }
 
-/// Shows the shards that a step has stopped, until the result is dropped. A step that is `full` gives its waker: it also
-/// asks to hold back, and collects the wakers of those who do.
+/// Shows the shards that a step has stopped, until the result is dropped. A step that is `full` gives its waker: it
+/// also asks to hold back, and collects the wakers of those who do.
+#[inline]
 pub(super) fn hold_back(step: &mut HoldBack, full: Option<&Waker>) -> impl Drop {
     let (outer, has_stops) = (SCOPE.get(), !step.stopped.is_empty());
     let is_held_back = outer.is_held_back || full.is_some();

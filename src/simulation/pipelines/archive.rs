@@ -206,14 +206,15 @@ async fn the_close_of_an_earlier_subscription_does_not_end_the_archive_between_t
     let (harness, bucket) = (Harness::new(&["a"]), Bucket::default());
     let (archive, instance) = (bucket.archive(), harness.instance("me"));
     harness.kinesis.put("a", 10);
-    let subscribe = async |round| {
+    let (harness, archive, instance) = (&harness, &archive, &instance);
+    let subscribe = move |round| async move {
         sleep(seconds(10)).await;
         let subscription = instance.subscribe(archive.resume(horizon().drain_timeout(seconds(2)))).await;
         harness.kinesis.put("a", 10);
         if round == 0 { items(subscription.close_on(sleep(seconds(5)))) } else { items(subscription).take(5).boxed() }
     };
     let mut rounds = 0;
-    let records = futures::stream::iter(0..3).then(|round| subscribe(round)).inspect(|_| rounds += 1).flatten();
+    let records = futures::stream::iter(0..3).then(subscribe).inspect(|_| rounds += 1).flatten();
     to_end(archive.write(records, files(60))).await.unwrap();
     assert_eq!(rounds, 3);
 }
