@@ -13,6 +13,9 @@ type Line = (&'static str, String);
 const CALLS: [(&str, &str); 4] =
     [("tracing::error!(", "ERROR"), ("tracing::warn!(", "WARN"), ("log_failure!(", "WARN"), (".log_error(", "WARN")];
 
+/// In `log_once!`, the line follows its level.
+const ADVICE_CALLS: [(&str, &str); 2] = [("=> error,", "ERROR"), ("=> warn,", "WARN")];
+
 fn sources(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let files = entries.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
@@ -56,7 +59,8 @@ fn words(message: &str) -> String {
 /// The lines that a file can log. `{what}` stands for the texts of the last `let what` in the same function.
 fn logged(code: &str) -> Vec<Line> {
     let mut lines = Vec::new();
-    for (opening, level) in CALLS {
+    let once = ADVICE_CALLS.into_iter().filter(|_| code.contains("log_once!("));
+    for (opening, level) in CALLS.into_iter().chain(once) {
         for (at, _) in code.match_indices(opening) {
             let message = literals(call(&code[at + opening.len()..])).pop().unwrap_or_default();
             let texts = match message.strip_prefix("{what}") {
