@@ -34,8 +34,8 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Awaited, BeforeRetries, Frontiers, Moment, OpenRead, Outcome, Polled, StepInput, StepRole, admit_start,
-            cancel_calls, leave_without_call, poll_scope,
+            Awaited, BeforeRetries, Frontiers, Moment, OpenRead, Outcome, Polled, Standing, StepInput, StepRole,
+            admit_start, cancel_calls, leave_without_call, poll_scope,
         },
     },
     util::timer::Timer,
@@ -209,10 +209,15 @@ impl<T, Fut> KeyedWork<T, Fut> {
         while self.has_slot() {
             if let Some((queue, queued)) = self.keys.queues.next() {
                 self.leave_queue(queue, queued, f);
-            } else if self.slots.waiting() > 0
-                && let Some((shard, ready)) = self.slots.pop(Ready::stays)
+            } else if let Some((shard, next)) = self.slots.take_turn()
+                && let Some(delivery) = &next.buffered.records
             {
-                self.start_or_nack(shard, ready, f);
+                let standing = delivery.handle().standing();
+                if next.stays(standing) {
+                    self.slots.suspend(shard);
+                } else if let Some(ready) = self.slots.pop(shard) {
+                    self.start_or_nack(shard, ready, standing, f);
+                }
             } else {
                 break;
             }
@@ -396,11 +401,12 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Queued::Placeholder(settlement) => return self.keys.finish(&settlement),
             Queued::Delivery { buffered, is_orphan } => (buffered, is_orphan),
         };
-        let Some(delivery) = &buffered.records else { return };
-        let shard = self.slots.enter(delivery.handle());
         let ready = Ready { buffered, start: Start::InQueue(queue), is_orphan };
+        let Some(delivery) = &ready.buffered.records else { return };
+        let shard = self.slots.enter(delivery.handle());
         if self.may_start_at_once(shard) {
-            self.start_or_nack(shard, ready, f);
+            let standing = delivery.handle().standing();
+            self.start_or_nack(shard, ready, standing, f);
         } else {
             self.wait_for_slot(shard, ready);
         }
@@ -419,7 +425,13 @@ impl<T, Fut> KeyedWork<T, Fut> {
 
     /// Starts a delivery that may have waited, unless its record comes again anyway: here, or at the next owner of its
     /// shard. The record then blocks its queue until it does.
-    fn start_or_nack(&mut self, shard: ShardIndex, ready: Ready<T>, f: &mut impl MakeFuture<T, Fut>) {
+    fn start_or_nack(
+        &mut self,
+        shard: ShardIndex,
+        ready: Ready<T>,
+        standing: Standing,
+        f: &mut impl MakeFuture<T, Fut>,
+    ) {
         let Ready { mut buffered, start, is_orphan } = ready;
         let Some(mut delivery) = buffered.take() else { return };
         // Records without a key mostly start at once, and do not tell the frontiers.
@@ -428,7 +440,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         {
             self.frontiers.advance_to(record);
         }
-        let is_wanted = is_orphan || admit_start(delivery.handle(), Moment::Slot(&mut self.frontiers));
+        let is_wanted = is_orphan || admit_start(delivery.handle(), Moment::Slot(&mut self.frontiers, standing));
         if is_wanted && !delivery.has_failed_sibling() {
             return self.start(shard, delivery, start, f);
         }

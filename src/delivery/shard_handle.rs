@@ -11,7 +11,7 @@ use crate::{
     state::{
         failures::{evidence::StepCall, probes::Admitted},
         progress::{
-            assignment::Assignment,
+            assignment::{Assignment, Standing},
             intake::Intake,
             settlement::RecordKey,
             stage::{SinkId, Stage, StepId},
@@ -94,7 +94,13 @@ impl ShardHandle {
 
     /// Whether work has to wait for now: the shard is paused, or its lease has expired.
     pub(crate) fn is_suspended(&self) -> bool {
-        self.state.is_suspended(self.ticket.generation())
+        self.standing().is_suspended
+    }
+
+    /// The assignment, and whether the shard is suspended, for the price of one lock.
+    #[inline]
+    pub(crate) fn standing(&self) -> Standing {
+        self.state.standing(self.ticket.generation())
     }
 
     /// Whether the shard reads nothing until it gets its next turn to catch up (B10).

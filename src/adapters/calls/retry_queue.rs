@@ -24,8 +24,8 @@ use crate::{
 
 /// Whether a call would be in vain or is not allowed: the record comes again or is given up anyway, or is paused.
 pub(super) fn is_void<T>(delivery: &Delivery<T>) -> bool {
-    let shard = delivery.handle();
-    delivery.has_failed_sibling() || shard.assignment() == Assignment::Revoked || shard.is_suspended()
+    let standing = delivery.handle().standing();
+    delivery.has_failed_sibling() || standing.assignment == Assignment::Revoked || standing.is_suspended
 }
 
 /// A delivery that waits. Dropping it nacks the delivery.

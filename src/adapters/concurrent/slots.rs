@@ -280,17 +280,23 @@ impl<I> Slots<I> {
         self.regulate(index);
     }
 
-    /// The next waiting item that may take a slot. A shard whose next item `is_suspended` has no turn until
-    /// [`resume`](Self::resume).
-    pub(super) fn pop(&mut self, is_suspended: impl Fn(&I) -> bool) -> Option<(ShardIndex, I)> {
-        let index = loop {
-            let turn = self.turn_of_fewest().filter(|turn| self.allows(self.turns[*turn]))?;
-            let index = if turn == 0 { self.turns.pop_front() } else { self.turns.remove(turn) }?;
-            if !self.shards[index.0].as_ref()?.queue.peek().is_some_and(&is_suspended) {
-                break index;
-            }
-            self.suspended.push(index);
-        };
+    /// The shard that may take a slot next, and its first waiting item. The caller then has to [`pop`](Self::pop) that
+    /// item or [`suspend`](Self::suspend) the shard.
+    #[inline]
+    pub(super) fn take_turn(&mut self) -> Option<(ShardIndex, &I)> {
+        let turn = self.turn_of_fewest().filter(|turn| self.allows(self.turns[*turn]))?;
+        let index = if turn == 0 { self.turns.pop_front() } else { self.turns.remove(turn) }?;
+        Some((index, self.shards[index.0].as_ref()?.queue.peek()?))
+    }
+
+    /// Gives the shard whose turn it is no other turn until [`resume`](Self::resume).
+    pub(super) fn suspend(&mut self, index: ShardIndex) {
+        self.suspended.push(index);
+    }
+
+    /// Removes the first waiting item of the shard whose turn it is.
+    #[inline]
+    pub(super) fn pop(&mut self, index: ShardIndex) -> Option<I> {
         let shard = self.shards[index.0].as_mut()?;
         let item = shard.queue.pop()?;
         if shard.queue.is_empty() {
@@ -303,7 +309,7 @@ impl<I> Slots<I> {
             self.lead.end_run();
         }
         self.regulate(index);
-        Some((index, item))
+        Some(item)
     }
 
     /// The first turn among those of the shards that hold the fewest slots. At most `n` shards hold any.

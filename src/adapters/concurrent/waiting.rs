@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::delivery::{
     Delivery,
-    step::{Assignment, BeforeRetries, Buffered, OutcomeWatch, ShardHandle, TrackedOutcome},
+    step::{Assignment, BeforeRetries, Buffered, OutcomeWatch, ShardHandle, Standing, TrackedOutcome},
 };
 
 /// The queue that a delivery keeps busy until it is released. None without a key.
@@ -58,11 +58,10 @@ impl<T> Ready<T> {
 
     /// Whether the delivery keeps its place while its shard is paused or its lease is in doubt. Without a key, nothing
     /// else would keep the later records of its shard behind it.
-    pub(super) fn stays(&self) -> bool {
-        let Some(shard) = self.buffered.records.as_ref().map(Delivery::handle) else { return false };
-        matches!(self.start, Start::Keyless)
+    pub(super) fn stays(&self, standing: Standing) -> bool {
+        standing.is_suspended
+            && standing.assignment.starts_work()
+            && matches!(self.start, Start::Keyless)
             && !self.is_orphan
-            && shard.is_suspended()
-            && shard.assignment().starts_work()
     }
 }

@@ -4,20 +4,24 @@
 //! has begun makes the next holder repeat finished work. So gaps are filled, for half of the drain time; all later
 //! records are nacked. Behind a gap that stays, no call begins, because the next start would repeat it.
 
-use std::collections::{BTreeMap, btree_map::Entry};
-
+use foldhash::HashMap;
 use tokio::time::Instant;
 
 use crate::{
     delivery::{record::Delivery, shard_handle::ShardHandle},
-    state::progress::{assignment::Assignment, settlement::RecordKey, tracker::Ticket},
+    state::progress::{
+        assignment::{Assignment, Standing},
+        settlement::RecordKey,
+        tracker::Ticket,
+    },
     util::mutex::lock,
 };
 
 /// When a step asks whether a record may start.
 pub(crate) enum Moment<'a> {
-    /// The record has waited, and now gets a slot of the step with these frontiers.
-    Slot(&'a mut Frontiers),
+    /// The record has waited, and now gets a slot of the step with these frontiers. The standing is that of its
+    /// shard right now.
+    Slot(&'a mut Frontiers, Standing),
     /// The call is polled for the first time, which comes late if other calls block the thread. The subscription
     /// `was_running` if it had not begun to close when the call got its slot.
     FirstPoll { was_running: bool },
@@ -27,7 +31,7 @@ pub(crate) enum Moment<'a> {
 #[inline]
 pub(crate) fn admit_start(shard: &ShardHandle, moment: Moment<'_>) -> bool {
     let starts = match moment {
-        Moment::Slot(frontiers) => !shard.is_suspended() && frontiers.admit(shard),
+        Moment::Slot(frontiers, standing) => !standing.is_suspended && frontiers.admit(shard, standing.assignment),
         Moment::FirstPoll { .. } if shard.is_running() => true,
         Moment::FirstPoll { was_running } => {
             let is_asked_meanwhile = was_running && shard.state.context.lifecycle.request().is_some();
@@ -57,7 +61,7 @@ fn note_left(shard: &ShardHandle) {
 
 /// How far the work of one step has begun in each shard, by serial number.
 #[derive(Debug, Default)]
-pub(crate) struct Frontiers(BTreeMap<usize, Frontier>);
+pub(crate) struct Frontiers(HashMap<usize, Frontier>);
 
 #[derive(Debug)]
 struct Frontier {
@@ -67,6 +71,7 @@ struct Frontier {
 
 impl Frontiers {
     /// Treats this record as begun, so that it and the earlier ones of its shard count as gaps.
+    #[inline]
     pub(crate) fn advance_to(&mut self, record: RecordKey) {
         let frontier = self.0.entry(record.shard).or_insert(Frontier { last_begun: record, fills_until: None });
         if frontier.last_begun.precedes(&record) {
@@ -74,22 +79,23 @@ impl Frontiers {
         }
     }
 
-    fn admit(&mut self, shard: &ShardHandle) -> bool {
-        let record = shard.key();
-        let entry = self.0.entry(record.shard);
-        let is_begun = matches!(&entry, Entry::Occupied(frontier) if frontier.get().last_begun == record);
-        let frontier = entry.or_insert(Frontier { last_begun: record, fills_until: None });
-        let is_gap = is_begun || record.precedes(&frontier.last_begun);
-        let assignment = shard.assignment();
+    #[inline]
+    fn admit(&mut self, shard: &ShardHandle, assignment: Assignment) -> bool {
         if !assignment.starts_work() {
-            let now = Instant::now();
-            return (is_gap || shard.precedes_an_error())
-                && assignment == Assignment::Draining
-                && now < *frontier.fills_until.get_or_insert(now + shard.settings().drain_timeout / 2);
+            return self.admit_while_leaving(shard, assignment);
         }
-        if !is_gap {
-            *frontier = Frontier { last_begun: record, fills_until: None };
-        }
+        self.advance_to(shard.key());
         true
+    }
+
+    #[cold]
+    fn admit_while_leaving(&mut self, shard: &ShardHandle, assignment: Assignment) -> bool {
+        let record = shard.key();
+        let is_gap = self.0.get(&record.shard).is_some_and(|frontier| !frontier.last_begun.precedes(&record));
+        let frontier = self.0.entry(record.shard).or_insert(Frontier { last_begun: record, fills_until: None });
+        let now = Instant::now();
+        (is_gap || shard.precedes_an_error())
+            && assignment == Assignment::Draining
+            && now < *frontier.fills_until.get_or_insert(now + shard.settings().drain_timeout / 2)
     }
 }

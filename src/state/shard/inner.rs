@@ -16,7 +16,7 @@ use crate::{
         context::SubscriptionContext,
         page::Page,
         progress::{
-            assignment::Assignment,
+            assignment::{Assignment, Standing},
             stage::SinkId,
             tracker::{Ticket, Tracker},
         },
@@ -203,15 +203,15 @@ impl Shard {
         self.with_lifecycle(self.write(|inner| inner.assignment(generation)))
     }
 
-    /// Whether no work may start for now, although the generation is not revoked: the shard is paused (B4), or its
-    /// lease has expired, so that another instance may have the record (E3).
-    pub(crate) fn is_suspended(&self, generation: u64) -> bool {
-        let (now, is_paused) = (Instant::now(), self.is_paused());
-        self.write(|inner| {
+    /// The standing of this generation. It takes one lock and reads both clocks.
+    pub(crate) fn standing(&self, generation: u64) -> Standing {
+        let now = Instant::now();
+        let (of_the_lease, has_expired) = self.write(|inner| {
             self.notice_suspension(inner, now);
-            inner.assignment(generation) != Assignment::Revoked
-                && (is_paused || inner.term.as_ref().is_some_and(|term| !term.is_in_time(now)))
-        })
+            (inner.assignment(generation), inner.term.as_ref().is_some_and(|term| !term.is_in_time(now)))
+        });
+        let is_suspended = of_the_lease != Assignment::Revoked && (has_expired || self.is_paused());
+        Standing { assignment: self.with_lifecycle(of_the_lease), is_suspended }
     }
 
     pub(super) fn with_lifecycle(&self, of_the_lease: Assignment) -> Assignment {
