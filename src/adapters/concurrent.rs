@@ -210,7 +210,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             if let Some((queue, queued)) = self.keys.queues.next() {
                 self.leave_queue(queue, queued, f);
             } else if let Some((shard, next)) = self.slots.take_turn()
-                && let Some(delivery) = &next.buffered.records
+                && let Some(delivery) = &next.buffered.delivery
             {
                 let standing = delivery.handle().standing();
                 if next.stays(standing) {
@@ -311,7 +311,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     #[cold]
     fn keep_what_precedes_an_error(&mut self) {
         for ready in self.slots.items().filter(|ready| !matches!(ready.start, Start::InQueue(_))) {
-            if let Some(delivery) = &ready.buffered.records {
+            if let Some(delivery) = &ready.buffered.delivery {
                 self.frontiers.advance_to(delivery.handle().key());
             }
         }
@@ -402,7 +402,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Queued::Delivery { buffered, is_orphan } => (buffered, is_orphan),
         };
         let ready = Ready { buffered, start: Start::InQueue(queue), is_orphan };
-        let Some(delivery) = &ready.buffered.records else { return };
+        let Some(delivery) = &ready.buffered.delivery else { return };
         let shard = self.slots.enter(delivery.handle());
         if self.may_start_at_once(shard) {
             let standing = delivery.handle().standing();
@@ -416,10 +416,11 @@ impl<T, Fut> KeyedWork<T, Fut> {
         self.slots.waiting() == 0 && !poll_scope::is_held_back() && self.slots.allows(shard)
     }
 
+    #[inline]
     fn wait_for_slot(&mut self, shard: ShardIndex, mut ready: Ready<T>) {
-        let Some(delivery) = &ready.buffered.records else { return };
+        let Some(delivery) = &ready.buffered.delivery else { return };
         let kind = if delivery.is_redelivery() { ItemKind::Again } else { ItemKind::New };
-        ready.buffered.hold.keep_read_open(delivery.handle());
+        ready.buffered.keep_read_open();
         self.slots.push(shard, ready, kind);
     }
 
@@ -433,7 +434,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         f: &mut impl MakeFuture<T, Fut>,
     ) {
         let Ready { mut buffered, start, is_orphan } = ready;
-        let Some(mut delivery) = buffered.take() else { return };
+        let Some(mut delivery) = buffered.delivery.take() else { return };
         // Records without a key mostly start at once, and do not tell the frontiers.
         if !matches!(start, Start::InQueue(_))
             && let Some(record) = self.slots.last_begun(shard)

@@ -10,14 +10,14 @@ use futures::Stream;
 
 use crate::delivery::{
     Delivery,
-    step::{Buffered, MOST_WAITING, Polled, StepInput, StepRole},
+    step::{BufferedDelivery, Hold, MOST_WAITING, Polled, StepInput, StepRole},
 };
 
 /// The items that have come although the archive could not take them. Drop it before its source.
 pub(crate) struct Gate<T> {
     /// By the serial number of the shard. No queue is empty. Each item applies backpressure to its shard, which also
     /// works behind a channel.
-    waiting: BTreeMap<usize, VecDeque<Buffered<Option<Delivery<T>>>>>,
+    waiting: BTreeMap<usize, VecDeque<(BufferedDelivery<T>, Hold)>>,
     /// How many items have come since the sink last had room.
     late: usize,
     pub(crate) input: StepInput,
@@ -62,10 +62,10 @@ impl<T> Gate<T> {
 
     fn keep(&mut self, delivery: Delivery<T>) {
         let shard = delivery.handle().clone();
-        let mut kept = Buffered::one(delivery);
-        kept.hold.keep_read_open(&shard);
-        kept.hold.stop_shard(&shard, self.input.stopped());
-        self.waiting.entry(shard.key().shard).or_default().push_back(kept);
+        let kept = BufferedDelivery::new(delivery);
+        let mut hold = Hold::of_work(&shard);
+        hold.stop_shard(&shard, self.input.stopped());
+        self.waiting.entry(shard.key().shard).or_default().push_back((kept, hold));
     }
 
     fn take(&mut self, is_stopped: impl Fn(usize) -> bool) -> Option<Delivery<T>> {
@@ -74,6 +74,7 @@ impl<T> Gate<T> {
         if queue.is_empty() {
             self.waiting.remove(&shard);
         }
-        first?.take()
+        let (mut kept, _hold) = first?;
+        kept.delivery.take()
     }
 }

@@ -75,6 +75,7 @@ impl ShardReturnedBytes {
     }
 
     /// Counts a record of this size until the result is dropped.
+    #[inline]
     pub(crate) fn count_bytes(&self, bytes: usize) -> CountedBytes {
         let mut counted = CountedBytes { shard: self.clone(), bytes: 0 };
         counted.add(bytes);

@@ -3,9 +3,9 @@
 //!
 //! A holder follows eight rules:
 //!
-//! 1. **It keeps what no handler has seen in a [`Buffered`].** That counts the bytes of what is pushed into it, and
-//!    nacks the records without an attempt when it is dropped, whatever `on_drop` says. The holder drops it before its
-//!    source.
+//! 1. **It keeps what no handler has seen in a [`Buffered`] or a [`BufferedDelivery`].** That counts the bytes of what
+//!    is pushed into it, and nacks the records without an attempt when it is dropped, whatever `on_drop` says. The
+//!    holder drops it before its source.
 //! 2. **It keeps a bounded read open** while it may still nack a record, and applies backpressure once it has enough
 //!    records of a shard. Both are part of a [`Hold`].
 //! 3. **It asks two questions before it starts work,** through the [`ShardHandle`] of the delivery: what the
@@ -45,7 +45,7 @@ pub(crate) use crate::{
         positions::{awaited, sink_positions},
         shard_handle::{Notice, ShardHandle},
         step::{
-            buffered::{Buffered, Hold, OpenRead},
+            buffered::{Buffered, BufferedDelivery, Hold, OpenRead},
             end_rule::Awaited,
             gap_watch::{GapWatch, next_recheck, wait_at_the_end},
             guarded::{OwningCall, Panicked, cancel_calls, guarded, nack_untaken, reason_of_panic},

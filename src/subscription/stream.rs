@@ -250,6 +250,7 @@ impl Subscription {
     }
 
     /// The records of a page that go into a batch in one go share one reading.
+    #[inline]
     fn read_clock(&mut self) -> ClockReading {
         let shared = self.delivered_at.take().filter(|_| self.context.gauges.is_filling_batch.load(Ordering::Relaxed));
         shared.map_or_else(|| ClockReading::New(Instant::now()), ClockReading::Shared)

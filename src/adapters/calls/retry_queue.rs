@@ -17,7 +17,7 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK,
     delivery::{
         Delivery,
-        step::{Assignment, BeforeRetries, Buffered},
+        step::{Assignment, BeforeRetries, BufferedDelivery},
     },
     util::timer::Timer,
 };
@@ -30,26 +30,25 @@ pub(super) fn is_void<T>(delivery: &Delivery<T>) -> bool {
 
 /// A delivery that waits. Dropping it nacks the delivery.
 pub(super) struct Retry<T> {
-    held: Buffered<Option<Delivery<T>>>,
+    held: BufferedDelivery<T>,
     before: BeforeRetries,
     queue: BusyQueue,
 }
 
 impl<T> Retry<T> {
     pub(super) fn new(delivery: Delivery<T>, before: BeforeRetries, queue: BusyQueue) -> Self {
-        let shard = delivery.handle().clone();
-        let mut held = Buffered::one(delivery);
-        held.hold.keep_read_open(&shard);
+        let mut held = BufferedDelivery::new(delivery);
+        held.keep_read_open();
         Self { held, before, queue }
     }
 
     fn is_wanted(&self) -> bool {
-        self.held.records.as_ref().is_some_and(|held| held.handle().assignment().redelivers() && !is_void(held))
+        self.held.delivery.as_ref().is_some_and(|held| held.handle().assignment().redelivers() && !is_void(held))
     }
 
     /// Ends the wait. A delivery that is nacked keeps the attempts that it has spent.
     fn end(mut self, is_wanted: bool, now: Instant) -> Due<T> {
-        match self.held.take().and_then(|delivery| delivery.redeliver_in_place(now)) {
+        match self.held.delivery.take().and_then(|delivery| delivery.redeliver_in_place(now)) {
             Some(delivery) if is_wanted => return Due::Again(delivery, self.before, self.queue),
             Some(delivery) => delivery.nack_unseen(),
             None => {}
@@ -132,7 +131,7 @@ impl<T> RetryQueue<T> {
             let first = self.waiting.first_entry().filter(|first| has_slot && first.key().0 <= now)?;
             let ((_, arrival), retry) = first.remove_entry();
             let is_wanted = retry.is_wanted();
-            let delivery = retry.held.records.as_ref().filter(|_| is_wanted && self.is_failing);
+            let delivery = retry.held.delivery.as_ref().filter(|_| is_wanted && self.is_failing);
             match delivery.map(|delivery| delivery.handle().take_retry_turn(now)) {
                 Some(Err(next_probe)) => _ = self.waiting.insert((next_probe, arrival), retry),
                 Some(Ok(())) | None => return Some(retry.end(is_wanted, now)),

@@ -22,7 +22,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{Buffered, Outcome, OutcomeWatch, Panicked, Stage, TrackedOutcome},
+        step::{BufferedDelivery, Outcome, OutcomeWatch, Panicked, Stage, TrackedOutcome},
     },
 };
 
@@ -117,7 +117,7 @@ impl<T> KeyOrder<T> {
     pub(super) fn arrive(&mut self, queue: u64, delivery: Delivery<T>) -> Option<Queued<T>> {
         let (record, again) = (delivery.handle().key(), delivery.is_redelivery());
         let mut queued =
-            Queued::Delivery { is_orphan: is_orphan(delivery.handle()), buffered: Buffered::one(delivery) };
+            Queued::Delivery { is_orphan: is_orphan(delivery.handle()), buffered: BufferedDelivery::new(delivery) };
         queued.release_if_failed(&self.watch, queue);
         self.queues.arrive(queue, record, again, queued)
     }

@@ -92,6 +92,7 @@ impl<I> KeyQueues<I> {
     }
 
     /// The next record of a ready queue, which is busy from then on.
+    #[inline]
     pub(super) fn next(&mut self) -> Option<(u64, I)> {
         let id = self.ready.pop_front()?;
         let queue = self.by_id.get_mut(&id)?;

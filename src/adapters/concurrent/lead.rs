@@ -26,6 +26,7 @@ pub(crate) struct Lead {
 
 impl Lead {
     /// Notes so many items, and whether their supply was stopped when they came.
+    #[inline]
     pub(crate) fn arrived(&mut self, items: usize, is_late: bool) {
         if is_late {
             self.late += items;

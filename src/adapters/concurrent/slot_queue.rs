@@ -37,6 +37,7 @@ impl<I> SlotQueue<I> {
         self.has_backpressure
     }
 
+    #[inline]
     pub(super) fn push(&mut self, item: I, kind: ItemKind) {
         match kind {
             ItemKind::New => self.new.push_back(item),
@@ -51,6 +52,7 @@ impl<I> SlotQueue<I> {
         }
     }
 
+    #[inline]
     pub(super) fn pop(&mut self) -> Option<I> {
         self.last = self.next();
         match self.last {
@@ -70,6 +72,7 @@ impl<I> SlotQueue<I> {
 
     /// Stops the shard once more new items wait than its `lead` and its `held` slots together, and lets it go on at its
     /// lead. Each stop sets a page aside, so the two differ.
+    #[inline]
     pub(super) fn regulate(
         &mut self,
         shard: &ShardHandle,

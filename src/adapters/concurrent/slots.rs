@@ -172,6 +172,7 @@ impl<I> Slots<I> {
     }
 
     /// Whether the shard may take a slot now, whatever waits.
+    #[inline]
     pub(super) fn allows(&self, index: ShardIndex) -> bool {
         if !self.has_free() {
             return false;
@@ -269,6 +270,7 @@ impl<I> Slots<I> {
     }
 
     /// Lets an item wait for a slot.
+    #[inline]
     pub(super) fn push(&mut self, index: ShardIndex, item: I, kind: ItemKind) {
         let Some(shard) = &mut self.shards[index.0] else { return };
         if shard.queue.is_empty() {
@@ -343,6 +345,7 @@ impl<I> Slots<I> {
 
     /// What the step does with its source while its calls are pending, and so many items wait `behind_keys`. While a
     /// slot is free, backpressure on each shard bounds what waits, so that one shard cannot stop the others.
+    #[inline]
     pub(super) fn demand(&mut self, behind_keys: usize) -> Demand {
         if self.has_free() || self.waiting + behind_keys < self.lead.items(Instant::now) {
             return Demand::NewRecords;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::delivery::{
     Delivery,
-    step::{Assignment, BeforeRetries, Buffered, OutcomeWatch, ShardHandle, Standing, TrackedOutcome},
+    step::{Assignment, BeforeRetries, BufferedDelivery, OutcomeWatch, ShardHandle, Standing, TrackedOutcome},
 };
 
 /// The queue that a delivery keeps busy until it is released. None without a key.
@@ -12,6 +12,7 @@ pub(crate) type BusyQueue = Option<Arc<TrackedOutcome>>;
 
 /// Whether a delivery comes after the end of its subscription, for example out of a `collect`. No next owner waits for
 /// such an *orphan*, so its future runs however long it has to wait.
+#[inline]
 pub(super) fn is_orphan(shard: &ShardHandle) -> bool {
     !shard.is_running() && (!shard.can_settle() || shard.assignment() == Assignment::Finishing)
 }
@@ -19,7 +20,7 @@ pub(super) fn is_orphan(shard: &ShardHandle) -> bool {
 /// What waits for its key. Dropping it nacks its delivery.
 pub(super) enum Queued<T> {
     /// A waiting delivery, which counts against `max_buffered_bytes` meanwhile.
-    Delivery { buffered: Buffered<Option<Delivery<T>>>, is_orphan: bool },
+    Delivery { buffered: BufferedDelivery<T>, is_orphan: bool },
     /// The place of a part that was nacked.
     Placeholder(Arc<TrackedOutcome>),
 }
@@ -27,7 +28,7 @@ pub(super) enum Queued<T> {
 impl<T> Queued<T> {
     pub(super) fn release_if_failed(&mut self, watch: &OutcomeWatch, queue: u64) {
         if let Self::Delivery { buffered, .. } = self
-            && let Some(delivery) = &mut buffered.records
+            && let Some(delivery) = &mut buffered.delivery
             && delivery.has_failed_sibling()
         {
             *self = Self::Placeholder(delivery.settlement(watch, queue));
@@ -46,14 +47,15 @@ pub(super) enum Start {
 
 /// A delivery that waits only for a slot. Dropping it nacks the delivery.
 pub(super) struct Ready<T> {
-    pub(super) buffered: Buffered<Option<Delivery<T>>>,
+    pub(super) buffered: BufferedDelivery<T>,
     pub(super) start: Start,
     pub(super) is_orphan: bool,
 }
 
 impl<T> Ready<T> {
+    #[inline]
     pub(super) fn new(delivery: Delivery<T>, start: Start) -> Self {
-        Self { is_orphan: is_orphan(delivery.handle()), buffered: Buffered::one(delivery), start }
+        Self { is_orphan: is_orphan(delivery.handle()), buffered: BufferedDelivery::new(delivery), start }
     }
 
     /// Whether the delivery keeps its place while its shard is paused or its lease is in doubt. Without a key, nothing

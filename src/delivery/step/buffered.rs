@@ -11,8 +11,8 @@ use crate::{
     state::{context::SubscriptionContext, shard::Shard},
 };
 
-/// A delivery, a batch or parts that no handler has seen. Dropping it nacks them without spending an attempt, whatever
-/// `on_drop` says, and then ends its hold.
+/// A batch or parts that no handler has seen. Dropping it nacks them without spending an attempt, whatever `on_drop`
+/// says, and then ends its hold.
 #[derive(Debug, Default)]
 pub(crate) struct Buffered<C: Default + IntoIterator<Item: Into<Acker>>> {
     pub(crate) records: C,
@@ -33,16 +33,6 @@ impl<C: Default + IntoIterator<Item: Into<Acker>>> Buffered<C> {
     }
 }
 
-impl<T> Buffered<Option<Delivery<T>>> {
-    /// One delivery, which counts against `max_buffered_bytes`.
-    #[inline]
-    pub(crate) fn one(delivery: Delivery<T>) -> Self {
-        let mut hold = Hold::default();
-        hold.count(&delivery);
-        Self { records: Some(delivery), hold }
-    }
-}
-
 impl<T> Buffered<Vec<Delivery<T>>> {
     /// Adds a delivery, which counts against `max_buffered_bytes`.
     #[inline]
@@ -56,6 +46,39 @@ impl<C: Default + IntoIterator<Item: Into<Acker>>> Drop for Buffered<C> {
     fn drop(&mut self) {
         for record in self.take() {
             record.into().nack_unseen();
+        }
+    }
+}
+
+/// Like [`Buffered`], for one delivery. Most records of lagging shards pass through one, so it has no whole [`Hold`].
+#[derive(Debug)]
+pub(crate) struct BufferedDelivery<T> {
+    /// None once it is taken. The bytes count and the read stays open until this is dropped.
+    pub(crate) delivery: Option<Delivery<T>>,
+    _bytes: CountedBytes,
+    read: Option<OpenRead>,
+}
+
+impl<T> BufferedDelivery<T> {
+    /// Counts the delivery against `max_buffered_bytes`.
+    #[inline]
+    pub(crate) fn new(delivery: Delivery<T>) -> Self {
+        let bytes = delivery.handle().state.returned_bytes.count_bytes(delivery.bytes());
+        Self { delivery: Some(delivery), _bytes: bytes, read: None }
+    }
+
+    /// See [`Hold::keep_read_open`].
+    #[inline]
+    pub(crate) fn keep_read_open(&mut self) {
+        self.read = self.delivery.as_ref().and_then(|delivery| OpenRead::of(delivery.handle()));
+    }
+}
+
+impl<T> Drop for BufferedDelivery<T> {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(delivery) = self.delivery.take() {
+            delivery.nack_unseen();
         }
     }
 }

@@ -88,8 +88,10 @@ impl OutcomeWatch {
     }
 
     /// Takes the records that were nacked and have reached their end since the last call.
+    #[inline]
     pub(crate) fn take(&self) -> Vec<Arc<TrackedOutcome>> {
-        if !self.0.has_ended.swap(false, Ordering::AcqRel) {
+        // Each poll asks, and a load costs less than a swap.
+        if !self.0.has_ended.load(Ordering::Acquire) || !self.0.has_ended.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
         mem::take(&mut *lock(&self.0.ended))

@@ -213,6 +213,7 @@ impl Events {
     }
 
     /// Whether anything changed since the last call.
+    #[inline]
     pub(crate) fn take_news(&self) -> bool {
         self.news.load(Ordering::Relaxed) && self.news.swap(false, Ordering::Acquire)
     }

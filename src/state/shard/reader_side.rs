@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::{pin, select, time::Instant};
+use tokio::{select, time::Instant};
 
 use crate::{
     error::{KinesisError, service::StoreError},
@@ -25,10 +25,9 @@ impl Shard {
     /// Cancel safe: it changes nothing.
     pub(crate) async fn room(&self, generation: u64) -> Result<(), GenerationOver> {
         loop {
-            let (own, any) = (self.room.notified(), self.context.returned_bytes.any_room());
-            pin!(own, any);
-            own.as_mut().enable();
-            any.as_mut().enable();
+            // Both futures see each `notify_waiters` from now on, also before their first poll.
+            let own = self.room.notified();
+            let any = self.context.returned_bytes.any_room();
             if self.try_room(generation, Instant::now())? {
                 return Ok(());
             }
