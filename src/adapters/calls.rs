@@ -8,22 +8,25 @@
 //! **A delivery that waits for its retry takes none of the `n` slots,** or `n` poison records would stop all others. It
 //! keeps its key busy.
 
+mod call_timeout;
 pub(crate) mod handle;
 pub(crate) mod handler_error;
 pub(crate) mod map_retrying;
 mod retry_queue;
 
 use std::{
+    future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind},
-    pin::pin,
+    pin::{Pin, pin},
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use futures::FutureExt;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use self::{
+    call_timeout::{CallTimeout, SpareTimeouts},
     handler_error::{FunctionError, nack_for},
     retry_queue::{Due, Retry, RetryQueue, is_void},
 };
@@ -46,6 +49,7 @@ struct Attempt<T> {
     delivery: Option<Delivery<T>>,
     /// None in the first call.
     before: Option<Box<BeforeRetries>>,
+    timeout: Option<Box<CallTimeout>>,
 }
 
 impl<T> Drop for Attempt<T> {
@@ -73,10 +77,10 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     delivery: Delivery<T>,
     before: Option<Box<BeforeRetries>>,
     step: StepId,
-    limit: Option<Duration>,
+    timeout: Option<Box<CallTimeout>>,
 ) -> impl Future<Output = Called<T, U>> {
     let was_running = delivery.handle().is_running();
-    let attempt = Attempt { delivery: Some(delivery), before };
+    let mut attempt = Attempt { delivery: Some(delivery), before, timeout };
     async move {
         let Some(delivery) = &attempt.delivery else { return Called { attempt, result: None } };
         // The parts of a record may have waited in `split_each` for long.
@@ -92,9 +96,12 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
                 Err(panic) => break 'called Ok(Err(panic)),
             };
             let future = pin!(future);
-            let future = AssertUnwindSafe(future).catch_unwind();
-            match limit {
-                Some(limit) => Box::pin(timeout(limit, future)).await.map_err(|_| Box::new(too_slow(limit))),
+            let mut future = AssertUnwindSafe(future).catch_unwind();
+            match &mut attempt.timeout {
+                Some(timeout) => {
+                    timeout.start();
+                    poll_fn(move |cx| timeout.poll(Pin::new(&mut future), cx)).await
+                }
                 None => Ok(future.await),
             }
         };
@@ -102,7 +109,7 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
             Ok(Ok(Ok(value))) => Some(Ok((value, call))),
             Ok(Ok(Err(error))) => Some(Err(Box::new(nack_for(&*error.into_error())))),
             Ok(Err(panic)) => attempt.delivery.as_ref().map(|delivery| Err(Box::new(panicked(delivery, panic)))),
-            Err(timed_out) => Some(Err(timed_out)),
+            Err(limit) => Some(Err(Box::new(too_slow(limit)))),
         };
         Called { attempt, result }
     }
@@ -118,12 +125,13 @@ fn too_slow(limit: Duration) -> (Nack, Reason) {
 }
 
 /// [`call`], whose future has no name.
-type Call<T, F, Fut> = fn(F, Delivery<T>, Option<Box<BeforeRetries>>, StepId, Option<Duration>) -> Fut;
+type Call<T, F, Fut> = fn(F, Delivery<T>, Option<Box<BeforeRetries>>, StepId, Option<Box<CallTimeout>>) -> Fut;
 
 /// The running calls of one step, and its retries. Drop it before its source.
 pub(super) struct Calls<T, F, Fut> {
     pub(super) work: KeyedWork<T, Fut>,
     retries: RetryQueue<T>,
+    timeouts: SpareTimeouts,
     f: F,
     call: Call<T, F, Fut>,
     /// The last failure was a timeout.
@@ -143,7 +151,15 @@ where
     // A single slot keeps the order of a resequencer, although deliveries wait here while one of them fails.
     let queue_by = if role == StepRole::Handles && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
     let work = KeyedWork::new(role, queue_by, n);
-    Calls { work, retries: RetryQueue::new(), f, call, has_timed_out: false, id: StepId::unique() }
+    Calls {
+        work,
+        retries: RetryQueue::new(),
+        timeouts: SpareTimeouts::default(),
+        f,
+        call,
+        has_timed_out: false,
+        id: StepId::unique(),
+    }
 }
 
 impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
@@ -161,9 +177,13 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
                 self.restart_due();
             }
             let limit = self.work.input.rule.timeout;
-            let mut call = |delivery, before| (self.call)(self.f.clone(), delivery, before, self.id, limit);
+            let mut call =
+                |delivery, before| (self.call)(self.f.clone(), delivery, before, self.id, self.timeouts.take(limit));
             match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
+                    if let Some(timeout) = attempt.timeout.take() {
+                        self.timeouts.put(timeout);
+                    }
                     let Some((result, mut delivery)) =
                         result.and_then(|result| Some((result, attempt.delivery.take()?)))
                     else {
@@ -234,7 +254,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     fn restart_due(&mut self) {
         let now = Instant::now();
         let limit = self.work.input.rule.timeout;
-        let mut call = |delivery, before| (self.call)(self.f.clone(), delivery, before, self.id, limit);
+        let mut call =
+            |delivery, before| (self.call)(self.f.clone(), delivery, before, self.id, self.timeouts.take(limit));
         while let Some(due) = self.retries.next(self.work.has_slot(), now) {
             match due {
                 Due::Again(delivery, before, queue) => self.work.retry(delivery, before, queue, &mut call),

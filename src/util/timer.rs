@@ -6,7 +6,6 @@ use std::{
     task::{Context, Poll},
 };
 
-use futures::FutureExt;
 use tokio::{
     runtime::{self, Handle},
     time::{Duration, Instant, Sleep, sleep_until, timeout},
@@ -20,13 +19,18 @@ pub(crate) struct Timer(Option<(runtime::Id, Pin<Box<Sleep>>)>);
 impl Timer {
     /// Ready once the time has come. Until then the timer wakes the task at that time.
     pub(crate) fn poll(&mut self, at: Instant, cx: &mut Context<'_>) -> Poll<()> {
+        self.set(at).poll(cx)
+    }
+
+    /// A sleep until this time. Moving a running timer to a later time takes no lock of the runtime.
+    pub(crate) fn set(&mut self, at: Instant) -> Pin<&mut Sleep> {
         let here = Handle::current().id();
         self.0.take_if(|(runtime, _)| *runtime != here);
         let (_, sleep) = self.0.get_or_insert_with(|| (here, Box::pin(sleep_until(at))));
         if sleep.deadline() != at {
             sleep.as_mut().reset(at);
         }
-        sleep.poll_unpin(cx)
+        sleep.as_mut()
     }
 }
 

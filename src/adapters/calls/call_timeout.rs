@@ -1,0 +1,136 @@
+//! The timeout of a call, on a timer that the calls of a step hand on to each other.
+//!
+//! `tokio::time::timeout` locks the timers of the runtime twice for each call, to insert its own and to remove it. All
+//! calls of a step have the same limit, so the next call only has to move the timer of an earlier one to a later time.
+
+use std::{
+    pin::{Pin, pin},
+    task::{Context, Poll},
+};
+
+use tokio::{
+    task::coop::{has_budget_remaining, unconstrained},
+    time::{Duration, Instant},
+};
+
+use crate::util::timer::Timer;
+
+/// The timeouts that no running call uses. A step has no more of them than slots.
+#[derive(Debug, Default)]
+#[expect(clippy::vec_box, reason = "the box keeps the future of a call small, and is reused")]
+pub(super) struct SpareTimeouts(Vec<Box<CallTimeout>>);
+
+impl SpareTimeouts {
+    /// A timeout for the next call, if the step has a limit.
+    #[inline]
+    pub(super) fn take(&mut self, limit: Option<Duration>) -> Option<Box<CallTimeout>> {
+        let limit = limit?;
+        let mut timeout = self.0.pop().unwrap_or_default();
+        timeout.limit = limit;
+        Some(timeout)
+    }
+
+    /// Keeps the timeout of a call that has ended. Its timer runs on, and wakes nobody: the call's future is gone.
+    #[inline]
+    pub(super) fn put(&mut self, timeout: Box<CallTimeout>) {
+        self.0.push(timeout);
+    }
+}
+
+/// Limits one call at a time.
+#[derive(Debug, Default)]
+pub(super) struct CallTimeout {
+    limit: Duration,
+    /// None if the limit is too long for the clock.
+    deadline: Option<Instant>,
+    timer: Timer,
+}
+
+impl CallTimeout {
+    /// Notes that a call begins now.
+    pub(super) fn start(&mut self) {
+        self.deadline = Instant::now().checked_add(self.limit);
+    }
+
+    /// Polls the call first and then the timer, as `tokio::time::timeout` does. The error is the exceeded limit.
+    #[inline]
+    pub(super) fn poll<F: Future>(
+        &mut self,
+        call: Pin<&mut F>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<F::Output, Duration>> {
+        let had_budget = has_budget_remaining();
+        match call.poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending => self.poll_deadline(had_budget, cx).map(|()| Err(self.limit)),
+        }
+    }
+
+    fn poll_deadline(&mut self, had_budget: bool, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(deadline) = self.deadline else { return Poll::Pending };
+        let sleep = self.timer.set(deadline);
+        // A call that uses up the budget of its task in each poll must still time out. One that had no budget could
+        // not take its result, so the timer has to yield as well.
+        if had_budget && !has_budget_remaining() { pin!(unconstrained(sleep)).poll(cx) } else { sleep.poll(cx) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, poll_fn};
+
+    use tokio::{task::coop::consume_budget, time::sleep};
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    async fn run(
+        spare: &mut SpareTimeouts,
+        limit: Duration,
+        call: impl Future<Output = ()> + Send,
+    ) -> Result<(), Duration> {
+        let mut timeout = spare.take(Some(limit)).unwrap();
+        let mut call = pin!(call);
+        timeout.start();
+        let result = poll_fn(|cx| timeout.poll(call.as_mut(), cx)).await;
+        spare.put(timeout);
+        result
+    }
+
+    // A14
+    #[tokio::test(start_paused = true)]
+    async fn each_call_gets_its_whole_limit_whatever_its_timer_did_before() {
+        let mut spare = SpareTimeouts::default();
+        // The pause before the call, its limit and its length, in seconds.
+        let calls = [(0, 5, 4), (0, 5, 4), (0, 5, 9), (0, 5, 4), (60, 5, 5), (0, 50, 1), (0, 2, 3), (0, 0, 1)];
+        for (pause, limit, length) in calls {
+            sleep(pause * SECOND).await;
+            let began = Instant::now();
+            let result = run(&mut spare, limit * SECOND, sleep(length * SECOND)).await;
+            assert_eq!(result.err(), (length > limit).then_some(limit * SECOND));
+            assert_eq!(began.elapsed(), limit.min(length) * SECOND);
+        }
+        assert_eq!(run(&mut spare, Duration::MAX, sleep(SECOND)).await, Ok(()));
+        assert_eq!(spare.0.len(), 1);
+    }
+
+    // A14
+    #[tokio::test(start_paused = true)]
+    async fn a_late_call_times_out_only_in_a_poll_for_which_it_had_budget() {
+        let mut timeout = SpareTimeouts::default().take(Some(SECOND)).unwrap();
+        timeout.start();
+        sleep(2 * SECOND).await;
+        let mut greedy = pin!(async {
+            loop {
+                consume_budget().await;
+            }
+        });
+        let check = |cx: &mut Context<'_>| {
+            assert!(timeout.poll(greedy.as_mut(), cx).is_ready(), "the call has used up the budget");
+            assert!(timeout.poll(pin!(pending::<()>()), cx).is_pending(), "the call had no budget");
+            Poll::Ready(())
+        };
+        poll_fn(check).await;
+    }
+}
