@@ -10,6 +10,7 @@ mod key_queues;
 mod key_room;
 pub(super) mod lead;
 mod slot_queue;
+mod slot_turns;
 mod slots;
 pub(super) mod waiting;
 

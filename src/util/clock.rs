@@ -51,6 +51,7 @@ impl BothClocks {
     }
 
     /// How long the host was suspended between an earlier reading and this one. Zero if it was not.
+    #[inline]
     pub(crate) fn suspended_since(self, earlier: Self) -> Duration {
         let wall = u64::try_from(self.wall_millis.saturating_sub(earlier.wall_millis)).unwrap_or_default();
         let wall = Duration::from_millis(wall);

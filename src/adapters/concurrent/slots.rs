@@ -7,7 +7,7 @@
 //! place of the even part. With fewer than eight slots that would cost more than an eighth, so a shard whose calls end
 //! gets the last one too, while all others are idle.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 
 use foldhash::fast::RandomState;
 use tokio::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use super::{
     kept_slot::{FEW_SLOTS, KeptSlot},
     lead::Lead,
     slot_queue::{ItemKind, SlotQueue},
+    slot_turns::SlotTurns,
 };
 use crate::delivery::step::{
     MOST_WAITING, Notice, RecordKey, ShardCount, ShardHandle, StoppedShards, Ticket, Usage, WatchedCalls,
@@ -51,8 +52,8 @@ pub(super) struct Slots<I> {
     last: Option<(usize, ShardIndex)>,
     switched_at: Option<Instant>,
     has_ended_a_call: bool,
-    /// The shards that have items waiting, in the order of their turns.
-    turns: VecDeque<ShardIndex>,
+    /// The shards that have items waiting.
+    turns: SlotTurns<ShardIndex>,
     /// The other shards that have items waiting: their next item may not start for now.
     suspended: Vec<ShardIndex>,
     /// How many items wait.
@@ -78,7 +79,7 @@ impl<I> Slots<I> {
             last: None,
             switched_at: None,
             has_ended_a_call: false,
-            turns: VecDeque::new(),
+            turns: SlotTurns::new(),
             suspended: Vec::new(),
             waiting: 0,
             lead: Lead::default(),
@@ -192,7 +193,7 @@ impl<I> Slots<I> {
 
     /// Whether an item of any other shard waits.
     pub(super) fn is_awaited_by_others(&self, index: ShardIndex) -> bool {
-        self.turns.iter().any(|waiting| *waiting != index)
+        self.turns.iter().any(|waiting| waiting != index)
     }
 
     /// A quick part of [`allows`](Self::allows), for the shard that entered last. False if it depends on other shards.
@@ -210,6 +211,7 @@ impl<I> Slots<I> {
     #[inline]
     pub(super) fn take(&mut self, index: ShardIndex, record: Ticket) {
         let Some(shard) = &mut self.shards[index.0] else { return };
+        self.turns.note_change();
         self.taken += 1;
         shard.held += 1;
         shard.last_begun = shard.last_begun.max(record);
@@ -229,6 +231,7 @@ impl<I> Slots<I> {
         if self.taken < self.n && self.kept.has_lasted(Instant::now) && !shard.queue.is_empty() {
             shard.shard.report(Notice::KeptSlot(self.n));
         }
+        self.turns.note_change();
         self.taken -= 1;
         self.has_ended_a_call = true;
         self.lead.call_ended();
@@ -274,7 +277,7 @@ impl<I> Slots<I> {
     pub(super) fn push(&mut self, index: ShardIndex, item: I, kind: ItemKind) {
         let Some(shard) = &mut self.shards[index.0] else { return };
         if shard.queue.is_empty() {
-            self.turns.push_back(index);
+            self.turns.push(index);
         }
         self.waiting += 1;
         self.kept.note_demand(Instant::now);
@@ -286,8 +289,11 @@ impl<I> Slots<I> {
     /// item or [`suspend`](Self::suspend) the shard.
     #[inline]
     pub(super) fn take_turn(&mut self) -> Option<(ShardIndex, &I)> {
-        let turn = self.turn_of_fewest().filter(|turn| self.allows(self.turns[*turn]))?;
-        let index = if turn == 0 { self.turns.pop_front() } else { self.turns.remove(turn) }?;
+        let index = self.turns.find_next(|index| self.shards[index.0].as_ref().map_or(0, |shard| shard.held))?;
+        if !self.allows(index) {
+            return None;
+        }
+        self.turns.remove_next();
         Some((index, self.shards[index.0].as_ref()?.queue.peek()?))
     }
 
@@ -304,7 +310,7 @@ impl<I> Slots<I> {
         if shard.queue.is_empty() {
             shard.lead.end_run();
         } else {
-            self.turns.push_back(index);
+            self.turns.push(index);
         }
         self.waiting -= 1;
         if self.waiting == 0 {
@@ -312,21 +318,6 @@ impl<I> Slots<I> {
         }
         self.regulate(index);
         Some(item)
-    }
-
-    /// The first turn among those of the shards that hold the fewest slots. At most `n` shards hold any.
-    fn turn_of_fewest(&self) -> Option<usize> {
-        let mut fewest = None;
-        for (turn, index) in self.turns.iter().enumerate() {
-            let held = self.held_by(*index);
-            if held == 0 {
-                return Some(turn);
-            }
-            if fewest.is_none_or(|(_, least)| held < least) {
-                fewest = Some((turn, held));
-            }
-        }
-        fewest.map(|(turn, _)| turn)
     }
 
     fn regulate(&mut self, index: ShardIndex) {
@@ -340,7 +331,7 @@ impl<I> Slots<I> {
 
     /// Gives the suspended shards another turn.
     pub(super) fn resume(&mut self) {
-        self.turns.extend(self.suspended.drain(..));
+        self.suspended.drain(..).for_each(|index| self.turns.push(index));
     }
 
     /// What the step does with its source while its calls are pending, and so many items wait `behind_keys`. While a
@@ -351,7 +342,7 @@ impl<I> Slots<I> {
             return Demand::NewRecords;
         }
         // One shard has all slots. Its own items may always be ready for the next one, so another shard has to queue.
-        if self.holders == 1 && self.shard_count() > 1 && self.turns.iter().all(|index| self.held_by(*index) > 0) {
+        if self.holders == 1 && self.shard_count() > 1 && self.turns.iter().all(|index| self.held_by(index) > 0) {
             return Demand::NewRecords;
         }
         if self.lead.late().min(self.waiting + behind_keys) < MOST_WAITING {
@@ -363,7 +354,7 @@ impl<I> Slots<I> {
 
     /// Drops all items that wait.
     pub(super) fn clear(&mut self) {
-        self.turns.clear();
+        self.turns = SlotTurns::new();
         self.waiting = 0;
         self.suspended.clear();
         for shard in self.shards.iter_mut().flatten() {

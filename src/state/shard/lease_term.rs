@@ -118,16 +118,23 @@ impl LeaseTerm {
 
     /// Counts the time for which the host was suspended since the last check: other instances have seen it pass (E3).
     /// Returns whether there was any.
+    #[inline]
     pub(crate) fn notice_suspension(&mut self, clocks: BothClocks) -> bool {
         let gap = clocks.suspended_since(mem::replace(&mut self.clocks, clocks));
         if gap.is_zero() {
             return false;
         }
-        let moved = |at: Instant| at.checked_sub(gap).unwrap_or(clocks.monotonic());
-        (self.deadline, self.renew_at) = (moved(self.deadline), moved(self.renew_at));
+        self.count_suspension(gap);
+        true
+    }
+
+    #[cold]
+    fn count_suspension(&mut self, gap: Duration) {
+        let moved = |at: Instant| at.checked_sub(gap).unwrap_or(self.clocks.monotonic());
+        self.deadline = moved(self.deadline);
+        self.renew_at = moved(self.renew_at);
         self.suspended_in_call = self.is_busy;
         tracing::warn!(?gap, "the host was suspended, or its wall clock was set forward");
-        true
     }
 
     /// Moves the first renewal forward by this part of the interval, so that leases taken together are renewed one
