@@ -78,7 +78,8 @@ impl<T> Drop for BufferedDelivery<T> {
     #[inline]
     fn drop(&mut self) {
         if let Some(delivery) = self.delivery.take() {
-            delivery.nack_unseen();
+            // The value may hold a resource, so it is dropped before the record can be redelivered.
+            Acker::from(delivery).nack_unseen();
         }
     }
 }

@@ -1,6 +1,9 @@
 //! Lost leases, closing, drops and panics while records wait (A2, A7, L9, R10).
 
-use std::sync::Mutex;
+use std::{
+    future::pending,
+    sync::{Mutex, mpsc},
+};
 
 use futures::{FutureExt, StreamExt};
 use tokio::{
@@ -15,6 +18,7 @@ use crate::simulation::model::{
 };
 
 use crate::{
+    StatsHandle,
     adapters::delivery_stream_ext::DeliveryStreamExt,
     delivery::Delivery,
     error::service::FailureKind,
@@ -171,6 +175,34 @@ async fn dropping_the_stream_gives_back_waiting_records_even_with_ack_on_drop() 
     // The dropped future of the running record acknowledged it, as a cancelled future does under `ack_on_drop`.
     let rest = within(&mut subscription, seconds(5)).await;
     assert_eq!(names(&rest), ["a2"]);
+}
+
+// A7
+#[tokio::test(start_paused = true)]
+async fn the_value_of_a_waiting_delivery_is_dropped_before_its_record_is_nacked() {
+    /// Reports at its drop how many records were nacked.
+    struct Resource(StatsHandle, mpsc::Sender<u64>);
+
+    impl Drop for Resource {
+        fn drop(&mut self) {
+            self.1.send(self.0.snapshot().shards[0].given_back).unwrap();
+        }
+    }
+
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put_keys("a", "xx");
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
+    let stats = subscription.stats_handle();
+    let (report, reports) = mpsc::channel();
+    let with_resource = |delivery: Delivery| delivery.map(|_| Resource(stats.clone(), report.clone()));
+    let mut work = (&mut subscription).map(|item| item.map(with_resource)).buffer_by_key(8, async |delivery| {
+        delivery.ack();
+        pending::<Result<String, _>>().await
+    });
+    assert_eq!(results(&mut work, seconds(1)).await, [""; 0]);
+    drop(work);
+    assert_eq!(reports.try_iter().collect::<Vec<_>>(), [0, 0]);
+    assert_eq!(stats.snapshot().shards[0].given_back, 1);
 }
 
 // A7
