@@ -370,7 +370,7 @@ mod tests {
     // E5
     #[test]
     fn a_fleet_that_starts_with_one_owner_comes_to_rest() {
-        for seed in 0..50 {
+        for seed in kinesis_stream_seeds::sampled(10, 0..50) {
             for instances in 2..9 {
                 let (counts, _) = settle(vec![0; 100], instances, seed);
                 let (least, most) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());

@@ -85,13 +85,22 @@ impl Records {
         let bytes = records.iter().map(|record| record.data.len() + key(record) + record.sequence_number.len());
         let mut builder = RecordsBuilder::with_capacity(records.len(), bytes.sum());
         for record in records {
-            let entry = RecordSpans {
-                data: builder.copy(&record.data)?,
-                partition_key: record.partition_key.as_ref().map(|key| builder.copy(key.as_bytes())).transpose()?,
-                sequence_number: builder.copy(record.sequence_number.as_bytes())?,
-                arrived_at: record.arrived_at,
-            };
-            builder.push(entry);
+            let data = builder.copy(&record.data)?;
+            builder.push_raw(record, data)?;
+        }
+        Ok(builder.finish())
+    }
+
+    /// Like [`copied`](Self::copied), but neighbours whose data are clones of each other share one copy. So a simulated
+    /// backlog of gigabytes costs no time to copy.
+    #[cfg(test)]
+    pub(crate) fn sharing_data(records: &[RawRecord]) -> Result<Self, TooLarge> {
+        let mut builder = RecordsBuilder::with_capacity(records.len(), 0);
+        for run in records.chunk_by(|one, next| std::ptr::eq(&raw const *one.data, &raw const *next.data)) {
+            let data = builder.copy(&run[0].data)?;
+            for record in run {
+                builder.push_raw(record, data)?;
+            }
         }
         Ok(builder.finish())
     }
@@ -230,6 +239,14 @@ impl RecordsBuilder {
     #[inline]
     pub(super) fn push(&mut self, entry: RecordSpans) {
         self.entries.push(entry);
+    }
+
+    /// Adds a record whose `data` is copied already.
+    fn push_raw(&mut self, record: &RawRecord, data: Span) -> Result<(), TooLarge> {
+        let partition_key = record.partition_key.as_ref().map(|key| self.copy(key.as_bytes())).transpose()?;
+        let sequence_number = self.copy(record.sequence_number.as_bytes())?;
+        self.push(RecordSpans { data, partition_key, sequence_number, arrived_at: record.arrived_at });
+        Ok(())
     }
 
     pub(super) fn finish(self) -> Records {

@@ -10,6 +10,7 @@ use aws_smithy_runtime_api::client::{
     orchestrator::HttpResponse,
 };
 use futures::{StreamExt, future::join_all};
+use kinesis_stream_seeds::sampled;
 use kinesis_stream_testing::{AwsError, Emulator, Op, Rule};
 use tokio::time::{Duration, Instant, sleep, timeout};
 
@@ -153,7 +154,7 @@ impl HttpConnector for Account {
 // L4
 #[tokio::test(start_paused = true)]
 async fn a_fleet_that_starts_at_once_fails_no_subscribe() {
-    for (brokers, streams) in [(5, 20), (10, 20)] {
+    for (brokers, streams) in sampled(2, [(5, 20), (10, 20)]) {
         let account = Account::default();
         let connector = SharedHttpConnector::new(account.clone());
         let config = Canned::new([]).config().http_client(http_client_fn(move |_, _| connector.clone()));

@@ -3,6 +3,7 @@
 
 use std::{future::poll_fn, sync::Arc, task::Poll};
 
+use kinesis_stream_seeds::scaled;
 use shuttle::{check_pct, check_random, future::block_on, thread};
 use tokio::time::Instant;
 
@@ -18,13 +19,12 @@ use crate::{
     util::atomics::with_switches,
 };
 
-const RUNS: usize = 5_000;
-
 /// Plays random interleavings, and those with few switches at the worst places.
 fn check(test: impl Fn() + Clone + Send + Sync + 'static) {
+    let runs = scaled(1_000, 5_000);
     with_switches(|| {
-        check_random(test.clone(), RUNS);
-        check_pct(test, RUNS, 3);
+        check_random(test.clone(), runs);
+        check_pct(test, runs, 3);
     });
 }
 

@@ -170,6 +170,7 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(kinesis_stream_seeds::cases(256)))]
             #[test]
             fn a_row_is_read_as_it_was_written(
                 names in any::<(Option<String>, Option<String>, Option<String>)>(),

@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, future::join};
-use kinesis_stream_seeds::{Rng, scaled};
+use kinesis_stream_seeds::{Rng, sampled, scaled};
 use tokio::time::{Duration, sleep};
 
 use crate::{
@@ -66,7 +66,7 @@ fn fails_if(fails: bool) -> anyhow::Result<()> {
 // A14
 #[tokio::test(start_paused = true)]
 async fn only_the_parts_that_failed_are_looked_up_again() {
-    for (records, each, attempts) in [(20, 200, 5), (30, 2_000, 5), (20, 200, u32::MAX)] {
+    for (records, each, attempts) in sampled(2, [(20, 200, 5), (30, 2_000, 5), (20, 200, u32::MAX)]) {
         let (harness, sink, lookups, mut rng) =
             (Harness::new(&["a"]), Transactions::default(), Lookups::default(), Rng(1));
         harness.kinesis.put("a", records);
@@ -82,16 +82,20 @@ async fn only_the_parts_that_failed_are_looked_up_again() {
 // A14
 #[tokio::test(start_paused = true)]
 async fn a_full_shard_is_kept_up_with_although_one_lookup_in_1000_never_succeeds() {
+    let records = scaled(40_000, 60_000);
     let (harness, sink, lookups) = (Harness::new(&["a"]), Transactions::default(), Lookups::default());
     let items = items(harness.instance("me").subscribe(sink.resumes(example())).await);
     let rows = lookups.of(items, |item, _| fails_if(index(item) % 1_000 == 7));
-    during(sink.write(rows, |_| Ok(())), produce(&harness, "a", 60_000, millis(10))).await;
-    assert!(sink.rows().len() > 54_000, "{} rows of 60,000", sink.rows().len());
+    during(sink.write(rows, |_| Ok(())), produce(&harness, "a", records, millis(10))).await;
+    assert!(sink.rows().len() > records * 9 / 10, "{} rows of {records}", sink.rows().len());
     assert_eq!(
         lookups.times("a1007").windows(2).map(|two| two[1] - two[0] - 5).collect::<Vec<_>>(),
         [20, 100, 500, 2_500]
     );
-    assert!(reasons(&harness).len() >= 54 && reasons(&harness).iter().all(|reason| reason == "no such customer"));
+    assert!(
+        reasons(&harness).len() >= records * 9 / 10_000
+            && reasons(&harness).iter().all(|reason| reason == "no such customer")
+    );
 }
 
 // A14, B6
@@ -161,7 +165,9 @@ async fn items_that_wait_for_a_retry_do_not_stop_the_others() {
 async fn an_outage_of_the_lookup_makes_no_dead_letter_and_is_only_probed() {
     let parts = scaled(2, 20);
     // Whether the outage is declared, the parts of a record, and the pause after ten records.
-    for case @ (declares, each, pause) in [(false, 1, 500), (true, 1, 500), (false, parts, 500), (true, parts, 500)] {
+    for case @ (declares, each, pause) in
+        sampled(3, [(false, 1, 500), (true, 1, 500), (false, parts, 500), (true, parts, 500)])
+    {
         let (harness, sink, lookups) = (Harness::new(&["a"]), Transactions::default(), Lookups::default());
         let stream = if declares { horizon().max_attempts(1).dead_letter("dead") } else { example() };
         let items = items(harness.instance("me").subscribe(sink.resumes(stream)).await);
@@ -256,7 +262,7 @@ async fn with_poison(poison: &[usize], pause: Duration) -> u128 {
 // B3
 #[tokio::test(start_paused = true)]
 async fn a_poison_row_stops_a_sink_of_the_library_only_for_its_attempts() {
-    for poison in [&[150][..], &[0], &[299], &[9], &[10], &[0, 1], &[100, 200]] {
+    for poison in sampled(3, [&[150][..], &[0], &[299], &[9], &[10], &[0, 1], &[100, 200]]) {
         for pause in [millis(0), millis(1_000)] {
             let time = with_poison(poison, pause).await;
             assert!(time <= 45, "{poison:?}, {pause:?}: {time} s");

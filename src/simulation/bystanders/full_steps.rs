@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::join};
+use kinesis_stream_seeds::sampled;
 use tokio::{
     sync::Mutex,
     time::{sleep, timeout},
@@ -33,7 +34,7 @@ fn backlog(records: usize, steps: &[Step], sink: Sink) -> Scene {
 // B11
 #[test]
 fn steps_that_share_a_pool_are_as_fast_as_with_a_slot_for_each_lookup() {
-    for step in [Step::MapRetrying(64), Step::BufferUnordered(64)] {
+    for step in sampled(2, [Step::MapRetrying(64), Step::BufferUnordered(64)]) {
         let with_slots = |n| play(&Scene { pool: Some(10), ..backlog(2_000, &[step], Sink::Handle(n)) });
         let (run, control) = (with_slots(32), with_slots(64));
         println!("{step:?}: done at {} ms, and at {} ms with 64 slots", run.finished_at(), control.finished_at());
@@ -63,7 +64,7 @@ fn no_sink_freezes_a_lookup_that_holds_the_lock_that_the_sink_needs() {
         &[Step::MapRetrying(8), Step::Split(3)],
         &[Step::Split(3), Step::MapRetrying(8), Step::Resequence],
     ];
-    for (sink, steps) in sinks.into_iter().flat_map(|sink| lookups.map(|steps| (sink, steps))) {
+    for (sink, steps) in sampled(5, sinks.into_iter().flat_map(|sink| lookups.map(|steps| (sink, steps)))) {
         let scene = Scene { pool: Some(1), ..backlog(40, steps, sink) };
         let run = play(&scene);
         assert_eq!(run.written(0..1), 40 * scene.parts(), "{steps:?}, {sink:?}");
@@ -74,7 +75,7 @@ fn no_sink_freezes_a_lookup_that_holds_the_lock_that_the_sink_needs() {
 // B11, A14
 #[test]
 fn a_slow_sink_makes_no_lookup_time_out() {
-    for (records, sink) in [(1_000, Sink::Handle(4)), (200, Sink::Handle(1)), (200, Sink::Archive(1))] {
+    for (records, sink) in sampled(2, [(1_000, Sink::Handle(4)), (200, Sink::Handle(1)), (200, Sink::Archive(1))]) {
         let logs = CapturedLogs::new();
         let run = play(&Scene { write_time: 1_000, ends: 260_000, ..backlog(records, &[Step::MapRetrying(64)], sink) });
         assert_eq!((run.written(0..1), run.seen.lookups), (records, records), "{sink:?}");
@@ -86,7 +87,9 @@ fn a_slow_sink_makes_no_lookup_time_out() {
 // B11
 #[test]
 fn a_full_step_does_not_run_dry_while_slow_lookups_start_again() {
-    for (step, idle) in [(Step::MapRetrying(128), 0), (Step::BufferUnordered(128), 0), (Step::MapRetrying(128), 3)] {
+    for (step, idle) in
+        sampled(2, [(Step::MapRetrying(128), 0), (Step::BufferUnordered(128), 0), (Step::MapRetrying(128), 3)])
+    {
         let mut scene = Scene { lookup_time: 1_000, write_time: 500, ..backlog(2_500, &[step], Sink::Handle(32)) };
         scene.healthy.extend(vec![Load::IDLE; idle]);
         let rate = play(&scene).rate(0..1, 10_000..30_000);
@@ -97,9 +100,10 @@ fn a_full_step_does_not_run_dry_while_slow_lookups_start_again() {
 // B11, B1
 #[test]
 fn batches_fill_behind_a_lookup_while_all_slots_are_taken() {
-    for (shards, sink) in
-        [(1, Sink::Process { n: 1, size: 100 }), (8, Sink::Process { n: 4, size: 100 }), (12, Sink::Database(100))]
-    {
+    for (shards, sink) in sampled(
+        2,
+        [(1, Sink::Process { n: 1, size: 100 }), (8, Sink::Process { n: 4, size: 100 }), (12, Sink::Database(100))],
+    ) {
         let healthy = vec![Load::backlog(2_500); shards];
         let scene = Scene { healthy, lookup_time: 4, write_time: 300, ends: 4_000, ..backlog(0, &[], sink) };
         let rates = [vec![Step::MapRetrying(16)], Vec::new()]

@@ -3,7 +3,7 @@
 //!
 //! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..2000` a range.
 
-use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, sampled, seeds};
 
 use super::{
     run::play,
@@ -115,6 +115,6 @@ fn failure(seed: u64) -> Option<String> {
 // B10, B11
 #[test]
 fn any_trouble_costs_the_bystanders_nothing() {
-    let failures: Vec<String> = seeds(400).filter_map(failure).collect();
+    let failures: Vec<String> = sampled(5, seeds(400)).filter_map(failure).collect();
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
 }

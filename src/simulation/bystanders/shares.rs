@@ -3,7 +3,7 @@
 use std::{cell::Cell, convert::Infallible, future::pending};
 
 use futures::TryStreamExt;
-use kinesis_stream_seeds::scaled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use super::{
@@ -49,7 +49,7 @@ fn assert_bystanders_are_served(scene: &Scene) {
 // B10
 #[test]
 fn quiet_shards_do_not_wait_for_the_backlog_of_another() {
-    for sink in [Sink::Handle(32), Sink::BufferByKey(32), Sink::BufferByShard(32)] {
+    for sink in sampled(2, [Sink::Handle(32), Sink::BufferByKey(32), Sink::BufferByShard(32)]) {
         assert_bystanders_are_served(&quiet_beside_backlogs(1, sink));
     }
 }
@@ -101,7 +101,8 @@ async fn a_slow_loop_gets_short_turns_and_a_fast_one_whole_pages() {
 // B10
 #[test]
 fn a_shard_whose_calls_hang_costs_the_others_nothing() {
-    for sink in [Sink::Handle(32), Sink::HandleWithTimeout(32), Sink::HandleInKeyOrder(32), Sink::Handle(2)] {
+    for sink in sampled(2, [Sink::Handle(32), Sink::HandleWithTimeout(32), Sink::HandleInKeyOrder(32), Sink::Handle(2)])
+    {
         assert_bystanders_are_served(&beside_hung_shards(1, sink));
     }
 }
@@ -148,7 +149,7 @@ fn retries_that_are_always_due_do_not_keep_the_only_slot() {
 // B10, A5
 #[test]
 fn the_large_pages_of_shards_that_lag_do_not_keep_quiet_ones_from_reading() {
-    for (bytes, backlog) in [(10_000, 3_000), (100_000, 1_000)] {
+    for (bytes, backlog) in sampled(2, [(10_000, 3_000), (100_000, 1_000)]) {
         let troubled = vec![(Load::backlog(backlog), Trouble::NONE); 10];
         let run = play(&Scene { troubled, bytes, ..quiet_beside_backlogs(0, Sink::Handle(32)) });
         println!("{bytes} B: median {} ms, p99 {} ms", run.latency(50), run.latency(99));
@@ -199,7 +200,7 @@ fn the_batches_of_twenty_hung_shards_leave_memory_for_the_healthy_ones() {
 // B10
 #[test]
 fn one_shard_gets_all_slots_and_a_busy_one_among_idle_ones_nearly_all() {
-    for n in [1, 2, 4, 7, 8, 13, 32, 64] {
+    for n in sampled(3, [1, 2, 4, 7, 8, 13, 32, 64]) {
         for (idle, percent) in [(0, 100), (1, 85), (20, 85)] {
             let run = play(&Scene {
                 healthy: vec![Load::IDLE; idle],

@@ -99,34 +99,34 @@ async fn a_minute_of(shards: usize, instances: usize, stream: KinesisStream) -> 
 #[tokio::test(start_paused = true)]
 async fn idle_shards_cost_one_renewal_and_read_per_interval_and_one_read_of_the_leases_per_round() {
     assert_eq!(a_minute_of(1, 1, latest()).await, Calls::idle(1, 1, 60));
-    let many = shards(scaled(200, 1_000));
+    let many = shards(scaled(50, 1_000));
     assert_eq!(a_minute_of(many, 1, latest().poll_interval(seconds(60))).await, Calls::idle(many, 1, 1));
 }
 
 // E1
 #[tokio::test(start_paused = true)]
 async fn sharing_adds_only_listings_and_reads_of_the_leases() {
-    let shards = scaled(100, 1_000);
+    let shards = scaled(40, 1_000);
     assert_eq!(a_minute_of(shards, 4, latest().poll_interval(seconds(10))).await, Calls::idle(shards, 4, 6));
 }
 
 // A4: a checkpoint renews the lease.
 #[tokio::test(start_paused = true)]
 async fn busy_shards_store_one_checkpoint_per_interval_and_need_no_renewals() {
-    const SHARDS: usize = 100;
-    let harness = harness(SHARDS);
+    let shards = scaled(25, 100);
+    let harness = harness(shards);
     let instances = [harness.instance("me")];
     let mut subscription = instances[0].subscribe(horizon()).await;
     for _ in 0..20 {
-        busy(&harness, &mut subscription, SHARDS).await;
+        busy(&harness, &mut subscription, shards).await;
     }
     let since = Duration::from_millis(u64::try_from(harness.millis()).unwrap());
     for _ in 0..60 {
-        busy(&harness, &mut subscription, SHARDS).await;
+        busy(&harness, &mut subscription, shards).await;
     }
     // The reader waits half an interval after a page with records, and a whole one after an empty page.
-    let idle = Calls::idle(SHARDS, 1, 90);
-    assert_eq!(Calls::since(&instances, since), Calls { renewals: 0, checkpoints: SHARDS * 60, ..idle });
+    let idle = Calls::idle(shards, 1, 90);
+    assert_eq!(Calls::since(&instances, since), Calls { renewals: 0, checkpoints: shards * 60, ..idle });
 }
 
 /// One second in which every shard gets a record, which the consumer acknowledges.
@@ -141,7 +141,7 @@ async fn busy(harness: &Harness, subscription: &mut Subscription, shards: usize)
 // H1, H4, H6
 #[tokio::test(start_paused = true)]
 async fn a_reshard_that_doubles_the_shards_is_read_through_and_old_rows_are_deleted() {
-    let shards = shards(100);
+    let shards = shards(scaled(25, 100));
     let harness = harness(shards);
     let me = harness.instance("me");
     let stream = horizon().poll_interval(seconds(10));
@@ -180,7 +180,7 @@ async fn renewals_are_spread_over_the_interval_and_each_lease_is_renewed_once_pe
     let harness = harness(SHARDS);
     let me = harness.instance("me");
     let subscription = me.subscribe(latest().poll_interval(seconds(60))).await;
-    sleep(seconds(60)).await;
+    sleep(seconds(scaled(15, 60))).await;
     let times: Vec<Duration> = me.table.script.times_of(TableOp::Renew);
     let most = most_within(times, millis(100));
     assert!((SHARDS / 30..=64).contains(&most), "{most} renewals within 0.1 s");
@@ -196,10 +196,10 @@ async fn renewals_are_spread_over_the_interval_and_each_lease_is_renewed_once_pe
 // E1, E3
 #[tokio::test(start_paused = true)]
 async fn a_slow_store_gets_a_bounded_number_of_renewals_at_once_and_no_lease_is_late() {
-    const SHARDS: usize = 1_000;
+    let shards = scaled(400, 1_000);
     // How long a renewal takes, and whether 128 at once are enough.
     for (takes, suffice) in [(millis(300), true), (millis(2_500), false)] {
-        let harness = harness(SHARDS);
+        let harness = harness(shards);
         let me = harness.instance("me");
         let subscription = me.subscribe(latest().poll_interval(seconds(60))).await;
         sleep(seconds(20)).await;
@@ -208,12 +208,12 @@ async fn a_slow_store_gets_a_bounded_number_of_renewals_at_once_and_no_lease_is_
         let times: Vec<Duration> = me.table.script.times_of(TableOp::Renew);
         let most = most_within(times.into_iter().filter(|time| *time > seconds(25)).collect(), takes);
         assert_eq!(most <= 128, suffice, "{most} renewals at once");
-        for n in [0, 1, 2, 500, 999] {
+        for n in [0, 1, 2, shards / 2, shards - 1] {
             let times = me.table.script.times(TableOp::Renew, &format!("shardId-{n:012}"));
             let longest = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max().unwrap();
             assert!(longest <= seconds(7), "{longest:?}");
         }
-        assert_eq!(harness.takes().await, SHARDS as u64);
+        assert_eq!(harness.takes().await, shards as u64);
         drop(subscription);
     }
 }
@@ -221,24 +221,24 @@ async fn a_slow_store_gets_a_bounded_number_of_renewals_at_once_and_no_lease_is_
 // L9, E1
 #[tokio::test(start_paused = true)]
 async fn closing_sends_a_bounded_number_of_writes_at_once_and_releases_every_lease() {
-    const SHARDS: usize = 1_000;
+    let shards = scaled(300, 1_000);
     // How long a write takes, and whether 96 at once are enough before leases are late.
     for (takes, suffice) in sampled(2, [(millis(50), true), (millis(2_500), false)]) {
-        let harness = harness(SHARDS);
+        let harness = harness(shards);
         let me = harness.instance("me");
         let mut subscription = me.subscribe(horizon().poll_interval(seconds(60))).await;
-        (0..SHARDS).for_each(|n| harness.kinesis.put(&format!("shardId-{n:012}"), 1));
-        let records = take(&mut subscription, SHARDS).await;
+        (0..shards).for_each(|n| harness.kinesis.put(&format!("shardId-{n:012}"), 1));
+        let records = take(&mut subscription, shards).await;
         for op in [TableOp::Checkpoint, TableOp::Release] {
             me.table.script.plan(Rule::on(op).always(), Fault::Delay(takes));
         }
         let begun = Instant::now();
         records.into_iter().for_each(Delivery::ack);
         assert!(subscription.close().await.is_clean());
-        let longest = if suffice { millis(1_300) } else { seconds(12) };
+        let longest = if suffice { millis(scaled(500, 1_300)) } else { seconds(12) };
         assert!(begun.elapsed() <= longest, "{:?}", begun.elapsed());
         let mut times: Vec<Duration> = me.table.script.times_of(TableOp::Release);
-        assert_eq!(times.len(), SHARDS);
+        assert_eq!(times.len(), shards);
         times.extend(me.table.script.times_of(TableOp::Checkpoint));
         let since = millis(u64::try_from(harness.millis()).unwrap()).saturating_sub(begun.elapsed());
         let most = most_within(times.into_iter().filter(|time| *time > since).collect(), takes);
@@ -251,7 +251,7 @@ async fn closing_sends_a_bounded_number_of_writes_at_once_and_releases_every_lea
 #[tokio::test(start_paused = true)]
 async fn refused_reads_of_many_shards_at_most_double_the_reads_of_the_leases() {
     let (shards, time) = scaled((100, 120), (400, 300));
-    for kind in [FailureKind::Rejected, FailureKind::NotFound, FailureKind::Denied] {
+    for kind in sampled(3, [FailureKind::Rejected, FailureKind::NotFound, FailureKind::Denied]) {
         let harness = harness(shards);
         let me = harness.instance("me");
         let subscription = me.subscribe(latest()).await;

@@ -1,6 +1,7 @@
 //! Failures that only a person can end, and records that are lost (X2).
 
 use futures::StreamExt;
+use kinesis_stream_seeds::sampled;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
@@ -59,7 +60,7 @@ fn deny(me: &Instance, what: &str) {
 #[tokio::test(start_paused = true)]
 async fn a_denial_that_lasts_is_yielded_once_per_patience_also_by_a_tolerant_stream() {
     let of_the_store = ["scans", "renewals", "scans without credentials", "renewals without credentials"];
-    for what in ["reads", "listings"].into_iter().chain(of_the_store) {
+    for what in sampled(2, ["reads", "listings"].into_iter().chain(of_the_store)) {
         let harness = Harness::new(&["a", "b"]);
         let me = harness.instance("me");
         let mut tolerant = me.subscribe(latest()).await.tolerant();

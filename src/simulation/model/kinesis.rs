@@ -457,7 +457,7 @@ impl Kinesis {
             let named = (ends && state.names_children).then(|| state.shards.iter());
             let children = named.into_iter().flatten().filter(|(_, shard)| shard.parents.contains(&place.shard));
             Ok(Fetched {
-                records: Records::copied(&records[index..upto]).unwrap(),
+                records: Records::sharing_data(&records[index..upto]).unwrap(),
                 next: (!ends && !omits_iterator).then(|| self.iterator(&next)),
                 behind: Some(behind),
                 children: children.map(listed).collect(),

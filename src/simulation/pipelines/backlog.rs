@@ -52,7 +52,8 @@ fn backlog(shards: usize, records: usize, bytes: usize) -> Instance {
 
 /// A backlog that takes more than 400 MiB unless a bound holds.
 fn beyond_400_mib() -> Instance {
-    backlog(scaled(50, 100), 1_500, 10_000)
+    let (shards, records, bytes) = scaled((50, 300, 50_000), (100, 1_500, 10_000));
+    backlog(shards, records, bytes)
 }
 
 /// A backlog with several runs of records, each with their number and size.
@@ -161,7 +162,7 @@ async fn an_archive_catches_up_within_400_mib_and_a_lower_bound_takes_less() {
     };
     let fast = run(files(), millis(100), 6).await;
     let slow = run(files(), seconds(1), 12).await;
-    let hung = run(files(), seconds(3_600), 300).await;
+    let hung = run(files(), seconds(3_600), scaled(60, 300)).await;
     let lower = run(files().max_total_bytes(128 * MIB), seconds(1), 12).await;
     let peaks = [fast, slow, hung, lower];
     assert!(peaks.iter().all(|peak| peak.all < 400 * MIB && peak.unread <= 2 * BOUND), "{peaks:?}");
@@ -172,7 +173,7 @@ async fn an_archive_catches_up_within_400_mib_and_a_lower_bound_takes_less() {
 #[tokio::test(start_paused = true)]
 async fn batches_and_transactions_catch_up_within_400_mib_however_slow_their_sink_is() {
     let mut peaks = Vec::new();
-    for (delay, time) in [(seconds(1), seconds(8)), (seconds(3_600), seconds(600))] {
+    for (delay, time) in [(seconds(1), seconds(8)), (seconds(3_600), seconds(scaled(60, 600)))] {
         // A database on which even one record keeps timing out ends the pipeline with `Lasting`, after two minutes.
         peaks.push(peak(database(&beyond_400_mib(), delay).await, time.min(seconds(120))).await);
         peaks.push(peak(batches(&beyond_400_mib(), delay).await, time).await);
@@ -185,7 +186,7 @@ async fn batches_and_transactions_catch_up_within_400_mib_however_slow_their_sin
 async fn the_pages_of_stalled_shards_stay_near_the_bound_and_a_warning_says_why_others_wait() {
     // A poll is cut so small that no read waits for long. An event of enhanced fan-out cannot be cut.
     let (fan_out, logs) = (horizon().fan_out(FanOut::registered("backlog")), CapturedLogs::new());
-    for (stream, warnings) in [(horizon(), 0), (horizon().read_limit(100), 0), (fan_out, 1)] {
+    for (stream, warnings) in sampled(2, [(horizon(), 0), (horizon().read_limit(100), 0), (fan_out, 1)]) {
         let me = backlog(100, 300, 100_000);
         let records = me.subscribe(stream.max_in_flight(1)).await;
         let stats = records.stats_handle();
@@ -239,7 +240,8 @@ async fn many_stalled_shards_with_large_pages_do_not_starve_the_others() {
 // A5
 #[tokio::test(start_paused = true)]
 async fn records_of_100_shards_that_lag_may_become_100_times_larger_within_twice_the_bound() {
-    let me = backlog_of(100, &[(1_500, 1_000), (300, 100_000)]);
+    let shards = scaled(30, 100);
+    let me = backlog_of(shards, &[(1_500, 1_000), (300, 100_000)]);
     let records = me.subscribe(horizon()).await;
     let (stats, large) = (records.stats_handle(), Arc::new(AtomicUsize::new(0)));
     let count = Arc::clone(&large);
@@ -254,8 +256,8 @@ async fn records_of_100_shards_that_lag_may_become_100_times_larger_within_twice
             Ok(())
         }
     });
-    let peak = peak((stats, consume.boxed_local()), seconds(80)).await;
-    assert!(peak.unread <= 2 * BOUND && large.load(Relaxed) == 30_000, "{peak:?}, {large:?}");
+    let peak = peak((stats, consume.boxed_local()), seconds(scaled(30, 80))).await;
+    assert!(peak.unread <= 2 * BOUND && large.load(Relaxed) == shards * 300, "{peak:?}, {large:?}");
 }
 
 // A5
@@ -275,8 +277,8 @@ async fn records_that_become_larger_in_all_shards_at_once_take_at_most_twice_the
 #[tokio::test(start_paused = true)]
 async fn small_records_are_read_at_the_quota_of_their_shard_without_a_throttle() {
     let mut shares = Vec::new();
-    for (bytes, records, least) in sampled(2, [(100, 60_000, 85), (300, 20_000, 85), (1_000, 10_000, 95)]) {
-        for sink in ["quickstart", "database", "archive"] {
+    for (bytes, records, least) in sampled(3, [(100, 60_000, 85), (300, 20_000, 85), (1_000, 10_000, 95)]) {
+        for sink in sampled(3, ["quickstart", "database", "archive"]) {
             // An archive settles nothing for a minute, so its backlog is longer than the bounds on deliveries.
             let me = backlog(1, if sink == "archive" { 2 * records } else { records }, bytes);
             let (_, pipeline) = match sink {
@@ -292,6 +294,7 @@ async fn small_records_are_read_at_the_quota_of_their_shard_without_a_throttle()
             shares.push((sink, bytes, percent, percent >= least && usage.throttled == 0));
         }
     }
+    println!("sink, bytes of a record, percent of the quota: {shares:?}");
     assert!(shares.iter().all(|(.., is_reached)| *is_reached), "{shares:?}");
 }
 
@@ -344,7 +347,7 @@ async fn rate((stats, pipeline): Pipeline, record: usize) -> usize {
 #[tokio::test(start_paused = true)]
 async fn a_sink_writes_a_backlog_of_1000_shards_nearly_as_fast_as_one_of_100() {
     let (record, mut rates) = (scaled(100_000, 10_000), Vec::new());
-    for sink in sampled(2, ["database", "process", "archive"]) {
+    for sink in sampled(3, ["database", "process", "archive"]) {
         let of = async |shards, mib: usize| {
             let me = backlog(shards, mib * MIB / record, record);
             let pipeline = match sink {
@@ -354,9 +357,9 @@ async fn a_sink_writes_a_backlog_of_1000_shards_nearly_as_fast_as_one_of_100() {
             };
             rate(pipeline, record).await
         };
-        rates.push((sink, of(100, scaled(60, 110)).await, of(1_000, scaled(10, 20)).await));
+        rates.push((sink, of(100, scaled(60, 110)).await, of(scaled(400, 1_000), 20).await));
     }
-    println!("MiB a second at 100 and at 1,000 shards: {rates:?}");
+    println!("MiB a second with few and with many shards: {rates:?}");
     assert!(rates.iter().all(|(_, few, many)| *few >= 50 && many * 100 >= few * 80), "{rates:?}");
 }
 
@@ -391,7 +394,8 @@ async fn archive_with_calls_of(me: &Instance, time: Duration) -> Pipeline {
 // B10
 #[tokio::test(start_paused = true)]
 async fn shards_that_wait_for_their_turn_all_get_it_although_others_hang_and_a_quiet_shard_does_not_wait() {
-    let names: Vec<String> = (0..400).map(|n| format!("{n:04}-")).collect();
+    let (shards, puts) = scaled((150, 8), (400, 30));
+    let names: Vec<String> = (0..shards).map(|n| format!("{n:04}-")).collect();
     let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let data = Bytes::from(vec![b'.'; 100_000]);
     for shard in &names[1..] {
@@ -407,14 +411,14 @@ async fn shards_that_wait_for_their_turn_all_get_it_although_others_hang_and_a_q
         Ok::<_, KinesisError>(())
     });
     let watch = async {
-        for put in 1..=30 {
+        for put in 1..=puts {
             harness.kinesis.put("0000-", 1);
             sleep(seconds(10)).await;
             assert_eq!(stats.snapshot().shards[0].acked, put);
         }
     };
     during(written, watch).await;
-    assert_eq!(stats.snapshot().shards.iter().filter(|shard| shard.acked == 100).count(), 399 - 20);
+    assert_eq!(stats.snapshot().shards.iter().filter(|shard| shard.acked == 100).count(), shards - 1 - 20);
 }
 
 // B10, R9
@@ -437,7 +441,7 @@ async fn a_shard_that_was_throttled_before_it_waits_for_its_turn_raises_no_alarm
 // R7, A5
 #[tokio::test(start_paused = true)]
 async fn a_shard_that_lags_among_1000_idle_ones_reaches_its_quota() {
-    let names: Vec<String> = (0..1_000).map(|n| format!("{n:04}-")).collect();
+    let names: Vec<String> = (0..scaled(600, 1_000)).map(|n| format!("{n:04}-")).collect();
     let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let data = Bytes::from(vec![b'.'; 10_000]);
     (0..7_000).for_each(|_| harness.kinesis.put_data("0500-", data.clone()));
@@ -449,8 +453,9 @@ async fn a_shard_that_lags_among_1000_idle_ones_reaches_its_quota() {
     let measure = async {
         sleep(seconds(5)).await;
         let before = read();
-        sleep(seconds(20)).await;
-        (read() - before) * 100 / (20 * BYTES_PER_SECOND)
+        let time = scaled(10, 20);
+        sleep(seconds(time)).await;
+        (read() - before) * 100 / (time * BYTES_PER_SECOND)
     };
     let percent = during(records.map_ok(Delivery::ack).try_collect::<()>(), measure).await;
     assert!(percent >= 85, "{percent} %");

@@ -125,7 +125,7 @@ fn ends_with(oracle: &Outcome, ours: &Outcome, ending: Ending, event: Event) -> 
 async fn compare(event: Event) {
     let mut failures = Vec::new();
     // The sample has each combinator and each ending, and other pairs of them for each event.
-    let endings_of_each = scaled(3, Ending::OURS.len());
+    let endings_of_each = scaled(1, Ending::OURS.len());
     for (row, &combinator) in COMBINATORS.iter().enumerate() {
         let (name, kind, _) = combinator;
         let oracle = Box::pin(play(combinator, Ending::Oracle, event)).await.expect(name);

@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, TryStreamExt};
+use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use super::steps::{
@@ -249,7 +250,7 @@ fn all_but(is_bad: IsBad) -> Vec<String> {
 async fn a_record_that_makes_a_function_panic_costs_one_dead_letter() {
     let (logs, is_bad) = (CapturedLogs::new(), |index| index == 50);
     for function in FUNCTIONS {
-        for stream in [limited(), limited().pause_on_outage().ack_on_drop()] {
+        for stream in sampled(2, [limited(), limited().pause_on_outage().ack_on_drop()]) {
             let (backfill, named) = (Backfill::new(), logs.with("sequence_number=a50").len());
             let ended = backfill.run(function, stream, is_bad).await;
             assert!(matches!(ended, Some(Ok(()))), "{function:?}: {ended:?}");
@@ -296,7 +297,7 @@ async fn a_process_whose_good_calls_take_8_s_is_not_broken() {
 #[tokio::test(start_paused = true)]
 async fn the_panic_goes_on_once_ten_records_panic_and_nothing_succeeds() {
     let logs = CapturedLogs::new();
-    for function in FUNCTIONS {
+    for function in sampled(2, FUNCTIONS) {
         let (backfill, said) = (Backfill::new(), logs.with("the process is broken").len());
         let ended = backfill.run(function, limited(), |index| index >= 50).await;
         assert!(ended.is_none(), "{function:?}: {ended:?}");

@@ -4,6 +4,7 @@ use futures::{
     FutureExt,
     future::{join, join_all, select_all},
 };
+use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use super::{
@@ -31,7 +32,7 @@ async fn process(harness: &Harness, target: &Target, (from, to): (u64, u64)) -> 
 async fn two_deploys_that_overlap_three_minutes_apart_end_no_process() {
     let mut errors = Vec::new();
     // The seconds without records. A process notices the last claim of its predecessor only at the next record.
-    for lull in [0..0, 30..190, 24..88] {
+    for lull in sampled(3, [30..190, 0..0, 24..88]) {
         for (kind, target) in Target::of_the_library().into_iter().enumerate() {
             let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
             let busy: Vec<u64> = (0..240).filter(|second| !lull.contains(second)).collect();
@@ -55,8 +56,8 @@ async fn two_deploys_that_overlap_three_minutes_apart_end_no_process() {
 #[tokio::test(start_paused = true)]
 async fn a_rival_that_stays_is_reported_also_on_a_quiet_stream() {
     // The seconds between records, and the second by which a process has ended.
-    for (gap, limit) in [(45, 500), (130, 1_000)] {
-        for (kind, target) in Target::of_the_library().into_iter().enumerate() {
+    for (gap, limit) in sampled(2, [(130, 1_000), (45, 500)]) {
+        for (kind, target) in sampled(2, Target::of_the_library().into_iter().enumerate()) {
             let harness = Harness::new(&["a"]);
             let programs = [0, 5].map(|from| process(&harness, &target, (from, limit)).boxed_local());
             let ended = tokio::select! {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, convert::Infallible, future::ready, slice, sync::Mutex};
 
 use futures::{StreamExt, TryStreamExt, future::join, stream};
+use kinesis_stream_seeds::sampled;
 use tokio::time::{Duration, sleep};
 use tracing::Level;
 
@@ -254,7 +255,7 @@ async fn shards_that_queue_for_a_slow_exactly_once_sink_raise_no_alarm() {
 #[tokio::test(start_paused = true)]
 async fn a_batch_a_chunk_or_an_archive_within_its_wait_raises_no_alarm() {
     const WAIT: Duration = Duration::from_mins(10);
-    for adapter in ["batches", "chunks", "archive"] {
+    for adapter in sampled(2, ["batches", "chunks", "archive"]) {
         let (harness, logs, sink) = (Harness::new(&["a"]), CapturedLogs::new(), Sink::default());
         let archive = Bucket::default().archive();
         let stream = if adapter == "archive" { archive.resume(horizon()) } else { sink.resumes(horizon()) };
@@ -405,7 +406,7 @@ async fn health_with_parts(step: &str, failures: fn(usize) -> usize) -> Vec<Stri
 async fn parts_that_fail_and_then_succeed_are_no_stall() {
     let cases: [fn(usize) -> usize; 2] = [|part| usize::from(part % 100 == 7), |part| if part == 7 { 3 } else { 0 }];
     let mut stalls = Vec::new();
-    for (case, failures) in cases.into_iter().enumerate() {
+    for (case, failures) in sampled(2, cases.into_iter().enumerate()) {
         for step in STEPS_THAT_RETRY_PARTS {
             let logs = CapturedLogs::new();
             let time = health_with_parts(step, failures).await.iter().filter(|health| *health != "ok").count();

@@ -6,6 +6,7 @@ use futures::{
     FutureExt, StreamExt, TryStreamExt,
     future::{join, select_all},
 };
+use kinesis_stream_seeds::sampled;
 use tokio::time::{sleep, timeout};
 
 use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, index, items, take_out, to_end};
@@ -74,7 +75,7 @@ async fn the_child_of_a_shard_that_has_expired_begins_at_its_oldest_record() {
 // Z1
 #[tokio::test(start_paused = true)]
 async fn a_sink_that_is_restored_from_before_a_split_gets_the_rest_of_the_parent() {
-    for stream in [horizon, latest] {
+    for stream in sampled(2, [horizon, latest]) {
         for (kind, target) in Target::all().into_iter().enumerate() {
             let harness = Harness::new(&["a"]);
             let kinesis = &harness.kinesis;
@@ -132,7 +133,7 @@ async fn a_start_at_latest_fails_only_if_it_would_skip_records_that_a_users_sink
 #[tokio::test(start_paused = true)]
 async fn shards_that_were_closed_before_the_first_start_stay_unread() {
     let ago = || latest().initial_position(KinesisPosition::ago(seconds(10)));
-    for stream in [latest, ago] {
+    for stream in sampled(2, [latest, ago]) {
         for (kind, target) in Target::all().into_iter().enumerate() {
             let harness = with_history(&["a"]).await;
             let kinesis = &harness.kinesis;
@@ -174,7 +175,7 @@ async fn a_parent_that_a_seek_has_passed_stays_finished() {
 async fn starts_that_end_at_a_record_without_a_dead_letter_skip_nothing() {
     let refuses_all: fn(&Item) -> bool = |_| true;
     for refuses in [refuses_all, |item| index(item) % 25 == 7] {
-        for (kind, target) in Target::all().into_iter().enumerate() {
+        for (kind, target) in sampled(2, Target::all().into_iter().enumerate()) {
             let shards = ["a", "b", "c", "d"];
             let harness = with_history(&shards).await;
             for start in 0..3 {
@@ -367,7 +368,7 @@ async fn a_backfill_that_is_cut_off_is_incomplete() {
 // Z2
 #[tokio::test(start_paused = true)]
 async fn two_programs_that_share_a_position_are_told_to_name_their_consumers() {
-    for (kind, target) in Target::of_the_library().into_iter().enumerate() {
+    for (kind, target) in sampled(2, Target::of_the_library().into_iter().enumerate()) {
         let (one, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         let other = forgetting(&one);
         let programs = [(&one, 0), (&other, 5)]
@@ -494,7 +495,7 @@ async fn without_the_setting_a_sink_begins_at_the_initial_position_with_a_warnin
 async fn a_sink_that_has_lost_what_followed_the_adoption_skips_nothing() {
     let streams: [fn() -> KinesisStream; 3] =
         [|| horizon().adopt_checkpoints(), || latest().adopt_checkpoints(), latest];
-    for (stream, splits) in streams.into_iter().flat_map(|stream| [(stream, false), (stream, true)]) {
+    for (stream, splits) in sampled(5, streams.into_iter().flat_map(|stream| [(stream, false), (stream, true)])) {
         for (kind, target) in Target::all().into_iter().enumerate() {
             let (harness, restored) = (Harness::new(&["a"]), target.backup());
             harness.kinesis.put("a", 10);
@@ -537,7 +538,7 @@ async fn with_checkpoint() -> Harness {
 async fn a_users_sink_that_has_had_no_rows_starts_again_at_its_first_checkpoint() {
     let ago = || latest().initial_position(KinesisPosition::ago(seconds(10)));
     // A long run leaves a quiet mark.
-    for (stream, lasts) in [latest, ago].into_iter().flat_map(|stream| [(stream, 10), (stream, 200)]) {
+    for (stream, lasts) in sampled(3, [latest, ago].into_iter().flat_map(|stream| [(stream, 10), (stream, 200)])) {
         for arrivals in [[5, 5, 0, 5], [0, 5, 5, 5]] {
             let harness = with_checkpoint().await;
             let mut tip = 10;
@@ -627,7 +628,8 @@ async fn what_a_sink_has_of_a_deleted_stream_finishes_no_parent_in_the_new_one()
 // Z1, H7
 #[tokio::test(start_paused = true)]
 async fn a_parent_without_a_state_is_read_although_a_start_has_ended_just_before_it() {
-    for (recreates, stops_after) in [false, true].into_iter().flat_map(|all| (0..20).map(move |step| (all, step * 25)))
+    for (recreates, stops_after) in
+        sampled(3, [false, true].into_iter().flat_map(|all| (0..20).map(move |step| (all, step * 25))))
     {
         let (harness, target) = (Harness::new(&["a", "b"]), Target::Table(Sink::default()));
         let kinesis = &harness.kinesis;

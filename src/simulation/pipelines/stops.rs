@@ -10,6 +10,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, TryStreamExt, channel::mpsc, future::join, stream};
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, Instant, sleep};
 
 use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, files, index, items, look_up, tally, to_end};
@@ -110,7 +111,8 @@ async fn a_slow_lease_store_gets_the_checkpoints_of_1000_shards_before_the_deadl
 // L9, Z5
 #[tokio::test(start_paused = true)]
 async fn an_archive_of_1000_shards_keeps_the_deadline_and_the_next_start_writes_the_rest() {
-    let (shards, bucket) = (shard_names(1_000), Bucket::default());
+    // Both sizes exceed the requests that an archive makes at once, so some shards are left.
+    let (shards, bucket) = (shard_names(scaled(550, 1_000)), Bucket::default());
     let harness = harness_of(&shards, 1);
     let archive = bucket.slow_archive(seconds(1));
     let records = harness.instance("me").subscribe(archive.resume(horizon())).await;
@@ -118,7 +120,7 @@ async fn an_archive_of_1000_shards_keeps_the_deadline_and_the_next_start_writes_
     let begun = harness.millis() + 40_000;
     to_end(archive.write(items(records), files(600))).await.unwrap();
     assert!(harness.millis() - begun <= DEADLINE, "{} ms", harness.millis() - begun);
-    assert!((1..1_000).contains(&bucket.rows().await.len()));
+    assert!((1..shards.len()).contains(&bucket.rows().await.len()));
 
     let archive = bucket.archive();
     let records = harness.instance("next").subscribe(archive.resume(horizon().stop_at_tip())).await;

@@ -1,5 +1,6 @@
 //! Checkpoints at which Kinesis no longer has records (H7).
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, sleep};
 
 use crate::{
@@ -71,7 +72,7 @@ async fn a_checkpoint_that_was_refused_only_once_is_kept() {
             let failure = error(&mut subscription).await;
             assert!(matches!(failure, KinesisError::Read { failures: 1, gave_up: false, .. }), "{failure}");
         }
-        assert_eq!(names(&within(&mut subscription, seconds(600)).await), range("a", 2..5), "{kind:?}");
+        assert_eq!(names(&within(&mut subscription, seconds(scaled(120, 600))).await), range("a", 2..5), "{kind:?}");
         assert_eq!(me.service.places("a"), ["At(a1:1)", "At(a1:1)"]);
     }
 }
@@ -167,7 +168,7 @@ async fn a_lost_checkpoint_of_an_idle_shard_is_reported_once_also_over_restarts(
             subscription.close().await;
             assert_eq!(harness.checkpoint("a").await, "since 0 ms", "{on_trimmed:?}");
             subscription = harness.instance("me").subscribe(latest()).await;
-            assert!(within(&mut subscription, seconds(300)).await.is_empty());
+            assert!(within(&mut subscription, seconds(scaled(90, 300))).await.is_empty());
         }
         harness.kinesis.put("a", 1);
         next(&mut subscription).await.commit().await.unwrap();

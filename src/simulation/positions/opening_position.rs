@@ -1,7 +1,7 @@
 //! The opening position of a shard is durable: from its opening at LATEST (R5), and before its first record is
 //! delivered (R13).
 
-use kinesis_stream_seeds::scaled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use crate::{
@@ -109,7 +109,9 @@ async fn a_shard_with_a_checkpoint_stores_no_opening_position() {
 // R5
 #[tokio::test(start_paused = true)]
 async fn latest_of_a_shard_without_records_stays_where_it_was_after_a_restart() {
-    for (successor, wait, closes) in [("me", 0, true), ("other", 0, true), ("me", 0, false), ("other", 13, false)] {
+    for (successor, wait, closes) in
+        sampled(3, [("me", 0, true), ("other", 0, true), ("me", 0, false), ("other", 13, false)])
+    {
         let harness = Harness::new(&["a", "b"]);
         harness.kinesis.put("a", 7);
         sleep(seconds(10)).await;

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures::{Sink, StreamExt, pin_mut, poll, stream};
+use kinesis_stream_seeds::sampled;
 use tokio::{
     task::yield_now,
     time::{Instant, timeout},
@@ -66,7 +67,7 @@ async fn records_that_wait_for_room_are_accepted_first_in_first_out() {
 // P3
 #[tokio::test(start_paused = true)]
 async fn buffered_publishes_at_the_bound_keep_the_order_of_their_keys() {
-    for bound in [64 << 10, 200 << 10, 64 << 20] {
+    for bound in sampled(3, [64 << 10, 200 << 10, 64 << 20]) {
         let put_service = PutService::new(|k, entries| {
             let throttled = (0..entries.len()).filter(|place| (k + place) % 5 == 0);
             Outcome::Fails(throttled.map(|place| (place, FailureKind::Throttled)).collect())
@@ -85,7 +86,7 @@ async fn buffered_publishes_at_the_bound_keep_the_order_of_their_keys() {
 #[tokio::test(start_paused = true)]
 async fn a_record_gets_its_room_while_futures_before_it_are_not_polled() {
     // The bound, the size of a record, and how many are buffered.
-    for (bound, size, buffered) in [(64 << 10, 16 << 10, 8), (64 << 20, 1_000 << 10, 140)] {
+    for (bound, size, buffered) in sampled(2, [(64 << 10, 16 << 10, 8), (64 << 20, 1_000 << 10, 140)]) {
         let put_service = PutService::kind();
         let sink = &sink(&put_service, to().max_in_flight_bytes(bound).order(PublishOrder::Relaxed));
         let payload = bytes::Bytes::from(vec![b'.'; size]);

@@ -53,7 +53,7 @@ fn assert_paced(runs: &[Usage], records: usize) {
     assert!(runs.iter().all(|run| run.stored == records && run.percent >= 90 && run.resends < records), "{runs:?}");
 }
 
-/// One run of `publish_all` for each way to enforce the quota.
+/// One run of `publish_all` for each way to enforce the quota. The small size has only the fixed window.
 async fn published(
     quota: impl Fn(usize) -> Quota,
     to: PublishTo,
@@ -61,7 +61,7 @@ async fn published(
     per_second: usize,
 ) -> Vec<Usage> {
     let (records, mut runs) = (records.collect::<Vec<_>>(), Vec::new());
-    for refill in REFILLS {
+    for refill in sampled(2, REFILLS.into_iter().rev()) {
         let service = quota(refill).service();
         service.publisher().1.publish_all(to.clone(), records.clone()).await;
         runs.push(Usage::of(&service, per_second));
@@ -95,7 +95,9 @@ async fn longest_wait(sink: &PublishSink, record: impl Fn(u128) -> Outgoing) -> 
 #[tokio::test(start_paused = true)]
 async fn a_backlog_fills_its_shard_with_fewer_resends_than_records() {
     let mut runs = Vec::new();
-    for (keys, order) in [(20_000, PublishOrder::ByKey), (100, PublishOrder::ByKey), (1, PublishOrder::Relaxed)] {
+    for (keys, order) in
+        sampled(3, [(20_000, PublishOrder::ByKey), (100, PublishOrder::ByKey), (1, PublishOrder::Relaxed)])
+    {
         runs.extend(published(usual, to().order(order), numbered(20_000, keys), 1_000).await);
     }
     assert_paced(&runs, 20_000);
@@ -139,7 +141,7 @@ async fn each_of_several_shards_is_filled() {
 // P4
 #[tokio::test(start_paused = true)]
 async fn large_records_fill_the_byte_quota() {
-    for (count, size) in [(5_000, 10_000), (500, 100_000)] {
+    for (count, size) in sampled(2, [(5_000, 10_000), (500, 100_000)]) {
         let to = to().max_in_flight_bytes(8 << 20);
         assert_paced(&published(usual, to, sized(count, |_| size), BYTES / size).await, count);
     }

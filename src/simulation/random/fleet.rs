@@ -320,7 +320,7 @@ fn deciles(mut times: Vec<u64>) -> Vec<u64> {
 #[test]
 fn a_fleet_loses_no_record_repeats_only_uncovered_ones_shares_evenly_and_keeps_order() {
     let (mut total, mut recovery) = (Counts::default(), [const { Vec::new() }; 3]);
-    for seed in seeds(25) {
+    for seed in sampled(3, seeds(25)) {
         let outcome = play(seed);
         println!("seed {seed}: fingerprint {:x}", outcome.fingerprint);
         assert!(outcome.counts.deliveries > 0);

@@ -268,7 +268,7 @@ fn a_storm_with_enhanced_fan_out_loses_no_record_repeats_only_uncovered_ones_and
 
 fn play_all(reads: Reads) {
     let (mut total, mut longest, mut played) = (Counts::default(), Duration::ZERO, 0);
-    for seed in seeds(25) {
+    for seed in sampled(3, seeds(25)) {
         let outcome = play(seed, reads);
         assert!(outcome.counts.deliveries > 0);
         total = total + outcome.counts;

@@ -1,5 +1,6 @@
 //! Iterators that expire: no record is skipped, and none is delivered twice (R8).
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use crate::{
@@ -118,7 +119,7 @@ async fn a_slow_consumer_does_not_expire_the_iterator_of_an_idle_shard() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
     let mut subscription = me.subscribe(latest()).await;
-    sleep(seconds(2_000)).await;
+    sleep(seconds(scaled(700, 2_000))).await;
     assert_eq!(me.service.places("a"), ["Latest"]);
     harness.kinesis.put("a", 1);
     assert_eq!(names(&take(&mut subscription, 1).await), ["a0"]);

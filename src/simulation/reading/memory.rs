@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use kinesis_stream_seeds::scaled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use crate::{
@@ -28,7 +28,7 @@ static LARGE: LazyLock<Bytes> = LazyLock::new(|| vec![b'.'; 10 * MIB - 1].into()
 
 /// Far more shards than pages fit into the bound.
 fn many() -> usize {
-    scaled(250, 1_000)
+    scaled(120, 1_000)
 }
 
 fn names(shards: usize) -> Vec<String> {
@@ -74,8 +74,8 @@ async fn a_thousand_shards_with_the_largest_pages_open_within_the_bound() {
     (0..2).for_each(|_| put_one_each(&harness, &LARGE));
     let me = with_latency(&harness);
     let mut subscription = me.subscribe(horizon().read_limit(1)).await;
-    assert_eq!(most_held(&subscription, 30).await, 6 * PAGE, "six pages fit into 64 MiB");
-    for _ in 0..200 {
+    assert_eq!(most_held(&subscription, scaled(10, 30)).await, 6 * PAGE, "six pages fit into 64 MiB");
+    for _ in 0..scaled(40, 200) {
         next(&mut subscription).await.ack();
         assert!(subscription.stats().bytes_held <= 6 * PAGE);
     }
@@ -128,7 +128,7 @@ async fn hanging_reads_hold_their_reserved_bytes_only_for_a_while() {
 // A5
 #[tokio::test(start_paused = true)]
 async fn on_a_slow_line_the_bound_is_exceeded_by_one_page_at_most() {
-    for (shards, latency) in [(8, 1_000), (8, 28_000), (32, 28_000)] {
+    for (shards, latency) in sampled(3, [(8, 28_000), (8, 1_000), (32, 28_000)]) {
         let harness = harness(shards);
         for shard in &names(shards) {
             (0..3).for_each(|_| harness.kinesis.put_data(shard, LARGE.clone()));
@@ -149,15 +149,15 @@ async fn on_a_slow_line_the_bound_is_exceeded_by_one_page_at_most() {
 // A5, R7
 #[tokio::test(start_paused = true)]
 async fn idle_shards_are_read_at_their_interval_regardless_of_number_and_latency() {
-    const SHARDS: usize = 1_000;
-    let (harness, time) = (harness(SHARDS), scaled(10, 60));
+    let shards = scaled(250, 1_000);
+    let (harness, time) = (harness(shards), scaled(10, 60));
     let me = so_far_away(&harness, 250);
     let subscription = me.subscribe(latest()).await;
     sleep(seconds(15)).await;
     let since = millis(harness.millis().try_into().unwrap());
     sleep(seconds(time as u64)).await;
     // One every 1.25 s.
-    assert_eq!(me.service.script.count(ServiceOp::GetRecords, since), SHARDS * time * 4 / 5);
+    assert_eq!(me.service.script.count(ServiceOp::GetRecords, since), shards * time * 4 / 5);
     drop(subscription);
 }
 

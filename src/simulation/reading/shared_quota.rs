@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures::future::{join, join_all, join3};
-use kinesis_stream_seeds::{Rng, seeds};
+use kinesis_stream_seeds::{Rng, sampled, scaled, seeds};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -96,10 +96,10 @@ impl Scene {
 
 /// A meter and a size of records for each seed.
 fn draws() -> impl Iterator<Item = (Meter, usize, Rng)> {
-    seeds(80).map(|seed| {
+    sampled(3, seeds(80)).map(|seed| {
         let mut rng = Rng(seed);
         let meter = Meter::all().nth(usize::try_from(seed % 8).unwrap()).unwrap();
-        (meter, *rng.pick(&[5_000, 10_000, 20_000]), rng)
+        (meter, scaled(20_000, *rng.pick(&[5_000, 10_000, 20_000])), rng)
     })
 }
 
@@ -107,7 +107,7 @@ fn draws() -> impl Iterator<Item = (Meter, usize, Rng)> {
 #[tokio::test(start_paused = true)]
 async fn alone_a_reader_gets_most_of_the_quota_however_the_shard_counts() {
     let mut low = Vec::new();
-    for meter in Meter::all() {
+    for meter in sampled(3, Meter::all()) {
         let scene = Scene::new(meter, 10_000, 60);
         let percent = scene.percent(&scene.consume("backfill", horizon(), 0, 60).await, 0..60);
         let least = if meter == Meter::default() { 90 } else { 80 };
@@ -168,8 +168,8 @@ async fn consumers_that_catch_up_together_take_turns() {
 #[tokio::test(start_paused = true)]
 async fn two_consumers_of_a_busy_shard_fall_no_further_behind_after_a_minute_of_downtime() {
     let mut behind = Vec::new();
-    for meter in Meter::all().filter(|meter| meter.bytes_per_second == BYTES_PER_SECOND) {
-        for first_start in [0, 60_000] {
+    for meter in sampled(4, Meter::all().filter(|meter| meter.bytes_per_second == BYTES_PER_SECOND)) {
+        for first_start in sampled(2, [0, 60_000]) {
             let scene = Scene::new(meter, 100_000, 0);
             let (one, two, put) = join3(
                 scene.consume("one", horizon(), first_start, 900),

@@ -1,6 +1,7 @@
 //! Records that are too old to be delivered (A8).
 
 use futures::StreamExt;
+use kinesis_stream_seeds::sampled;
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
@@ -126,10 +127,16 @@ async fn a_record_that_became_too_old_in_its_page_is_not_delivered() {
 // A8, A7
 #[tokio::test(start_paused = true)]
 async fn a_record_that_becomes_too_old_before_its_redelivery_is_not_delivered_again() {
-    for (stream, expected) in [
-        (skipping(), (vec![], [1, 0, 0, 0, 0])),
-        (with_dead_letters(), (vec!["a0#1: older than 300s; the reason before: busy, false".into()], [1, 1, 1, 0, 0])),
-    ] {
+    for (stream, expected) in sampled(
+        2,
+        [
+            (skipping(), (vec![], [1, 0, 0, 0, 0])),
+            (
+                with_dead_letters(),
+                (vec!["a0#1: older than 300s; the reason before: busy, false".into()], [1, 1, 1, 0, 0]),
+            ),
+        ],
+    ) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
         let mut subscription = harness.instance("me").subscribe(stream.retry_backoff(LIMIT * 2..=LIMIT * 2)).await;

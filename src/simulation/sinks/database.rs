@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures::TryStreamExt;
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, sleep};
 
 use crate::{
@@ -50,9 +51,13 @@ impl Shape {
     pub(super) const PROCESS: [Self; 3] = [Self::Halving, Self::Mapped, Self::InOrder];
 }
 
-/// Each shape with polling and with enhanced fan-out. It prints each case, so a failed test names its last one.
+/// Each shape with polling and with enhanced fan-out. At the small size, several shapes alternate between the two. Each
+/// case is printed, so a failed test names its last one.
 pub(super) fn cases(shapes: &[Shape]) -> impl Iterator<Item = (Shape, KinesisStream)> {
-    shapes.iter().flat_map(|shape| [(*shape, false), (*shape, true)]).map(|(shape, is_pushed)| {
+    let modes = if shapes.len() > 1 { scaled(1, 2) } else { 2 };
+    let cases =
+        shapes.iter().enumerate().flat_map(move |(row, shape)| (row..row + modes).map(|n| (*shape, n % 2 == 1)));
+    cases.map(|(shape, is_pushed)| {
         println!("{shape:?}, fan-out: {is_pushed}");
         (shape, if is_pushed { horizon().fan_out(FanOut::registered("sink")) } else { horizon() })
     })

@@ -65,7 +65,7 @@ async fn a_declared_outage_spends_no_attempt_and_is_only_probed() {
 #[tokio::test(start_paused = true)]
 async fn with_pause_on_outage_a_minute_without_the_database_makes_no_dead_letter() {
     for attempts in sampled(2, [5, 1]) {
-        for (shape, stream) in cases(&Shape::ALL) {
+        for (shape, stream) in sampled(3, cases(&Shape::ALL)) {
             let (harness, database, health) =
                 outage(shape, limited(stream).max_attempts(attempts).pause_on_outage(), false).await;
             assert_survived(&harness, &database, shape);
@@ -80,7 +80,7 @@ async fn with_pause_on_outage_a_minute_without_the_database_makes_no_dead_letter
 // B3
 #[tokio::test(start_paused = true)]
 async fn by_default_an_outage_spends_attempts_and_log_and_health_say_so() {
-    for (shape, stream) in cases(&[Shape::Concurrent, Shape::Whole]) {
+    for (shape, stream) in sampled(2, cases(&[Shape::Concurrent, Shape::Whole])) {
         let logs = CapturedLogs::new();
         let (harness, _, health) = outage(shape, limited(stream), false).await;
         assert!((880..=920).contains(&dead(&harness).len()), "{}", dead(&harness).len());
@@ -93,7 +93,7 @@ async fn by_default_an_outage_spends_attempts_and_log_and_health_say_so() {
 #[tokio::test(start_paused = true)]
 async fn a_run_of_poison_among_good_records_reaches_the_dead_letters() {
     for (shape, stream) in cases(&[Shape::Concurrent, Shape::Halving, Shape::Mapped]) {
-        for (run, pause) in sampled(3, [(100..300, 0), (100..300, 500), (0..200, 0), (199..399, 0), (7..8, 0)]) {
+        for (run, pause) in sampled(5, [(100..300, 0), (100..300, 500), (0..200, 0), (199..399, 0), (7..8, 0)]) {
             let harness = Harness::new(&["a"]);
             let poison = BTreeSet::from_iter(range("a", run.clone()));
             let database = Database { poison, ..Database::taking(5) };

@@ -897,6 +897,7 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(kinesis_stream_seeds::cases(256)))]
         // A3, A5: never passes an unsettled record, never moves back within a generation, bounds hold
         #[test]
         fn any_order_of_settling_redelivery_and_generations_keeps_the_bounds(steps in steps()) {

@@ -190,6 +190,7 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(kinesis_stream_seeds::cases(256)))]
         #[test]
         fn an_aggregate_of_several_keys_is_what_prost_encodes_and_within_the_announced_size(
             keys in vec((any::<bool>(), vec(vec(any::<u8>(), 0..140), 1..3)), 1..200),

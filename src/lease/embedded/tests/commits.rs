@@ -3,6 +3,7 @@
 use std::{fs, sync::Arc};
 
 use futures::{FutureExt, future::join_all};
+use kinesis_stream_seeds::scaled;
 use tokio::task::{unconstrained, yield_now};
 
 use super::{
@@ -112,8 +113,9 @@ async fn every_thousandth_renewal_syncs_so_that_the_file_of_an_idle_stream_does_
         store.renew(&held(0)).await.unwrap();
     }
     let before = disk.syncs();
-    for _ in 0..4_004 {
+    let syncs = scaled(1, 4);
+    for _ in 0..syncs * 1_001 {
         store.renew(&held(0)).await.unwrap();
     }
-    assert_eq!(disk.syncs() - before, 4);
+    assert_eq!(disk.syncs() - before, syncs);
 }

@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use kinesis_stream_seeds::scaled;
 use proptest::prelude::*;
 use tokio::{runtime::Builder, time::sleep};
 
@@ -96,7 +97,7 @@ async fn shards_without_records_keep_their_first_checkpoint() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(kinesis_stream_seeds::cases(256)))]
+    #![proptest_config(ProptestConfig::with_cases(scaled(10, 256)))]
     // A8, A7, S1
     #[test]
     fn random_failures_settle_each_record_once_in_the_order_of_its_shard(

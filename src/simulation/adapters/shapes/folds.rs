@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt, future::join};
+use kinesis_stream_seeds::sampled;
 use object_store::{
     memory::InMemory,
     throttle::{ThrottleConfig, ThrottledStore},
@@ -43,7 +44,7 @@ fn files<T>(
 // A10
 #[tokio::test(start_paused = true)]
 async fn a_file_of_a_minute_takes_all_that_a_shard_serves_and_holds_its_checkpoint() {
-    for stream in modes() {
+    for stream in sampled(2, modes()) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 110_000);
         let subscription = harness.instance("me").subscribe(stream.max_in_flight(100)).await;

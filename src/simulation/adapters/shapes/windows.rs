@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::UNIX_EPOCH};
 
+use kinesis_stream_seeds::sampled;
 use tokio::time::{Duration, sleep};
 
 use super::modes;
@@ -21,7 +22,8 @@ use crate::{
 // B8
 #[tokio::test(start_paused = true)]
 async fn the_minutes_of_a_backlog_with_a_hot_shard_are_counted_whole() {
-    for (stream, splits) in modes().into_iter().flat_map(|stream| [(stream.clone(), false), (stream, true)]) {
+    for (stream, splits) in sampled(3, modes().into_iter().flat_map(|stream| [(stream.clone(), false), (stream, true)]))
+    {
         let (harness, mut expected) = (Harness::new(&["hot", "cold", "idle"]), BTreeMap::new());
         for minute in 0..60 {
             if splits && minute == 30 {

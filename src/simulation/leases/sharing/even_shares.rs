@@ -1,6 +1,7 @@
 //! The way to even shares (E5).
 
 use futures::future::join_all;
+use kinesis_stream_seeds::scaled;
 use tokio::{select, time::sleep};
 
 use super::{EIGHT, shares};
@@ -26,7 +27,7 @@ async fn a_second_instance_gets_half_of_eight_shards_in_four_moves_and_then_noth
     assert_eq!(harness.shares().await, shares([("A", 8)]));
     sleep(millis(6_500)).await;
     assert_eq!(harness.shares().await, shares([("A", 4), ("B", 4)]));
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(120, 600))).await;
     assert_eq!((harness.shares().await, harness.takes().await), (shares([("A", 4), ("B", 4)]), 8 + 4));
     drop((a, b));
 }
@@ -38,7 +39,7 @@ async fn shares_of_four_and_three_need_three_requests_and_no_more() {
     let (one, two) = (harness.instance("A"), harness.instance("B"));
     let a = one.subscribe(latest()).await;
     let b = two.subscribe(latest()).await;
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(120, 600))).await;
     assert_eq!(harness.shares().await, shares([("A", 4), ("B", 3)]));
     let requests = [&one, &two].map(|instance| instance.table.script.calls(TableOp::Want).len());
     assert_eq!(requests, [0, 3]);
@@ -58,7 +59,7 @@ async fn the_leases_of_a_dead_instance_make_nobody_request_a_shard() {
     assert_eq!(harness.shares().await, shares([("A", 4), ("B", 2), ("C", 2)]));
     let before = instances.each_ref().map(|instance| instance.table.script.calls(TableOp::Want).len());
     instances[0].die(fleet.remove(0));
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(120, 600))).await;
     let after = instances.each_ref().map(|instance| instance.table.script.calls(TableOp::Want).len());
     assert_eq!(after, before);
     drop(fleet);

@@ -1,6 +1,7 @@
 //! Owners that die, close or cannot renew (E3, E5, R6).
 
 use futures::{FutureExt, StreamExt};
+use kinesis_stream_seeds::scaled;
 use tokio::time::{sleep, timeout};
 
 use super::{EIGHT, shares};
@@ -224,7 +225,7 @@ async fn instances_with_different_times_to_live_take_nothing_from_each_other() {
     let slow = harness.instance("A");
     let a = slow.subscribe(latest().lease_ttl(seconds(60)).renew_interval(seconds(15))).await;
     let b = harness.instance("B").subscribe(latest()).await;
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(120, 600))).await;
     assert_eq!((harness.shares().await, harness.takes().await), (shares([("A", 4), ("B", 4)]), 8 + 4));
     // The owner's time to live also counts after its death.
     slow.die(a);
@@ -263,6 +264,6 @@ async fn an_instance_that_renews_rarely_gets_its_share_from_one_that_renews_ofte
     let _quick = harness.instance("A").subscribe(latest()).await;
     let slow = latest().lease_ttl(seconds(45)).renew_interval(seconds(15));
     let _slow = harness.instance("B").subscribe(slow).await;
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(120, 600))).await;
     assert_eq!((harness.shares().await, harness.takes().await), (shares([("A", 4), ("B", 4)]), 8 + 4));
 }

@@ -34,7 +34,7 @@ fn shards() -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn an_outage_of_the_lease_store_moves_no_shard() {
     let shards = shards();
-    for length in sampled(3, [5, 8, 12, 20, 90]) {
+    for length in sampled(5, [20, 5, 8, 12, 90]) {
         for fault in [Fault::Fail(StoreError::new("scripted")), Fault::Hang] {
             let harness = Harness::new(&shards.iter().map(String::as_str).collect::<Vec<_>>());
             let (instances, fleet) = even_fleet(&harness).await;
@@ -78,7 +78,7 @@ async fn a_dead_instance_is_noticed_although_every_second_read_of_the_leases_fai
 #[tokio::test(start_paused = true)]
 async fn a_table_that_can_be_read_and_not_written_for_some_seconds_moves_no_shard() {
     let shards = shards();
-    for millis in sampled(3, (14_000..26_000).step_by(1_700)) {
+    for millis in sampled(8, (14_000..26_000).step_by(1_700)) {
         let harness = Harness::new(&shards.iter().map(String::as_str).collect::<Vec<_>>());
         let (instances, fleet) = even_fleet(&harness).await;
         let before = harness.takes().await;

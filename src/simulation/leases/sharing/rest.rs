@@ -96,7 +96,7 @@ async fn under_max_leases_every_instance_keeps_watch() {
 #[tokio::test(start_paused = true)]
 async fn dead_owners_are_replaced_in_time_while_one_watcher_lives() {
     // Whether watchers die, how many instances, and the most seconds until their shards have owners.
-    for (watchers, count, most) in [(false, 1, 16), (false, 6, 16), (true, 3, 16), (true, 4, 28)] {
+    for (watchers, count, most) in sampled(2, [(false, 1, 16), (false, 6, 16), (true, 3, 16), (true, 4, 28)]) {
         for delay in sampled(3, [0, 4_000, 8_000]) {
             let mut fleet = Fleet::of(10, latest()).await;
             let dead = fleet.remove(watchers, count).await;
@@ -144,7 +144,7 @@ async fn a_replica_that_never_catches_up_makes_nobody_take_or_ask() {
 async fn an_outage_between_two_glances_costs_no_lease() {
     let fleet = Fleet::of(10, latest()).await;
     let takes = fleet.harness.takes().await;
-    for outage in sampled(3, 5..15) {
+    for outage in sampled(9, 5..15) {
         sleep(seconds(61)).await;
         for (_, instance, _) in &fleet.members {
             instance.table.script.plan(Rule::everything().lasts(seconds(outage)), Fault::Hang);

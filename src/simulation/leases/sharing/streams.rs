@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, sampled, seeds};
 use tokio::time::sleep;
 
 use crate::{
@@ -144,7 +144,7 @@ async fn play(rng: &mut Rng) {
 // E7
 #[test]
 fn instances_with_any_streams_come_to_rest_with_even_shares() {
-    for seed in seeds(15) {
+    for seed in sampled(2, seeds(15)) {
         let _names = ReplayHint(seed);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.unwrap().block_on(play(&mut Rng(seed)));

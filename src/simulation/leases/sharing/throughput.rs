@@ -179,7 +179,7 @@ async fn noise_makes_no_shard_flap() {
     let mut noisy = |shard| rng.index(2 * three_hot(shard) + 1);
     fleet.feed(180, &mut noisy).await;
     let before = fleet.rows().await;
-    fleet.feed(scaled(180, 600), &mut noisy).await;
+    fleet.feed(scaled(120, 600), &mut noisy).await;
     // Such noise skews the load for a whole minute now and then, which may move a small shard or two.
     let moves: Vec<u64> = fleet.rows().await.iter().zip(before).map(|(now, before)| now.epoch - before.epoch).collect();
     assert!(moves[..3] == [0; 3] && moves.iter().all(|moves| *moves <= 1), "{moves:?}");

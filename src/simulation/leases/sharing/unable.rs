@@ -113,7 +113,7 @@ async fn an_instance_whose_enhanced_fan_out_is_denied_asks_once_although_polling
     let blind = harness.instance("B");
     blind.service.fail(Rule::on(ServiceOp::SubscribeToShard).always(), FailureKind::Denied);
     let _b = blind.subscribe(pushed()).await;
-    sleep(seconds(900)).await;
+    sleep(seconds(scaled(300, 900))).await;
     // Four to B, and four back.
     assert_eq!((harness.shares().await, harness.takes().await), (shares([("A", 8)]), 8 + 4 + 4));
 }

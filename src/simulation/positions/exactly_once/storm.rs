@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use kinesis_stream_seeds::{ReplayHint, Rng, sampled, seeds};
+use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 use tokio::{
     runtime::Builder,
     task::{JoinHandle, LocalSet, spawn_local},
@@ -217,7 +217,8 @@ fn every_record_takes_effect_once() {
 // Z2
 #[test]
 fn without_the_claim_the_epoch_check_or_the_transaction_records_are_repeated() {
-    for flaw in sampled(2, [LeftOut::Claim, LeftOut::EpochCheck, LeftOut::Transaction]) {
-        assert!((0..200).any(|seed| play(seed, Some(flaw)).is_some()), "{flaw:?} is not found");
+    // The search begins at a seed that is likely to show each flaw.
+    for flaw in [LeftOut::Claim, LeftOut::EpochCheck, LeftOut::Transaction] {
+        assert!((16..200).chain(0..16).any(|seed| play(seed, Some(flaw)).is_some()), "{flaw:?} is not found");
     }
 }

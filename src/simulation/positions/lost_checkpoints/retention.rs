@@ -1,5 +1,6 @@
 //! The retention is read before a silent checkpoint counts as lost (R8, H7).
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use super::{DAY, half_read, lost};
@@ -85,14 +86,14 @@ async fn without_the_retention_a_checkpoint_is_not_given_up() {
 // R8, H7
 #[tokio::test(start_paused = true)]
 async fn shards_that_stand_still_together_read_the_retention_once() {
-    let shards: Vec<String> = (0..100).map(|n| format!("s{n:02}")).collect();
+    let shards: Vec<String> = (0..scaled(20, 100)).map(|n| format!("s{n:02}")).collect();
     let shards: Vec<&str> = shards.iter().map(String::as_str).collect();
     let harness = Harness::new(&shards);
     for shard in &shards {
         harness.kinesis.put(shard, 2);
     }
     let mut subscription = harness.instance("me").subscribe(horizon()).await;
-    take(&mut subscription, 200).await.into_iter().for_each(Delivery::ack);
+    take(&mut subscription, 2 * shards.len()).await.into_iter().for_each(Delivery::ack);
     subscription.close().await;
     harness.kinesis.keeps(DAY, OnTrimmed::Stick);
     for shard in &shards {
