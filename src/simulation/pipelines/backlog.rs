@@ -441,7 +441,7 @@ async fn a_shard_that_was_throttled_before_it_waits_for_its_turn_raises_no_alarm
 // R7, A5
 #[tokio::test(start_paused = true)]
 async fn a_shard_that_lags_among_1000_idle_ones_reaches_its_quota() {
-    let names: Vec<String> = (0..scaled(600, 1_000)).map(|n| format!("{n:04}-")).collect();
+    let names: Vec<String> = (0..1_000).map(|n| format!("{n:04}-")).collect();
     let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let data = Bytes::from(vec![b'.'; 10_000]);
     (0..7_000).for_each(|_| harness.kinesis.put_data("0500-", data.clone()));
@@ -453,9 +453,8 @@ async fn a_shard_that_lags_among_1000_idle_ones_reaches_its_quota() {
     let measure = async {
         sleep(seconds(5)).await;
         let before = read();
-        let time = scaled(10, 20);
-        sleep(seconds(time)).await;
-        (read() - before) * 100 / (time * BYTES_PER_SECOND)
+        sleep(seconds(20)).await;
+        (read() - before) * 100 / (20 * BYTES_PER_SECOND)
     };
     let percent = during(records.map_ok(Delivery::ack).try_collect::<()>(), measure).await;
     assert!(percent >= 85, "{percent} %");
