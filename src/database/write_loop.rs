@@ -38,6 +38,9 @@ use crate::{
     util::mutex::lock,
 };
 
+/// The log target that users' filters name. A target stays when its module moves.
+const LOG_TARGET: &str = "kinesis_stream::adapters::transactions";
+
 const LOSES_CONNECTION: &str = "the connection is lost each time that one record is written, so that may exceed a \
                                 limit of the server, such as max_allowed_packet";
 
@@ -214,7 +217,10 @@ impl Writes {
                 trial
             }
             Remedy::Rewind => {
-                tracing::warn!(stream = %shard.stream(), shard = %shard.id(), %reason, "the shard is claimed again");
+                tracing::warn!(
+                    target: LOG_TARGET, stream = %shard.stream(), shard = %shard.id(), %reason,
+                    "the shard is claimed again"
+                );
                 shard.call_failed(&reason);
                 shard.rewind();
                 None
@@ -242,7 +248,7 @@ impl Writes {
         };
         if !self.advised.contains(&fault) {
             self.advised.push(fault);
-            tracing::warn!(stream = %shard.stream(), error = %reason.redacted(), "{what}");
+            tracing::warn!(target: LOG_TARGET, stream = %shard.stream(), error = %reason.redacted(), "{what}");
         }
     }
 

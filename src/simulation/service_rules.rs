@@ -22,9 +22,9 @@ use crate::{
     wire::aggregate::encode_with_keys,
 };
 
-const AUTO: &str = "the stream ignores partition keys";
-const DISCARDED: &str = "user records of other shards are discarded";
-const DELIVERED: &str = "user records of other shards are delivered";
+const AUTO: &str = "kinesis_stream::state::distribution: the stream ignores partition keys";
+const DISCARDED: &str = "kinesis_stream::state::distribution: user records of other shards are discarded";
+const DELIVERED: &str = "kinesis_stream::state::distribution: user records of other shards are delivered";
 
 async fn connected(kinesis: &Emulator) -> ConnectedKinesisBroker {
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();

@@ -311,6 +311,7 @@ async fn the_panic_goes_on_once_ten_records_panic_and_nothing_succeeds() {
         assert_eq!(backfill.letters().len(), letters, "{function:?}");
         assert_eq!(logs.with("the process is broken").len(), said + 1, "{function:?}");
     }
+    assert_eq!(logs.with("kinesis_stream::state::panics: a function panicked"), logs.with("a function panicked"));
 }
 
 // A15

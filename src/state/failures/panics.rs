@@ -8,6 +8,9 @@ use crate::{
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
 
+/// The log target that users' filters name. A target stays when its module moves.
+const LOG_TARGET: &str = "kinesis_stream::state::panics";
+
 /// The payload of a panic.
 pub(crate) type Panic = Box<dyn Any + Send>;
 
@@ -71,6 +74,7 @@ pub(crate) fn survive(context: &SubscriptionContext, call: PanickedCall<'_>, pan
         }
     };
     tracing::error!(
+        target: LOG_TARGET,
         stream = %context.stream, consumer = %context.consumer, shard = %call.shard, sequence_number = %call.first,
         last_of_batch = call.last.map(tracing::field::display), error = ?reason.redacted(), "{what}"
     );

@@ -21,6 +21,9 @@ use crate::{
     wire::hash_keys::HashKeys,
 };
 
+/// The log target that users' filters name. A target stays when its module moves.
+const LOG_TARGET: &str = "kinesis_stream::state::distribution";
+
 /// The least time between two calls. The readers share each call.
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -51,7 +54,7 @@ impl Distribution {
     pub(crate) fn note(&self, stream: &str, described: &Described) {
         if described.ignores_keys && !self.was_auto.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                %stream,
+                target: LOG_TARGET, %stream,
                 "the stream ignores partition keys: its record distribution strategy is AUTO, so the records of a key \
                  have no order, and `discard_foreign_hash_keys` discards nothing (logged once)"
             );
@@ -93,7 +96,7 @@ impl Distribution {
         if allows {
             self.first_discard.call_once(|| {
                 tracing::warn!(
-                    %stream,
+                    target: LOG_TARGET, %stream,
                     "user records of other shards are discarded: unless the KPL wrote them around a split or merge, \
                      they are lost. `foreign_hash_keys` in `stats()` counts them (logged once)"
                 );
@@ -114,7 +117,7 @@ impl Distribution {
         };
         self.first_failure.call_once(|| {
             tracing::warn!(
-                %stream, %error,
+                target: LOG_TARGET, %stream, %error,
                 "user records of other shards are delivered: the stream could not be described, and may ignore \
                  partition keys (logged once)"
             );

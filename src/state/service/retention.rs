@@ -10,6 +10,9 @@ use tokio::{
 
 use crate::{error::service::ServiceFailure, kinesis::Service};
 
+/// The log target that users' filters name. A target stays when its module moves.
+const LOG_TARGET: &str = "kinesis_stream::state::retention";
+
 /// How long one response serves all readers.
 const LIFETIME: Duration = Duration::from_secs(30);
 
@@ -40,7 +43,7 @@ impl Retention {
             return response;
         }
         let failed = |failure: ServiceFailure| {
-            tracing::debug!(%stream, %failure, "the retention could not be read");
+            tracing::debug!(target: LOG_TARGET, %stream, %failure, "the retention could not be read");
             Unavailable
         };
         let call = tokio::time::timeout(PAUSE, service.describe(stream));
