@@ -346,7 +346,7 @@ async fn rate((stats, pipeline): Pipeline, record: usize) -> usize {
 // A5, B10
 #[tokio::test(start_paused = true)]
 async fn a_sink_writes_a_backlog_of_1000_shards_nearly_as_fast_as_one_of_100() {
-    let (record, mut rates) = (scaled(100_000, 10_000), Vec::new());
+    let (record, mut rates) = (scaled(200_000, 10_000), Vec::new());
     for sink in sampled(3, ["database", "process", "archive"]) {
         let of = async |shards, mib: usize| {
             let me = backlog(shards, mib * MIB / record, record);

@@ -8,7 +8,7 @@ mod stops;
 
 use std::collections::BTreeSet;
 
-use kinesis_stream_seeds::scaled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use self::{
@@ -124,9 +124,14 @@ fn ends_with(oracle: &Outcome, ours: &Outcome, ending: Ending, event: Event) -> 
 #[expect(clippy::future_not_send, reason = "the endings are boxed without `Send`")]
 async fn compare(event: Event) {
     let mut failures = Vec::new();
-    // The sample has each combinator and each ending, and other pairs of them for each event.
+    // Slow calls and failures each sample half of the combinators, and each event pairs them with other endings.
     let endings_of_each = scaled(1, Ending::OURS.len());
-    for (row, &combinator) in COMBINATORS.iter().enumerate() {
+    let (first, step) = match event {
+        Event::SlowCalls => (0, 2),
+        Event::Failure => (scaled(1, 0), 2),
+        Event::Stop => (0, 1),
+    };
+    for (row, &combinator) in sampled(step, &COMBINATORS[first..]).enumerate() {
         let (name, kind, _) = combinator;
         let oracle = Box::pin(play(combinator, Ending::Oracle, event)).await.expect(name);
         assert!(!oracle.written.is_empty(), "{name}");

@@ -6,7 +6,7 @@ use futures::{
     FutureExt, StreamExt, TryStreamExt,
     future::{join, select_all},
 };
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{sleep, timeout};
 
 use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, index, items, take_out, to_end};
@@ -314,7 +314,8 @@ async fn a_bounded_read_repeats_no_record_that_was_filtered_or_is_a_dead_letter(
 // Z1
 #[tokio::test(start_paused = true)]
 async fn a_stream_without_rows_costs_the_sink_at_most_one_write_a_minute() {
-    for (records, writes) in [(0, 0..=0), (6_000, 9..=10)] {
+    let minutes = scaled(3, 10);
+    for (records, writes) in [(0, 0..=0), (600 * minutes, minutes - 1..=minutes)] {
         let (harness, sink, bucket) = (Harness::new(&["a"]), Sink::default(), Bucket::default());
         let (table, archive) = (Target::Table(sink.clone()), Target::Archive(bucket.clone()));
         let filter = |subscription| items(subscription).filter_acking(|_| false).boxed();
@@ -323,7 +324,7 @@ async fn a_stream_without_rows_costs_the_sink_at_most_one_write_a_minute() {
         let script = async {
             sleep(seconds(5)).await;
             let before = [sink.writes(), bucket.objects().await];
-            join(produce(&harness, "a", records, seconds(1)), sleep(seconds(600))).await;
+            join(produce(&harness, "a", records, seconds(1)), sleep(seconds(60 * minutes as u64))).await;
             [sink.writes() - before[0], bucket.objects().await - before[1]]
         };
         let counted = during(both, script).await;

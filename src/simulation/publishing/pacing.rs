@@ -198,7 +198,7 @@ async fn a_quiet_key_does_not_wait_for_the_backlog_of_other_keys_of_its_shard() 
 // P4
 #[tokio::test(start_paused = true)]
 async fn the_sink_accepts_what_a_throttled_shard_stores_within_the_delivery_timeout() {
-    for keys in [10, usize::MAX] {
+    for keys in sampled(2, [usize::MAX, 10]) {
         let to = to().delivery_timeout(seconds(5)).max_in_flight_bytes(4 << 20);
         let sink = sink(&Quota::one_shard(200, 1).service(), to);
         let feeding = forward(numbered(usize::MAX, keys), &sink);

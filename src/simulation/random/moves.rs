@@ -346,7 +346,7 @@ fn a_moved_fleet_delivers_what_its_rows_owe_parents_first() {
 // A failed seed can be replayed.
 #[test]
 fn the_same_seed_replays_the_same_moves() {
-    let play_all = || sampled(2, [1, 2, 3]).map(play).collect::<Vec<_>>();
+    let play_all = || sampled(3, [3, 2, 1]).map(play).collect::<Vec<_>>();
     let runs = play_all();
     assert!(runs.iter().any(|(_, replays)| *replays > 0));
     assert_eq!(runs, play_all());

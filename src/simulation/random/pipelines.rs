@@ -66,7 +66,7 @@ fn failure(seed: u64) -> Option<String> {
 // A5, A7 to A11, A14, A15, B1 to B9, L9, Z1 to Z4
 #[test]
 fn any_pipeline_keeps_the_guarantees() {
-    let failures: Vec<String> = sampled(5, seeds(400)).filter_map(failure).collect();
+    let failures: Vec<String> = sampled(10, seeds(400)).filter_map(failure).collect();
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
 }
 

@@ -281,7 +281,7 @@ fn play_all(reads: Reads) {
 // A failed seed can be replayed.
 #[test]
 fn the_same_seed_replays_the_same_storm() {
-    for (seed, reads) in sampled(3, [(7, Reads::Polling), (8, Reads::Polling), (7, Reads::FanOut), (8, Reads::FanOut)])
+    for (seed, reads) in sampled(4, [(7, Reads::Polling), (8, Reads::Polling), (7, Reads::FanOut), (8, Reads::FanOut)])
     {
         assert_eq!(play(seed, reads), play(seed, reads));
     }

@@ -154,9 +154,10 @@ async fn a_service_whose_iterators_expire_for_an_hour_is_asked_twice_a_minute() 
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::GetRecords).always(), FailureKind::IteratorExpired);
     let subscription = me.subscribe(latest()).await;
-    sleep(seconds(3_600)).await;
+    let (time, expected) = scaled((900, 35), (3_600, 125));
+    sleep(seconds(time)).await;
     let reads = me.service.script.times(ServiceOp::GetRecords, "a").len();
-    assert_eq!((reads, harness.owner("a").await.as_str()), (125, "me"));
+    assert_eq!((reads, harness.owner("a").await.as_str()), (expected, "me"));
     drop(subscription);
 }
 

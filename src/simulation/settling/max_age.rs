@@ -1,7 +1,7 @@
 //! Records that are too old to be delivered (A8).
 
 use futures::StreamExt;
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
@@ -141,7 +141,7 @@ async fn a_record_that_becomes_too_old_before_its_redelivery_is_not_delivered_ag
         harness.kinesis.put("a", 1);
         let mut subscription = harness.instance("me").subscribe(stream.retry_backoff(LIMIT * 2..=LIMIT * 2)).await;
         next(&mut subscription).await.nack_because("busy");
-        assert!(timeout(LIMIT * 4, subscription.next()).await.is_err());
+        assert!(timeout(LIMIT * scaled(3, 4), subscription.next()).await.is_err());
         assert_eq!((letters(&harness), counts(&subscription)), expected);
         assert_eq!(harness.checkpoint("a").await, "after a0");
     }

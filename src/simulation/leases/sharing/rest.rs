@@ -144,7 +144,7 @@ async fn a_replica_that_never_catches_up_makes_nobody_take_or_ask() {
 async fn an_outage_between_two_glances_costs_no_lease() {
     let fleet = Fleet::of(10, latest()).await;
     let takes = fleet.harness.takes().await;
-    for outage in sampled(9, 5..15) {
+    for outage in scaled(14, 5)..15 {
         sleep(seconds(61)).await;
         for (_, instance, _) in &fleet.members {
             instance.table.script.plan(Rule::everything().lasts(seconds(outage)), Fault::Hang);
