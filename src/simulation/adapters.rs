@@ -7,4 +7,5 @@ mod map_retrying;
 mod process;
 mod resequence;
 pub(super) mod shapes;
+mod slot_waits;
 mod tolerant;
