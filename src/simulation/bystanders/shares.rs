@@ -200,7 +200,7 @@ fn the_batches_of_twenty_hung_shards_leave_memory_for_the_healthy_ones() {
 // B10
 #[test]
 fn one_shard_gets_all_slots_and_a_busy_one_among_idle_ones_nearly_all() {
-    for n in sampled(3, [1, 2, 4, 7, 8, 13, 32, 64]) {
+    for n in sampled(2, [1, 2, 4, 7, 8, 13, 32, 64]) {
         for (idle, percent) in [(0, 100), (1, 85), (20, 85)] {
             let run = play(&Scene {
                 healthy: vec![Load::IDLE; idle],

@@ -197,8 +197,9 @@ async fn renewals_are_spread_over_the_interval_and_each_lease_is_renewed_once_pe
 #[tokio::test(start_paused = true)]
 async fn a_slow_store_gets_a_bounded_number_of_renewals_at_once_and_no_lease_is_late() {
     let shards = scaled(400, 1_000);
-    // How long a renewal takes, and whether 128 at once are enough.
-    for (takes, suffice) in [(millis(300), true), (millis(2_500), false)] {
+    // How long a renewal takes, and whether 128 at once are enough. Without a limit, about 150 of the quicker
+    // renewals would overlap.
+    for (takes, suffice) in [(millis(scaled(1_100, 450)), true), (millis(2_500), false)] {
         let harness = harness(shards);
         let me = harness.instance("me");
         let subscription = me.subscribe(latest().poll_interval(seconds(60))).await;

@@ -59,7 +59,7 @@ fn deny(me: &Instance, what: &str) {
 // X2
 #[tokio::test(start_paused = true)]
 async fn a_denial_that_lasts_is_yielded_once_per_patience_also_by_a_tolerant_stream() {
-    let of_the_store = ["scans", "renewals", "scans without credentials", "renewals without credentials"];
+    let of_the_store = ["scans", "renewals", "renewals without credentials", "scans without credentials"];
     for what in sampled(2, ["reads", "listings"].into_iter().chain(of_the_store)) {
         let harness = Harness::new(&["a", "b"]);
         let me = harness.instance("me");

@@ -278,7 +278,7 @@ async fn records_that_become_larger_in_all_shards_at_once_take_at_most_twice_the
 async fn small_records_are_read_at_the_quota_of_their_shard_without_a_throttle() {
     let mut shares = Vec::new();
     for (bytes, records, least) in sampled(3, [(100, 60_000, 85), (300, 20_000, 85), (1_000, 10_000, 95)]) {
-        for sink in sampled(3, ["quickstart", "database", "archive"]) {
+        for sink in sampled(2, ["quickstart", "database", "archive"]) {
             // An archive settles nothing for a minute, so its backlog is longer than the bounds on deliveries.
             let me = backlog(1, if sink == "archive" { 2 * records } else { records }, bytes);
             let (_, pipeline) = match sink {

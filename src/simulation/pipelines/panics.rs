@@ -250,7 +250,7 @@ fn all_but(is_bad: IsBad) -> Vec<String> {
 async fn a_record_that_makes_a_function_panic_costs_one_dead_letter() {
     let (logs, is_bad) = (CapturedLogs::new(), |index| index == 50);
     for function in FUNCTIONS {
-        for stream in sampled(2, [limited(), limited().pause_on_outage().ack_on_drop()]) {
+        for stream in [limited(), limited().pause_on_outage().ack_on_drop()] {
             let (backfill, named) = (Backfill::new(), logs.with("sequence_number=a50").len());
             let ended = backfill.run(function, stream, is_bad).await;
             assert!(matches!(ended, Some(Ok(()))), "{function:?}: {ended:?}");

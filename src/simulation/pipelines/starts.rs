@@ -496,7 +496,7 @@ async fn without_the_setting_a_sink_begins_at_the_initial_position_with_a_warnin
 async fn a_sink_that_has_lost_what_followed_the_adoption_skips_nothing() {
     let streams: [fn() -> KinesisStream; 3] =
         [|| horizon().adopt_checkpoints(), || latest().adopt_checkpoints(), latest];
-    for (stream, splits) in sampled(5, streams.into_iter().flat_map(|stream| [(stream, false), (stream, true)])) {
+    for (stream, splits) in streams.into_iter().flat_map(|stream| [(stream, false), (stream, true)]) {
         for (kind, target) in Target::all().into_iter().enumerate() {
             let (harness, restored) = (Harness::new(&["a"]), target.backup());
             harness.kinesis.put("a", 10);

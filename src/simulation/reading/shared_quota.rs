@@ -96,7 +96,7 @@ impl Scene {
 
 /// A meter and a size of records for each seed.
 fn draws() -> impl Iterator<Item = (Meter, usize, Rng)> {
-    sampled(5, seeds(80)).map(|seed| {
+    sampled(3, seeds(80)).map(|seed| {
         let mut rng = Rng(seed);
         let meter = Meter::all().nth(usize::try_from(seed % 8).unwrap()).unwrap();
         (meter, scaled(20_000, *rng.pick(&[5_000, 10_000, 20_000])), rng)

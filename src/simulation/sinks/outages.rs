@@ -80,7 +80,7 @@ async fn with_pause_on_outage_a_minute_without_the_database_makes_no_dead_letter
 // B3
 #[tokio::test(start_paused = true)]
 async fn by_default_an_outage_spends_attempts_and_log_and_health_say_so() {
-    for (shape, stream) in sampled(2, cases(&[Shape::Concurrent, Shape::Whole])) {
+    for (shape, stream) in cases(&[Shape::Concurrent, Shape::Whole]) {
         let logs = CapturedLogs::new();
         let (harness, _, health) = outage(shape, limited(stream), false).await;
         assert!((880..=920).contains(&dead(&harness).len()), "{}", dead(&harness).len());
