@@ -29,6 +29,7 @@ enum Event {
 }
 
 /// Plays the event amid a backlog. Each shard's records must begin in order, and the last one must be checkpointed.
+#[expect(clippy::future_not_send, reason = "a simulation runs on one thread")]
 async fn check(event: Event) {
     for slots in [3, 8] {
         let harness = Harness::new(&SHARDS);
@@ -56,7 +57,7 @@ async fn check(event: Event) {
                 Event::Expiry => {
                     me.table.script.plan(Rule::everything().lasts(seconds(25)), Fault::Hang);
                 }
-                Event::Seek => _ = seeker.seek(KinesisPosition::horizon()).await.unwrap(),
+                Event::Seek => seeker.seek(KinesisPosition::horizon()).await.unwrap(),
                 Event::Close => assert!(closer.close().await.is_clean()),
             }
             if matches!(event, Event::HandOver | Event::Close) {
