@@ -17,6 +17,7 @@ use crate::{
 
 const SHARDS: [&str; 4] = ["a", "b", "c", "d"];
 const RECORDS: usize = 100;
+/// When the event happens, in milliseconds.
 const EVENT_AT: u128 = 2_500;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -70,6 +71,7 @@ async fn check(event: Event) {
         match event {
             Event::Nothing => {}
             Event::HandOver => assert!(calls.iter().any(|(_, owner, _)| *owner == "next")),
+            // Each lease has expired 10 s after the store begins to hang, and the store hangs for 25 s.
             Event::Expiry => assert!(calls.iter().all(|(at, ..)| !(12_600..27_500).contains(at)), "{calls:?}"),
             Event::Seek => calls.retain(|(at, ..)| *at >= EVENT_AT),
             Event::Close => assert!(calls.iter().all(|(at, owner, _)| *owner == "next" || *at < EVENT_AT)),
@@ -88,26 +90,31 @@ async fn check(event: Event) {
     }
 }
 
+// B10
 #[tokio::test(start_paused = true)]
 async fn records_that_wait_begin_once_and_in_order() {
     check(Event::Nothing).await;
 }
 
+// E5
 #[tokio::test(start_paused = true)]
 async fn a_hand_over_repeats_nothing() {
     check(Event::HandOver).await;
 }
 
+// E3
 #[tokio::test(start_paused = true)]
 async fn no_call_begins_under_an_expired_lease() {
     check(Event::Expiry).await;
 }
 
+// A6
 #[tokio::test(start_paused = true)]
 async fn no_record_from_before_a_seek_begins() {
     check(Event::Seek).await;
 }
 
+// L9
 #[tokio::test(start_paused = true)]
 async fn a_close_leaves_what_waits_to_the_next_owner() {
     check(Event::Close).await;
