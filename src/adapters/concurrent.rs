@@ -35,7 +35,7 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Awaited, BeforeRetries, Frontiers, Moment, OpenRead, Outcome, Polled, Standing, StepInput, StepRole,
+            Awaited, BeforeRetries, Frontiers, Moment, OpenRead, Outcome, Polled, ShardStanding, StepInput, StepRole,
             admit_start, cancel_calls, leave_without_call, poll_scope,
         },
     },
@@ -431,7 +431,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
         &mut self,
         shard: ShardIndex,
         ready: Ready<T>,
-        standing: Standing,
+        standing: ShardStanding,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
         let Ready { mut buffered, start, is_orphan } = ready;

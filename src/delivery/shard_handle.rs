@@ -11,7 +11,7 @@ use crate::{
     state::{
         failures::{evidence::StepCall, probes::Admitted},
         progress::{
-            assignment::{Assignment, Standing},
+            assignment::{Assignment, ShardStanding},
             intake::Intake,
             settlement::RecordKey,
             stage::{SinkId, Stage, StepId},
@@ -99,7 +99,7 @@ impl ShardHandle {
 
     /// The assignment, and whether the shard is suspended, for the price of one lock.
     #[inline]
-    pub(crate) fn standing(&self) -> Standing {
+    pub(crate) fn standing(&self) -> ShardStanding {
         self.state.standing(self.ticket.generation())
     }
 

@@ -64,7 +64,7 @@ pub(crate) use crate::{
             panics::Panic,
         },
         progress::{
-            assignment::{Assignment, Standing},
+            assignment::{Assignment, ShardStanding},
             intake::Intake,
             settlement::{Outcome, OutcomeWatch, RecordKey, TrackedOutcome},
             stage::{SinkId, Stage, StepId},

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::delivery::{
     Delivery,
-    step::{Assignment, BeforeRetries, BufferedDelivery, OutcomeWatch, ShardHandle, Standing, TrackedOutcome},
+    step::{Assignment, BeforeRetries, BufferedDelivery, OutcomeWatch, ShardHandle, ShardStanding, TrackedOutcome},
 };
 
 /// The queue that a delivery keeps busy until it is released. None without a key.
@@ -60,7 +60,7 @@ impl<T> Ready<T> {
 
     /// Whether the delivery keeps its place while its shard is paused or its lease is in doubt. Without a key, nothing
     /// else would keep the later records of its shard behind it.
-    pub(super) fn stays(&self, standing: Standing) -> bool {
+    pub(super) fn stays(&self, standing: ShardStanding) -> bool {
         standing.is_suspended
             && standing.assignment.starts_work()
             && matches!(self.start, Start::Keyless)

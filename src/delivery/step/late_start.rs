@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::{
     delivery::{record::Delivery, shard_handle::ShardHandle},
     state::progress::{
-        assignment::{Assignment, Standing},
+        assignment::{Assignment, ShardStanding},
         settlement::RecordKey,
         tracker::Ticket,
     },
@@ -21,7 +21,7 @@ use crate::{
 pub(crate) enum Moment<'a> {
     /// The record has waited, and now gets a slot of the step with these frontiers. The standing is that of its
     /// shard right now.
-    Slot(&'a mut Frontiers, Standing),
+    Slot(&'a mut Frontiers, ShardStanding),
     /// The call is polled for the first time, which comes late if other calls block the thread. The subscription
     /// `was_running` if it had not begun to close when the call got its slot.
     FirstPoll { was_running: bool },

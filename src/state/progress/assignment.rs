@@ -41,7 +41,7 @@ impl Assignment {
 
 /// What a step has to know of a shard before it starts a record that has waited.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Standing {
+pub(crate) struct ShardStanding {
     pub(crate) assignment: Assignment,
     /// No work may start for now, although the generation is not revoked: the shard is paused (B4), or its lease has
     /// expired, so that another instance may have the record (E3).

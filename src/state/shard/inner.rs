@@ -16,7 +16,7 @@ use crate::{
         context::SubscriptionContext,
         page::Page,
         progress::{
-            assignment::{Assignment, Standing},
+            assignment::{Assignment, ShardStanding},
             stage::SinkId,
             tracker::{Ticket, Tracker},
         },
@@ -204,14 +204,14 @@ impl Shard {
     }
 
     /// The standing of this generation. It takes one lock and reads both clocks.
-    pub(crate) fn standing(&self, generation: u64) -> Standing {
+    pub(crate) fn standing(&self, generation: u64) -> ShardStanding {
         let now = Instant::now();
         let (of_the_lease, has_expired) = self.write(|inner| {
             self.notice_suspension(inner, now);
             (inner.assignment(generation), inner.term.as_ref().is_some_and(|term| !term.is_in_time(now)))
         });
         let is_suspended = of_the_lease != Assignment::Revoked && (has_expired || self.is_paused());
-        Standing { assignment: self.with_lifecycle(of_the_lease), is_suspended }
+        ShardStanding { assignment: self.with_lifecycle(of_the_lease), is_suspended }
     }
 
     pub(super) fn with_lifecycle(&self, of_the_lease: Assignment) -> Assignment {
