@@ -17,7 +17,7 @@ use crate::{
 
 const SHARDS: [&str; 4] = ["a", "b", "c", "d"];
 const RECORDS: usize = 100;
-/// When the event happens, in milliseconds.
+/// When a hand-over, a seek or a close begins, in milliseconds.
 const EVENT_AT: u128 = 2_500;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -49,15 +49,15 @@ async fn check(event: Event) {
         let me = harness.instance("me");
         let records = me.subscribe(horizon()).await;
         let (stats, seeker, closer) = (records.stats_handle(), records.seeker(), records.closer());
+        if event == Event::Expiry {
+            me.table.script.plan(Rule::everything().lasts(millis(27_500)), Fault::Hang);
+        }
         let script = async {
             sleep(millis(EVENT_AT.try_into().unwrap())).await;
             let delivered: u64 = stats.snapshot().shards.iter().map(|shard| shard.acked + shard.in_flight as u64).sum();
             assert!(delivered > calls.borrow().len() as u64, "the premise: records wait for one of {slots} slots");
             match event {
-                Event::Nothing | Event::HandOver => {}
-                Event::Expiry => {
-                    me.table.script.plan(Rule::everything().lasts(seconds(25)), Fault::Hang);
-                }
+                Event::Nothing | Event::HandOver | Event::Expiry => {}
                 Event::Seek => seeker.seek(KinesisPosition::horizon()).await.unwrap(),
                 Event::Close => assert!(closer.close().await.is_clean()),
             }
@@ -71,8 +71,8 @@ async fn check(event: Event) {
         match event {
             Event::Nothing => {}
             Event::HandOver => assert!(calls.iter().any(|(_, owner, _)| *owner == "next")),
-            // Each lease has expired 10 s after the store begins to hang, and the store hangs for 25 s.
-            Event::Expiry => assert!(calls.iter().all(|(at, ..)| !(12_600..27_500).contains(at)), "{calls:?}"),
+            // The store hangs before the first renewal, so all leases expire at 10 s.
+            Event::Expiry => assert!(calls.iter().all(|(at, ..)| !(10_001..27_500).contains(at)), "{calls:?}"),
             Event::Seek => calls.retain(|(at, ..)| *at >= EVENT_AT),
             Event::Close => assert!(calls.iter().all(|(at, owner, _)| *owner == "next" || *at < EVENT_AT)),
         }
