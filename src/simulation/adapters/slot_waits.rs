@@ -72,7 +72,7 @@ async fn check(event: Event) {
             Event::Nothing => {}
             Event::HandOver => assert!(calls.iter().any(|(_, owner, _)| *owner == "next")),
             // The store hangs before the first renewal, so all leases expire at 10 s.
-            Event::Expiry => assert!(calls.iter().all(|(at, ..)| !(10_001..27_500).contains(at)), "{calls:?}"),
+            Event::Expiry => assert!(calls.iter().all(|(at, ..)| !(10_000..27_500).contains(at)), "{calls:?}"),
             Event::Seek => calls.retain(|(at, ..)| *at >= EVENT_AT),
             Event::Close => assert!(calls.iter().all(|(at, owner, _)| *owner == "next" || *at < EVENT_AT)),
         }
