@@ -28,10 +28,10 @@ jobs:
       matrix:
         # A job with `cache` restores the cache of the job of that name, and saves none. A repository has 10 GB for all.
         include:
-          - steps: format selection lint frozen
+          - steps: format workflows lint frozen
           - steps: published features
           - steps: msrv
-          - { steps: docs, cache: format selection lint frozen }
+          - { steps: docs, cache: format workflows lint frozen }
           - steps: packages
           - steps: api
           - steps: fuzz
@@ -52,7 +52,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # The steps `api`, `released` and `mixed` need the commits of the last releases.
+          # The steps `api`, `released` and `mixed` need the commit of the last release.
           fetch-depth: 0
       - name: Rust
         run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy --component rustfmt

@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [newest, advisories, many-seeds, fuzzing]
+        step: [newest, minimal, advisories, many-seeds, fuzzing]
     steps:
       - uses: actions/checkout@v7
       - name: Rust

@@ -24,7 +24,8 @@ fn block<'a>(text: &'a str, tag: &str) -> Vec<&'a str> {
 
 /// The names of the crates in lines of a manifest, as code spells them.
 fn crates<'a>(lines: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
-    lines.into_iter().filter_map(|line| Some(line.split_once(" = ")?.0.replace('-', "_"))).collect()
+    let keys = lines.into_iter().filter_map(|line| Some(line.split_once(" = ")?.0));
+    keys.map(|key| key.trim_end_matches(".workspace").replace('-', "_")).collect()
 }
 
 /// The crates that an example names, out of the dependencies of the library and of the examples.
