@@ -29,6 +29,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
+mod empty_sink;
 pub(crate) mod fixed_stream;
 pub(crate) mod recreated;
 pub(crate) mod sinks;

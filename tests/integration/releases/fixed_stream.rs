@@ -28,6 +28,8 @@ const RECREATED: u64 = 27;
 pub(crate) enum Shards {
     /// This many, all open.
     Open(usize),
+    /// Two open ones, with eight and four records.
+    Uneven,
     /// Four, of which the last has split.
     Split,
     /// As `Split`, for a sink that has the end of the parent. No iterator is served for that shard.
@@ -43,8 +45,12 @@ impl Shards {
 
     /// What all sequence numbers of the stream begin with.
     fn prefix(self) -> String {
-        let stream = if self == Self::Recreated { RECREATED } else { 88 };
-        format!("{NUMBER_PREFIX}{stream}")
+        let stream = match self {
+            Self::Recreated => RECREATED,
+            Self::Uneven => 0,
+            Self::Open(_) | Self::Split | Self::SplitAndDone => 88,
+        };
+        format!("{NUMBER_PREFIX}{stream:02}")
     }
 
     pub(crate) fn sequence_number(self, shard: usize, record: u64) -> String {
@@ -63,22 +69,25 @@ impl Shards {
     fn count(self) -> usize {
         match self {
             Self::Open(count) => count,
+            Self::Uneven => 2,
             Self::Split | Self::SplitAndDone | Self::Recreated => self.parent() + 1 + self.children().len(),
         }
     }
 
     fn is_closed(self, index: usize) -> bool {
-        !matches!(self, Self::Open(_)) && index == self.parent()
+        !matches!(self, Self::Open(_) | Self::Uneven) && index == self.parent()
     }
 
     fn is_child(self, index: usize) -> bool {
-        !matches!(self, Self::Open(_)) && self.children().contains(&index)
+        !matches!(self, Self::Open(_) | Self::Uneven) && self.children().contains(&index)
     }
 
     fn records(self, index: usize) -> RangeInclusive<u64> {
         match self {
             Self::Recreated if self.is_closed(index) => 3..=6,
             Self::Recreated => 7..=8,
+            Self::Uneven if index == 0 => 1..=8,
+            Self::Uneven => 1..=4,
             _ if self.is_closed(index) => 1..=4,
             _ if self.is_child(index) => 5..=7,
             _ => 1..=7,
@@ -100,7 +109,7 @@ impl Shards {
     fn hash_keys(self, index: usize) -> Value {
         // Which of how many equal parts the shard has.
         let (part, parts) = match self {
-            Self::Open(count) => (index, count),
+            Self::Open(_) | Self::Uneven => (index, self.count()),
             _ if self.is_child(index) => (2 * self.parent() + index - self.children()[0], 2 * (self.parent() + 1)),
             _ => (index, self.parent() + 1),
         };
