@@ -51,6 +51,11 @@ impl Entry {
         self.event() == event && self.text("owner") == owner
     }
 
+    /// Whether this shows a stall of the machine: this process slept too long, or a call on the table timed out.
+    pub(crate) fn is_stall(&self) -> bool {
+        self.event() == "stall" || self.event() == "error" && self.text("error").contains("no answer within")
+    }
+
     /// The written row, if this is an applied write.
     pub(crate) fn row(&self) -> Option<Row> {
         if self.event() == "wrote" { Row::of(&self.line["row"]) } else { None }
@@ -63,6 +68,8 @@ pub(crate) struct History {
     pub(crate) entries: Vec<Entry>,
     /// The current rows of the table, by shard.
     pub(crate) rows: BTreeMap<String, Row>,
+    /// When the machine has last [stalled](Entry::is_stall).
+    pub(crate) stalled_at: Option<Instant>,
 }
 
 impl History {
@@ -135,6 +142,12 @@ impl Recorder {
         tokio::spawn(pulse).abort_handle()
     }
 
+    /// A function that says whether the machine has stalled within this `time`.
+    pub(crate) fn stall_watch(&self, time: Duration) -> impl Fn() -> bool + Send + use<> {
+        let history = Arc::clone(&self.history);
+        move || history.lock().unwrap().stalled_at.is_some_and(|at| at.elapsed() < time)
+    }
+
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -196,6 +209,9 @@ fn keep(reader: PipeReader, history: &Mutex<History>, news: &watch::Sender<()>) 
         let mut history = history.lock().unwrap();
         if let Some(row) = entry.row() {
             history.rows.insert(entry.text("shard").to_owned(), row);
+        }
+        if entry.is_stall() {
+            history.stalled_at = Some(at);
         }
         history.entries.push(entry);
         drop(history);

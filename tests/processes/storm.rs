@@ -42,6 +42,8 @@ const LONGEST: Duration = Duration::from_mins(3);
 
 /// How long rebalancing may take after the last action. With its defaults the library must need at most 30 s. The times
 /// here are a fifth of the defaults or less: that makes 6 s, and the rest is for a busy machine.
+///
+/// The time starts again at each stall of the machine. A table whose calls time out is down, and moves no lease (E3).
 const EVEN_WITHIN: Duration = Duration::from_secs(10);
 
 /// A mixed fleet is at rest if no shard moves for this long: more than the twenty renewal intervals after which an
@@ -74,7 +76,8 @@ pub(crate) async fn play(kind: Kind, seed: u64) -> Outcome {
     // The hot key of a mixed fleet is worked on one record at a time.
     fleet.work = Duration::from_millis(10 + rng.below(if kind.is_mixed() { 10 } else { 70 }));
     let (source, done) = (Arc::clone(&fleet.source), Arc::new(AtomicBool::new(false)));
-    let producer = tokio::spawn(produce(source, Rng(seed ^ 0x5eed), kind.is_mixed(), Arc::clone(&done)));
+    let is_stalled = fleet.recorder.stall_watch(TTL);
+    let producer = tokio::spawn(produce(source, Rng(seed ^ 0x5eed), kind.is_mixed(), is_stalled, Arc::clone(&done)));
     let mut play = Play { fleet, log: Vec::new() };
     let played = timeout(LONGEST, async {
         let raged = STORM.rage(&mut play.fleet, &mut rng, &mut play.log).await;
@@ -92,10 +95,20 @@ pub(crate) async fn play(kind: Kind, seed: u64) -> Outcome {
 
 /// Puts about sixty records a second. If they are skewed, one key has more than a quarter of them, so shares that are
 /// even by number are uneven by weight.
-async fn produce(source: Arc<Source>, mut rng: Rng, is_skewed: bool, done: Arc<AtomicBool>) {
+///
+/// Each record costs a write to the table. So none is put while the machine `is_stalled`, or the table would stay down.
+async fn produce(
+    source: Arc<Source>,
+    mut rng: Rng,
+    is_skewed: bool,
+    is_stalled: impl Fn() -> bool,
+    done: Arc<AtomicBool>,
+) {
     while !done.load(Ordering::Relaxed) {
         let key = if is_skewed && rng.one_in(4) { 0 } else { rng.below(KEYS) };
-        source.put(&format!("key{key}")).await;
+        if !is_stalled() {
+            source.put(&format!("key{key}")).await;
+        }
         sleep(Duration::from_millis(5 + rng.below(20))).await;
     }
 }
@@ -116,7 +129,8 @@ impl Play {
             let since = *even_since.get_or_insert(now);
             if !is_even {
                 even_since = None;
-                assert!(now < begun + EVEN_WITHIN, "the shards of {running:?} are not balanced: {shares:?}");
+                let healthy_since = self.fleet.recorder.history().stalled_at.map_or(begun, |at| at.max(begun));
+                assert!(now < healthy_since + EVEN_WITHIN, "the shards of {running:?} are not balanced: {shares:?}");
             } else if now >= since + 4 * RENEW {
                 return since - begun;
             }

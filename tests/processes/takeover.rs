@@ -71,7 +71,7 @@ pub(crate) struct Takeovers {
     last_actions: BTreeMap<String, (Cause, Instant)>,
     /// Since when each worker is able to see the table: since it started, became ready, or continued.
     sees: BTreeMap<String, Instant>,
-    /// The last stall of the machine: this process slept too long, or a call on the table timed out.
+    /// The last [stall](Entry::is_stall) of the machine.
     stalled: Option<Instant>,
 }
 
@@ -88,11 +88,7 @@ impl Takeovers {
                 self.sees.insert(owner, entry.at);
                 return;
             }
-            "stall" => {
-                self.stalled = Some(entry.at);
-                return;
-            }
-            "error" if entry.text("error").contains("no answer within") => {
+            _ if entry.is_stall() => {
                 self.stalled = Some(entry.at);
                 return;
             }
