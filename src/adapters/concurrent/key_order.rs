@@ -169,7 +169,9 @@ impl<T> KeyOrder<T> {
     pub(super) fn release_failed_parts(&mut self) {
         self.has_new_wait = false;
         if self.parts != Parts::NoneSoFar {
-            self.queues.items_mut().for_each(|(queue, queued)| queued.release_if_failed(&self.watch, queue));
+            self.queues
+                .items_mut(Queued::has_failed)
+                .for_each(|(queue, queued)| queued.release_if_failed(&self.watch, queue));
         }
     }
 

@@ -6,6 +6,9 @@
 //! **Records behind a redelivery have no separate bound.** The record can be redelivered only if the stream is polled,
 //! and the other keys have to make progress meanwhile. `max_in_flight` and `max_buffered_bytes` bound them. Records
 //! behind work in progress count in the [`KeyRoom`], and need no poll to become fewer.
+//!
+//! **All queues are visited oldest first.** The order of the map follows a random hash. It would decide the order of
+//! nacks and so of redeliveries, and no seed of a simulation could repeat that.
 
 use std::collections::{HashMap, VecDeque, hash_map::Entry};
 
@@ -18,6 +21,8 @@ use crate::delivery::step::RecordKey;
 #[derive(Debug)]
 pub(super) struct KeyQueues<I> {
     by_id: HashMap<u64, KeyQueue<I>, RandomState>,
+    /// How many queues there have been.
+    created: u64,
     /// In the order in which they became ready.
     ready: VecDeque<u64>,
     /// How many queues wait for a redelivery.
@@ -30,6 +35,8 @@ pub(super) struct KeyQueues<I> {
 
 #[derive(Debug)]
 struct KeyQueue<I> {
+    /// An older queue has a smaller one.
+    serial: u64,
     state: QueueState,
     records: VecDeque<QueuedRecord<I>>,
 }
@@ -62,14 +69,23 @@ pub(super) enum WorkEnd {
 
 impl<I> KeyQueues<I> {
     pub(super) fn new() -> Self {
-        Self { by_id: HashMap::default(), ready: VecDeque::new(), awaiting: 0, len: 0, room: KeyRoom::default() }
+        Self {
+            by_id: HashMap::default(),
+            created: 0,
+            ready: VecDeque::new(),
+            awaiting: 0,
+            len: 0,
+            room: KeyRoom::default(),
+        }
     }
 
     /// A record arrives, for the first time or `again`. If its queue is free for it, this returns it and the queue is
     /// busy; else the record is queued.
     pub(super) fn arrive(&mut self, id: u64, record: RecordKey, again: bool, item: I) -> Option<I> {
-        let new = || KeyQueue { state: QueueState::Ready, records: VecDeque::new() };
-        let queue = self.by_id.entry(id).or_insert_with(new);
+        let queue = self.by_id.entry(id).or_insert_with(|| {
+            self.created += 1;
+            KeyQueue { serial: self.created, state: QueueState::Ready, records: VecDeque::new() }
+        });
         let waits = match queue.state {
             QueueState::Ready if queue.records.is_empty() => {
                 queue.state = QueueState::Busy;
@@ -143,23 +159,33 @@ impl<I> KeyQueues<I> {
 
     /// Nothing arrives any more, so no record is redelivered. Returns the records that were behind a redelivery.
     pub(super) fn end(&mut self) -> Vec<I> {
-        let awaited = |(id, queue): (&u64, &KeyQueue<I>)| match queue.state {
-            QueueState::Waits(record) => Some((*id, record)),
+        let awaited = |(id, queue): (u64, &mut KeyQueue<I>)| match queue.state {
+            QueueState::Waits(record) => Some((id, record)),
             QueueState::Busy | QueueState::Ready => None,
         };
-        let waiting: Vec<(u64, RecordKey)> = self.by_id.iter().filter_map(awaited).collect();
+        let waiting: Vec<(u64, RecordKey)> = self.oldest_first(|_| true).filter_map(awaited).collect();
         waiting.into_iter().flat_map(|(id, record)| self.lost(id, record)).collect()
     }
 
     /// All records, in the order of each queue.
     pub(super) fn clear(&mut self) -> impl Iterator<Item = I> {
-        let cleared = std::mem::replace(self, Self::new());
-        cleared.by_id.into_values().flat_map(|queue| queue.records).map(|record| record.item)
+        let records: Vec<_> = self.oldest_first(|_| true).flat_map(|(_, queue)| queue.records.drain(..)).collect();
+        *self = Self::new();
+        records.into_iter().map(|record| record.item)
     }
 
-    /// What the queues hold, each with its queue.
-    pub(super) fn items_mut(&mut self) -> impl Iterator<Item = (u64, &mut I)> {
-        self.by_id.iter_mut().flat_map(|(id, queue)| queue.records.iter_mut().map(|record| (*id, &mut record.item)))
+    /// What the queues with a `wanted` item hold, each with its queue.
+    pub(super) fn items_mut(&mut self, wanted: impl Fn(&I) -> bool) -> impl Iterator<Item = (u64, &mut I)> {
+        let queues = self.oldest_first(move |queue| queue.records.iter().any(|record| wanted(&record.item)));
+        queues.flat_map(|(id, queue)| queue.records.iter_mut().map(move |record| (id, &mut record.item)))
+    }
+
+    /// The queues that are `wanted`. In an outage thousands may wait, so the others are left out before the sort.
+    fn oldest_first(&mut self, wanted: impl Fn(&KeyQueue<I>) -> bool) -> impl Iterator<Item = (u64, &mut KeyQueue<I>)> {
+        let mut queues: Vec<_> =
+            self.by_id.iter_mut().filter(|(_, queue)| wanted(queue)).map(|(id, queue)| (*id, queue)).collect();
+        queues.sort_unstable_by_key(|(_, queue)| queue.serial);
+        queues.into_iter()
     }
 
     /// How many records wait for work to end, of their own queue or of any.
@@ -243,6 +269,23 @@ mod tests {
     /// Lets records arrive for the first time. Returns those that may start.
     fn arrive(queues: &mut KeyQueues<u64>, id: u64, offsets: impl IntoIterator<Item = u64>) -> Vec<u64> {
         offsets.into_iter().filter_map(|offset| queues.arrive(id, at(offset), false, offset)).collect()
+    }
+
+    #[test]
+    fn the_queues_are_visited_oldest_first_whatever_their_hashes() {
+        let offsets: Vec<u64> = (100..150).collect();
+        let waiting = || {
+            let mut queues = KeyQueues::new();
+            for first in 0..50 {
+                let id = first * 7 % 50;
+                arrive(&mut queues, id, [first, first + 100]);
+                queues.done(id, WorkEnd::Back(at(first)));
+            }
+            queues
+        };
+        assert_eq!(waiting().items_mut(|_| true).map(|(_, offset)| *offset).collect::<Vec<_>>(), offsets);
+        assert_eq!(waiting().clear().collect::<Vec<_>>(), offsets);
+        assert_eq!(waiting().end(), offsets);
     }
 
     fn counts(queues: &KeyQueues<u64>) -> (usize, usize, bool) {

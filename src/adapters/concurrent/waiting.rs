@@ -26,6 +26,12 @@ pub(super) enum Queued<T> {
 }
 
 impl<T> Queued<T> {
+    /// Whether this is a part of a record that has failed.
+    pub(super) fn has_failed(&self) -> bool {
+        let Self::Delivery { buffered, .. } = self else { return false };
+        buffered.delivery.as_ref().is_some_and(Delivery::has_failed_sibling)
+    }
+
     pub(super) fn release_if_failed(&mut self, watch: &OutcomeWatch, queue: u64) {
         if let Self::Delivery { buffered, .. } = self
             && let Some(delivery) = &mut buffered.delivery
