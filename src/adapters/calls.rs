@@ -140,6 +140,7 @@ pub(super) struct Calls<T, F, Fut> {
 }
 
 pub(super) fn calls<T, U, X, Kind, F>(
+    length: Option<usize>,
     n: usize,
     f: F,
     role: StepRole,
@@ -150,7 +151,7 @@ where
 {
     // A single slot keeps the order of a resequencer, although deliveries wait here while one of them fails.
     let queue_by = if role == StepRole::Handles && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
-    let work = KeyedWork::new(role, queue_by, n);
+    let work = KeyedWork::new(length, role, queue_by, n);
     Calls {
         work,
         retries: RetryQueue::new(),

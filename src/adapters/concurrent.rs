@@ -84,8 +84,10 @@ impl<Fut: Future> Future for TrackedWork<Fut> {
 }
 
 impl<T, Fut> KeyedWork<T, Fut> {
-    pub(super) fn new(role: StepRole, queue_by: QueueBy<T>, n: usize) -> Self {
-        let input = StepInput::new(role);
+    /// `length` is the most items that the input will yield, if it states that.
+    pub(super) fn new(length: Option<usize>, role: StepRole, queue_by: QueueBy<T>, n: usize) -> Self {
+        let mut input = StepInput::new(role);
+        input.rule.has_length = length.is_some();
         let mut keys = KeyOrder::new(queue_by);
         keys.overtaking.is_last_step = role == StepRole::Handles;
         Self {
@@ -354,6 +356,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// keeps, and whether the last failure was a timeout.
     pub(super) fn poll_standstill(&mut self, retries: usize, has_timed_out: bool, cx: &mut Context<'_>) -> Poll<()> {
         if self.input.is_open() {
+            self.input.overtime.end();
             return Poll::Pending;
         }
         let calls = self.running.len() + retries;
@@ -362,6 +365,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
         } else if !self.input.has_ended && self.slots.has_free() && self.waiting() == 0 {
             // A step that still takes items does not keep the end of the input from reaching it.
             Awaited::EarlierStep
+        } else if calls > 0 && self.input.role == StepRole::Handles {
+            Awaited::CallsOfHandle { has_more: self.waiting() > 0 || !self.input.has_ended }
         } else if calls > 0 {
             Awaited::Calls { has_timed_out }
         } else {

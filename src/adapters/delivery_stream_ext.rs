@@ -79,7 +79,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// If a step such as `take` or `take_until` ends the stream, this finishes all items that the step has let through,
     /// and then closes. It cancels its calls, with a warning, only once no item has been finished for `drain_timeout`,
-    /// or for a longer [`timeout`](Handle::timeout). To stop within a deadline, use [`close_on`](Self::close_on).
+    /// or for a longer [`timeout`](Handle::timeout). After `take` and without a timeout, that limit is five minutes
+    /// while items wait for a call. To stop within a deadline, use [`close_on`](Self::close_on).
     ///
     /// # Errors
     ///
@@ -109,7 +110,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         X: FunctionError<Kind>,
         E: Into<KinesisError>,
     {
-        let calls = calls(n, f, StepRole::Handles);
+        let calls = calls(self.size_hint().1, n, f, StepRole::Handles);
         Handle::new(self, calls)
     }
 
@@ -151,8 +152,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
         X: FunctionError<Kind>,
     {
-        let mut calls = calls(n, f, StepRole::Works);
-        calls.work.input.rule.has_length = self.size_hint().1.is_some();
+        let calls = calls(self.size_hint().1, n, f, StepRole::Works);
         MapRetrying::new(self, calls)
     }
 

@@ -78,8 +78,11 @@ impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
 }
 
 impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
-    pub(in crate::adapters) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self {
-        let work = KeyedWork::new(StepRole::Works, queue_by, n);
+    pub(in crate::adapters) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self
+    where
+        S: Stream,
+    {
+        let work = KeyedWork::new(source.size_hint().1, StepRole::Works, queue_by, n);
         Self { source, f, work, id: StepId::unique() }
     }
 

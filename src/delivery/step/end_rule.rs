@@ -1,8 +1,9 @@
 //! What the end or an error of its input means for a step (B9, L9): pure, with the time passed in.
 //!
 //! The end of the input means "finish what you have", however long that takes. Only a step that finishes nothing for
-//! `drain_timeout` cancels its calls, so that a call which hangs cannot keep the program from ending. The archive has
-//! no such limit, and a step with slots has one only in a pipeline that ends in `handle`.
+//! `drain_timeout` cancels its calls, so that a call which hangs cannot keep the program from ending. A job, whose
+//! input states its length, gets more time. The archive has no such limit, and a step with slots has one only in a
+//! pipeline that ends in `handle`.
 
 use tokio::time::{Duration, Instant};
 
@@ -11,8 +12,10 @@ use crate::config::timing::{LONGEST_REPORT_GAP, UNSETTLED_LIMIT};
 /// What a step waits for, once its input or that of an earlier step has ended or failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Awaited {
-    /// A step with slots waits for its calls or retries. The last failure may have been a timeout.
+    /// A step before `handle` waits for its calls or retries. The last failure may have been a timeout.
     Calls { has_timed_out: bool },
+    /// `handle` waits for its calls or retries. Further items may wait for a call, there or in an earlier step.
+    CallsOfHandle { has_more: bool },
     /// The items of a step with slots wait for a shard that is paused.
     PausedShard,
     /// A later step is full.
@@ -30,7 +33,7 @@ pub(crate) enum Awaited {
 /// What the program has said of one step.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EndRule {
-    /// The input of `map_retrying` or `process` has stated its length, as after `take`. Its end is no request to stop.
+    /// The input has stated its length, as after `take`. Its end is no request to stop.
     pub(crate) has_length: bool,
     /// How long a call may take.
     pub(crate) timeout: Option<Duration>,
@@ -42,10 +45,16 @@ impl EndRule {
         // A call within its timeout does not hang: the user has said that it may take so long.
         let own = drain.max(self.timeout.unwrap_or_default());
         match awaited {
+            // Nothing says how long a call of this job takes. If a slow one were cancelled, each start would end at it.
+            Awaited::Calls { .. } | Awaited::CallsOfHandle { has_more: true }
+                if self.has_length && self.timeout.is_none() =>
+            {
+                Some(own.max(UNSETTLED_LIMIT))
+            }
             // The program has asked for a number of items, and must get them also after an outage. Calls that hang are
             // the exception, unless `max_attempts` ends them.
             Awaited::Calls { has_timed_out } if self.has_length && (has_max_attempts || !has_timed_out) => None,
-            Awaited::Calls { .. } | Awaited::PausedShard => Some(own),
+            Awaited::Calls { .. } | Awaited::CallsOfHandle { .. } | Awaited::PausedShard => Some(own),
             Awaited::LaterStep | Awaited::EarlierStep => None,
             Awaited::Combinator => Some(own.max(UNSETTLED_LIMIT)),
             // A job waits for its calls.
@@ -84,6 +93,37 @@ impl Standstill {
     }
 }
 
+/// How long `handle` has gone on after an end of its input that may be a request to stop.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Overtime {
+    None,
+    Since(Instant),
+    Reported,
+}
+
+impl Overtime {
+    /// Notes that the input is open. It may have ended before, as the first stream of a `chain` does.
+    #[inline]
+    pub(crate) fn end(&mut self) {
+        if let Self::Since(_) = self {
+            *self = Self::None;
+        }
+    }
+
+    /// True once: at the first check that comes a `drain` after the first one.
+    pub(super) fn check(&mut self, drain: Duration, now: Instant) -> bool {
+        match *self {
+            Self::None => *self = Self::Since(now),
+            Self::Since(since) if now - since >= drain => {
+                *self = Self::Reported;
+                return true;
+            }
+            Self::Since(_) | Self::Reported => {}
+        }
+        false
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,6 +138,11 @@ mod tests {
             (CALLS, false, Some(5), Some(20)),
             (CALLS, false, Some(60), Some(60)),
             (CALLS, true, Some(5), None),
+            (CALLS, true, None, Some(300)),
+            (Awaited::CallsOfHandle { has_more: true }, true, None, Some(300)),
+            (Awaited::CallsOfHandle { has_more: true }, true, Some(5), Some(20)),
+            (Awaited::CallsOfHandle { has_more: true }, false, None, Some(20)),
+            (Awaited::CallsOfHandle { has_more: false }, true, None, Some(20)),
             (Awaited::PausedShard, true, Some(5), Some(20)),
             (Awaited::LaterStep, false, None, None),
             (Awaited::EarlierStep, false, None, None),
@@ -124,7 +169,7 @@ mod tests {
             (false, false, true, false),
         ];
         for row @ (has_length, has_timed_out, has_max_attempts, is_owed) in table {
-            let rule = EndRule { has_length, timeout: None };
+            let rule = EndRule { has_length, timeout: Some(Duration::from_secs(5)) };
             let limit = rule.limit(Awaited::Calls { has_timed_out }, Duration::from_secs(20), has_max_attempts);
             assert_eq!(limit.is_none(), is_owed, "{row:?}");
         }

@@ -9,10 +9,10 @@ use std::{
 };
 
 use futures::FutureExt;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use super::{
-    end_rule::{Awaited, EndRule, Standstill},
+    end_rule::{Awaited, EndRule, Overtime, Standstill},
     hold_back::{HoldBack, StoppedShards},
     poll_scope,
     source::Source,
@@ -55,6 +55,7 @@ pub(crate) struct StepInput {
     /// The waker that the close of each source wakes.
     registered: Option<Waker>,
     pub(crate) standstill: Standstill,
+    pub(crate) overtime: Overtime,
     timer: Timer,
 }
 
@@ -70,6 +71,7 @@ impl StepInput {
             has_ended: false,
             registered: None,
             standstill: Standstill::default(),
+            overtime: Overtime::None,
             timer: Timer::default(),
         }
     }
@@ -164,7 +166,8 @@ impl StepInput {
 
     /// Whether a function fails for every record (B3), after an end of the input that may be a request to stop.
     pub(crate) fn is_stopping_in_outage(&self) -> bool {
-        !self.rule.has_length && !self.is_open() && self.handled().any(|context| context.sink.fails_all())
+        let owes_retries = self.rule.has_length && self.role != StepRole::Handles;
+        !owes_retries && !self.is_open() && self.handled().any(|context| context.sink.fails_all())
     }
 
     /// Tells the later steps up to `handle` that the input has ended, and how many items this step still has.
@@ -207,12 +210,14 @@ impl StepInput {
         let has_max_attempts = self.handled().all(|context| context.settings.retries.max_attempts.is_some());
         let limit = self.rule.limit(awaited, drain, has_max_attempts);
         while let Some(at) = self.standstill.check(limit, Instant::now()) {
+            if self.role == StepRole::Handles && !self.rule.has_length && self.overtime.check(drain, Instant::now()) {
+                self.warn_of_overtime(items, drain);
+            }
             ready!(self.timer.poll(at, cx));
         }
         // The warning also counts the items of the earlier steps, which are given up with these.
         self.announce_end(0);
-        if let Some(context) = self.handled().max_by_key(|context| context.gauges.input_end.items()) {
-            let left = items + context.gauges.input_end.items();
+        if let Some((context, left)) = self.left(items) {
             tracing::warn!(
                 stream = %context.stream, consumer = %context.consumer, left, waited = ?limit.unwrap_or(drain),
                 "the drain ran out: the input has ended, and no item has been finished for this long. Calls are \
@@ -221,6 +226,21 @@ impl StepInput {
             );
         }
         Poll::Ready(())
+    }
+
+    fn warn_of_overtime(&self, items: usize, drain: Duration) {
+        if let Some((context, left)) = self.left(items) {
+            tracing::warn!(
+                stream = %context.stream, consumer = %context.consumer, left, waited = ?drain,
+                "`handle` is still finishing its items: a step such as `take_until` has ended the input, which sets \
+                 no deadline. If the program is to stop within `drain_timeout`, use `close_on` instead"
+            );
+        }
+    }
+
+    /// The `items` of this step plus those of the earlier steps, and the subscription that has most of them.
+    fn left(&self, items: usize) -> Option<(&SubscriptionContext, usize)> {
+        self.handled().map(|context| (context, items + context.gauges.input_end.items())).max_by_key(|(_, left)| *left)
     }
 
     /// Whether the drain of a requested close has run out, no delivery can be settled any more, and no channel may

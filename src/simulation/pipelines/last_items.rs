@@ -18,7 +18,8 @@ async fn succeed(_: &Item) -> Result<(), Infallible> {
 // B9
 #[tokio::test(start_paused = true)]
 async fn a_hung_handle_ends_after_take_and_warns_of_all_items_that_are_left() {
-    for (parts, left) in [(1, "left=2 "), (50, "left=50 ")] {
+    // `split_each` hides the length of the input.
+    for (parts, left, end) in [(1, "left=2 ", 300), (50, "left=50 ", 20)] {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         harness.kinesis.put_keys("a", "kkk");
         let records = items(harness.instance("me").subscribe(horizon()).await);
@@ -28,10 +29,68 @@ async fn a_hung_handle_ends_after_take_and_warns_of_all_items_that_are_left() {
         } else {
             split(records.take(1).boxed(), parts).handle(4, hang)
         };
-        to_end(handled).await.unwrap();
+        timeout(seconds(400), handled).await.unwrap().unwrap();
         let lines = logs.with("the drain ran out");
         assert!(matches!(&lines[..], [line] if line.contains(left)), "{lines:?}");
-        assert_eq!((harness.millis() / 1_000, harness.owner("a").await.as_str()), (20, ""));
+        assert_eq!((harness.millis() / 1_000, harness.owner("a").await.as_str()), (end, ""));
+    }
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn a_hung_handle_ends_within_the_drain_after_take_if_no_item_waits() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 3);
+    let records = items(harness.instance("me").subscribe(horizon()).await).take(2);
+    to_end(records.handle(4, async |_: &Item| pending::<Result<(), Infallible>>().await)).await.unwrap();
+    assert_eq!(harness.millis() / 1_000, 20);
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn calls_may_outlast_the_drain_after_take_while_items_wait_in_any_step() {
+    for keys in ["abcdefghijk", "kkkkkkkkkkk"] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put_keys("a", keys);
+        let records = items(harness.instance("me").subscribe(horizon()).await).take(10);
+        let looked_up = records.buffer_by_key(16, async |item| {
+            sleep(seconds(1)).await;
+            Ok(item)
+        });
+        let write = async |item: &Item| {
+            if index(item) < 8 {
+                sleep(seconds(30)).await;
+            }
+            succeed(item).await
+        };
+        timeout(seconds(400), looked_up.handle(2, write)).await.unwrap().unwrap();
+        assert_eq!(harness.checkpoint("a").await, "after a9", "{keys}");
+    }
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn a_stop_that_outlasts_the_drain_warns_once_and_a_job_does_not() {
+    // The backlog, whether `take` ends it, and the warnings.
+    for (backlog, is_job, warnings) in [(70, false, 1), (20, false, 0), (70, true, 0)] {
+        let harness = Harness::new(&["a"]);
+        let logs = CapturedLogs::new();
+        harness.kinesis.put_keys("a", &"k".repeat(backlog));
+        let records = items(harness.instance("me").subscribe(horizon()).await);
+        let input = if is_job { records.take(backlog).boxed() } else { records.take_until(sleep(seconds(5))).boxed() };
+        let write = async |item: &Item| {
+            sleep(seconds(1)).await;
+            succeed(item).await
+        };
+        let watch = async {
+            for (pause, expected) in [(24, 0), (2, warnings), (60, warnings)] {
+                sleep(seconds(pause)).await;
+                assert_eq!(logs.with("`close_on`").len(), expected, "{backlog} records at {} ms", harness.millis());
+            }
+        };
+        let (handled, ()) = tokio::join!(input.handle(32, write).in_key_order(), watch);
+        handled.unwrap();
+        assert_eq!(harness.checkpoint("a").await, format!("after a{}", backlog - 1));
     }
 }
 
@@ -49,7 +108,8 @@ async fn a_cancelled_call_that_owns_its_delivery_neither_acknowledges_it_nor_spe
             }
             Ok(item)
         });
-        to_end(looked_up.handle(4, succeed)).await.unwrap();
+        timeout(seconds(400), looked_up.handle(4, succeed)).await.unwrap().unwrap();
+        assert_eq!(harness.millis() / 1_000, 300);
         assert_eq!(harness.checkpoint("a").await, "after a0");
     }
 }
