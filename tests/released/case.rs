@@ -71,6 +71,8 @@ pub(crate) enum Ending {
     Database,
     /// `try_chunks_timeout` of this size, and `commit_all`.
     Commits(usize),
+    /// The cookbook's relay: `buffer_by_key`, forwarded into a `PublishSink`.
+    Relay(usize),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,6 +82,8 @@ pub(crate) enum Trouble {
     Every(u64, Fault),
     /// The fault meets every call that begins within these seconds.
     Outage(Range<u64>, Fault),
+    /// The target of a relay answers with server errors within these seconds.
+    TargetDown(Range<u64>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +144,7 @@ impl Program {
 
     pub(crate) fn fault(&self) -> Option<Fault> {
         match self.trouble {
-            Trouble::None => None,
+            Trouble::None | Trouble::TargetDown(_) => None,
             Trouble::Every(_, fault) | Trouble::Outage(_, fault) => Some(fault),
         }
     }
@@ -156,33 +160,20 @@ impl Program {
         self.steps.iter().map(|step| if let Step::Split(parts) = step { *parts } else { 1 }).product()
     }
 
-    /// How long the parts of one record take in the steps that call them one after another. 0 without such a step.
-    pub(crate) fn keyed_time_of_a_record(&self) -> u64 {
-        let in_steps = self.steps.iter().map(|step| if let Step::BufferByKey(_, time) = step { *time } else { 0 });
-        let is_keyed = matches!(self.ending, Ending::InKeyOrder(_) | Ending::BufferByKey(_));
-        self.parts() * (in_steps.sum::<u64>() + if is_keyed { self.work } else { 0 })
-    }
-
-    pub(crate) fn ends_its_input(&self) -> bool {
-        self.has_step(|step| step.ends_the_input())
-    }
-
-    /// Whether a race decides how many items get a call: an idle timeout ends the input, or the task before a channel
-    /// ends and drops the subscription.
-    pub(crate) fn can_end_early(&self) -> bool {
-        let mut from_the_end = self.steps.iter().skip_while(|step| !step.ends_the_input());
-        from_the_end.any(|step| matches!(step, Step::UntilIdle(_) | Step::Channel(_)))
-    }
-
-    /// Whether some calls take longer than the default `drain_timeout`.
-    pub(crate) fn outlasts_a_drain(&self) -> bool {
-        matches!(self.fault(), Some(Fault::Hangs | Fault::Slow(20_000..)))
+    /// Whether the input of the ending states its length.
+    pub(crate) fn states_its_length(&self) -> bool {
+        let last = self.steps.iter().rfind(|step| matches!(step, Step::Take(_) | Step::Split(_) | Step::Channel(_)));
+        matches!(last, Some(Step::Take(_)))
     }
 
     /// How many items the calls of all steps can have at once.
     pub(crate) fn slots(&self) -> usize {
         let of_ending = match self.ending {
-            Ending::Handle(n) | Ending::InKeyOrder(n) | Ending::BufferByKey(n) | Ending::ForEach(n) => n,
+            Ending::Handle(n)
+            | Ending::InKeyOrder(n)
+            | Ending::BufferByKey(n)
+            | Ending::ForEach(n)
+            | Ending::Relay(n) => n,
             Ending::Process(n, size) | Ending::InOrder(n, size) => n * size,
             Ending::Commits(size) => size,
             Ending::Database => 1_000,
@@ -192,10 +183,6 @@ impl Program {
 }
 
 impl Step {
-    pub(crate) fn ends_the_input(self) -> bool {
-        matches!(self, Self::Take(_) | Self::TakeWhile(_) | Self::TakeUntil(_) | Self::UntilIdle(_))
-    }
-
     fn slots(self) -> Option<usize> {
         match self {
             Self::BufferUnordered(n, _) | Self::MapRetrying(n, _) | Self::BufferByKey(n, _) => Some(n),

@@ -28,8 +28,9 @@ pub(crate) fn case(seed: u64) -> Case {
     case.stream.throttles = StrayThrottles::Percent(*rng.pick(&[0, 0, 0, 3]));
     case.program.settings = settings(rng);
     case.program.trouble = trouble(rng);
-    case.program.watched_seconds = 300;
     add_end(&mut case, records, rng);
+    // A job may wait five minutes for a call that hangs.
+    case.program.watched_seconds = if case.program.states_its_length() { 900 } else { 300 };
     if case.program.is_stopped_by_time() && parts < 20 {
         for shard in &mut case.stream.shards {
             shard.per_second = *rng.pick(&[0, 1, 15]);
@@ -57,7 +58,7 @@ fn step(rng: &mut Rng) -> Step {
 fn ending(rng: &mut Rng) -> Ending {
     let n = slots(rng);
     let size = *rng.pick(&[10, 100]);
-    match rng.below(12) {
+    match rng.below(14) {
         0..4 => Ending::Handle(n),
         4..6 => Ending::InKeyOrder(n),
         6 => Ending::BufferByKey(n),
@@ -65,7 +66,8 @@ fn ending(rng: &mut Rng) -> Ending {
         8 => Ending::Process(n.min(4), size),
         9 => Ending::InOrder(n.min(4), size),
         10 => Ending::Database,
-        _ => Ending::Commits(size),
+        11 => Ending::Commits(size),
+        _ => Ending::Relay(n),
     }
 }
 

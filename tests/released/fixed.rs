@@ -7,7 +7,7 @@ use kinesis_stream_support::canned::{ShardLoad, StrayThrottles};
 use crate::{
     case::{
         Case,
-        Ending::{Database, Handle, InKeyOrder, InOrder, Process},
+        Ending::{Database, Handle, InKeyOrder, InOrder, Process, Relay},
         Fault,
         Setting::{Attempts, CloseAfter, EmptySink, Latest, ReadsPerSecond, StopAtTip, Timeout},
         Step::{BufferByKey, BufferUnordered, MapRetrying, Split, Take, TakeUntil, TakeWhile, UntilIdle},
@@ -22,7 +22,7 @@ pub(crate) type Fixed = (&'static str, Case, fn(&Outcome) -> bool);
 const IDLE: ShardLoad = ShardLoad { backlog: 0, per_second: 0 };
 
 pub(crate) fn cases() -> Vec<Fixed> {
-    [reads(), ends_of_the_input(), timeouts(), parts(), starts()].concat()
+    [reads(), ends_of_the_input(), long_calls(), timeouts(), parts(), starts(), relays()].concat()
 }
 
 fn ends_with(seen: &Outcome, items: usize) -> bool {
@@ -78,6 +78,42 @@ fn ends_of_the_input() -> Vec<Fixed> {
             Case::new(9, &[TakeUntil(5_000), Split(100)], Process(1, 10), 1).with_trouble(hangs()),
             |seen| seen.end == End::Ok && seen.millis < 26_000,
         ),
+    ]
+}
+
+fn long_calls() -> Vec<Fixed> {
+    let keyed = |fault| {
+        Case::new(200, &[Take(100)], InKeyOrder(4), 100).with_keys(5).with_trouble(Trouble::Every(1_000, fault))
+    };
+    vec![
+        (
+            "long calls behind a lookup after take",
+            Case::new(99, &[Take(10), MapRetrying(16, 10)], Handle(2), 30_000),
+            |seen| seen.end == End::Ok && seen.handled >= 8,
+        ),
+        ("long keyed lookups after take", Case::new(99, &[Take(10), BufferByKey(16, 30_000)], Handle(2), 1), |seen| {
+            ends_with(seen, 10)
+        }),
+        ("one long call in key order after take", keyed(Fault::Slow(30_000)), |seen| ends_with(seen, 100)),
+        ("one hung call in key order after take", keyed(Fault::Hangs), |seen| {
+            ends_with(seen, 80) && seen.millis < 305_000
+        }),
+    ]
+}
+
+fn relays() -> Vec<Fixed> {
+    let backfill = |trouble| Case::new(2_000, &[], Relay(32), 1).with_keys(5).with(&[StopAtTip]).with_trouble(trouble);
+    let is_right = |seen: &Outcome| ends_with(seen, 2_000) && seen.repeated == 0 && seen.overtaken == 0;
+    let mut live = Case::new(0, &[], Relay(32), 20).with_keys(100).with(&[CloseAfter(90_000)]);
+    live.stream.shards[0].per_second = 50;
+    vec![
+        ("a relay of a backlog", backfill(Trouble::None), is_right),
+        ("a relay whose function fails now and then", backfill(Trouble::Every(170, Fault::FailsOnce)), is_right),
+        // The draw has no such outage, because no seed fixes the jitter of a publisher. This relay has caught up when
+        // it is stopped, so its outcome does not depend on that jitter.
+        ("a relay whose target is down for a while", live.with_trouble(Trouble::TargetDown(5..45)), |seen| {
+            seen.end == End::Ok && seen.handled > 4_400 && seen.repeated == 0 && seen.overtaken == 0
+        }),
     ]
 }
 

@@ -1,7 +1,7 @@
-//! Runs the same programs on today's library and on the last two releases, and compares what a user would see.
+//! Runs the same programs on today's library and on the last release, and compares what a user would see.
 //!
-//! `.ci/run released` compiles this file against each of the three. Each build [records](record) its outcomes in a
-//! file, and today's build then [compares](compare) the files.
+//! `.ci/run released` compiles this file against both. Each build [records](record) its outcomes in a file, and
+//! today's build then [compares](compare) the files.
 
 mod accepted;
 mod case;
@@ -11,6 +11,7 @@ mod fixed;
 mod functions;
 mod outcome;
 mod play;
+mod target;
 
 use std::{collections::BTreeMap, env, fs, path::PathBuf, sync::Mutex, thread};
 
@@ -21,7 +22,7 @@ use crate::{
     outcome::{Outcome, differences},
 };
 
-const RELEASES: [&str; 2] = [include_str!("../../.ci/last-release"), include_str!("../../.ci/previous-release")];
+const RELEASE: &str = include_str!("../../.ci/last-release").trim_ascii();
 
 /// By the name of the case.
 type Outcomes = BTreeMap<String, Outcome>;
@@ -73,26 +74,20 @@ fn compare() {
     for (name, case) in cases().filter(|(name, _)| today[name].lost > 0) {
         failures.push(format!("{name}: records are lost\n  {case:?}\n  today: {:?}", today[&name]));
     }
-    let mut accepted = BTreeMap::<_, usize>::new();
-    for commit in RELEASES.map(str::trim) {
-        let release = recorded(commit);
-        for (name, case) in cases() {
-            let release = &release[&name];
-            let today = &today[&name];
-            let mut found = Vec::new();
-            for difference in differences(&case.program, release, today) {
-                match accepted::reason(commit, difference, &case, release, today) {
-                    Some(reason) => *accepted.entry((commit, reason)).or_default() += 1,
-                    None => found.push(difference),
-                }
-            }
-            if !found.is_empty() {
-                failures.push(format!("{name}: {found:?}\n  {case:?}\n  {commit}: {release:?}\n  today: {today:?}"));
-            }
+    let release = recorded(RELEASE);
+    for (name, case) in cases() {
+        let release = &release[&name];
+        let today = &today[&name];
+        let found = differences(&case.program, release, today);
+        if found.is_empty() {
+            continue;
         }
-    }
-    for ((commit, reason), count) in accepted {
-        println!("{count:>3} accepted differences from {commit}: {reason}");
+        match accepted::bound(&case, release) {
+            Some((reason, bound)) if differences(&case.program, &bound, today).is_empty() => {
+                println!("{name}: {found:?} is accepted, because {reason}");
+            }
+            _ => failures.push(format!("{name}: {found:?}\n  {case:?}\n  {RELEASE}: {release:?}\n  today: {today:?}")),
+        }
     }
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }

@@ -1,8 +1,9 @@
-//! Runs a case on a paused clock. This file may use only what the older of the two releases has.
+//! Runs a case on a paused clock. This file may use only what the last release has.
 
 use std::{io, slice, sync::Arc};
 
 use aws_credential_types::{Credentials, provider::SharedCredentialsProvider};
+use aws_smithy_runtime_api::client::http::SharedHttpClient;
 use futures::{channel::mpsc, stream::BoxStream};
 use kinesis_stream::{Bytes, DatabaseSink, MemoryLeaseStore, SdkConfig, SinkPosition, prelude::*};
 use tokio::{
@@ -15,6 +16,7 @@ use crate::{
     database::{MemoryDatabase, States},
     functions::{Functions, Held, ItemId, spend},
     outcome::{End, Outcome},
+    target::Target,
 };
 
 type Items<T = ItemId> = BoxStream<'static, Result<Delivery<T>, KinesisError>>;
@@ -22,40 +24,55 @@ type Items<T = ItemId> = BoxStream<'static, Result<Delivery<T>, KinesisError>>;
 pub(crate) fn play(case: &Case) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let config = SdkConfig::builder()
-            .behavior_version(aws_config::BehaviorVersion::latest())
-            .region(aws_config::Region::new("us-east-1"))
-            // The HTTP client answers in this process, and opens no socket.
-            .endpoint_url("http://127.0.0.1")
-            .credentials_provider(SharedCredentialsProvider::new(Credentials::new("test", "test", None, None, "test")))
-            .http_client(case.stream.start())
-            .build();
-        let leases = MemoryLeaseStore::new();
-        // The owner's name seeds the jitter, so a fixed one makes each run the same.
-        let broker = || KinesisBroker::from_config(config.clone()).owner_id("test").lease_store(leases.clone());
-        let database = MemoryDatabase::default();
+        let world =
+            World { stream: case.stream.start(), leases: MemoryLeaseStore::new(), database: MemoryDatabase::default() };
         for program in &case.earlier {
-            watch(broker(), &database, program).await;
+            watch(&world, program).await;
         }
-        let (functions, mut outcome) = watch(broker(), &database, &case.program).await;
+        let (functions, mut outcome) = watch(&world, &case.program).await;
         // A healthy backfill finds out what the program has left to its next start.
-        let ending = if case.program.ending == Ending::Database { Ending::Database } else { Ending::Handle(32) };
+        let ending = match case.program.ending {
+            Ending::Database => Ending::Database,
+            Ending::Relay(_) => Ending::Relay(32),
+            _ => Ending::Handle(32),
+        };
         let backfill = Case::new(0, &[], ending, 0).with(&[Setting::StopAtTip]).program;
-        let (next, _) = watch(broker(), &database, &backfill).await;
+        let (next, _) = watch(&world, &backfill).await;
         outcome.lost = functions.lost(&next, &case.stream.shards);
+        outcome.repeated = functions.repeated(&next);
+        outcome.overtaken = functions.overtaken(&next);
         outcome
     })
 }
 
-async fn watch(broker: KinesisBroker, database: &MemoryDatabase, program: &Program) -> (Arc<Functions>, Outcome) {
+/// What outlasts a start of the program.
+struct World {
+    stream: SharedHttpClient,
+    leases: MemoryLeaseStore,
+    database: MemoryDatabase,
+}
+
+async fn watch(world: &World, program: &Program) -> (Arc<Functions>, Outcome) {
     let functions = Arc::new(Functions::new(program.clone()));
+    let target = Target::new(Arc::clone(&functions));
+    let config = SdkConfig::builder()
+        .behavior_version(aws_config::BehaviorVersion::latest())
+        .region(aws_config::Region::new("us-east-1"))
+        // The HTTP client answers in this process, and opens no socket.
+        .endpoint_url("http://127.0.0.1")
+        .credentials_provider(SharedCredentialsProvider::new(Credentials::new("test", "test", None, None, "test")))
+        .http_client(target.client(world.stream.clone()))
+        .build();
+    // The owner's name seeds the jitter, so a fixed one makes each run the same.
+    let broker = KinesisBroker::from_config(config).owner_id("test").lease_store(world.leases.clone());
     let mut tasks = JoinSet::new();
-    let run = Box::pin(run(broker, database.clone(), &functions, &mut tasks));
+    let run = Box::pin(run(broker, world.database.clone(), &functions, &mut tasks));
     let end = match timeout(Duration::from_secs(program.watched_seconds), run).await {
         Ok(Ok(())) => End::Ok,
         Ok(Err(error)) => End::Error(error.to_string()),
         Err(_) => End::Running,
     };
+    target.disconnect();
     let outcome = functions.outcome(end);
     (functions, outcome)
 }
@@ -79,7 +96,7 @@ async fn run(
     let mut records = broker.subscribe(stream).await?;
     for setting in &program.settings {
         if let Setting::CloseAfter(millis) = setting {
-            records = records.close_on(spend(*millis));
+            records = records.close_on(Arc::clone(functions).stop_after(*millis));
         }
     }
     let mut items = records.tolerant().decode_each(|data: &Bytes| io::Result::Ok(ItemId::of_record(data))).boxed();
@@ -88,7 +105,7 @@ async fn run(
     }
     let counter = Arc::clone(functions);
     let items = items.map_ok(move |item| item.map(|id| counter.hold(id))).boxed();
-    let result = finish(items, &sink, functions).await;
+    let result = finish(items, &broker, &sink, functions).await;
     broker.shutdown().await;
     result
 }
@@ -124,7 +141,7 @@ fn add_step(items: Items, step: Step, functions: Arc<Functions>, tasks: &mut Joi
             let mut left = 0..count;
             items.take_while(move |_| future::ready(left.next().is_some())).boxed()
         }
-        Step::TakeUntil(millis) => items.take_until(spend(millis)).boxed(),
+        Step::TakeUntil(millis) => items.take_until(functions.stop_after(millis)).boxed(),
         Step::UntilIdle(millis) => {
             let timed = tokio_stream::StreamExt::timeout(items, Duration::from_millis(millis));
             tokio_stream::StreamExt::map_while(timed, Result::ok).boxed()
@@ -156,6 +173,7 @@ fn add_step(items: Items, step: Step, functions: Arc<Functions>, tasks: &mut Joi
 
 async fn finish(
     items: Items<Held>,
+    broker: &ConnectedKinesisBroker,
     sink: &DatabaseSink<MemoryDatabase>,
     functions: &Functions,
 ) -> Result<(), KinesisError> {
@@ -196,6 +214,19 @@ async fn finish(
                 Ok(())
             };
             items.try_chunks_timeout(size, Duration::from_millis(50)).try_for_each(commit).await
+        }
+        Ending::Relay(n) => {
+            let target = broker.publisher().sink("target")?;
+            let transform = |item: Delivery<Held>| async move {
+                if let Err(error) = functions.work_on(slice::from_ref(&item)).await {
+                    item.nack_because(error);
+                    return Ok(None);
+                }
+                let key = item.partition_key().unwrap().to_owned();
+                let data = serde_json::to_vec(&item.payload().id).unwrap();
+                Ok(Some((Outgoing::new(key, data), Acker::from(item))))
+            };
+            items.buffer_by_key(n, transform).try_filter_map(future::ok).forward(target.sink_err_into()).await
         }
     }
 }
