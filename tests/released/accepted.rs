@@ -8,23 +8,29 @@ use crate::{
     outcome::Outcome,
 };
 
-/// How much longer than the default drain a job waits for a call.
-const LONGER_WAIT_MILLIS: usize = 280_000;
+/// How long a job waits for a call while items wait.
+const LONGEST_WAIT_MILLIS: usize = 300_000;
 
 /// Why today's library may do worse than the `release` in this case, and the worst outcome. None if it may not.
-pub(crate) fn bound(Case { program, .. }: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {
+pub(crate) fn bound(Case { program, stream, .. }: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {
     let ends_in_handle = matches!(program.ending, Ending::Handle(_) | Ending::InKeyOrder(_));
-    if !ends_in_handle || !program.states_its_length() || program.has_setting(|one| matches!(one, Setting::Timeout(_)))
-    {
+    // With `map_retrying`, the trouble is in that step, whose calls always have a timeout.
+    let has_timeout = program.has_setting(|setting| matches!(setting, Setting::Timeout(_)))
+        || program.has_step(|step| matches!(step, Step::MapRetrying(..)));
+    if !ends_in_handle || has_timeout || !program.states_its_length() {
         return None;
     }
     let mut bound = release.clone();
-    // With `map_retrying`, the trouble is in that step, whose calls have a timeout.
-    let is_troubled = !program.has_step(|step| matches!(step, Step::MapRetrying(..)));
     match program.trouble {
-        Trouble::Every(_, Fault::Hangs) | Trouble::Outage(_, Fault::Hangs) if is_troubled => {
-            bound.millis += LONGER_WAIT_MILLIS;
+        Trouble::Every(_, Fault::Hangs) | Trouble::Outage(_, Fault::Hangs) => {
+            bound.millis = release.last_handled_millis + LONGEST_WAIT_MILLIS;
             Some(("after take, a call that hangs is awaited for five minutes while items wait", bound))
+        }
+        Trouble::Every(records, Fault::Slow(millis @ 20_000..)) => {
+            let slow_calls: u64 = stream.shards.iter().map(|shard| (shard.backlog as u64).div_ceil(records)).sum();
+            bound.millis = release.last_handled_millis + usize::try_from(slow_calls * millis).unwrap();
+            bound.last_handled_millis = bound.millis;
+            Some(("after take, a call that outlasts the drain is finished while items wait", bound))
         }
         _ => None,
     }
