@@ -87,7 +87,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// `length` is the most items that the input will yield, if it states that.
     pub(super) fn new(length: Option<usize>, role: StepRole, queue_by: QueueBy<T>, n: usize) -> Self {
         let mut input = StepInput::new(role);
-        input.rule.has_length = length.is_some();
+        input.set_length(length);
         let mut keys = KeyOrder::new(queue_by);
         keys.overtaking.is_last_step = role == StepRole::Handles;
         Self {
@@ -365,6 +365,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
         } else if !self.input.has_ended && self.slots.has_free() && self.waiting() == 0 {
             // A step that still takes items does not keep the end of the input from reaching it.
             Awaited::EarlierStep
+        } else if retries > 0 && self.input.role == StepRole::Handles {
+            Awaited::RetriesOfHandle
         } else if calls > 0 && self.input.role == StepRole::Handles {
             Awaited::CallsOfHandle { has_more: self.waiting() > 0 || !self.input.has_ended }
         } else if calls > 0 {

@@ -79,8 +79,9 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// If a step such as `take` or `take_until` ends the stream, this finishes all items that the step has let through,
     /// and then closes. It cancels its calls, with a warning, only once no item has been finished for `drain_timeout`,
-    /// or for a longer [`timeout`](Handle::timeout). After `take` and without a timeout, that limit is five minutes
-    /// while items wait for a call. To stop within a deadline, use [`close_on`](Self::close_on).
+    /// or for a longer [`timeout`](Handle::timeout). Without a timeout, that limit is five minutes while items wait for
+    /// a call, if the stream states its length: `take` does, and a later `split_each` hides it. To stop within a
+    /// deadline, use [`close_on`](Self::close_on).
     ///
     /// # Errors
     ///

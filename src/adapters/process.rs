@@ -179,7 +179,7 @@ where
         };
         let batches = self.grouped(Grouping::ByShard);
         let mut input = StepInput::new(StepRole::Works);
-        input.rule.has_length = batches.get_ref().size_hint().1.is_some();
+        input.set_length(batches.get_ref().size_hint().1);
         Process { batches, calls, input, error: None, quiet_since: None }
     }
 }

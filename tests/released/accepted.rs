@@ -5,19 +5,27 @@
 
 use crate::{
     case::{Case, Ending, Fault, Setting, Step, Trouble},
-    outcome::Outcome,
+    outcome::{End, Outcome},
 };
 
 /// How long a job waits for a call while items wait.
 const LONGEST_WAIT_MILLIS: usize = 300_000;
 
+/// The shortest `drain_timeout` that is drawn.
+const SHORTEST_DRAIN_MILLIS: usize = 5_000;
+
 /// Why today's library may do worse than the `release` in this case, and the worst outcome. None if it may not.
 pub(crate) fn bound(Case { program, stream, .. }: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {
-    let ends_in_handle = matches!(program.ending, Ending::Handle(_) | Ending::InKeyOrder(_));
+    let can_wait = match program.ending {
+        Ending::InKeyOrder(_) => true,
+        Ending::Handle(n) => release.most_held > n || program.slots() > n,
+        _ => false,
+    };
+    let has_cancelled = release.end == End::Ok && release.millis >= release.last_handled_millis + SHORTEST_DRAIN_MILLIS;
     // With `map_retrying`, the trouble is in that step, whose calls always have a timeout.
     let has_timeout = program.has_setting(|setting| matches!(setting, Setting::Timeout(_)))
         || program.has_step(|step| matches!(step, Step::MapRetrying(..)));
-    if !ends_in_handle || has_timeout || !program.states_its_length() {
+    if !can_wait || !has_cancelled || has_timeout || !program.states_its_length() {
         return None;
     }
     let mut bound = release.clone();

@@ -89,10 +89,10 @@ fn long_calls() -> Vec<Fixed> {
         (
             "long calls behind a lookup after take",
             Case::new(99, &[Take(10), MapRetrying(16, 10)], Handle(2), 30_000),
-            |seen| seen.end == End::Ok && seen.handled >= 8,
+            |seen| seen.end == End::Ok && seen.handled >= 8 && seen.millis < 151_000,
         ),
         ("long keyed lookups after take", Case::new(99, &[Take(10), BufferByKey(16, 30_000)], Handle(2), 1), |seen| {
-            ends_with(seen, 10)
+            ends_with(seen, 10) && seen.millis < 31_000
         }),
         ("one long call in key order after take", keyed(Fault::Slow(30_000)), |seen| ends_with(seen, 100)),
         ("one hung call in key order after take", keyed(Fault::Hangs), |seen| {

@@ -14,8 +14,10 @@ use crate::config::timing::{LONGEST_REPORT_GAP, UNSETTLED_LIMIT};
 pub(crate) enum Awaited {
     /// A step before `handle` waits for its calls or retries. The last failure may have been a timeout.
     Calls { has_timed_out: bool },
-    /// `handle` waits for its calls or retries. Further items may wait for a call, there or in an earlier step.
+    /// `handle` waits for its calls. Further items may wait for a call, there or in an earlier step.
     CallsOfHandle { has_more: bool },
+    /// `handle` has parts that wait for a retry. More time would only spend their attempts in an outage.
+    RetriesOfHandle,
     /// The items of a step with slots wait for a shard that is paused.
     PausedShard,
     /// A later step is full.
@@ -54,7 +56,9 @@ impl EndRule {
             // The program has asked for a number of items, and must get them also after an outage. Calls that hang are
             // the exception, unless `max_attempts` ends them.
             Awaited::Calls { has_timed_out } if self.has_length && (has_max_attempts || !has_timed_out) => None,
-            Awaited::Calls { .. } | Awaited::CallsOfHandle { .. } | Awaited::PausedShard => Some(own),
+            Awaited::Calls { .. } | Awaited::CallsOfHandle { .. } | Awaited::RetriesOfHandle | Awaited::PausedShard => {
+                Some(own)
+            }
             Awaited::LaterStep | Awaited::EarlierStep => None,
             Awaited::Combinator => Some(own.max(UNSETTLED_LIMIT)),
             // A job waits for its calls.
@@ -93,7 +97,7 @@ impl Standstill {
     }
 }
 
-/// How long `handle` has gone on after an end of its input that may be a request to stop.
+/// How long `handle` has gone on after the end of its input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Overtime {
     None,
@@ -143,6 +147,7 @@ mod tests {
             (Awaited::CallsOfHandle { has_more: true }, true, Some(5), Some(20)),
             (Awaited::CallsOfHandle { has_more: true }, false, None, Some(20)),
             (Awaited::CallsOfHandle { has_more: false }, true, None, Some(20)),
+            (Awaited::RetriesOfHandle, true, None, Some(20)),
             (Awaited::PausedShard, true, Some(5), Some(20)),
             (Awaited::LaterStep, false, None, None),
             (Awaited::EarlierStep, false, None, None),

@@ -52,6 +52,8 @@ pub(crate) struct StepInput {
     /// The input may be a channel that is still open, into which the program feeds further subscriptions.
     pub(crate) may_be_channel: bool,
     pub(crate) has_ended: bool,
+    /// The most items that may still come, by the length that the input has stated.
+    expected: usize,
     /// The waker that the close of each source wakes.
     registered: Option<Waker>,
     pub(crate) standstill: Standstill,
@@ -69,11 +71,18 @@ impl StepInput {
             sources: Vec::new(),
             may_be_channel: true,
             has_ended: false,
+            expected: usize::MAX,
             registered: None,
             standstill: Standstill::default(),
             overtime: Overtime::None,
             timer: Timer::default(),
         }
+    }
+
+    /// Notes the most items that the input will yield, if it states that.
+    pub(crate) fn set_length(&mut self, length: Option<usize>) {
+        self.rule.has_length = length.is_some();
+        self.expected = length.unwrap_or(usize::MAX);
     }
 
     /// The list into which the step enters the shards that it stops.
@@ -105,6 +114,7 @@ impl StepInput {
     #[inline]
     pub(crate) fn note_item(&mut self, shard: &ShardHandle) {
         self.standstill.end();
+        self.expected = self.expected.saturating_sub(1);
         if !self.sources.iter().rev().any(|source| Arc::ptr_eq(&source.context, &shard.state.context)) {
             self.add_source(&shard.state.context, false);
         }
@@ -210,7 +220,7 @@ impl StepInput {
         let has_max_attempts = self.handled().all(|context| context.settings.retries.max_attempts.is_some());
         let limit = self.rule.limit(awaited, drain, has_max_attempts);
         while let Some(at) = self.standstill.check(limit, Instant::now()) {
-            if self.role == StepRole::Handles && !self.rule.has_length && self.overtime.check(drain, Instant::now()) {
+            if self.role == StepRole::Handles && self.overtime.check(drain, Instant::now()) {
                 self.warn_of_overtime(items, drain);
             }
             ready!(self.timer.poll(at, cx));
@@ -229,7 +239,10 @@ impl StepInput {
     }
 
     fn warn_of_overtime(&self, items: usize, drain: Duration) {
-        if let Some((context, left)) = self.left(items) {
+        let Some((context, left)) = self.left(items) else { return };
+        // An input that has reached its stated length has not ended at a request to stop.
+        let is_complete = self.rule.has_length && self.expected <= left - items;
+        if !is_complete {
             tracing::warn!(
                 stream = %context.stream, consumer = %context.consumer, left, waited = ?drain,
                 "`handle` is still finishing its items: a step such as `take_until` has ended the input, which sets \

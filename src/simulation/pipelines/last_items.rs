@@ -71,13 +71,16 @@ async fn calls_may_outlast_the_drain_after_take_while_items_wait_in_any_step() {
 // B9
 #[tokio::test(start_paused = true)]
 async fn a_stop_that_outlasts_the_drain_warns_once_and_a_job_does_not() {
-    // The backlog, whether `take` ends it, and the warnings.
-    for (backlog, is_job, warnings) in [(70, false, 1), (20, false, 0), (70, true, 0)] {
+    // The backlog, the number of `take`, and the warnings.
+    for (backlog, most, warnings) in [(70, None, 1), (20, None, 0), (70, Some(70), 0), (70, Some(1_000), 1)] {
         let harness = Harness::new(&["a"]);
         let logs = CapturedLogs::new();
         harness.kinesis.put_keys("a", &"k".repeat(backlog));
         let records = items(harness.instance("me").subscribe(horizon()).await);
-        let input = if is_job { records.take(backlog).boxed() } else { records.take_until(sleep(seconds(5))).boxed() };
+        let mut input = records.take_until(sleep(seconds(5))).boxed();
+        if let Some(most) = most {
+            input = input.take(most).boxed();
+        }
         let write = async |item: &Item| {
             sleep(seconds(1)).await;
             succeed(item).await
@@ -92,6 +95,20 @@ async fn a_stop_that_outlasts_the_drain_warns_once_and_a_job_does_not() {
         handled.unwrap();
         assert_eq!(harness.checkpoint("a").await, format!("after a{}", backlog - 1));
     }
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn an_outage_after_take_ends_handle_within_the_drain_and_gives_up_no_part() {
+    let harness = Harness::new(&["a"]);
+    let logs = CapturedLogs::new();
+    harness.kinesis.put_keys("a", "kkk");
+    let stream = horizon().max_attempts(10).dead_letter_with(async |_| Ok::<_, Infallible>(()));
+    let parts = split(items(harness.instance("me").subscribe(stream).await), 3).take(9);
+    let handled = parts.handle(4, async |_: &Item| Err("down")).in_key_order();
+    timeout(seconds(21), handled).await.unwrap().unwrap();
+    let lines = logs.with("the drain ran out");
+    assert!(matches!(&lines[..], [line] if line.contains("left=9 ")), "{lines:?}");
 }
 
 // B9, A2
