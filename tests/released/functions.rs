@@ -112,7 +112,8 @@ impl Functions {
     }
 
     pub(crate) fn is_target_down(&self) -> bool {
-        matches!(&self.program.trouble, Trouble::TargetDown(seconds) if seconds.contains(&self.began.elapsed().as_secs()))
+        let second = self.began.elapsed().as_secs();
+        matches!(&self.program.trouble, Trouble::TargetDown(seconds) if seconds.contains(&second))
     }
 
     pub(crate) fn store_in_target(&self, key: &str, id: ItemId) {
