@@ -27,6 +27,7 @@ async fn notify(quake: &Delivery<Quake>) -> anyhow::Result<()> {
     if place.is_empty() {
         return Err(HandlerError::reject("the quake has no place").into());
     }
+    // For a service, return `HandlerError::overloaded` at its rate limit, and `unavailable` while it is down.
     Ok(writeln!(std::io::stdout(), "a quake near {place}")?)
 }
 

@@ -30,7 +30,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 type Reading<S, V> = (&'static str, fn(&S) -> V);
 
 /// The counters that are sums over all shards.
-const SHARD_TOTALS: [Reading<ShardStats, u64>; 15] = [
+const SHARD_TOTALS: [Reading<ShardStats, u64>; 16] = [
     ("kinesis_consumer_records_total", |shard| shard.records),
     ("kinesis_consumer_bytes_total", |shard| shard.bytes),
     ("kinesis_consumer_acked_total", |shard| shard.acked),
@@ -43,6 +43,7 @@ const SHARD_TOTALS: [Reading<ShardStats, u64>; 15] = [
     ("kinesis_consumer_foreign_hash_keys_total", |shard| shard.foreign_hash_keys),
     ("kinesis_consumer_batches_total", |shard| shard.batches),
     ("kinesis_consumer_halvings_total", |shard| shard.halvings),
+    ("kinesis_consumer_overloaded_total", |shard| shard.overloaded),
     ("kinesis_consumer_reads_total", |shard| shard.reads),
     ("kinesis_consumer_throttles_total", |shard| shard.throttles),
     ("kinesis_consumer_expired_iterators_total", |shard| shard.expired_iterators),
@@ -120,6 +121,7 @@ const METRICS: &[(&str, Kind, Unit, &str)] = &[
     ),
     ("kinesis_consumer_batches_total", Kind::Counter, Unit::Count, "Batches given to a handler."),
     ("kinesis_consumer_halvings_total", Kind::Counter, Unit::Count, "Batches halved because their handler failed."),
+    ("kinesis_consumer_overloaded_total", Kind::Counter, Unit::Count, "Refusals of items by an overloaded sink."),
     ("kinesis_consumer_reads_total", Kind::Counter, Unit::Count, "GetRecords calls that were answered."),
     ("kinesis_consumer_throttles_total", Kind::Counter, Unit::Count, "Calls of readers that the service throttled."),
     ("kinesis_consumer_expired_iterators_total", Kind::Counter, Unit::Count, "Reads whose iterator had expired."),

@@ -1,7 +1,7 @@
 //! Small tools that know nothing about Kinesis.
 //!
 //! - `atomics`: the atomics that the interleaving tests replace.
-//! - `backoff`: pauses that double.
+//! - `backoff`: pauses that double, and jitter.
 //! - `circuit`: a circuit breaker, which lets fewer calls through after failures.
 //! - `clock`: wall time. Every other part measures time with tokio's monotonic clock.
 //! - `cut`: shortens texts that come from outside.

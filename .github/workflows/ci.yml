@@ -45,7 +45,7 @@ jobs:
           - { steps: moto template, cache: tests }
           - { steps: postgres postgres-17, cache: tests }
           - { steps: released mixed, cache: tests }
-          - { steps: mysql copied, cache: tests }
+          - { steps: mysql copied nginx, cache: tests }
           - { steps: all-features seaweedfs readers, cache: tests }
           - { steps: kcl, cache: tests }
           - { steps: ops outage trial, cache: tests }

@@ -6,12 +6,13 @@
 //! function, and the compiler then cannot prove that a pipeline with a borrowing closure is `Send`.
 //!
 //! **A delivery that waits for its retry takes none of the `n` slots,** or `n` poison records would stop all others. It
-//! keeps its key busy.
+//! keeps its key busy. Only the [`refused_items`] of an overloaded sink keep their slots, which slows the step down.
 
 mod call_timeout;
 pub(crate) mod handle;
 pub(crate) mod handler_error;
 pub(crate) mod map_retrying;
+mod refused_items;
 mod retry_queue;
 
 use std::{
@@ -27,17 +28,18 @@ use tokio::time::Instant;
 
 use self::{
     call_timeout::{CallTimeout, SpareTimeouts},
-    handler_error::{FunctionError, nack_for},
+    handler_error::{FunctionError, Meaning, meaning_of},
+    refused_items::RefusedItems,
     retry_queue::{Due, Retry, RetryQueue, is_void},
 };
-use super::concurrent::{KeyedWork, key_order::QueueBy, waiting::BusyQueue};
+use super::concurrent::{KeptItems, KeyedWork, key_order::QueueBy, waiting::BusyQueue};
 use crate::{
     config::redelivery::Reason,
     delivery::{
         Delivery,
         step::{
-            BeforeRetries, Moment, Nack, Panic, Polled, RetryPlace, StepCall, StepId, StepRole, admit_start,
-            reason_of_panic,
+            BeforeRetries, EarlierCalls, Moment, Nack, Panic, Polled, RetryPlace, StepCall, StepId, StepRole,
+            admit_start, reason_of_panic,
         },
     },
 };
@@ -48,7 +50,7 @@ use crate::{
 struct Attempt<T> {
     delivery: Option<Delivery<T>>,
     /// None in the first call.
-    before: Option<Box<BeforeRetries>>,
+    earlier: Option<Box<EarlierCalls>>,
     timeout: Option<Box<CallTimeout>>,
 }
 
@@ -61,8 +63,8 @@ impl<T> Drop for Attempt<T> {
     }
 }
 
-/// The nack that a failed call asks for.
-type Failure = Box<(Nack, Reason)>;
+/// What follows from a failed call, and why.
+type Failure = Box<(Meaning, Reason)>;
 
 /// The end of one call.
 #[expect(missing_debug_implementations, reason = "no user gets one")]
@@ -75,12 +77,12 @@ pub struct Called<T, U> {
 fn call<T, U, X: FunctionError<Kind>, Kind>(
     f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     delivery: Delivery<T>,
-    before: Option<Box<BeforeRetries>>,
+    earlier: Option<Box<EarlierCalls>>,
     step: StepId,
     timeout: Option<Box<CallTimeout>>,
 ) -> impl Future<Output = Called<T, U>> {
     let was_running = delivery.handle().is_running();
-    let mut attempt = Attempt { delivery: Some(delivery), before, timeout };
+    let mut attempt = Attempt { delivery: Some(delivery), earlier, timeout };
     async move {
         let Some(delivery) = &attempt.delivery else { return Called { attempt, result: None } };
         // The parts of a record may have waited in `split_each` for long.
@@ -107,7 +109,7 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         };
         let result = match answer {
             Ok(Ok(Ok(value))) => Some(Ok((value, call))),
-            Ok(Ok(Err(error))) => Some(Err(Box::new(nack_for(&*error.into_error())))),
+            Ok(Ok(Err(error))) => Some(Err(Box::new(meaning_of(&*error.into_error())))),
             Ok(Err(panic)) => attempt.delivery.as_ref().map(|delivery| Err(Box::new(panicked(delivery, panic)))),
             Err(limit) => Some(Err(Box::new(too_slow(limit)))),
         };
@@ -115,22 +117,23 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     }
 }
 
-fn panicked<T>(delivery: &Delivery<T>, panic: Panic) -> (Nack, Reason) {
-    (Nack::Panicked, reason_of_panic(delivery, None, panic))
+fn panicked<T>(delivery: &Delivery<T>, panic: Panic) -> (Meaning, Reason) {
+    (Meaning::Nack(Nack::Panicked), reason_of_panic(delivery, None, panic))
 }
 
-fn too_slow(limit: Duration) -> (Nack, Reason) {
+fn too_slow(limit: Duration) -> (Meaning, Reason) {
     let reason = Reason::because(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
-    (Nack::TimedOut, reason)
+    (Meaning::Nack(Nack::TimedOut), reason)
 }
 
 /// [`call`], whose future has no name.
-type Call<T, F, Fut> = fn(F, Delivery<T>, Option<Box<BeforeRetries>>, StepId, Option<Box<CallTimeout>>) -> Fut;
+type Call<T, F, Fut> = fn(F, Delivery<T>, Option<Box<EarlierCalls>>, StepId, Option<Box<CallTimeout>>) -> Fut;
 
 /// The running calls of one step, and its retries. Drop it before its source.
 pub(super) struct Calls<T, F, Fut> {
     pub(super) work: KeyedWork<T, Fut>,
     retries: RetryQueue<T>,
+    refused: RefusedItems<T>,
     timeouts: SpareTimeouts,
     f: F,
     call: Call<T, F, Fut>,
@@ -155,6 +158,7 @@ where
     Calls {
         work,
         retries: RetryQueue::new(),
+        refused: RefusedItems::new(),
         timeouts: SpareTimeouts::default(),
         f,
         call,
@@ -174,12 +178,12 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<R, E>>> {
         loop {
-            if !self.retries.is_empty() {
+            if self.kept() > 0 {
                 self.restart_due();
             }
             let limit = self.work.input.rule.timeout;
             let mut call =
-                |delivery, before| (self.call)(self.f.clone(), delivery, before, self.id, self.timeouts.take(limit));
+                |delivery, earlier| (self.call)(self.f.clone(), delivery, earlier, self.id, self.timeouts.take(limit));
             match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     if let Some(timeout) = attempt.timeout.take() {
@@ -195,22 +199,28 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
                     match result {
                         Ok((value, call)) => {
                             delivery.handle().call_succeeded(call);
-                            self.succeeded(&mut delivery, attempt.before.as_deref());
+                            self.succeeded(&mut delivery, attempt.earlier.take());
                             let finished = finish(delivery, value);
                             self.work.release(queue);
                             return Poll::Ready(Some(Ok(finished)));
                         }
-                        Err(failure) => self.failed(delivery, attempt.before.as_deref().copied(), *failure, queue),
+                        Err(failure) => self.failed(delivery, attempt.earlier.take(), *failure, queue),
                     }
                 }
-                Poll::Ready(None) if self.retries.is_empty() => return Poll::Ready(None),
+                Poll::Ready(None) if self.kept() == 0 => return Poll::Ready(None),
                 idle => {
                     if idle.is_ready() {
                         self.retries.source_ended();
                     }
-                    if self.retries.is_empty() || self.retries.poll_due(self.work.has_slot(), cx).is_pending() {
-                        ready!(self.work.poll_standstill(self.retries.len(), self.has_timed_out, cx));
+                    if self.kept() == 0 || self.poll_due(cx).is_pending() {
+                        let kept = KeptItems {
+                            retries: self.retries.len(),
+                            refused: self.refused.len(),
+                            has_timed_out: self.has_timed_out,
+                        };
+                        ready!(self.work.poll_standstill(kept, cx));
                         self.retries.give_back();
+                        self.refused.give_back();
                         return Poll::Ready(None);
                     }
                 }
@@ -218,22 +228,60 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         }
     }
 
+    /// How many deliveries wait for another call.
     #[inline]
-    fn succeeded(&mut self, delivery: &mut Delivery<T>, before: Option<&BeforeRetries>) {
+    fn kept(&self) -> usize {
+        self.retries.len() + self.refused.len()
+    }
+
+    /// Waits until one of those deliveries may be due.
+    fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.retries.is_empty() && self.retries.poll_due(self.work.has_slot(), cx).is_ready() {
+            return Poll::Ready(());
+        }
+        self.refused.poll_due(cx)
+    }
+
+    #[inline]
+    fn succeeded(&mut self, delivery: &mut Delivery<T>, earlier: Option<Box<EarlierCalls>>) {
         self.retries.succeeded();
-        if let Some(before) = before {
+        self.refused.succeeded();
+        let Some(earlier) = earlier else { return };
+        if let Some(before) = earlier.before {
             before.restore(delivery);
-            delivery.recovered();
+        }
+        if let Some(overload) = earlier.overload {
+            overload.accepted(Instant::now());
         }
     }
 
     fn failed(
+        &mut self,
+        delivery: Delivery<T>,
+        earlier: Option<Box<EarlierCalls>>,
+        (meaning, reason): (Meaning, Reason),
+        queue: BusyQueue,
+    ) {
+        let earlier = earlier.map_or_else(EarlierCalls::default, |earlier| *earlier);
+        match meaning {
+            Meaning::Nack(nack) => self.nack(delivery, earlier.before, (nack, reason), queue),
+            Meaning::Overloaded(retry_after) => {
+                let slot = self.work.hold_slot(&delivery, queue);
+                self.refused.add(delivery, slot, earlier, (reason, retry_after));
+            }
+        }
+    }
+
+    fn nack(
         &mut self,
         mut delivery: Delivery<T>,
         before: Option<BeforeRetries>,
         (mut nack, reason): (Nack, Reason),
         queue: BusyQueue,
     ) {
+        if self.work.input.role == StepRole::Handles {
+            delivery.draw_pause();
+        }
         // `handle` retries only parts in place. No step follows it, so a whole record can be redelivered.
         if self.work.input.role == StepRole::Handles && !delivery.is_part() {
             drop(delivery.nack_in_place(self.id, nack, reason, RetryPlace::Stream));
@@ -256,10 +304,14 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         let now = Instant::now();
         let limit = self.work.input.rule.timeout;
         let mut call =
-            |delivery, before| (self.call)(self.f.clone(), delivery, before, self.id, self.timeouts.take(limit));
+            |delivery, earlier| (self.call)(self.f.clone(), delivery, earlier, self.id, self.timeouts.take(limit));
+        self.refused.end_pauses(&mut self.work, &mut call);
         while let Some(due) = self.retries.next(self.work.has_slot(), now) {
             match due {
-                Due::Again(delivery, before, queue) => self.work.retry(delivery, before, queue, &mut call),
+                Due::Again(delivery, before, queue) => {
+                    let earlier = EarlierCalls { before: Some(before), overload: None };
+                    self.work.retry(delivery, earlier, queue, &mut call);
+                }
                 Due::GivenBack(queue) => self.work.release(queue),
             }
         }

@@ -35,17 +35,17 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Awaited, BeforeRetries, Frontiers, Moment, OpenRead, Outcome, Polled, ShardStanding, StepInput, StepRole,
+            Awaited, EarlierCalls, Frontiers, Moment, OpenRead, Outcome, Polled, ShardStanding, StepInput, StepRole,
             admit_start, cancel_calls, leave_without_call, poll_scope,
         },
     },
     util::timer::Timer,
 };
 
-/// Makes the future of a delivery. A retry also gets what the delivery was before its first failure.
-pub(super) trait MakeFuture<T, Fut>: FnMut(Delivery<T>, Option<Box<BeforeRetries>>) -> Fut {}
+/// Makes the future of a delivery. A retry also gets what the earlier calls have left.
+pub(super) trait MakeFuture<T, Fut>: FnMut(Delivery<T>, Option<Box<EarlierCalls>>) -> Fut {}
 
-impl<T, Fut, F: FnMut(Delivery<T>, Option<Box<BeforeRetries>>) -> Fut> MakeFuture<T, Fut> for F {}
+impl<T, Fut, F: FnMut(Delivery<T>, Option<Box<EarlierCalls>>) -> Fut> MakeFuture<T, Fut> for F {}
 
 /// The futures of one step, and the deliveries that wait for one.
 pub(super) struct KeyedWork<T, Fut> {
@@ -61,6 +61,23 @@ pub(super) struct KeyedWork<T, Fut> {
 
 /// The output of a future, with the queue of its delivery.
 type Finished<Fut> = (<Fut as Future>::Output, BusyQueue);
+
+/// The slot and the queue of a delivery between two of its futures.
+#[must_use]
+pub(super) struct HeldSlot {
+    shard: ShardIndex,
+    queue: BusyQueue,
+}
+
+/// The deliveries that wait with the caller for another future.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct KeptItems {
+    pub(super) retries: usize,
+    /// How many wait in a [`HeldSlot`].
+    pub(super) refused: usize,
+    /// The last failure was a timeout.
+    pub(super) has_timed_out: bool,
+}
 
 /// A future with the settlement of its delivery.
 #[pin_project]
@@ -145,17 +162,41 @@ impl<T, Fut> KeyedWork<T, Fut> {
     pub(super) fn retry(
         &mut self,
         delivery: Delivery<T>,
-        before: BeforeRetries,
+        earlier: EarlierCalls,
         queue: BusyQueue,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
         let shard = self.slots.enter(delivery.handle());
-        let start = Start::Retry(Box::new(before), queue);
+        let start = Start::Retry(Box::new(earlier), queue);
         if self.slots.allows(shard) && !self.slots.is_awaited_by_others(shard) {
             self.start(shard, delivery, start, f);
         } else {
             self.wait_for_slot(shard, Ready::new(delivery, start));
         }
+    }
+
+    /// Keeps the slot and the queue of a delivery whose future has just finished. Call this before the next poll.
+    pub(super) fn hold_slot(&mut self, delivery: &Delivery<T>, queue: BusyQueue) -> HeldSlot {
+        HeldSlot { shard: self.slots.take_back(delivery.handle()), queue }
+    }
+
+    /// Starts another future for a delivery in the slot that it holds.
+    pub(super) fn restart(
+        &mut self,
+        slot: HeldSlot,
+        delivery: Delivery<T>,
+        earlier: EarlierCalls,
+        f: &mut impl MakeFuture<T, Fut>,
+    ) {
+        let work = OpenRead::of(delivery.handle());
+        let future = f(delivery, Some(Box::new(earlier)));
+        self.running.push(TrackedWork { future, settlement: slot.queue, shard: slot.shard, _work: work });
+    }
+
+    /// Frees the slot and the queue of a delivery that gets no other future.
+    pub(super) fn free_slot(&mut self, slot: HeldSlot) {
+        self.slots.release(slot.shard);
+        self.release(slot.queue);
     }
 
     /// The next future that finishes, or the next error of the source. `poll_source` may get a resequencer to poll
@@ -352,14 +393,14 @@ impl<T, Fut> KeyedWork<T, Fut> {
     }
 
     /// Ready once the step has made no progress for too long after the end of the input. Its futures are cancelled
-    /// then, and the step has ended (B9). Call it whenever the step is pending, with the `retries` that the caller
-    /// keeps, and whether the last failure was a timeout.
-    pub(super) fn poll_standstill(&mut self, retries: usize, has_timed_out: bool, cx: &mut Context<'_>) -> Poll<()> {
+    /// then, and the step has ended (B9). Call it whenever the step is pending, with what the caller keeps.
+    pub(super) fn poll_standstill(&mut self, kept: KeptItems, cx: &mut Context<'_>) -> Poll<()> {
         if self.input.is_open() {
             self.input.overtime.end();
             return Poll::Pending;
         }
-        let calls = self.running.len() + retries;
+        let KeptItems { retries, refused, has_timed_out } = kept;
+        let calls = self.running.len() + retries + refused;
         let awaited = if poll_scope::is_held_back() {
             Awaited::LaterStep
         } else if !self.input.has_ended && self.slots.has_free() && self.waiting() == 0 {
@@ -367,6 +408,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
             Awaited::EarlierStep
         } else if retries > 0 && self.input.role == StepRole::Handles {
             Awaited::RetriesOfHandle
+        } else if refused > 0 {
+            Awaited::OverloadedSink
         } else if calls > 0 && self.input.role == StepRole::Handles {
             Awaited::CallsOfHandle { has_more: self.waiting() > 0 || !self.input.has_ended }
         } else if calls > 0 {
@@ -468,17 +511,17 @@ impl<T, Fut> KeyedWork<T, Fut> {
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "a call would copy each delivery, and branch on a known `Start`")]
     fn start(&mut self, shard: ShardIndex, mut delivery: Delivery<T>, start: Start, f: &mut impl MakeFuture<T, Fut>) {
-        let (settlement, before) = match start {
+        let (settlement, earlier) = match start {
             Start::Keyless => (None, None),
             Start::InQueue(queue) => {
                 self.keys.overtaking.note_start(queue, &delivery);
                 (Some(delivery.settlement(&self.keys.watch, queue)), None)
             }
-            Start::Retry(before, queue) => (queue, Some(before)),
+            Start::Retry(earlier, queue) => (queue, Some(earlier)),
         };
         let work = OpenRead::of(delivery.handle());
         self.slots.take(shard, delivery.handle().key().ticket);
-        self.running.push(TrackedWork { future: f(delivery, before), settlement, shard, _work: work });
+        self.running.push(TrackedWork { future: f(delivery, earlier), settlement, shard, _work: work });
     }
 
     /// Lets a delivery go on if its queue is free, else queues it. The step may have asked for none, as it `is_full`.

@@ -55,6 +55,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// | `Err(error)` | The record is redelivered after a pause, up to [`max_attempts`](crate::KinesisStream::max_attempts). The reason is the error with all its causes. |
     /// | [`HandlerError::reject`](crate::HandlerError::reject) | The record is given up at once. |
     /// | [`HandlerError::unavailable`](crate::HandlerError::unavailable) | Delivery pauses until a probe succeeds, and no attempt is spent. |
+    /// | [`HandlerError::overloaded`](crate::HandlerError::overloaded) | The call is repeated after a pause, during which it counts among the `n` calls. No attempt is spent. |
     ///
     /// The error may be any `std::error::Error`, that of `anyhow`, a `Box<dyn Error>` or a text. A
     /// [part of a record](Delivery::split) that fails is retried alone, as in [`map_retrying`](Self::map_retrying).
@@ -134,7 +135,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///   [`retry_backoff`](crate::KinesisStream::retry_backoff). Other items continue meanwhile.
     /// - Each item has [`max_attempts`](crate::KinesisStream::max_attempts). After the last one its whole record is
     ///   given up, with that error as the reason. Once a call succeeds, its failures do not count against later steps.
-    /// - `f` and its errors are those of [`handle`](Self::handle), so it can reject a record or report an outage.
+    /// - `f` and its errors are those of [`handle`](Self::handle), so it can reject a record, or report an outage or
+    ///   overload.
     /// - A pause of the shard, a close, a hand-over or a lost lease ends the retries, and nacks the record.
     /// - A bounded read waits for the calls and retries.
     /// - The shards share the `n` calls, as in [`handle`](Self::handle).

@@ -10,7 +10,9 @@
 //! lifetime, and the compiler could not prove that a pipeline with such a handler is `Send`.
 
 pub(crate) mod batch_failures;
+mod batch_overload;
 pub(crate) mod batch_parts;
+mod call_size;
 mod halving;
 mod part_retries;
 pub(crate) mod trials;
@@ -33,12 +35,14 @@ use tokio::time::Instant;
 use self::{
     batch_failures::{BatchFailures, CallAnswer},
     batch_parts::{BatchParts, NextStep, WriteLimits},
+    call_size::LargestCall,
     halving::HalvingPace,
     part_retries::PartRetries,
 };
 use super::{
     batches::{Batches, Taker, batch::Batch, batch_builder::Grouping},
     order::overtaking::Overtaking,
+    overload_queue::OverloadQueue,
 };
 use crate::{
     config::{
@@ -75,6 +79,7 @@ where
     /// |---|---|
     /// | `Ok(())`, `Ok(BatchFailures::none())` | all records are acknowledged |
     /// | `Ok(vec![3, 7])`, `Ok(failures)` | these records are nacked or rejected, all others are acknowledged |
+    /// | `Ok(failures)` with [`overloaded`](BatchFailures::overloaded) items | these get another call after a pause, and no attempt is spent |
     /// | `Ok(BatchFailures::all(reason))` | all records are nacked: no smaller batch would help |
     /// | `Ok(BatchFailures::unavailable(reason))` | all are nacked, no attempt is spent, and delivery pauses |
     /// | `Err(error)` | something in the batch is wrong: it is halved |
@@ -166,6 +171,8 @@ where
             busy: HashSet::new(),
             running: FuturesUnordered::new(),
             resting: VecDeque::new(),
+            refused: OverloadQueue::new(),
+            largest_call: LargestCall::default(),
             pace: HalvingPace::default(),
             blocked: HashMap::new(),
             retries: PartRetries::new(),
@@ -214,10 +221,13 @@ struct Calls<T, F, Fut> {
     /// The limits of a sink of the library, which changes them after a conflict. Such a sink also accepts a batch that
     /// [is a trial](Batch::is_trial).
     own_limits: Option<Arc<Mutex<WriteLimits>>>,
-    /// The shards with a batch that is running or resting, by serial number, unless it wants the next one for a trial.
+    /// The shards with an unfinished batch, by serial number, unless it wants the next one for a trial.
     busy: HashSet<usize>,
     running: FuturesUnordered<HandlerCall<T, Fut>>,
     resting: VecDeque<RestingBatch<T>>,
+    /// The batches that keep their slots while the sink is overloaded, each with its shard.
+    refused: OverloadQueue<(usize, BatchParts<T>)>,
+    largest_call: LargestCall,
     pace: HalvingPace,
     /// Shards of which a record was nacked although its batches are to be in order.
     blocked: HashMap<usize, RecordKey>,
@@ -330,6 +340,7 @@ impl<T, F, Fut> Calls<T, F, Fut> {
     fn cancel(&mut self) {
         self.running.clear();
         self.resting.clear();
+        self.refused.clear();
         self.retries.clear();
     }
 }
@@ -343,12 +354,16 @@ where
         self.own_limits.as_ref().map_or(WriteLimits { shards: self.n, items: usize::MAX }, |limits| *lock(limits))
     }
 
+    fn taken_slots(&self) -> usize {
+        self.running.len() + self.refused.len()
+    }
+
     fn has_room(&self) -> bool {
-        self.running.len() < self.limits().shards
+        self.taken_slots() < self.limits().shards
     }
 
     fn is_idle(&self) -> bool {
-        self.running.is_empty() && self.resting.is_empty()
+        self.taken_slots() == 0 && self.resting.is_empty()
     }
 
     /// Starts a batch of a free shard.
@@ -399,6 +414,9 @@ where
         if let Some((failed, pause)) = parts.take_failed() {
             self.retries.add(failed, pause);
         }
+        if let Some(pause) = parts.take_overload_pause(&mut self.largest_call, now) {
+            return self.refused.add((shard, parts), pause, now);
+        }
         if !self.has_room() && !parts.is_leaving() {
             return self.resting.push_back(RestingBatch { shard, parts, until: now });
         }
@@ -408,7 +426,7 @@ where
             return self.resting.push_back(RestingBatch { shard, parts, until });
         }
         let items = self.limits().items;
-        match parts.next(items) {
+        match parts.next(items, self.largest_call) {
             NextStep::Call(part) => {
                 let watch = part.deliveries.first().map(|first| WatchedCalls::of(first.handle()));
                 let future = poll_scope::cleared(|| catch_unwind(AssertUnwindSafe(|| (self.handler)(part))));
@@ -434,6 +452,25 @@ where
         }
     }
 
+    /// Goes on with a batch whose call has finished.
+    fn finish_call(&mut self, shard: usize, parts: BatchParts<T>, has_succeeded: bool, now: Instant) {
+        self.retries.called(has_succeeded);
+        if has_succeeded {
+            self.pace = HalvingPace::default();
+            if let Some((other, mut refused)) = self.refused.take_turn(now) {
+                refused.take_turn(now);
+                self.end_pause(other, refused, now);
+            }
+        }
+        self.advance(shard, parts);
+    }
+
+    /// Goes on with a batch that an overloaded sink has refused, in the slot that it has kept.
+    fn end_pause(&mut self, shard: usize, mut parts: BatchParts<T>, now: Instant) {
+        parts.review_refused(now);
+        self.advance(shard, parts);
+    }
+
     /// Goes on with the resting batches that `which` chooses. The others keep their order.
     fn wake(&mut self, which: impl Fn(&Self, &RestingBatch<T>) -> bool) {
         for _ in 0..self.resting.len() {
@@ -456,7 +493,7 @@ where
         deadline: Option<Instant>,
         now: Instant,
     ) -> Poll<()> {
-        let due = [self.retries.due_at(), deadline].into_iter().flatten().min();
+        let due = [self.retries.due_at(), self.refused.due_at(), deadline].into_iter().flatten().min();
         if !has_waiting && self.resting.is_empty() && due.is_none() {
             return Poll::Pending;
         }
@@ -489,11 +526,11 @@ where
             // 3. A call that has finished frees its slot and its shard, which decide what batch can be taken.
             let finished = poll_scope::cleared(|| self.calls.running.poll_next_unpin(cx));
             if let Poll::Ready(Some(Some((shard, parts, has_succeeded)))) = finished {
-                *self.quiet_since = None;
-                if has_succeeded {
-                    self.calls.pace = HalvingPace::default();
+                // A sink that refuses everything must not keep the step from ending.
+                if has_succeeded || !parts.is_refused() {
+                    *self.quiet_since = None;
                 }
-                self.calls.advance(shard, parts);
+                self.calls.finish_call(shard, parts, has_succeeded, now);
                 continue;
             }
             // 4. The input is polled also while the step is full, so that the calls of earlier steps run on (B11).
@@ -518,6 +555,9 @@ where
             batches.as_mut().nack_leaving();
             calls.retries.nack_leaving();
             calls.wake(|_, batch| batch.parts.is_leaving());
+        }
+        while let Some((shard, parts)) = calls.refused.next(now, |(_, parts)| !parts.review_refused(now)) {
+            calls.end_pause(shard, parts, now);
         }
         calls.retries.take_due(now, |part| batches.as_mut().retry(part));
         calls.wake(|calls, batch| batch.until <= now && calls.has_room());
@@ -556,7 +596,7 @@ where
 
     /// Waits for the next timer. Breaks once the step has to end: after an error, a close or a standstill.
     fn poll_idle(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<ControlFlow<()>> {
-        let has_calls = !self.calls.running.is_empty();
+        let has_calls = self.calls.taken_slots() > 0;
         if has_calls {
             self.batches.as_mut().keep_moving(cx);
         }

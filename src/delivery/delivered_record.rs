@@ -12,6 +12,8 @@ use std::{
     time::Duration,
 };
 
+use tokio::time::Instant;
+
 use crate::{
     config::{
         max_age::TooOld,
@@ -52,6 +54,7 @@ pub(super) struct DeliveredRecord {
     pub(super) record: RecordHolder,
     /// An adapter has taken the delivery out of the order of its shard.
     pub(super) is_regrouped: bool,
+    pub(super) backoff: Backoff,
     /// How many resequencers the delivery has reached.
     pub(super) stage: Stage,
     /// When the subscription delivered the record. A retry in place does not pass the earlier steps again.
@@ -64,6 +67,13 @@ pub(super) struct DeliveredRecord {
     pub(super) settlement: Option<Settlement>,
     /// Tells a test of the handler.
     pub(super) verdict: Option<OpenVerdict>,
+}
+
+/// Whether the pause after a failed attempt has jitter (A7).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Backoff {
+    Fixed,
+    Drawn,
 }
 
 /// Where a record waits for its next attempt.
@@ -103,6 +113,7 @@ impl DeliveredRecord {
     pub(super) fn new(handle: ShardHandle, record: RecordHolder, attempts: u32) -> Self {
         Self {
             is_regrouped: false,
+            backoff: Backoff::Fixed,
             stage: Stage::DELIVERED,
             delivered_at: handle.state.context.sink.now(),
             handle,
@@ -146,9 +157,18 @@ impl DeliveredRecord {
             split.change(|stages| stages.remove(self.stage));
         } else if let Some(history) = self.history {
             self.handle.state.context.sink.recovered(history);
+            self.note_recovery();
         }
         if let Some(settlement) = self.settlement.take() {
             settlement.settled();
+        }
+    }
+
+    /// Tells the watchdog of a success, if the item has spent an attempt before.
+    #[cold]
+    pub(super) fn note_recovery(&self) {
+        if self.attempts > 1 {
+            lock(&self.handle.state.context.watchdog.recoveries).recovered(Instant::now());
         }
     }
 
@@ -228,6 +248,13 @@ impl DeliveredRecord {
             self.attempts = self.attempts.saturating_sub(1);
         }
         let mut decided = decide(nack, self.attempts, self.handle.settings());
+        if self.backoff == Backoff::Drawn
+            && nack.pause().is_none()
+            && let Disposition::Redeliver(pause) = &mut decided
+        {
+            let context = &self.handle.state.context;
+            *pause = context.settings.retries.drawn_backoff(self.attempts, &context.sink.jitter);
+        }
         if let Some(blocked) = self.kept(nack, decided, place).filter(|kept| !kept.is_local()) {
             self.tell_watchdog(nack, decided, &reason, place);
             return blocked;

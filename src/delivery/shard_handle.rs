@@ -41,6 +41,8 @@ pub(crate) enum Notice<'a> {
     /// A handler gets a batch that begins with the record.
     BatchStarted,
     BatchHalved,
+    /// The sink has refused so many items of one call for overload (B13).
+    Overloaded(usize, &'a Reason),
     /// The record with this number has reached a step that keeps order after a later one (A16).
     Overtaken(&'a SequenceNumber),
     /// The sink has answered with success for all up to the record, and settles them later (Z4).
@@ -194,6 +196,7 @@ impl ShardHandle {
         match notice {
             Notice::BatchStarted => shard.count(|counts| counts.batches += 1),
             Notice::BatchHalved => shard.count(|counts| counts.halvings += 1),
+            Notice::Overloaded(items, reason) => shard.overloaded(items, reason),
             Notice::Overtaken(number) => context.warn_of_overtaken_record(&shard.id, number),
             Notice::KeptBySink => shard.kept_by_sink(self.ticket),
             Notice::FailedInSink => shard.failed_in_sink(self.ticket),

@@ -12,6 +12,7 @@
 //!    [`Assignment`] is, and whether the shard is suspended. Nothing notifies it of a change, so it asks again on a
 //!    timer while it holds records. A record that has waited for a slot starts only if [`admit_start`] says so.
 //! 4. **It decides no retry.** It names a [`Nack`] and a [`RetryPlace`], and learns whether the record stays with it.
+//!    What the sink refuses for overload always stays, for the pause that its [`Overload`] gives.
 //! 5. **It judges no wait.** It says which record it waits for, through a [`GapWatch`] or [`ShardHandle::report_wait`],
 //!    and how long it holds records on purpose. The watchdog reports a stall, and ends a wait that cannot end.
 //! 6. **It polls its source also while it is full,** through a [`StepInput`]. If shards share one of its bounds, it
@@ -31,6 +32,7 @@ mod guarded;
 mod hold_back;
 mod input;
 mod late_start;
+mod overload;
 pub(crate) mod poll_scope;
 mod source;
 mod step_retries;
@@ -52,8 +54,9 @@ pub(crate) use crate::{
             hold_back::{MOST_WAITING, StoppedShards},
             input::{Polled, StepInput, StepRole},
             late_start::{Frontiers, Moment, admit_start, leave_without_call},
+            overload::{Overload, OverloadPause},
             poll_scope::FlushRequests,
-            step_retries::BeforeRetries,
+            step_retries::{BeforeRetries, EarlierCalls},
             watched_calls::WatchedCalls,
         },
     },

@@ -5,6 +5,7 @@
 //!   [`script`] of faults and a log of its calls.
 //! - [`quotas`]: the limits and the latency of reads, for a service that applies them.
 //! - [`put_service`]: a service that accepts records as the test plans it.
+//! - [`limit`]: the limit of a sink.
 //! - [`host`]: a runtime with a separate clock.
 //! - [`harness`]: instances, and shorthands for tests.
 
@@ -13,6 +14,7 @@ pub(super) mod counted_listings;
 pub(super) mod harness;
 pub(super) mod host;
 pub(super) mod kinesis;
+pub(super) mod limit;
 pub(super) mod network;
 pub(super) mod put_service;
 pub(super) mod quotas;

@@ -6,7 +6,9 @@
 //! - [`rejections`]: whether nearly all records of a shard are given up,
 //! - [`calls`]: whether the calls for a shard still end,
 //! - [`watch`]: these four for one shard, and the facts that they give,
-//! - [`subscription_watch`]: what holds for all shards.
+//! - [`overloads`]: which records an overloaded sink refuses,
+//! - [`recoveries`]: whether many records succeed only at a retry,
+//! - [`subscription_watch`]: these two, and what else holds for all shards.
 //!
 //! **The watchdog samples, so an ack costs it next to nothing.** Only failures and waits are reported to it.
 
@@ -32,6 +34,8 @@ use crate::{
 
 pub(crate) mod calls;
 pub(crate) mod failed_records;
+pub(crate) mod overloads;
+pub(crate) mod recoveries;
 pub(crate) mod rejections;
 pub(crate) mod subscription_watch;
 pub(crate) mod waits;

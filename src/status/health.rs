@@ -83,7 +83,8 @@ impl HealthLimits {
     ///
     /// A twelfth of it, 25 s by default, applies to a record that keeps failing, that waits for its dead letter, that
     /// holds up an exactly-once sink, or for which a [resequencer](crate::DeliveryStreamExt::resequence) waits at a
-    /// bound. A record may keep failing for at least as long as the [`sink`](Self::sink) may.
+    /// bound. A record may keep failing for at least as long as the [`sink`](Self::sink) may. A record that is
+    /// refused as [overloaded](crate::HandlerError::overloaded) gets 95 s on top of that twelfth.
     pub const fn unsettled(mut self, limit: Duration) -> Self {
         self.unsettled = limit;
         self

@@ -6,7 +6,7 @@ use std::{fmt, time::Duration};
 use crate::{
     config::{
         redelivery::Reason,
-        timing::{QUEUE_PAUSE, SET_WAIT_LIMIT, SILENCE_LIMIT, STALL_LIMIT, UNSETTLED_LIMIT},
+        timing::{OVERLOAD_LIMIT, QUEUE_PAUSE, SET_WAIT_LIMIT, SILENCE_LIMIT, STALL_LIMIT, UNSETTLED_LIMIT},
     },
     error::KinesisError,
     types::id::{SequenceNumber, ShardId},
@@ -38,6 +38,8 @@ pub(crate) enum HeldBy {
     Sink,
     /// The library, until the next attempt.
     Retry,
+    /// A step, while an overloaded sink refuses the record.
+    Overload,
     /// The library, until the dead letter is written.
     DeadLetter,
     /// A fold whose position the sink stores.
@@ -61,6 +63,10 @@ impl fmt::Display for HeldBy {
             Self::Step => write!(f, "the record has not reached the sink, so a step before it holds it. {STEPS}"),
             Self::Sink => f.write_str("the sink has the record and has not answered. Give its calls a timeout"),
             Self::Retry | Self::NextLease => f.write_str("the record waits for its next attempt"),
+            Self::Overload => f.write_str(
+                "the sink keeps refusing the record as overloaded. Raise the limit of the sink. If the record can \
+                 never fit into that limit, `reject` it",
+            ),
             Self::DeadLetter => {
                 f.write_str("the record was given up, and its dead letter is not written. Restore the destination")
             }
@@ -131,6 +137,12 @@ pub(crate) struct Judgement {
 
 /// Judges a record.
 pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement {
+    if record.holder == HeldBy::Overload {
+        // Health compares the time with its limit for any stall.
+        let stalled_for = (record.idle + STALL_LIMIT).saturating_sub(OVERLOAD_LIMIT);
+        let alarm = if stalled_for >= STALL_LIMIT { Alarm::WarnOfStall } else { Alarm::None };
+        return Judgement { record, stalled_for, alarm, outage: None };
+    }
     let may_be_in_set = matches!(record.holder, HeldBy::Fold | HeldBy::Set | HeldBy::NextLease);
     let intended = if may_be_in_set { around.batch_wait + around.fold_wait } else { around.batch_wait };
     let late = record.idle.saturating_sub(intended);
@@ -222,7 +234,7 @@ impl fmt::Display for Judgement {
 mod tests {
     use super::{
         Alarm::{EndSubscription, WarnOfAge, WarnOfStall},
-        HeldBy::{Call, DeadLetter, Fold, NextLease, Program, Retry, Set, Sink, Step},
+        HeldBy::{Call, DeadLetter, Fold, NextLease, Overload, Program, Retry, Set, Sink, Step},
         *,
     };
 
@@ -260,6 +272,8 @@ mod tests {
         // alarm is raised, and whether health is stalled from then on.
         let table = [
             (Program, PLAIN, IDLE, 300, WarnOfAge, false),
+            (Overload, STOPPED, IDLE, 120, WarnOfStall, true),
+            (Overload, EXACT, OLD, 120, WarnOfStall, true),
             (Call, PLAIN, IDLE, 25, WarnOfAge, false),
             (Program, STOPPED, IDLE, 30, WarnOfStall, false),
             (Program, PLAIN, FAILING, 25, WarnOfStall, true),

@@ -327,6 +327,9 @@ pub struct ShardStats {
     /// How often a batch of `process`, or a piece of one, was halved because the handler returned an error for all of
     /// it.
     pub halvings: u64,
+    /// How often the sink has refused an item as [overloaded](crate::HandlerError::overloaded). Each item of a batch
+    /// counts.
+    pub overloaded: u64,
     /// The last error that was reported for this shard, and the time since then.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged_error"))]
     pub last_error: Option<(KinesisError, Duration)>,

@@ -5,6 +5,7 @@
 
 mod failover;
 mod mixed;
+mod nginx;
 mod pager;
 mod process;
 mod quickstart;

@@ -1,4 +1,4 @@
-//! The example `pager` or its troubled copy, with its streams and its lease table.
+//! The example `pager` or one like it, with its streams and its lease table.
 
 use kinesis_stream_testing::{DynamoDb, Emulator};
 use tokio::process::{Child, Command};
@@ -14,8 +14,12 @@ pub(crate) struct Pager {
 
 impl Pager {
     pub(crate) async fn new(example: &'static str) -> Self {
+        Self::with_shards(example, 1).await
+    }
+
+    pub(crate) async fn with_shards(example: &'static str, shards: u32) -> Self {
         let (kinesis, leases) = (Emulator::start(), DynamoDb::start());
-        kinesis.create_stream("quakes", 1).await;
+        kinesis.create_stream("quakes", shards).await;
         kinesis.create_stream("quakes-dead", 1).await;
         leases.create_table("leases", "leaseKey").await;
         Self { example, kinesis, leases, folder: Folder::new() }

@@ -1,4 +1,4 @@
-//! Recipes of the cookbook, run on their printed text. Each file in `recipes/` is one code block of that page.
+//! Recipes of the manual, run on their printed text. Each file in `recipes/` is one code block of a page.
 
 #![expect(clippy::future_not_send, reason = "a recipe is `Send` if the function that it gets is")]
 
@@ -9,6 +9,72 @@ fn the_cookbook_prints_the_recipes_that_these_tests_run() {
         [include_str!("recipes/by_drop.rs"), include_str!("recipes/chunks.rs"), include_str!("recipes/own_sink.rs")]
     {
         assert!(cookbook.contains(&format!("```rust\n{recipe}```")), "the cookbook lacks\n{recipe}");
+    }
+}
+
+#[test]
+fn the_page_on_backpressure_prints_the_recipes_that_these_tests_run() {
+    let (_head, webhook) = include_str!("../../examples/webhook.rs").split_once("\n\n").unwrap();
+    let (webhook, _main) = webhook.split_once("\n#[tokio::main]").unwrap();
+    for recipe in [webhook, include_str!("recipes/bulk.rs"), include_str!("recipes/with_backon.rs")] {
+        let page = include_str!("../../docs/backpressure.md");
+        assert!(page.contains(&format!("\n{recipe}```")), "the page lacks\n{recipe}");
+    }
+}
+
+mod bulk {
+    use std::cell::RefCell;
+
+    use kinesis_stream::testing;
+
+    include!("recipes/bulk.rs");
+
+    // B13
+    #[tokio::test(start_paused = true)]
+    async fn only_a_malformed_item_becomes_a_dead_letter() {
+        let stream = KinesisStream::new("quakes").max_attempts(1).dead_letter_with(async |_| io::Result::Ok(()));
+        let (quakes, _) = testing::subscription(["a", "b", "c"]).stream(stream).await;
+        let stats = quakes.stats_handle();
+        let answers = [(429, vec![]), (200, vec![400, 201, 429]), (503, vec![]), (200, vec![201])];
+        let sizes = RefCell::new(Vec::new());
+        let send = async |batch: &Batch| {
+            sizes.borrow_mut().push(batch.len());
+            Ok(answers[sizes.borrow().len() - 1].clone())
+        };
+        index_all(quakes, send).await.unwrap();
+        assert_eq!(*sizes.borrow(), [3, 3, 1, 1]);
+        let shard = &stats.snapshot().shards[0];
+        assert_eq!((shard.acked, shard.dead_letters, shard.overloaded), (2, 1, 4));
+    }
+}
+
+mod with_backon {
+    use futures::future::join;
+    use kinesis_stream::testing;
+    use tokio::time::{Instant, timeout};
+
+    include!("recipes/with_backon.rs");
+
+    // B13
+    #[tokio::test(start_paused = true)]
+    async fn refusals_use_no_attempt_and_do_not_prevent_a_close() {
+        let stream = KinesisStream::new("quakes").max_attempts(1);
+        let (quakes, _) = testing::subscription(["late", "never"]).stream(stream).await;
+        let stats = quakes.stats_handle();
+        let closer = quakes.closer();
+        let start = Instant::now();
+        let send = async |quake: &[u8]| {
+            let is_accepted = quake == b"late" && start.elapsed() > Duration::from_secs(1);
+            if is_accepted { Ok(()) } else { Err(io::ErrorKind::QuotaExceeded.into()) }
+        };
+        let work = quakes.for_each_concurrent(8, |quake| write(quake.unwrap(), &send));
+        let close = async {
+            sleep(Duration::from_secs(3)).await;
+            closer.close().await
+        };
+        timeout(Duration::from_secs(28), join(work, close)).await.unwrap();
+        let shard = &stats.snapshot().shards[0];
+        assert_eq!((shard.acked, shard.spent), (1, 0));
     }
 }
 

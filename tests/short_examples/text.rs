@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 const QUICKSTART: &str = include_str!("../../examples/quickstart.rs");
 const PAGER: &str = include_str!("../../examples/pager.rs");
-const EXAMPLES: [(&str, &str); 9] = [
+const EXAMPLES: [(&str, &str); 10] = [
     ("quickstart", QUICKSTART),
     ("pager", PAGER),
     ("logs_to_files", include_str!("../../examples/logs_to_files.rs")),
@@ -14,6 +14,7 @@ const EXAMPLES: [(&str, &str); 9] = [
     ("sqlx", include_str!("../../examples/sqlx.rs")),
     ("http_publisher", include_str!("../../examples/http_publisher.rs")),
     ("traced_consumer", include_str!("../../examples/traced_consumer.rs")),
+    ("webhook", include_str!("../../examples/webhook.rs")),
 ];
 
 /// The lines of the first code block with this tag.
@@ -37,8 +38,8 @@ fn imports(example: &str) -> BTreeSet<String> {
     ];
     let tables = manifests.into_iter().flat_map(|manifest| manifest.split("\n["));
     let tables = tables.filter(|table| table.starts_with("dependencies]") || table.starts_with("dev-dependencies]"));
-    // These manifests have neither driver.
-    let available = crates(tables.flat_map(str::lines).chain(["mysql_async = ", "sqlx = "]));
+    // These manifests lack the clients of the examples that are built only as copies.
+    let available = crates(tables.flat_map(str::lines).chain(["mysql_async = ", "reqwest = ", "sqlx = "]));
     let code: Vec<&str> = example.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let mut named = BTreeSet::new();
     for statement in code.join(" ").split(';') {

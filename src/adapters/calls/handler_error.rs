@@ -1,14 +1,15 @@
-//! What the error of a user's function means for its record (A14, B9): pure.
+//! What the error of a user's function means for its record (A14, B9, B13): pure.
 
-use std::{error::Error, fmt, iter};
+use std::{error::Error, fmt, iter, time::Duration};
 
 use crate::{config::redelivery::Reason, delivery::step::Nack, error::chain::Chain};
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
 /// An error with which the function of [`handle`](crate::DeliveryStreamExt::handle) or
-/// [`map_retrying`](crate::DeliveryStreamExt::map_retrying) rejects its record or reports an outage. Every other error
-/// spends an attempt.
+/// [`map_retrying`](crate::DeliveryStreamExt::map_retrying) rejects its record, or reports an outage or overload.
+/// Every other error spends an attempt. The handler of [`process`](crate::Batches::process) has to answer with
+/// [`BatchFailures`](crate::BatchFailures) instead.
 ///
 /// A `HandlerError` keeps its meaning inside of another error, such as that of `anyhow`, as long as it remains a
 /// [`source`](Error::source).
@@ -36,20 +37,72 @@ pub struct HandlerError(Marked);
 /// source.
 #[derive(Debug)]
 struct Marked {
-    nack: Nack,
+    meaning: Meaning,
     reason: AnyError,
+}
+
+/// What follows from a call that has not succeeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Meaning {
+    Nack(Nack),
+    /// The call is repeated, after this time at the earliest.
+    Overloaded(Duration),
 }
 
 impl HandlerError {
     /// No attempt can help the record, so it is given up at once, as by [`Delivery::reject`](crate::Delivery::reject).
     pub fn reject(reason: impl Into<AnyError>) -> Self {
-        Self(Marked { nack: Nack::Reject, reason: reason.into() })
+        Self(Marked { meaning: Meaning::Nack(Nack::Reject), reason: reason.into() })
     }
 
     /// The service is down. No attempt is spent and delivery pauses, as by
     /// [`Delivery::unavailable`](crate::Delivery::unavailable).
     pub fn unavailable(reason: impl Into<AnyError>) -> Self {
-        Self(Marked { nack: Nack::Unavailable, reason: reason.into() })
+        Self(Marked { meaning: Meaning::Nack(Nack::Unavailable), reason: reason.into() })
+    }
+
+    /// The service works, but refuses what exceeds its limit, as with the HTTP status 429. No attempt is spent, and the
+    /// refusal counts neither towards an outage nor against the record.
+    ///
+    /// The function is called again after a pause that doubles from 0.1 s to 4 s, with jitter. Meanwhile the item keeps
+    /// its place among the `n` calls and in the order of its key, which slows the consumer down to the limit. So do not
+    /// use this for the limit of one tenant: its items would take all `n` calls.
+    ///
+    /// A `timeout` limits each call, and not the pauses. A close, a hand-over, a seek or a [`Pauser`](crate::Pauser)
+    /// ends the wait within a second, and nacks the record. [`max_age`](crate::KinesisStream::max_age) still applies. A
+    /// record that is refused for minutes is reported as a [stall](crate::Stall::Unsettled).
+    ///
+    /// ```
+    /// use kinesis_stream::prelude::*;
+    /// # async fn post(quake: &[u8]) -> std::io::Result<u16> { Ok(200) }
+    ///
+    /// async fn notify(quake: &Delivery) -> anyhow::Result<()> {
+    ///     match post(quake.payload()).await? {
+    ///         200..300 => Ok(()),
+    ///         429 => Err(HandlerError::overloaded("too many requests").into()),
+    ///         status => anyhow::bail!("status {status}"),
+    ///     }
+    /// }
+    /// ```
+    pub fn overloaded(reason: impl Into<AnyError>) -> Self {
+        Self(Marked { meaning: Meaning::Overloaded(Duration::ZERO), reason: reason.into() })
+    }
+
+    /// Makes the pause after an [`overloaded`](Self::overloaded) error at least this long, as a server asks with the
+    /// header `Retry-After`. More than five minutes count as five. This has no effect on any other error.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// let error = kinesis_stream::HandlerError::overloaded("too many requests").retry_after(Duration::from_secs(2));
+    /// assert!(error.is_overloaded());
+    /// ```
+    #[must_use]
+    pub fn retry_after(mut self, pause: Duration) -> Self {
+        if self.is_overloaded() {
+            self.0.meaning = Meaning::Overloaded(pause);
+        }
+        self
     }
 
     /// Whether [`reject`](Self::reject) has made this error. A unit test can check its function with this:
@@ -70,7 +123,7 @@ impl HandlerError {
     /// ```
     #[must_use]
     pub fn is_reject(&self) -> bool {
-        self.0.nack == Nack::Reject
+        self.0.meaning == Meaning::Nack(Nack::Reject)
     }
 
     /// Whether [`unavailable`](Self::unavailable) has made this error.
@@ -80,13 +133,27 @@ impl HandlerError {
     /// ```
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
-        self.0.nack == Nack::Unavailable
+        self.0.meaning == Meaning::Nack(Nack::Unavailable)
+    }
+
+    /// Whether [`overloaded`](Self::overloaded) has made this error.
+    ///
+    /// ```
+    /// assert!(kinesis_stream::HandlerError::overloaded("too many requests").is_overloaded());
+    /// ```
+    #[must_use]
+    pub fn is_overloaded(&self) -> bool {
+        matches!(self.0.meaning, Meaning::Overloaded(_))
     }
 }
 
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_reject() { "rejected" } else { "unavailable" })
+        f.write_str(match self.0.meaning {
+            Meaning::Nack(Nack::Reject) => "rejected",
+            Meaning::Nack(_) => "unavailable",
+            Meaning::Overloaded(_) => "overloaded",
+        })
     }
 }
 
@@ -130,12 +197,12 @@ impl FunctionError<()> for Box<dyn Error> {
     }
 }
 
-/// The nack that an error asks for, with its whole chain as the reason.
-pub(super) fn nack_for(error: &(dyn Error + 'static)) -> (Nack, Reason) {
+/// What an error means, with its whole chain as the reason.
+pub(super) fn meaning_of(error: &(dyn Error + 'static)) -> (Meaning, Reason) {
     let marked = iter::successors(Some(error), |error| (*error).source()).find_map(<dyn Error>::downcast_ref::<Marked>);
     // The word that a `HandlerError` adds says nothing new in a dead letter or in the log.
     let shown = error.source().filter(|source| source.is::<Marked>()).unwrap_or(error);
-    (marked.map_or(Nack::Retry(None), |marked| marked.nack), Reason::because(Chain(shown)))
+    (marked.map_or(Meaning::Nack(Nack::Retry(None)), |marked| marked.meaning), Reason::because(Chain(shown)))
 }
 
 #[cfg(test)]
@@ -154,9 +221,9 @@ mod tests {
         Handler(HandlerError),
     }
 
-    fn of<Kind>(error: impl FunctionError<Kind>) -> (Nack, String) {
-        let (nack, reason) = nack_for(&*error.into_error());
-        (nack, reason.to_string())
+    fn of<Kind>(error: impl FunctionError<Kind>) -> (Meaning, String) {
+        let (meaning, reason) = meaning_of(&*error.into_error());
+        (meaning, reason.to_string())
     }
 
     // B9
@@ -176,7 +243,16 @@ mod tests {
             (of(anyhow!(HandlerError::reject("empty")).context("order 7")), Nack::Reject, "order 7: rejected: empty"),
         ];
         for (found, nack, reason) in table {
-            assert_eq!(found, (nack, reason.to_owned()));
+            assert_eq!(found, (Meaning::Nack(nack), reason.to_owned()));
         }
+    }
+
+    // B13
+    #[test]
+    fn only_an_overload_has_the_pause_that_the_server_asks_for() {
+        let pause = Duration::from_secs(2);
+        let wrapped = anyhow!(HandlerError::overloaded("429").retry_after(pause)).context("order 7");
+        assert_eq!(of(wrapped), (Meaning::Overloaded(pause), "order 7: overloaded: 429".to_owned()));
+        assert_eq!(of(HandlerError::reject("empty").retry_after(pause)).0, Meaning::Nack(Nack::Reject));
     }
 }

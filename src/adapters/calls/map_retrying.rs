@@ -67,7 +67,7 @@ where
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (0, self.calls.work.most(&self.source).and_then(|most| most.checked_add(self.calls.retries.len())))
+        (0, self.calls.work.most(&self.source).and_then(|most| most.checked_add(self.calls.kept())))
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 use futures::{Stream, stream::FusedStream};
 use pin_project::{pin_project, pinned_drop};
 
-use super::{KeyedWork, key_order::QueueBy};
+use super::{KeptItems, KeyedWork, key_order::QueueBy};
 use crate::{
     adapters::order::resequencer::Resequencer,
     delivery::{
@@ -129,7 +129,7 @@ where
                 return Poll::Ready(result);
             }
         }
-        this.work.poll_standstill(0, false, cx).map(|()| None)
+        this.work.poll_standstill(KeptItems::default(), cx).map(|()| None)
     }
 
     /// There is no lower bound, because deliveries may still be given back without a result.

@@ -246,6 +246,15 @@ impl<I> Slots<I> {
         }
     }
 
+    /// Takes the slot back that the call for this record has just freed, because its sink is overloaded.
+    pub(super) fn take_back(&mut self, record: &ShardHandle) -> ShardIndex {
+        let index = self.enter(record);
+        self.take(index, record.key().ticket);
+        // More slots would not help, so no warning may advise them.
+        self.kept = KeptSlot::Unwanted;
+        index
+    }
+
     /// Notes that the step can start nothing more. If it `is_held_back`, its items do not wait for a slot.
     pub(super) fn note_idle(&mut self, is_held_back: bool) {
         if is_held_back {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::delivery::{
     Delivery,
-    step::{Assignment, BeforeRetries, BufferedDelivery, OutcomeWatch, ShardHandle, ShardStanding, TrackedOutcome},
+    step::{Assignment, BufferedDelivery, EarlierCalls, OutcomeWatch, ShardHandle, ShardStanding, TrackedOutcome},
 };
 
 /// The queue that a delivery keeps busy until it is released. None without a key.
@@ -48,7 +48,7 @@ pub(super) enum Start {
     /// The first future of the delivery, which has made this queue busy.
     InQueue(u64),
     /// A retry, for which the queue has stayed busy.
-    Retry(Box<BeforeRetries>, BusyQueue),
+    Retry(Box<EarlierCalls>, BusyQueue),
 }
 
 /// A delivery that waits only for a slot. Dropping it nacks the delivery.

@@ -11,16 +11,18 @@ use crate::{config::redelivery::Reason, delivery::step::Nack};
 /// ```
 /// use kinesis_stream::{Batch, BatchFailures};
 ///
-/// /// The database says of each row whether it took it, and whether another attempt can help.
+/// /// The service answers with an HTTP status for each row.
 /// async fn insert(batch: &Batch) -> std::io::Result<BatchFailures> {
-///     # async fn send(rows: Vec<&[u8]>) -> std::io::Result<Vec<Result<(), (bool, String)>>> { Ok(Vec::new()) }
-///     let results = send(batch.payloads().map(|payload| payload.as_ref()).collect()).await?;
+///     # async fn send(rows: Vec<&[u8]>) -> std::io::Result<Vec<u16>> { Ok(Vec::new()) }
+///     let statuses = send(batch.payloads().map(|payload| payload.as_ref()).collect()).await?;
 ///     let mut failures = BatchFailures::none();
-///     for (index, result) in results.into_iter().enumerate() {
-///         match result {
-///             Ok(()) => {}
-///             Err((true, busy)) => failures.retry(index, busy),
-///             Err((false, refused)) => failures.reject(index, refused),
+///     for index in 0..batch.len() {
+///         match statuses.get(index) {
+///             Some(200..300) => {}
+///             Some(400) => failures.reject(index, "the row is malformed"),
+///             Some(429) => failures.overloaded(index, "too many requests"),
+///             Some(status) => failures.retry(index, format!("status {status}")),
+///             None => failures.retry(index, "the response lacks the row"),
 ///         }
 ///     }
 ///     Ok(failures)
@@ -62,6 +64,7 @@ const NACKED: RecordEnd = RecordEnd::Failed(Nack::Retry(None), Reason::Nacked);
 pub(super) enum RecordEnd {
     Done,
     Failed(Nack, Reason),
+    Overloaded(Reason),
 }
 
 impl RecordEnd {
@@ -96,6 +99,11 @@ impl AfterCall {
         }
     }
 
+    /// Whether the sink has refused a record for overload.
+    pub(super) fn is_overloaded(&self) -> bool {
+        matches!(self, Self::Settle(ends) if ends.iter().any(|end| matches!(end, RecordEnd::Overloaded(_))))
+    }
+
     /// Whether a record is not done.
     pub(super) fn has_failed(&self) -> bool {
         !matches!(self, Self::Settle(ends) if ends.iter().all(|end| *end == RecordEnd::Done))
@@ -122,7 +130,7 @@ impl BatchFailures {
     }
 
     /// The record at this index failed and is nacked, as [`Delivery::nack_because`](crate::Delivery::nack_because)
-    /// does.
+    /// does. That spends an attempt, so use [`overloaded`](Self::overloaded) if the sink is merely at its limit.
     pub fn retry(&mut self, index: usize, reason: impl Display) {
         self.by_index.insert(index, RecordEnd::because(Nack::Retry(None), reason));
     }
@@ -130,6 +138,31 @@ impl BatchFailures {
     /// The record at this index is rejected, as [`Delivery::reject`](crate::Delivery::reject) does.
     pub fn reject(&mut self, index: usize, reason: impl Display) {
         self.by_index.insert(index, RecordEnd::because(Nack::Reject, reason));
+    }
+
+    /// The sink works, but has refused the item at this index because it exceeds a limit, as with the HTTP status 429.
+    /// No attempt is spent, and the refusal counts neither towards an outage nor against the record.
+    ///
+    /// The handler gets the refused items again before any later batch of their shard, after a pause of up to 0.1 s,
+    /// which doubles up to 4 s while nothing is accepted. Meanwhile the batch counts among the `n` calls, which slows
+    /// the consumer down to the limit. A batch that keeps being refused goes on in smaller calls, since it may exceed
+    /// the burst of the sink.
+    ///
+    /// Later items that the sink has accepted in the same call overtake a refused one. Where order matters, name those
+    /// too. [`HandlerError::overloaded`](crate::HandlerError::overloaded) says what ends the wait.
+    ///
+    /// ```
+    /// use kinesis_stream::{Batch, BatchFailures};
+    ///
+    /// /// The answer if the sink has refused the whole request.
+    /// fn too_many_requests(batch: &Batch) -> BatchFailures {
+    ///     let mut failures = BatchFailures::none();
+    ///     (0..batch.len()).for_each(|index| failures.overloaded(index, "too many requests"));
+    ///     failures
+    /// }
+    /// ```
+    pub fn overloaded(&mut self, index: usize, reason: impl Display) {
+        self.by_index.insert(index, RecordEnd::Overloaded(Reason::because(reason)));
     }
 
     /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then all

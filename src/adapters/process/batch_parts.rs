@@ -3,6 +3,8 @@
 //! **In order, a record that failed stays here for its next attempt.** A redelivery would let later records pass it.
 //! It goes to the stream only once this instance cannot retry it, and then blocks what is behind it.
 //!
+//! **What an overloaded sink refuses goes back to the front of the batch** (B13), and [`BatchOverload`] paces it.
+//!
 //! **A sink that stores positions gets a part only once all before it is settled** (Z4), and a part has whole records.
 //!
 //! **In order, no later record can succeed while one fails,** so `pause_on_outage` would wait out its grace for each
@@ -14,17 +16,22 @@ use tokio::time::Instant;
 
 use super::{
     batch_failures::{AfterCall, CallAnswer, RecordEnd, after_call},
+    batch_overload::{Admission, BatchOverload},
+    call_size::LargestCall,
     halving::Evidence,
     trials::{Trial, TrialEnd, Trials},
 };
 use crate::{
     adapters::batches::batch::Batch,
-    config::timing::{ASSIGNMENT_RECHECK, CLONE_LIMIT, CLONE_RECHECK, LATE_CLONE_RECHECK},
+    config::{
+        redelivery::Reason,
+        timing::{ASSIGNMENT_RECHECK, CLONE_LIMIT, CLONE_RECHECK, LATE_CLONE_RECHECK},
+    },
     delivery::{
         Delivery,
         step::{
-            Assignment, Buffered, Hold, Nack, Notice, Panic, RecordKey, RetryPlace, SinkId, Stage, StepCall, StepId,
-            Tick, Waiter, ack_all, awaited, next_recheck, reason_of_panic,
+            Assignment, Buffered, Hold, Nack, Notice, OverloadPause, Panic, RecordKey, RetryPlace, SinkId, Stage,
+            StepCall, StepId, Tick, Waiter, ack_all, awaited, next_recheck, reason_of_panic,
         },
     },
 };
@@ -51,6 +58,11 @@ pub(super) struct BatchParts<T> {
     retry_at: Option<Instant>,
     /// The parts of the batch that wait for their call, in reverse order: the last element goes next.
     rest: Vec<Buffered<Batch<T>>>,
+    /// The next of those parts is what did not fit into the last call.
+    is_cut: bool,
+    /// What the last call has shown, until `overload` has noted it.
+    admission: Option<Admission>,
+    overload: BatchOverload,
     /// Set with `in_order`.
     sink: Option<SinkId>,
     is_halved: bool,
@@ -87,6 +99,9 @@ impl<T> BatchParts<T> {
             retry: None,
             retry_at: None,
             rest: vec![Buffered::new(batch)],
+            is_cut: false,
+            admission: None,
+            overload: BatchOverload::new(),
             sink,
             is_halved: false,
             evidence: Evidence::default(),
@@ -98,7 +113,7 @@ impl<T> BatchParts<T> {
 
     /// Decides the next step of the batch. Call this once [`settle_call`](Self::settle_call) has the last part. The
     /// next part has at most `items`.
-    pub(super) fn next(&mut self, items: usize) -> NextStep<T> {
+    pub(super) fn next(&mut self, items: usize, largest: LargestCall) -> NextStep<T> {
         if self.must_wait() {
             return NextStep::Pause(ASSIGNMENT_RECHECK);
         }
@@ -117,7 +132,7 @@ impl<T> BatchParts<T> {
                 let is_whole = is_for_position(&failed);
                 let again = tried_again(failed, is_whole);
                 if again.is_empty() {
-                    return self.next(items);
+                    return self.next(items, largest);
                 }
                 again
             }
@@ -130,7 +145,14 @@ impl<T> BatchParts<T> {
             self.nack_rest(part);
             return NextStep::Done;
         }
-        if let Some(at) = cut(&part, items) {
+        let fitting = self.overload.size.items(largest);
+        let cut_at = if is_for_position(&part) || part.len() <= fitting {
+            cut(&part, items.min(fitting))
+        } else {
+            Some(fitting)
+        };
+        self.is_cut = cut_at.is_some();
+        if let Some(at) = cut_at {
             self.rest.push(Buffered::new(part.split_off(at)));
         }
         if let Some(until) = self.wait_for_earlier(&part) {
@@ -202,6 +224,33 @@ impl<T> BatchParts<T> {
         self.retry.take_if(|_| !is_in_order).map(|(failed, pause)| (failed, pause.unwrap_or_default()))
     }
 
+    /// Whether the sink has refused items of the call that has just finished.
+    pub(super) fn is_refused(&self) -> bool {
+        matches!(self.admission, Some(Admission::Limited { .. }))
+    }
+
+    /// Notes what the last call has shown of the sink's limit. Returns the pause for which the batch has to keep its
+    /// slot, if the sink has refused items.
+    pub(super) fn take_overload_pause(&mut self, largest: &mut LargestCall, now: Instant) -> Option<OverloadPause> {
+        self.overload.called(self.admission.take()?, largest, now)
+    }
+
+    /// Notes that a success has ended that pause early.
+    pub(super) fn take_turn(&mut self, now: Instant) {
+        self.overload.take_turn(now);
+    }
+
+    /// Nacks the refused items that may get no other call. Returns whether the batch has to wait out its pause.
+    pub(super) fn review_refused(&mut self, now: Instant) -> bool {
+        let Some(refused) = self.rest.last_mut().map(|part| &mut part.records) else { return false };
+        if self.sink.is_none() || is_for_position(refused) {
+            refused.deliveries.extract_if(.., |part| part.has_failed_sibling()).for_each(Delivery::nack_unseen);
+        }
+        let waits = self.overload.review(refused, now);
+        self.rest.pop_if(|part| part.records.is_empty());
+        waits
+    }
+
     /// Whether no other call follows, because the shard of the batch is leaving.
     pub(super) fn is_leaving(&self) -> bool {
         match (&self.answered, &self.retry) {
@@ -243,14 +292,17 @@ impl<T> BatchParts<T> {
     /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
     /// again. The records of a part that the handler keeps are settled by their drop.
     ///
-    /// In order, a part that failed is awaited for as long as somebody has it: what is behind it may not start.
+    /// In order, a part that failed is awaited for as long as somebody has it: what is behind it may not start. So
+    /// is a part with refused items, whose drop would spend an attempt.
     pub(super) fn settle_call(&mut self) -> Option<Duration> {
         let (then, until) = self.answered.take()?;
+        self.admission = Some(Admission::Unknown);
         let mut part = match Arc::try_unwrap(mem::take(&mut self.called)) {
             Ok(part) => part,
             Err(shared) => {
                 let is_soon = Instant::now() < until;
-                let blocks = self.sink.is_some() && then.has_failed() && shared.assignment() != Assignment::Revoked;
+                let is_needed = self.sink.is_some() && then.has_failed() || then.is_overloaded();
+                let blocks = is_needed && shared.assignment() != Assignment::Revoked;
                 if is_soon || blocks {
                     (self.called, self.answered) = (shared, Some((then, until)));
                     return Some(if is_soon { CLONE_RECHECK } else { LATE_CLONE_RECHECK });
@@ -298,43 +350,104 @@ impl<T> BatchParts<T> {
     /// Settles a part. There is an end for each record.
     fn settle(&mut self, part: Batch<T>, ends: Vec<RecordEnd>) {
         let Ok(part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
-        let (mut done, mut failed, mut pause) = (Vec::with_capacity(part.len()), Batch::default(), Duration::ZERO);
-        let is_poison = self.evidence.called(ends.iter().all(|end| *end == RecordEnd::Done)) && self.sink.is_some();
-        for (mut delivery, end) in part.into_iter().zip(ends) {
-            let RecordEnd::Failed(nack, reason) = end else {
-                if self.is_halved || delivery.is_redelivery() {
-                    delivery.recovered();
+        let admission = Admission::of(&part, &ends);
+        let is_poison = self.finds_poison(&ends);
+        let mut done = Vec::with_capacity(part.len());
+        // The items that get another call here, each with whether the sink has only refused it.
+        let mut kept = Vec::new();
+        let mut pause = None;
+        for (delivery, end) in part.into_iter().zip(ends) {
+            match end {
+                RecordEnd::Done => {
+                    if self.is_halved || delivery.is_redelivery() {
+                        delivery.recovered();
+                    }
+                    done.push(delivery);
                 }
-                done.push(delivery);
-                continue;
-            };
-            let place = match self.sink {
-                Some(_) => RetryPlace::HolderInOrder,
-                None if delivery.is_part() => RetryPlace::Holder,
-                None => RetryPlace::Stream,
-            };
-            let (attempt, may_be_poison) = (delivery.attempt(), matches!(nack, Nack::Retry(None) | Nack::Panicked));
-            if is_poison && may_be_poison {
-                delivery.suspect(self.call.step);
-            }
-            if let Some((delivery, own)) = delivery.nack_in_place(self.call.step, nack, reason, place) {
-                // The failure has spent no attempt, because the sink may be down.
-                if let Some(trials) = self.trials.as_mut().filter(|_| may_be_poison && delivery.attempt() < attempt) {
-                    trials.ask(Some(Trial::Last));
+                RecordEnd::Overloaded(_) => kept.push((delivery, true)),
+                RecordEnd::Failed(nack, reason) => {
+                    if let Some((delivery, own)) = self.nack(delivery, nack, reason, is_poison) {
+                        pause = pause.max(Some(own));
+                        kept.push((delivery, false));
+                    }
                 }
-                pause = pause.max(own);
-                failed.deliveries.push(delivery);
             }
         }
         // After the failures, so that these do not count towards an outage.
         if let Some(first) = done.first() {
             first.handle().call_succeeded(self.call);
         }
-        if let Some(last) = failed.deliveries.last().filter(|_| !done.is_empty() && is_for_position(&failed)) {
+        if let Some((last, _)) = kept.last().filter(|(last, _)| !done.is_empty() && last.stage() == Stage::SINK) {
             last.handle().report(Notice::FailedInSink);
         }
+        if let Admission::Limited { refused, first, reason, .. } = &admission {
+            first.report(Notice::Overloaded(*refused, reason));
+        }
         ack_all(done);
-        self.retry = (!failed.is_empty()).then_some((failed, Some(pause)));
+        self.keep(kept, pause, admission);
+    }
+
+    /// Whether these ends of a call show that its failed record is poison. A mere refusal shows nothing.
+    fn finds_poison(&mut self, ends: &[RecordEnd]) -> bool {
+        let has_succeeded = ends.iter().all(|end| *end == RecordEnd::Done);
+        if !has_succeeded && !ends.iter().any(|end| matches!(end, RecordEnd::Failed(..))) {
+            return false;
+        }
+        self.evidence.called(has_succeeded) && self.sink.is_some()
+    }
+
+    /// Nacks an item that has failed. Returns it with its pause, if it waits here for its next attempt.
+    fn nack(
+        &mut self,
+        mut delivery: Delivery<T>,
+        nack: Nack,
+        reason: Reason,
+        is_poison: bool,
+    ) -> Option<(Delivery<T>, Duration)> {
+        let place = match self.sink {
+            Some(_) => RetryPlace::HolderInOrder,
+            None if delivery.is_part() => RetryPlace::Holder,
+            None => RetryPlace::Stream,
+        };
+        let attempt = delivery.attempt();
+        let may_be_poison = matches!(nack, Nack::Retry(None) | Nack::Panicked);
+        if is_poison && may_be_poison {
+            delivery.suspect(self.call.step);
+        }
+        let (delivery, pause) = delivery.nack_in_place(self.call.step, nack, reason, place)?;
+        // The failure has spent no attempt, because the sink may be down.
+        if let Some(trials) = self.trials.as_mut().filter(|_| may_be_poison && delivery.attempt() < attempt) {
+            trials.ask(Some(Trial::Last));
+        }
+        Some((delivery, pause))
+    }
+
+    /// Keeps the items of a call that get another one. There is a `pause` if any of them has failed.
+    fn keep(&mut self, kept: Vec<(Delivery<T>, bool)>, pause: Option<Duration>, admission: Admission) {
+        // In order, neither the failed nor the refused items may pass the others.
+        let stay_together = self.sink.is_some() && pause.is_some();
+        let mut failed = Batch::default();
+        let mut refused = Batch::default();
+        for (mut delivery, is_refused) in kept {
+            if !is_refused {
+                failed.deliveries.push(delivery);
+            } else if stay_together {
+                delivery.refund_attempt();
+                failed.deliveries.push(delivery);
+            } else {
+                refused.deliveries.push(delivery);
+            }
+        }
+        if !stay_together {
+            self.admission = Some(admission);
+        }
+        if !refused.is_empty() {
+            if let Some(mut unsent) = self.rest.pop_if(|_| self.is_cut) {
+                refused.extend(unsent.take());
+            }
+            self.rest.push(Buffered::new(refused));
+        }
+        self.retry = pause.map(|pause| (failed, Some(pause)));
     }
 
     /// Nacks records that failed, and everything behind them.

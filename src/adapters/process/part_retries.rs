@@ -1,5 +1,7 @@
 //! The parts that failed in `process` and wait for their next attempt (A9). A nack of one would repeat its whole
 //! record, and a record of many parts might never succeed.
+//!
+//! **During an outage, retries are probes** (B2), as redeliveries are.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +10,7 @@ use tokio::time::{Duration, Instant};
 use super::batch_parts::tried_again;
 use crate::{
     adapters::batches::batch::Batch,
+    config::position_sink::PositionSink,
     delivery::{Delivery, step::Buffered},
 };
 
@@ -16,6 +19,8 @@ pub(super) struct PartRetries<T> {
     /// By due time, then by arrival.
     waiting: BTreeMap<(Instant, u64), FailedParts<T>>,
     arrivals: u64,
+    /// The last call has failed. Otherwise an outage is that of another function, which needs the probes.
+    is_failing: bool,
 }
 
 /// The parts that failed in one call, which therefore belong to one generation.
@@ -25,23 +30,46 @@ fn is_redelivered<T>(failed: &FailedParts<T>) -> bool {
     failed.records.first().is_some_and(|first| first.handle().assignment().redelivers())
 }
 
+fn hold<T>(parts: Vec<Delivery<T>>) -> FailedParts<T> {
+    let mut failed = FailedParts::default();
+    if let Some(first) = parts.first() {
+        failed.hold.keep_read_open(first.handle());
+    }
+    for part in parts {
+        failed.push(part);
+    }
+    failed
+}
+
+/// How many of these parts may be retried now, and the time of the next probe. None if all may.
+fn take_turns<T>(parts: &[Delivery<T>], now: Instant) -> Option<(usize, Instant)> {
+    // Before a sink that stores positions, the resequencer would hold a probe back until the other parts have come.
+    if parts.first()?.handle().settings().position_sink != PositionSink::None {
+        return None;
+    }
+    // A part that gets no call needs no turn.
+    let mut called = parts.iter().enumerate().filter(|(_, part)| !part.has_failed_sibling() && !part.is_too_old(now));
+    called.find_map(|(at, part)| Some((at, part.handle().take_retry_turn(now).err()?)))
+}
+
 impl<T> PartRetries<T> {
     pub(super) fn new() -> Self {
-        Self { waiting: BTreeMap::new(), arrivals: 0 }
+        Self { waiting: BTreeMap::new(), arrivals: 0, is_failing: false }
     }
 
     /// Keeps parts of one generation for this long.
-    pub(super) fn add(&mut self, parts: Batch<T>, pause: Duration) {
-        let Some(first) = parts.deliveries.first() else { return };
-        let mut failed = FailedParts::default();
-        failed.hold.keep_read_open(first.handle());
-        for mut part in parts {
+    pub(super) fn add(&mut self, mut parts: Batch<T>, pause: Duration) {
+        for part in &mut parts.deliveries {
             // The part has to pass the last resequencer again.
             part.arrive(part.stage().previous());
-            failed.push(part);
         }
         self.arrivals += 1;
-        self.waiting.insert((Instant::now() + pause, self.arrivals), failed);
+        self.waiting.insert((Instant::now() + pause, self.arrivals), hold(parts.deliveries));
+    }
+
+    /// Notes the end of a call.
+    pub(super) fn called(&mut self, has_succeeded: bool) {
+        self.is_failing = !has_succeeded;
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
@@ -52,10 +80,17 @@ impl<T> PartRetries<T> {
     pub(super) fn take_due(&mut self, now: Instant, mut retry: impl FnMut(Delivery<T>)) {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now) {
             // `failed` keeps a bounded read open until the parts are in a batch.
-            let mut failed = first.remove();
-            if is_redelivered(&failed) {
-                tried_again(Batch::of(failed.take()), true).into_iter().for_each(&mut retry);
+            let ((_, arrival), mut failed) = first.remove_entry();
+            if !is_redelivered(&failed) {
+                continue;
             }
+            let mut parts = failed.take();
+            if self.is_failing
+                && let Some((admitted, next_probe)) = take_turns(&parts, now)
+            {
+                self.waiting.insert((next_probe, arrival), hold(parts.split_off(admitted)));
+            }
+            tried_again(Batch::of(parts), true).into_iter().for_each(&mut retry);
         }
     }
 

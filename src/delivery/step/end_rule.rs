@@ -18,6 +18,8 @@ pub(crate) enum Awaited {
     CallsOfHandle { has_more: bool },
     /// `handle` has parts that wait for a retry. More time would only spend their attempts in an outage.
     RetriesOfHandle,
+    /// Items that an overloaded sink has refused wait in their slots.
+    OverloadedSink,
     /// The items of a step with slots wait for a shard that is paused.
     PausedShard,
     /// A later step is full.
@@ -56,9 +58,12 @@ impl EndRule {
             // The program has asked for a number of items, and must get them also after an outage. Calls that hang are
             // the exception, unless `max_attempts` ends them.
             Awaited::Calls { has_timed_out } if self.has_length && (has_max_attempts || !has_timed_out) => None,
-            Awaited::Calls { .. } | Awaited::CallsOfHandle { .. } | Awaited::RetriesOfHandle | Awaited::PausedShard => {
-                Some(own)
-            }
+            Awaited::OverloadedSink if self.has_length => None,
+            Awaited::Calls { .. }
+            | Awaited::CallsOfHandle { .. }
+            | Awaited::RetriesOfHandle
+            | Awaited::OverloadedSink
+            | Awaited::PausedShard => Some(own),
             Awaited::LaterStep | Awaited::EarlierStep => None,
             Awaited::Combinator => Some(own.max(UNSETTLED_LIMIT)),
             // A job waits for its calls.
@@ -148,6 +153,8 @@ mod tests {
             (Awaited::CallsOfHandle { has_more: true }, false, None, Some(20)),
             (Awaited::CallsOfHandle { has_more: false }, true, None, Some(20)),
             (Awaited::RetriesOfHandle, true, None, Some(20)),
+            (Awaited::OverloadedSink, true, Some(5), None),
+            (Awaited::OverloadedSink, false, None, Some(20)),
             (Awaited::PausedShard, true, Some(5), Some(20)),
             (Awaited::LaterStep, false, None, None),
             (Awaited::EarlierStep, false, None, None),

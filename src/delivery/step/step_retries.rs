@@ -2,7 +2,7 @@
 
 use crate::{
     config::redelivery::Reason,
-    delivery::record::Delivery,
+    delivery::{delivered_record::Backoff, record::Delivery, step::overload::Overload},
     state::{failures::evidence::FailureHistory, watchdog::failed_records::Setback},
 };
 
@@ -18,8 +18,23 @@ impl<T> Delivery<T> {
     pub(crate) fn recovered(&self) {
         if let Some(part) = self.acker.delivered.part_id() {
             self.handle().state.part_recovered(self.handle().ticket, part);
+            self.acker.delivered.note_recovery();
         }
     }
+
+    /// Gives jitter to the pause that follows a failure of this delivery (A7).
+    pub(crate) fn draw_pause(&mut self) {
+        self.acker.delivered.backoff = Backoff::Drawn;
+    }
+}
+
+/// What the earlier calls for a delivery in one step have left for its next call.
+#[derive(Debug, Default)]
+pub(crate) struct EarlierCalls {
+    /// Set once a call has failed.
+    pub(crate) before: Option<BeforeRetries>,
+    /// Set if the sink has refused the last call.
+    pub(crate) overload: Option<Overload>,
 }
 
 /// What a delivery was when its first call in a step failed.
@@ -42,6 +57,11 @@ impl BeforeRetries {
 
     /// Restores the saved state of the delivery. Call this once a retry has succeeded.
     pub(crate) fn restore<T>(self, delivery: &mut Delivery<T>) {
+        if delivery.is_part() {
+            delivery.recovered();
+        } else {
+            delivery.acker.delivered.note_recovery();
+        }
         let delivered = &mut *delivery.acker.delivered;
         if let Some(history) = delivered.history {
             delivered.handle.state.context.sink.recovered(history);

@@ -1,6 +1,6 @@
 //! A fleet whose pipeline is drawn: a source, up to four steps, and a sink ([`plan`]). Processes come and go, streams
-//! split and merge, and the sink and the lease table fail. The [`oracle`] knows only what the streams, the sink and the
-//! dead letters hold:
+//! split and merge, and the sink and the lease table fail. The sink may have a limit, for which no record is to blame.
+//! The [`oracle`] knows only what the streams, the sink and the dead letters hold:
 //!
 //! 1. Every item is in the sink or in a dead letter, or was filtered. An exactly-once sink has it once, seeks aside.
 //!    That holds from the first start on, whatever a later one finds ([`starts`]), or that start fails and says why.
@@ -63,7 +63,7 @@ fn failure(seed: u64) -> Option<String> {
     Some(format!("seed {seed}: {violation} | {:?}", Plan::draw(&mut Rng(seed))))
 }
 
-// A5, A7 to A11, A14, A15, B1 to B9, L9, Z1 to Z4
+// A5, A7 to A11, A14, A15, B1 to B9, B13, L9, Z1 to Z4
 #[test]
 fn any_pipeline_keeps_the_guarantees() {
     let failures: Vec<String> = sampled(10, seeds(400)).filter_map(failure).collect();

@@ -31,6 +31,7 @@ pub(super) struct GivenAdvice {
     kept_slot: AtomicBool,
     dropped_parts: AtomicBool,
     cut_off: AtomicBool,
+    overload: AtomicBool,
 }
 
 /// Whether this is the first time that this advice is due.
@@ -54,6 +55,16 @@ impl SubscriptionContext {
             self.small_reads => warn, %shard, ?behind, read_limit = self.read_limit(),
             "the shard falls behind while every read returns all the records it asked for, which is one batch: use \
              larger batches, or let reads ask for more than a batch with `keep_read_limit` (logged once)"
+        );
+    }
+
+    /// Warns, once per subscription, that good records may be given up because their sink is at its limit (B13).
+    pub(crate) fn warn_of_unreported_overload(&self, error: &str) {
+        log_once!(
+            self.overload => warn, ?error,
+            "records exhaust their attempts while many others succeed at a retry: if the sink refuses what exceeds its \
+             limit, answer with `HandlerError::overloaded` in `handle` or `map_retrying`, or with \
+             `BatchFailures::overloaded` in `process`, which use no attempt (logged once)"
         );
     }
 

@@ -20,7 +20,7 @@ use crate::{
         streak::Symptom,
     },
     status::{stall::OutageKind, stats::SinkFailure},
-    util::mutex::lock,
+    util::{backoff::Jitter, mutex::lock},
 };
 
 /// See the module. [`Breaker`] documents the methods.
@@ -30,6 +30,8 @@ pub(crate) struct SinkWatch {
     awaits_success: AtomicBool,
     clock: AtomicU64,
     breaker: Mutex<Breaker>,
+    /// For the pauses before retries.
+    pub(crate) jitter: Jitter,
 }
 
 impl SinkWatch {
@@ -37,7 +39,12 @@ impl SinkWatch {
     pub(crate) fn new(settings: &Settings, owner: &str, stream: &str) -> Self {
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one((owner, stream));
         let breaker = Breaker::new(settings.pause_on_outage, settings.outage_grace(), seed);
-        Self { awaits_success: AtomicBool::new(false), clock: AtomicU64::new(0), breaker: Mutex::new(breaker) }
+        Self {
+            awaits_success: AtomicBool::new(false),
+            clock: AtomicU64::new(0),
+            breaker: Mutex::new(breaker),
+            jitter: Jitter::new(seed),
+        }
     }
 
     /// The tick of a call that begins now.

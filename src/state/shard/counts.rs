@@ -39,6 +39,8 @@ pub(crate) struct ShardCounts {
     /// Batches that a handler got, and how often one was halved (A8).
     pub(crate) batches: u64,
     pub(crate) halvings: u64,
+    /// Refusals of items by an overloaded sink (B13).
+    pub(crate) overloaded: u64,
     /// The checkpoint in the lease row and since when, as far as this process knows.
     pub(crate) checkpoint: Option<(Checkpoint, Instant)>,
     /// The checkpoint that this process stored before that one.

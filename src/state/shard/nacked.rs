@@ -56,9 +56,12 @@ impl Shard {
             let run = is_rejection.then(|| inner.watch.give_up(ticket, &record.reason, &inner.tracker, Instant::now()));
             (disposition, run.flatten())
         });
+        let is_exhausted =
+            matches!(disposition, Disposition::DeadLetter | Disposition::Error) && nack.symptom().is_some();
+        let may_be_overload = is_exhausted && self.attempts_exhausted(&record.reason);
         self.enqueue(record, disposition);
         if let Some(run) = run {
-            self.act_on_run(&run);
+            self.act_on_run(&run, may_be_overload);
         }
         disposition
     }

@@ -390,6 +390,7 @@ impl Shard {
             foreign_hash_keys: inner.counts.foreign_hash_keys,
             batches: inner.counts.batches,
             halvings: inner.counts.halvings,
+            overloaded: inner.counts.overloaded,
             last_error: inner.counts.last_error.as_ref().map(|(error, at)| (error.clone(), now - *at)),
         });
         ShardStats { judgement: stats.judgement.map(|judgement| self.with_letter_failure(judgement)), ..stats }

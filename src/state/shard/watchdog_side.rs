@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{position_sink::PositionSink, redelivery::Reason, timing::SILENCE_LIMIT},
@@ -24,10 +24,11 @@ use crate::{
         },
     },
     status::{
-        stall::{Alarm, Circumstances, HeldBy, Judgement, LastFailure},
+        stall::{Alarm, Circumstances, HeldBy, Judgement, LastFailure, WatchedRecord, judge},
         stats::SinkFailure,
         warnings::{Cause, log_failure},
     },
+    util::mutex::lock,
 };
 
 impl Shard {
@@ -55,6 +56,31 @@ impl Shard {
         }
     }
 
+    /// Counts and logs a call of which the sink has refused so many items for overload (B13).
+    pub(crate) fn overloaded(&self, items: usize, reason: &Reason) {
+        self.count(|counts| counts.overloaded += items as u64);
+        let context = &self.context;
+        let error = reason.redacted();
+        let what = "the sink is overloaded: refused items are tried again, and the consumer slows down";
+        log_failure!(
+            context.warnings.severity(Cause::of_consumer(what).because(&error)),
+            stream = %context.stream, consumer = %context.consumer, shard = %self.id, ?error, "{what}"
+        );
+    }
+
+    fn is_sink_overloaded(&self, now: Instant) -> bool {
+        lock(&self.context.watchdog.overloads).has_any(now)
+    }
+
+    /// Notes that a record has exhausted its attempts. Returns whether that looks like overload, and warns if so.
+    pub(super) fn attempts_exhausted(&self, reason: &Reason) -> bool {
+        let may_be_overload = lock(&self.context.watchdog.recoveries).exhausted(Instant::now());
+        if may_be_overload {
+            self.context.warn_of_unreported_overload(&reason.redacted());
+        }
+        may_be_overload
+    }
+
     /// Notes that a part has succeeded in the step in which it may have failed.
     pub(crate) fn part_recovered(&self, ticket: Ticket, part: u64) {
         self.write(|inner| inner.watch.failed.part_recovered(ticket, part, Instant::now()));
@@ -62,7 +88,7 @@ impl Shard {
 
     /// Notes that an adapter cannot go on until this record has arrived or is settled.
     pub(crate) fn report_wait(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
-        let is_excused = self.is_paused() || self.context.sink.is_open();
+        let is_excused = self.is_paused() || self.context.sink.is_open() || self.is_sink_overloaded(now);
         self.write(|inner| {
             let is_exhausted = inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted);
             let is_stopped = is_exhausted || !self.is_within_bounds(&inner.tracker);
@@ -71,9 +97,13 @@ impl Shard {
     }
 
     /// Warns of a run of rejections, and ends the subscription if the user has asked for that (A13).
-    pub(super) fn act_on_run(&self, run: &RejectionRun) {
+    pub(super) fn act_on_run(&self, run: &RejectionRun, may_be_overload: bool) {
         let (context, records, error) = (&self.context, run.records, run.reason.redacted());
-        let what = "nearly all records are given up: look for a mistake in the program or a changed schema";
+        let what = if may_be_overload {
+            "nearly all records are given up: others succeed at a retry, so the sink may be at its limit"
+        } else {
+            "nearly all records are given up: look for a mistake in the program or a changed schema"
+        };
         log_failure!(
             context.warnings.severity(Cause::of_consumer(what).because(&error)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, records, ?error, "{what}"
@@ -99,7 +129,10 @@ impl Shard {
         self.write(|inner| {
             debug_assert_eq!(inner.tracker.inconsistency(), None, "{:?}", inner.tracker);
             inner.watch.sample_calls(self.calls.progress(), now);
-            inner.watch.sample(&inner.tracker, inner.term.is_some(), now)
+            let advanced = inner.watch.sample(&inner.tracker, inner.term.is_some(), now);
+            let overloads = lock(&self.context.watchdog.overloads);
+            let refused = overloads.of_shard(self.serial, now).filter_map(|it| inner.tracker.unsettled(it.ticket));
+            advanced.with_refused(refused.map(|(_, delivered_at)| delivered_at).min())
         })
     }
 
@@ -115,6 +148,9 @@ impl Shard {
         let is_paused = self.is_paused();
         let news = self.write(|inner| {
             inner.watch.follow(progress, now);
+            if self.is_sink_overloaded(now) {
+                inner.watch.note_overload(now);
+            }
             if is_paused || inner.term.as_ref().is_some_and(|term| !term.is_in_time(now)) {
                 inner.watch.suspend(now);
                 return None;
@@ -164,7 +200,24 @@ impl Shard {
             fold_wait: intended.folds,
             patience: context.settings.patience,
         };
-        inner.watch.judge(&inner.tracker, &around, context.last_stage(), now)
+        let of_waits = inner.watch.judge(&inner.tracker, &around, context.last_stage(), now);
+        let of_overload = self.longest_refused(inner, now).map(|record| judge(record, &around));
+        of_overload.into_iter().chain(of_waits).max_by_key(Judgement::gravity)
+    }
+
+    /// The record that an overloaded sink has refused for the longest time.
+    fn longest_refused(&self, inner: &ShardInner, now: Instant) -> Option<WatchedRecord> {
+        let overloads = lock(&self.context.watchdog.overloads);
+        let refused = overloads.of_shard(self.serial, now).min_by_key(|record| record.since)?;
+        let (_, delivered_at) = inner.tracker.unsettled(refused.ticket)?;
+        Some(WatchedRecord {
+            number: inner.tracker.number_of(refused.ticket)?.clone(),
+            holder: HeldBy::Overload,
+            age: now - delivered_at,
+            idle: overloads.stuck_for(refused.since, now),
+            awaited: Duration::ZERO,
+            failure: Some(LastFailure { reason: refused.reason.clone(), repeated_for: None }),
+        })
     }
 
     /// Gives a record that waits for its dead letter the failure of the destination, which is what holds it up.

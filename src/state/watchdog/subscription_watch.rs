@@ -5,12 +5,16 @@ use std::{
     time::Duration,
 };
 
+use super::{overloads::Overloads, recoveries::Recoveries};
 use crate::{error::KinesisError, util::mutex::lock};
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionWatch {
     intended: Mutex<IntendedWaits>,
+    /// Never lock a shard while you hold this lock.
+    pub(crate) overloads: Mutex<Overloads>,
+    pub(crate) recoveries: Mutex<Recoveries>,
     /// At the last check, some shard had long been unable to deliver records that it has read.
     pub(crate) is_held_up: AtomicBool,
     /// The error with which the subscription ends once its dead letters are written.

@@ -15,6 +15,12 @@ pub(crate) struct Advanced {
 }
 
 impl Advanced {
+    /// Counts a record that was delivered at this time, and that an overloaded sink refuses, as one that advances. Such
+    /// a record has a clock of its own, and younger ones may be queued behind it.
+    pub(crate) fn with_refused(self, delivered_at: Option<Instant>) -> Self {
+        self.merge(Self { of_open: delivered_at, of_sets: None })
+    }
+
     pub(super) fn merge(self, other: Self) -> Self {
         let earlier = |one: Option<Instant>, other| one.into_iter().chain(other).min();
         Self { of_open: earlier(self.of_open, other.of_open), of_sets: earlier(self.of_sets, other.of_sets) }

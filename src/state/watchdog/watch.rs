@@ -75,6 +75,13 @@ impl ShardWatch {
         self.first_in_set.follow(progress.of_sets, now);
     }
 
+    /// Notes that an overloaded sink refuses records. A fold that waits for a record is not late then.
+    pub(crate) fn note_overload(&mut self, now: Instant) {
+        if self.awaited.is_some_and(|awaited| awaited.is_current(now) && !awaited.is_for_set) {
+            self.first_in_set.restart(now);
+        }
+    }
+
     /// Starts all clocks anew, because no work may start: the shard is paused, or its lease is in doubt.
     pub(crate) fn suspend(&mut self, now: Instant) {
         self.first_open.restart(now);
@@ -82,8 +89,8 @@ impl ShardWatch {
         self.failed.relieve(now);
     }
 
-    /// Notes that an adapter waits for a record. `is_stopped`: the shard delivers nothing more, and no pause or outage
-    /// is to blame.
+    /// Notes that an adapter waits for a record. `is_stopped`: the shard delivers nothing more, and no pause, outage
+    /// or overload is to blame.
     pub(crate) fn report_wait(&mut self, record: &Obstacle, waiter: Waiter, is_stopped: bool, now: Instant) {
         let is_with_library = record.is_nacked || record.is_given_up || self.failed.awaits_retry(record.ticket, now);
         let is_for_set = waiter == Waiter::Sink && record.pins > 0;

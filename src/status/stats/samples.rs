@@ -39,6 +39,7 @@ pub(crate) fn shard(name: &str) -> ShardStats {
         foreign_hash_keys: 0,
         batches: 0,
         halvings: 0,
+        overloaded: 0,
         last_error: None,
     }
 }

@@ -38,6 +38,8 @@ impl Fleet {
             });
         } else {
             if let Some(obstruction) = self.world.plan.obstruction {
+                // An obstruction comes with steady traffic, with which a limited service could not keep up.
+                *lock(&self.world.limiter) = None;
                 self.until_healthy();
                 if matches!(obstruction, Obstruction::Holds { .. }) && !self.world.plan.resumes() {
                     // No alarm is allowed then. An earlier owner reports its last failure until the checkpoint moves.

@@ -18,7 +18,7 @@ use super::{
     plan::{Batching, Folding, Weather},
     position_sinks::folds,
     steps::{batches, take_slot, weight},
-    world::{Failure, World},
+    world::{Failure, TOO_MANY, World},
 };
 use crate::{
     AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisError, StatsHandle, commit_all,
@@ -76,6 +76,7 @@ pub(super) async fn handle(world: &Arc<World>, flow: Flow, n: usize, in_key_orde
     let slots = Semaphore::new(n);
     let write = async |delivery: &Delivery<Payload>| -> anyhow::Result<()> {
         let _slot = take_slot(world, &slots);
+        world.check_limit()?;
         world.may_panic(&items([delivery]));
         match world.insert(Place::Sink, items([delivery])).await {
             Err(failure) if world.declares(failure) => Err(HandlerError::unavailable(failure).into()),
@@ -135,7 +136,12 @@ async fn write_some(
     check_batch(&world, &batch, batching);
     world.may_panic(&items(&*batch));
     let (mut failures, mut taken) = (BatchFailures::none(), Vec::new());
-    for (at, delivery) in batch.iter().enumerate() {
+    let admitted = world.within_limit(batch.len());
+    (admitted..batch.len()).for_each(|at| failures.overloaded(at, TOO_MANY));
+    if admitted == 0 {
+        return Ok(failures);
+    }
+    for (at, delivery) in batch.iter().enumerate().take(admitted) {
         // Most parts that were refused are refused again, so that they still wait when their shard leaves.
         let is_stubborn = delivery.is_part() && delivery.attempt() > 1 && world.below(8) > 0;
         if world.fails(100) {

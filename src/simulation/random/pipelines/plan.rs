@@ -3,13 +3,21 @@
 use kinesis_stream_seeds::Rng;
 
 use super::{item::MOST_STEPS, world::Failure};
-use crate::{KinesisError, TooOld};
+use crate::{KinesisError, TooOld, simulation::model::limit::Limit};
 
 /// The most parts of one record, after all splits.
 const MOST_PARTS: u64 = 30;
 
 const VERDICTS: [Verdict; 5] =
     [Verdict::Nack, Verdict::NackAfter, Verdict::Unavailable, Verdict::Drop, Verdict::Reject];
+
+const LIMITS: [Limit; 5] = [
+    Limit::Items { per_second: 4, burst: 2 },
+    Limit::Items { per_second: 20, burst: 5 },
+    Limit::WholeCalls { per_second: 10, burst: 2 },
+    Limit::Requests { per_second: 3, burst: 1 },
+    Limit::Concurrent { calls: 2, millis: 100 },
+];
 
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -21,6 +29,8 @@ pub(super) struct Plan {
     pub(super) starts: Starts,
     /// One call in so many panics, of each function that the library calls with records.
     pub(super) panics: Option<u64>,
+    /// The limit of the service that `map_retrying`, `handle` and `process` call.
+    pub(super) limit: Option<Limit>,
 }
 
 /// What the starts of a consumer have to cope with. All but the default needs a sink that stores positions.
@@ -236,6 +246,7 @@ impl Plan {
             let steps = Step::draw_all(rng, source.max_in_flight);
             let mut plan = Self {
                 starts: Starts::default(),
+                limit: None,
                 panics: source.draw_panics(rng),
                 obstruction: rng.one_in(3).then(|| Obstruction::draw(rng, steps.len())),
                 steps,
@@ -257,6 +268,9 @@ impl Plan {
                 plan.starts.recreates = !plan.may_forget_its_beginning() && rng.one_in(2);
             }
             if plan.is_valid() {
+                if plan.can_report_overload() && rng.one_in(2) {
+                    plan.limit = Some(*rng.pick(&LIMITS));
+                }
                 return plan;
             }
         }
@@ -285,6 +299,11 @@ impl Plan {
         // A start that lies after the stop is refused.
         let has_range = !(self.has(Setting::Bounded) && self.starts.initial == Initial::Ago);
         fits_sink && has_range && !(self.has(Setting::AckOnDrop) && drops)
+    }
+
+    fn can_report_overload(&self) -> bool {
+        matches!(self.sink, Sink::Handle { .. } | Sink::Process { .. } | Sink::InOrder(..))
+            || self.any(|step| matches!(step, Step::Retrying { .. }))
     }
 
     pub(super) fn has(&self, setting: Setting) -> bool {

@@ -10,7 +10,7 @@ use super::{
     plan::{Batching, Folding, Recipe},
     steps::batches,
     table::write_upto,
-    world::{Failure, World},
+    world::{Failure, TOO_MANY, World},
 };
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError, simulation::model::harness::millis,
@@ -29,6 +29,13 @@ pub(super) async fn in_order(
         async move {
             check_batch(world, &batch, batching);
             world.may_panic(&items(&*batch));
+            // A transaction is refused whole. Its limit counts records, because no batch is cut amid one.
+            let records = items(&*batch).chunk_by(|one, next| one.record == next.record).count();
+            if world.within_limit(records) < records {
+                let mut failures = BatchFailures::none();
+                (0..batch.len()).for_each(|at| failures.overloaded(at, TOO_MANY));
+                return Ok(failures);
+            }
             match write_batch(world, &batch, recipe).await {
                 Ok(()) => Ok(BatchFailures::none()),
                 Err(failure) => answer(world, &batch, failure),

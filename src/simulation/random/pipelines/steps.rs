@@ -173,6 +173,7 @@ fn retrying(world: Arc<World>, flow: Flow, (n, slow): (usize, u64), odds: u64) -
     let slots = Arc::new(Semaphore::new(n));
     let look_up = async move |delivery: &Delivery<Payload>| {
         let _slot = take_slot(&world, &slots);
+        world.check_limit()?;
         world.dawdle(slow).await;
         world.may_panic(&items([delivery]));
         if !world.fails(odds) {

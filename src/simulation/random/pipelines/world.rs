@@ -25,8 +25,8 @@ use super::{
     table::Table,
 };
 use crate::{
-    KinesisError,
-    simulation::model::{clock::Clock, harness::millis, network::Network},
+    HandlerError, KinesisError,
+    simulation::model::{clock::Clock, harness::millis, limit::Limiter, network::Network},
     util::mutex::lock,
 };
 
@@ -35,6 +35,9 @@ pub(super) const STOP: u64 = 20_000;
 
 /// The message of a panic that was drawn.
 pub(super) const DRAWN_PANIC: &str = "a drawn panic";
+
+/// The reason of a refusal for overload.
+pub(super) const TOO_MANY: &str = "too many requests";
 
 /// Why a call on a sink fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,6 +76,8 @@ pub(super) struct World {
     pub(super) faults_are_over: AtomicBool,
     /// How many calls have panicked.
     panics: AtomicU64,
+    /// None if the service has no limit, or no longer has one.
+    pub(super) limiter: Mutex<Option<Limiter>>,
     oracle: Mutex<Oracle>,
     rng: Mutex<Rng>,
 }
@@ -94,6 +99,7 @@ impl World {
             was_restored: AtomicBool::new(false),
             faults_are_over: AtomicBool::new(false),
             panics: AtomicU64::new(0),
+            limiter: Mutex::new(plan.limit.map(Limiter::new)),
             oracle: Mutex::new(Oracle::new(plan.clone(), clock.clone())),
             rng: Mutex::new(Rng(rng.below(u64::MAX))),
             plan,
@@ -186,6 +192,24 @@ impl World {
     /// Whether the sink was ever down.
     pub(super) fn has_had_an_outage(&self) -> bool {
         self.down_until.load(Ordering::Relaxed) > 0
+    }
+
+    /// How many of so many items are within the limit of the service. No record is to blame for the others.
+    pub(super) fn within_limit(&self, items: usize) -> usize {
+        let admitted = lock(&self.limiter).as_mut().map_or(items, |limiter| limiter.admit(items, self.clock.millis()));
+        if admitted < items {
+            self.oracle().note(&format!("the service is overloaded, and takes {admitted} of {items}"));
+        }
+        admitted
+    }
+
+    /// Fails if one more item exceeds the limit, now and then with a `Retry-After`.
+    pub(super) fn check_limit(&self) -> Result<(), HandlerError> {
+        if self.within_limit(1) == 1 {
+            return Ok(());
+        }
+        let asked = if self.fails(20) { self.below(30_000) } else { 0 };
+        Err(HandlerError::overloaded(TOO_MANY).retry_after(millis(asked)))
     }
 
     /// Fails if the sink is down, and now and then by chance.

@@ -1,0 +1,116 @@
+//! The items that an overloaded sink has refused in `handle` or `map_retrying`. Each keeps its slot and its key (B13).
+
+use std::task::{Context, Poll};
+
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    adapters::{
+        concurrent::{HeldSlot, KeyedWork, MakeFuture},
+        overload_queue::OverloadQueue,
+    },
+    config::redelivery::Reason,
+    delivery::{
+        Delivery,
+        step::{BeforeRetries, BufferedDelivery, EarlierCalls, Notice, Overload, leave_without_call},
+    },
+    util::timer::Timer,
+};
+
+struct RefusedItem<T> {
+    held: BufferedDelivery<T>,
+    before: Option<BeforeRetries>,
+    overload: Overload,
+    slot: HeldSlot,
+}
+
+impl<T> RefusedItem<T> {
+    /// Whether the record has to come again, or is given up because of another part.
+    fn is_void(&self) -> bool {
+        self.overload.is_interrupted() || self.held.delivery.as_ref().is_some_and(Delivery::has_failed_sibling)
+    }
+
+    fn waits_in_vain(&self, now: Instant) -> bool {
+        self.is_void() || self.held.delivery.as_ref().is_some_and(|delivery| delivery.is_too_old(now))
+    }
+
+    /// Starts the next call, or nacks the item and frees its slot.
+    fn end_pause<Fut>(mut self, work: &mut KeyedWork<T, Fut>, call: &mut impl MakeFuture<T, Fut>, now: Instant) {
+        let is_void = self.is_void();
+        let Some(delivery) = self.held.delivery.take() else { return work.free_slot(self.slot) };
+        if is_void {
+            leave_without_call(delivery);
+        } else if let Some(delivery) = self.overload.unless_expired(delivery, now) {
+            let earlier = EarlierCalls { before: self.before, overload: Some(self.overload) };
+            return work.restart(self.slot, delivery, earlier, call);
+        }
+        work.free_slot(self.slot);
+    }
+}
+
+/// The refused items of one step. Dropping them nacks their deliveries without an attempt.
+pub(super) struct RefusedItems<T> {
+    queue: OverloadQueue<RefusedItem<T>>,
+    /// A call has succeeded since the last check.
+    has_turn: bool,
+    timer: Timer,
+}
+
+impl<T> RefusedItems<T> {
+    pub(super) fn new() -> Self {
+        Self { queue: OverloadQueue::new(), has_turn: false, timer: Timer::default() }
+    }
+
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// Keeps an item that was just refused, for `retry_after` at least.
+    pub(super) fn add(
+        &mut self,
+        delivery: Delivery<T>,
+        slot: HeldSlot,
+        earlier: EarlierCalls,
+        (reason, retry_after): (Reason, Duration),
+    ) {
+        let now = Instant::now();
+        delivery.handle().report(Notice::Overloaded(1, &reason));
+        let mut overload = earlier.overload.unwrap_or_else(|| Overload::begin(delivery.handle(), now));
+        let pause = overload.pause(delivery.handle(), reason, retry_after, now);
+        let mut held = BufferedDelivery::new(delivery);
+        held.keep_read_open();
+        self.has_turn = false;
+        self.queue.add(RefusedItem { held, before: earlier.before, overload, slot }, pause, now);
+    }
+
+    /// Notes a call that has succeeded.
+    #[inline]
+    pub(super) fn succeeded(&mut self) {
+        self.has_turn = true;
+    }
+
+    /// Goes on with the items whose pause is over. Call this before any other call starts.
+    pub(super) fn end_pauses<Fut>(&mut self, work: &mut KeyedWork<T, Fut>, call: &mut impl MakeFuture<T, Fut>) {
+        let now = Instant::now();
+        if std::mem::take(&mut self.has_turn)
+            && let Some(mut item) = self.queue.take_turn(now)
+        {
+            item.overload.take_turn(now);
+            item.end_pause(work, call, now);
+        }
+        while let Some(item) = self.queue.next(now, |item| item.waits_in_vain(now)) {
+            item.end_pause(work, call, now);
+        }
+    }
+
+    /// Waits until a pause may be over.
+    pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.queue.due_at().map_or(Poll::Pending, |at| self.timer.poll(at, cx))
+    }
+
+    /// Nacks all items of a step that has ended.
+    pub(super) fn give_back(&mut self) {
+        self.queue.clear();
+    }
+}

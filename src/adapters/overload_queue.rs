@@ -1,0 +1,83 @@
+//! What an overloaded sink has refused, while it waits in its slot for the next call (B13).
+//!
+//! **A success gives a turn to what has long been refused.** If the sink limits concurrent calls, a new item takes each
+//! place the moment that it becomes free. Refused items would then wait for the whole backlog, and their checkpoints
+//! with them. A turn only changes who calls first.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use tokio::time::Instant;
+
+use crate::{config::timing::LONGEST_RECHECK, delivery::step::OverloadPause};
+
+/// The end of a pause, and the number of its arrival.
+type Place = (Instant, u64);
+
+/// The refused items or batches of one step.
+pub(super) struct OverloadQueue<I> {
+    /// Each item with the time from which it may get a turn.
+    waiting: BTreeMap<Place, (I, Instant)>,
+    turns: BTreeSet<(Instant, Place)>,
+    /// The items whose pause has ended early.
+    woken: VecDeque<I>,
+    arrivals: u64,
+    /// When to check for items that wait in vain. Nothing notifies a step of those.
+    recheck_at: Option<Instant>,
+}
+
+impl<I> OverloadQueue<I> {
+    pub(super) fn new() -> Self {
+        Self { waiting: BTreeMap::new(), turns: BTreeSet::new(), woken: VecDeque::new(), arrivals: 0, recheck_at: None }
+    }
+
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len() + self.woken.len()
+    }
+
+    pub(super) fn add(&mut self, item: I, pause: OverloadPause, now: Instant) {
+        self.arrivals += 1;
+        let place = (pause.until, self.arrivals);
+        self.recheck_at.get_or_insert(now + LONGEST_RECHECK);
+        self.turns.insert((pause.turn_at, place));
+        self.waiting.insert(place, (item, pause.turn_at));
+    }
+
+    fn remove(&mut self, place: Place) -> Option<I> {
+        let (item, turn_at) = self.waiting.remove(&place)?;
+        self.turns.remove(&(turn_at, place));
+        Some(item)
+    }
+
+    /// Ends the pause of the item that has been owed a turn for the longest time. Call this after a success.
+    pub(super) fn take_turn(&mut self, now: Instant) -> Option<I> {
+        let (_, place) = *self.turns.first().filter(|(turn_at, _)| *turn_at <= now)?;
+        self.remove(place)
+    }
+
+    /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none.
+    pub(super) fn next(&mut self, now: Instant, mut ends_early: impl FnMut(&mut I) -> bool) -> Option<I> {
+        if self.recheck_at.is_some_and(|at| at <= now) {
+            for (place, (item, turn_at)) in self.waiting.extract_if(.., |_, (item, _)| ends_early(item)) {
+                self.turns.remove(&(turn_at, place));
+                self.woken.push_back(item);
+            }
+            self.recheck_at = (!self.waiting.is_empty()).then(|| now + LONGEST_RECHECK);
+        }
+        if let Some(item) = self.woken.pop_front() {
+            return Some(item);
+        }
+        let place = *self.waiting.keys().next().filter(|(until, _)| *until <= now)?;
+        self.remove(place)
+    }
+
+    /// When [`next`](Self::next) may have something.
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        let (until, _) = *self.waiting.keys().next()?;
+        Some(self.recheck_at.map_or(until, |at| at.min(until)))
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self::new();
+    }
+}

@@ -1,0 +1,112 @@
+//! The refusals of one batch by an overloaded sink, and the pause and the size of the call that follows (B13).
+
+use tokio::time::{Duration, Instant};
+
+use super::{
+    batch_failures::RecordEnd,
+    call_size::{CallSize, LargestCall},
+};
+use crate::{
+    adapters::batches::batch::Batch,
+    config::redelivery::Reason,
+    delivery::step::{Overload, OverloadPause, ShardHandle},
+};
+
+/// What a call has shown of the limit of its sink. An item that has failed in another way was within that limit.
+pub(super) enum Admission {
+    All {
+        sent: usize,
+    },
+    /// So many of the items were `refused`, of which this one is the `first`.
+    Limited {
+        sent: usize,
+        refused: usize,
+        first: ShardHandle,
+        reason: Reason,
+    },
+    /// The call has failed in another way.
+    Unknown,
+}
+
+impl Admission {
+    /// What these ends of a call show.
+    pub(super) fn of<T>(part: &Batch<T>, ends: &[RecordEnd]) -> Self {
+        let sent = part.len();
+        let mut refused = part.deliveries.iter().zip(ends).filter_map(|(delivery, end)| match end {
+            RecordEnd::Overloaded(reason) => Some((delivery.handle(), reason)),
+            RecordEnd::Done | RecordEnd::Failed(..) => None,
+        });
+        match refused.next() {
+            Some((first, reason)) => {
+                Self::Limited { sent, refused: 1 + refused.count(), first: first.clone(), reason: reason.clone() }
+            }
+            None if ends.contains(&RecordEnd::Done) => Self::All { sent },
+            None => Self::Unknown,
+        }
+    }
+}
+
+/// See the module.
+pub(super) struct BatchOverload {
+    pub(super) size: CallSize,
+    /// Set from a refusal until the sink gives another answer.
+    overload: Option<Overload>,
+}
+
+impl BatchOverload {
+    pub(super) fn new() -> Self {
+        Self { size: CallSize::NEW, overload: None }
+    }
+
+    /// Notes the answer to a call. Returns the pause before the next one, if the sink has refused items.
+    pub(super) fn called(
+        &mut self,
+        admission: Admission,
+        largest: &mut LargestCall,
+        now: Instant,
+    ) -> Option<OverloadPause> {
+        match admission {
+            Admission::Unknown => self.overload = None,
+            Admission::All { sent } => {
+                self.accepted(now);
+                self.size.accepted_all(sent, largest);
+            }
+            Admission::Limited { sent, refused, first, reason } => {
+                if refused < sent {
+                    self.accepted(now);
+                    self.size.accepted_some(sent - refused);
+                }
+                let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, now));
+                if refused == sent && self.size.refused_all(sent, overload.lasted(now), *largest) {
+                    overload.reset_backoff();
+                }
+                return Some(overload.pause(&first, reason, Duration::ZERO, now));
+            }
+        }
+        None
+    }
+
+    fn accepted(&mut self, now: Instant) {
+        if let Some(overload) = self.overload.take() {
+            overload.accepted(now);
+        }
+    }
+
+    /// Notes that a success has ended the pause early.
+    pub(super) fn take_turn(&mut self, now: Instant) {
+        if let Some(overload) = &mut self.overload {
+            overload.take_turn(now);
+        }
+    }
+
+    /// Gives up the `refused` items that exceed `max_age`. Returns whether the others have to wait out their pause.
+    pub(super) fn review<T>(&mut self, refused: &mut Batch<T>, now: Instant) -> bool {
+        // The time in which a shard is paused must not count towards a stall.
+        self.overload.take_if(|overload| overload.is_interrupted());
+        let Some(overload) = &self.overload else { return false };
+        if refused.deliveries.iter().any(|item| item.is_too_old(now)) {
+            *refused = refused.deliveries.drain(..).filter_map(|item| overload.unless_expired(item, now)).collect();
+        }
+        !refused.is_empty()
+    }
+}

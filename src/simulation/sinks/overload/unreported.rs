@@ -1,0 +1,105 @@
+//! Programs that answer a refusal with another error.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use tokio::time::sleep;
+
+use super::{BUCKET, Program, Service, backlog, readme};
+use crate::{
+    BatchFailures, DeliveryStreamExt,
+    simulation::{
+        model::{
+            harness::{CapturedLogs, horizon, seconds},
+            limit::Limit,
+        },
+        pipelines::steps::{items, run_for, split, to_end},
+        sinks::database::dead,
+    },
+};
+
+// A7
+#[tokio::test(start_paused = true)]
+async fn with_default_settings_retries_do_not_come_in_waves() {
+    let harness = backlog(4, 6_000);
+    let service = Service { is_reported: false, ..Service::new(BUCKET) };
+    let subscription = harness.instance("me").subscribe(horizon().stop_at_tip()).await;
+    to_end(service.run(Program::Handle, items(subscription))).await.unwrap();
+    println!("{} ms, {} sent", harness.millis(), service.log().sent.len());
+    assert!(service.stored().len() == 6_000 && harness.millis() < 130_000);
+}
+
+// A7
+#[tokio::test(start_paused = true)]
+async fn only_handle_without_max_attempts_draws_its_pauses_and_only_from_the_third_on() {
+    let usual = [1_000, 2_000, 4_000, 8_000];
+    // The program, its settings, and the bounds of its first pauses.
+    let table = [
+        (Program::Handle, horizon(), [1_000, 2_000, 2_000, 4_000], usual),
+        (Program::Handle, horizon().max_attempts(9), usual, usual),
+        (Program::Handle, horizon().retry_backoff(seconds(3)..=seconds(3)), [3_000; 4], [3_000; 4]),
+        (Program::Process, horizon(), usual, usual),
+    ];
+    for (program, stream, shortest, longest) in table {
+        let service = Service { is_reported: false, ..Service::refusing(|_, _| true) };
+        run_for(17, service.run(program, items(backlog(1, 30).instance("me").subscribe(stream).await))).await;
+        for nth in 0..4 {
+            let calls = (0..30).map(|index| service.calls_for(&format!("a{index}")));
+            let mut pauses: Vec<_> = calls.map(|calls| calls[nth + 1] - calls[nth]).collect();
+            pauses.sort_unstable();
+            // A call and the filling of a batch take a few milliseconds more.
+            assert!(shortest[nth] <= pauses[0] && pauses[29] <= longest[nth] + 60, "{program:?}: {pauses:?}");
+            assert!(pauses[29] - pauses[0] >= (longest[nth] - shortest[nth]) / 2, "{program:?}: {pauses:?}");
+        }
+    }
+}
+
+// B13, A13
+#[tokio::test(start_paused = true)]
+async fn one_warning_names_overloaded_and_none_blames_the_schema() {
+    for program in [Program::Handle, Program::MapRetrying, Program::Process] {
+        for parts in [1, 4] {
+            let logs = CapturedLogs::new();
+            let harness = backlog(4, 1_200 / parts);
+            let service = Service { is_reported: false, ..Service::new(Limit::Items { per_second: 50, burst: 50 }) };
+            let records = items(harness.instance("me").subscribe(horizon().max_attempts(5).dead_letter("dead")).await);
+            run_for(100, service.run(program, if parts > 1 { split(records, parts) } else { records })).await;
+            assert!(dead(&harness).len() > 20);
+            let lines = [logs.with("overloaded").len(), logs.with("schema").len()];
+            assert_eq!(lines, [1, 0], "{program:?}, {parts} parts");
+            // The tasks end before the captured logs, whose spans they hold.
+            sleep(seconds(30)).await;
+        }
+    }
+}
+
+// B13, A13
+#[tokio::test(start_paused = true)]
+async fn bad_records_after_an_outage_are_not_taken_for_overload() {
+    let logs = CapturedLogs::new();
+    let harness = backlog(1, 200);
+    let service = Service { is_reported: false, ..Service::refusing(|name, at| at < 20_000 || name.ends_with('7')) };
+    run_for(200, service.run(Program::Handle, items(harness.instance("me").subscribe(readme()).await))).await;
+    assert_eq!((dead(&harness).len(), logs.with("overloaded").len()), (20, 0));
+}
+
+// B2, A9
+#[tokio::test(start_paused = true)]
+async fn after_split_each_process_sends_only_probes_to_a_sink_that_is_unavailable() {
+    let harness = backlog(4, 400);
+    let service = Service::new(Limit::Items { per_second: 0, burst: 4_000 });
+    let in_vain = AtomicUsize::new(0);
+    let records = items(harness.instance("me").subscribe(readme().stop_at_tip()).await);
+    let work = split(records, 10).batches(500).unwrap().process(8, async |batch| {
+        match harness.millis() {
+            // What the steps hold when the outage begins is still tried.
+            0..1_000 => sleep(seconds(1) / 25).await,
+            1_000..60_000 => _ = in_vain.fetch_add(batch.len(), Relaxed),
+            _ => return service.post_all(&batch).await,
+        }
+        Ok(BatchFailures::unavailable("connection refused"))
+    });
+    to_end(work).await.unwrap();
+    println!("{in_vain:?} in vain, {} ms", harness.millis());
+    assert!((10..100).contains(&in_vain.into_inner()) && harness.millis() < 72_000);
+    assert_eq!((service.stored().len(), dead(&harness).len()), (4_000, 0));
+}

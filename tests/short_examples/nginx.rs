@@ -1,0 +1,172 @@
+//! The example `webhook` posts the earthquakes to a service behind the `limit_req` of nginx (B13).
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use axum::{Router, extract::State, http::StatusCode, routing::post};
+use kinesis_stream_support::earthquakes;
+use rustix::process::Signal;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    process::{Child, Command},
+    time::Instant,
+};
+
+use crate::{
+    pager::Pager,
+    process::{eventually, stop},
+};
+
+const QUAKES: usize = 1_707;
+
+/// One process, which writes only to its own folder.
+const CONFIG: &str = r"
+daemon off;
+master_process off;
+pid nginx.pid;
+events {}
+http {
+    client_body_temp_path body;
+    fastcgi_temp_path fastcgi;
+    proxy_temp_path proxy;
+    scgi_temp_path scgi;
+    uwsgi_temp_path uwsgi;
+    log_format statuses $status;
+    access_log statuses.log statuses;
+    limit_req_zone $server_port zone=all:1m rate=50r/s;
+    limit_req zone=all burst=50 nodelay;
+    limit_req_status 429;
+    server {
+        listen FRONT;
+        add_header Retry-After $arg_retry_after always;
+        location / { proxy_pass http://BACK; }
+    }
+}
+";
+
+#[derive(Default)]
+struct Service {
+    stored: Mutex<Vec<String>>,
+    is_down: AtomicBool,
+}
+
+async fn store(State(service): State<Arc<Service>>, body: String) -> StatusCode {
+    if service.is_down.load(Relaxed) {
+        return StatusCode::SERVICE_UNAVAILABLE;
+    }
+    if !body.starts_with('{') {
+        return StatusCode::BAD_REQUEST;
+    }
+    service.stored.lock().unwrap().push(body);
+    StatusCode::NO_CONTENT
+}
+
+/// A backlog, and the service behind nginx.
+struct Scene {
+    _nginx: Child,
+    pager: Pager,
+    service: Arc<Service>,
+    url: String,
+    start: Instant,
+}
+
+impl Scene {
+    async fn new() -> Self {
+        let pager = Pager::with_shards("webhook", 4).await;
+        let quakes = earthquakes::by_network().map(|(network, json)| (network.to_owned(), json.to_owned()));
+        pager.kinesis.put_all("quakes", quakes).await;
+
+        let service = Arc::new(Service::default());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let back = listener.local_addr().unwrap().to_string();
+        let router = Router::new().route("/", post(store)).with_state(Arc::clone(&service));
+        tokio::spawn(axum::serve(listener, router).into_future());
+
+        let front = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+        fs::write(pager.folder.0.join("nginx.conf"), CONFIG.replace("FRONT", &front).replace("BACK", &back)).unwrap();
+        let mut nginx = Command::new("nginx");
+        nginx.arg("-p").arg(&pager.folder.0).args(["-c", "nginx.conf", "-e", "nginx.err"]).kill_on_drop(true);
+        let nginx = nginx.spawn().unwrap();
+        eventually("nginx listens", async || TcpStream::connect(&front).await.is_ok()).await;
+        Self { _nginx: nginx, pager, service, url: format!("http://{front}/"), start: Instant::now() }
+    }
+
+    fn start(&self, log: &str) -> Child {
+        let log = File::create(self.pager.folder.0.join(log)).unwrap();
+        self.pager.command().env("WEBHOOK_URL", &self.url).stderr(log).spawn().unwrap()
+    }
+
+    fn stored(&self) -> BTreeSet<String> {
+        self.service.stored.lock().unwrap().iter().cloned().collect()
+    }
+
+    async fn until_stored(&self, quakes: usize) {
+        eventually(&format!("{quakes} earthquakes are stored"), async || self.stored().len() >= quakes).await;
+    }
+
+    /// Waits for all earthquakes, stops the instances, and returns the keys of the dead letters.
+    async fn finish(&self, instances: Vec<Child>) -> Vec<String> {
+        self.until_stored(QUAKES / 2).await;
+        self.until_stored(QUAKES).await;
+        let statuses = self.pager.folder.lines("statuses.log");
+        let refusals = statuses.iter().filter(|status| *status == "429").count();
+        let repeats = self.service.stored.lock().unwrap().len() - QUAKES;
+        println!("{:?}, {refusals} refusals, {repeats} repeats", self.start.elapsed());
+        for instance in instances {
+            assert!(stop(instance, Signal::TERM).await.success());
+        }
+        assert!(refusals > 0, "the limit was not reached");
+        assert_eq!(self.stored(), earthquakes::EVENTS.lines().map(str::to_owned).collect());
+        let letters = self.pager.kinesis.records("quakes-dead", "shardId-000000000000").await;
+        letters.into_iter().map(|letter| letter.key).collect()
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs nginx, and `.ci/build-copied-example webhook`"]
+async fn all_earthquakes_are_stored() {
+    let scene = Scene::new().await;
+    assert!(scene.finish(vec![scene.start("only.err")]).await.is_empty());
+}
+
+#[tokio::test]
+#[ignore = "needs nginx, and `.ci/build-copied-example webhook`"]
+async fn all_earthquakes_are_stored_over_a_sigterm() {
+    let scene = Scene::new().await;
+    let first = scene.start("first.err");
+    scene.until_stored(600).await;
+    assert!(stop(first, Signal::TERM).await.success());
+    assert!(scene.stored().len() < QUAKES);
+    assert!(scene.finish(vec![scene.start("second.err")]).await.is_empty());
+}
+
+#[tokio::test]
+#[ignore = "needs nginx, and `.ci/build-copied-example webhook`"]
+async fn all_earthquakes_are_stored_by_two_instances() {
+    let scene = Scene::new().await;
+    let first = scene.start("first.err");
+    scene.until_stored(100).await;
+    assert!(scene.finish(vec![first, scene.start("second.err")]).await.is_empty());
+    scene.pager.folder.line("second.err", "the sink is overloaded").await;
+}
+
+#[tokio::test]
+#[ignore = "needs nginx, and `.ci/build-copied-example webhook`"]
+async fn with_retry_after_and_an_outage_only_a_malformed_record_becomes_a_dead_letter() {
+    let mut scene = Scene::new().await;
+    scene.url.push_str("?retry_after=1");
+    scene.pager.kinesis.put_all("quakes", [("malformed".to_owned(), "no JSON".to_owned())]).await;
+    let instance = scene.start("only.err");
+    scene.until_stored(300).await;
+    scene.service.is_down.store(true, Relaxed);
+    scene.pager.folder.line("only.err", "the sink is unavailable").await;
+    scene.service.is_down.store(false, Relaxed);
+    scene.pager.folder.line("only.err", "a record was rejected").await;
+    assert_eq!(scene.finish(vec![instance]).await, ["malformed"]);
+}
