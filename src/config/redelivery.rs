@@ -8,10 +8,7 @@ use std::{
 
 use crate::{
     config::dead_letter_function::DeadLetterFunction,
-    util::{
-        backoff::{Jitter, doubled},
-        redacted::without_values,
-    },
+    util::{backoff::doubled, redacted::without_values},
 };
 
 /// The most bytes of a reason that are kept: it travels in a header of the dead letter, whose size has a limit.
@@ -22,9 +19,6 @@ pub(crate) const SHORTEST_RUN: u32 = 20;
 
 /// The longest pause that a user may ask for, also by `retry_backoff`: the shortest time that Kinesis keeps a record.
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_hours(24);
-
-/// The number of the first pause of a record that has jitter.
-const FIRST_DRAWN_PAUSE: u32 = 3;
 
 /// The pause of a step that retries in place after this many attempts, unless the usual pause is shorter. It grows
 /// fivefold, so that a shard hardly waits for a single failure, and five attempts still span three seconds.
@@ -75,17 +69,6 @@ impl Retries {
     /// The usual pause after this many attempts.
     pub(crate) fn backoff(&self, attempts: u32) -> Duration {
         doubled(self.first_pause, self.longest_pause, attempts)
-    }
-
-    /// The pause of `handle` after this many attempts. Without jitter, records that failed together would come back
-    /// together, and exceed the limit of their sink again. Limited attempts keep their pauses, because those say how
-    /// long an outage may last.
-    pub(crate) fn drawn_backoff(&self, attempts: u32, jitter: &Jitter) -> Duration {
-        let usual = self.backoff(attempts);
-        if self.max_attempts.is_some() || attempts < FIRST_DRAWN_PAUSE {
-            return usual;
-        }
-        jitter.second_half(usual).max(self.first_pause)
     }
 }
 

@@ -59,8 +59,10 @@ pub(crate) const LARGEST_PROBE: usize = 64;
 
 // A sink at its limit (B13)
 
-/// The pause after the first refusal, and the longest one. Jitter shortens each by up to half.
-pub(crate) const FIRST_OVERLOAD_PAUSE: Duration = Duration::from_millis(100);
+/// The pause after the first refusal of an item and of a batch, and the longest one. Jitter shortens each by up to
+/// half. A batch may be the only caller of its sink, so it has to come back before a small burst has refilled.
+pub(crate) const FIRST_ITEM_PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const FIRST_BATCH_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const LONGEST_OVERLOAD_PAUSE: Duration = Duration::from_secs(4);
 
 /// The longest `Retry-After` that is honoured.

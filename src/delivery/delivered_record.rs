@@ -253,7 +253,8 @@ impl DeliveredRecord {
             && let Disposition::Redeliver(pause) = &mut decided
         {
             let context = &self.handle.state.context;
-            *pause = context.settings.retries.drawn_backoff(self.attempts, &context.sink.jitter);
+            let retries_help = lock(&context.watchdog.recoveries).has_any(Instant::now());
+            *pause = context.sink.draw_pause(self.attempts, &context.settings.retries, retries_help);
         }
         if let Some(blocked) = self.kept(nack, decided, place).filter(|kept| !kept.is_local()) {
             self.tell_watchdog(nack, decided, &reason, place);

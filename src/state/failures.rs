@@ -1,8 +1,10 @@
 //! What follows when a function of the user's fails or [`panics`]. [`nack`] decides what becomes of the record, unless
 //! the [`breaker`] excuses the attempt. The breaker keeps a [`streak`] of failures for each function, judges it by
 //! [`evidence`], and admits only [`probes`] during an outage. All deliveries reach it through the [`sink_watch`].
+//! The retries of `handle` have [`drawn_pauses`].
 
 pub(crate) mod breaker;
+pub(crate) mod drawn_pauses;
 pub(crate) mod evidence;
 pub(crate) mod nack;
 pub(crate) mod panics;

@@ -14,8 +14,27 @@ const LONGEST_WAIT_MILLIS: usize = 300_000;
 /// The shortest `drain_timeout` that is drawn.
 const SHORTEST_DRAIN_MILLIS: usize = 5_000;
 
+/// How long the redeliveries of records that always fail take to fall into step again.
+const OUT_OF_STEP_MILLIS: usize = 240_000;
+
 /// Why today's library may do worse than the `release` in this case, and the worst outcome. None if it may not.
-pub(crate) fn bound(Case { program, stream, .. }: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {
+pub(crate) fn bound(case: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {
+    of_long_calls(case, release).or_else(|| of_jitter(case, release))
+}
+
+fn of_jitter(Case { program, .. }: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {
+    let has_jitter = matches!(program.ending, Ending::Handle(_) | Ending::InKeyOrder(_))
+        && !program.has_setting(|setting| matches!(setting, Setting::Attempts(_)))
+        && !program.has_step(|step| matches!(step, Step::MapRetrying(..)));
+    let keeps_failing = matches!(program.trouble, Trouble::Every(_, Fault::Fails | Fault::Hangs));
+    if !has_jitter || !keeps_failing || !program.has_step(|step| matches!(step, Step::UntilIdle(_))) {
+        return None;
+    }
+    let bound = Outcome { millis: release.millis + OUT_OF_STEP_MILLIS, ..release.clone() };
+    Some(("jitter spreads the redeliveries, so the stream is idle later", bound))
+}
+
+fn of_long_calls(Case { program, stream, .. }: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {
     let can_wait = match program.ending {
         Ending::InKeyOrder(_) => true,
         Ending::Handle(n) => release.most_held > n || program.slots() > n,

@@ -154,6 +154,11 @@ fn parts() -> Vec<Fixed> {
             Case::new(20, &[MapRetrying(1, 2_000), Split(100)], Handle(4), 80).with(&[StopAtTip]),
             |seen| ends_with(seen, 2_000) && seen.millis < 46_000,
         ),
+        (
+            "an idle timeout with many records that always fail",
+            Case::new(500, &[UntilIdle(30_000)], Handle(32), 10).with_trouble(Trouble::Every(5, Fault::Fails)),
+            |seen| ends_with(seen, 400),
+        ),
         ("an idle timeout before parts", Case::new(3, &[UntilIdle(2_000), Split(100)], Handle(4), 100), |seen| {
             ends_with(seen, 300)
         }),

@@ -9,7 +9,7 @@ use crate::{
         concurrent::{HeldSlot, KeyedWork, MakeFuture},
         overload_queue::OverloadQueue,
     },
-    config::redelivery::Reason,
+    config::{redelivery::Reason, timing::FIRST_ITEM_PAUSE},
     delivery::{
         Delivery,
         step::{BeforeRetries, BufferedDelivery, EarlierCalls, Notice, Overload, leave_without_call},
@@ -76,7 +76,8 @@ impl<T> RefusedItems<T> {
     ) {
         let now = Instant::now();
         delivery.handle().report(Notice::Overloaded(1, &reason));
-        let mut overload = earlier.overload.unwrap_or_else(|| Overload::begin(delivery.handle(), now));
+        let mut overload =
+            earlier.overload.unwrap_or_else(|| Overload::begin(delivery.handle(), FIRST_ITEM_PAUSE, now));
         let pause = overload.pause(delivery.handle(), reason, retry_after, now);
         let mut held = BufferedDelivery::new(delivery);
         held.keep_read_open();

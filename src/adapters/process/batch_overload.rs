@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     adapters::batches::batch::Batch,
-    config::redelivery::Reason,
+    config::{redelivery::Reason, timing::FIRST_BATCH_PAUSE},
     delivery::step::{Overload, OverloadPause, ShardHandle},
 };
 
@@ -76,7 +76,7 @@ impl BatchOverload {
                     self.accepted(now);
                     self.size.accepted_some(sent - refused);
                 }
-                let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, now));
+                let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, FIRST_BATCH_PAUSE, now));
                 if refused == sent && self.size.refused_all(sent, overload.lasted(now), *largest) {
                     overload.reset_backoff();
                 }

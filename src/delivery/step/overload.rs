@@ -8,7 +8,7 @@ use tokio::time::{Duration, Instant};
 use crate::{
     config::{
         redelivery::Reason,
-        timing::{FIRST_OVERLOAD_PAUSE, LONGEST_OVERLOAD_PAUSE, LONGEST_RETRY_AFTER, OVERLOAD_TURN_INTERVAL},
+        timing::{LONGEST_OVERLOAD_PAUSE, LONGEST_RETRY_AFTER, OVERLOAD_TURN_INTERVAL},
     },
     delivery::{delivered_record::RetryPlace, record::Delivery, shard_handle::ShardHandle},
     state::{
@@ -27,6 +27,7 @@ pub(crate) struct Overload {
     shard: ShardHandle,
     id: OverloadId,
     since: Instant,
+    first_pause: Duration,
     /// How many pauses have doubled.
     pauses: u32,
     turn_at: Instant,
@@ -42,10 +43,10 @@ pub(crate) struct OverloadPause {
 }
 
 impl Overload {
-    pub(crate) fn begin(shard: &ShardHandle, now: Instant) -> Self {
+    pub(crate) fn begin(shard: &ShardHandle, first_pause: Duration, now: Instant) -> Self {
         let id = lock(&shard.state.context.watchdog.overloads).new_id(shard.state.serial);
         let turn_at = now + OVERLOAD_TURN_INTERVAL;
-        Self { shard: shard.clone(), id, since: now, pauses: 0, turn_at, reason: Reason::Nacked }
+        Self { shard: shard.clone(), id, since: now, first_pause, pauses: 0, turn_at, reason: Reason::Nacked }
     }
 
     /// Notes a refusal that begins at the record `first`. `retry_after` is zero unless the sink has asked for a pause.
@@ -60,7 +61,7 @@ impl Overload {
         let asked = retry_after.min(LONGEST_RETRY_AFTER);
         self.pauses = self.pauses.saturating_add(1);
         self.reason = reason.clone();
-        let until = now + draw_pause(self.pauses, asked, &context.sink.jitter);
+        let until = now + draw_pause(self.first_pause, self.pauses, asked, &context.sink.jitter);
         let record = RefusedRecord { ticket: first.ticket, since: self.since, due_at: until, reason };
         lock(&context.watchdog.overloads).insert(self.id, record);
         OverloadPause { until, turn_at: self.turn_at.max(now + asked) }
@@ -121,8 +122,8 @@ impl<T> Delivery<T> {
 }
 
 /// The `nth` pause in a row. The items that were `asked` to wait for one time must not all come back at once.
-fn draw_pause(nth: u32, asked: Duration, jitter: &Jitter) -> Duration {
-    let own = jitter.second_half(doubled(FIRST_OVERLOAD_PAUSE, LONGEST_OVERLOAD_PAUSE, nth));
+fn draw_pause(first: Duration, nth: u32, asked: Duration, jitter: &Jitter) -> Duration {
+    let own = jitter.second_half(doubled(first, LONGEST_OVERLOAD_PAUSE, nth));
     let spread = (asked / 10).min(LONGEST_OVERLOAD_PAUSE);
     own.max(asked + jitter.second_half(2 * spread).saturating_sub(spread))
 }
@@ -146,7 +147,8 @@ mod tests {
         ];
         let jitter = Jitter::new(1);
         for row @ (nth, asked, shortest, longest) in table {
-            let draw = |_| draw_pause(nth, Duration::from_millis(asked), &jitter).as_millis();
+            let draw =
+                |_| draw_pause(Duration::from_millis(100), nth, Duration::from_millis(asked), &jitter).as_millis();
             let mut drawn: Vec<_> = (0..200).map(draw).collect();
             drawn.sort_unstable();
             let tenth = (longest - shortest) / 10;

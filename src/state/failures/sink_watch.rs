@@ -12,9 +12,13 @@ use std::{
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::{redelivery::Reason, settings::Settings},
+    config::{
+        redelivery::{Reason, Retries},
+        settings::Settings,
+    },
     state::failures::{
         breaker::{Breaker, Excuse, FailedAttempt},
+        drawn_pauses::DrawnPauses,
         evidence::{FailureHistory, Success, Tick},
         probes::Admitted,
         streak::Symptom,
@@ -32,6 +36,7 @@ pub(crate) struct SinkWatch {
     breaker: Mutex<Breaker>,
     /// For the pauses before retries.
     pub(crate) jitter: Jitter,
+    pauses: Mutex<DrawnPauses>,
 }
 
 impl SinkWatch {
@@ -44,6 +49,7 @@ impl SinkWatch {
             clock: AtomicU64::new(0),
             breaker: Mutex::new(breaker),
             jitter: Jitter::new(seed),
+            pauses: Mutex::default(),
         }
     }
 
@@ -65,6 +71,11 @@ impl SinkWatch {
         reason: &Reason,
     ) -> Option<Excuse> {
         self.change(|breaker| breaker.failed(attempt, history, reason, Instant::now()))
+    }
+
+    /// See [`DrawnPauses::after`].
+    pub(crate) fn draw_pause(&self, attempts: u32, retries: &Retries, retries_help: bool) -> Duration {
+        lock(&self.pauses).after(attempts, (retries, &self.jitter), retries_help, Instant::now())
     }
 
     pub(crate) fn succeeded(&self, success: Success) -> Option<Duration> {

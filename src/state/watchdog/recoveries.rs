@@ -1,5 +1,5 @@
 //! Whether records exhaust their attempts while many others succeed at a retry, as behind a sink at its limit (B13):
-//! pure, with the time passed in. Only the log depends on the answer.
+//! pure, with the time passed in. No rule on attempts depends on the answer.
 
 use std::collections::VecDeque;
 
@@ -28,6 +28,11 @@ impl Recoveries {
             self.last.pop_front();
         }
         self.last.push_back(now);
+    }
+
+    /// Whether an item has lately succeeded after a failed attempt.
+    pub(crate) fn has_any(&self, now: Instant) -> bool {
+        self.last.back().is_some_and(|at| now - *at <= WITHIN)
     }
 
     /// Notes that a record has exhausted its attempts. Returns whether that looks like overload.

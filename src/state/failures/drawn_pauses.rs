@@ -1,0 +1,80 @@
+//! The pauses of `handle` between the attempts of a record (A7): pure, with the time passed in.
+//!
+//! **Without jitter, records that have failed together come back together,** and exceed the limit of their sink again.
+//! Limited attempts keep their pauses all the same, because those say how long an outage may last.
+//!
+//! **Records that never succeed fall into step again.** Otherwise some redelivery would always be near, and a program
+//! that ends once its stream is idle would never end.
+
+use tokio::time::{Duration, Instant};
+
+use crate::{config::redelivery::Retries, util::backoff::Jitter};
+
+/// The number of the first pause of a record that has jitter.
+const FIRST_DRAWN: u32 = 3;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct DrawnPauses {
+    /// When the records that are in step come back next.
+    next_round: Option<Instant>,
+}
+
+impl DrawnPauses {
+    /// The pause after this many attempts. `retries_help`: a retry of some record has succeeded lately.
+    pub(crate) fn after(
+        &mut self,
+        attempts: u32,
+        (retries, jitter): (&Retries, &Jitter),
+        retries_help: bool,
+        now: Instant,
+    ) -> Duration {
+        let usual = retries.backoff(attempts);
+        if retries.max_attempts.is_some() || attempts < FIRST_DRAWN {
+            return usual;
+        }
+        let has_stopped_growing = attempts > FIRST_DRAWN && retries.backoff(attempts - 1) == usual;
+        let pause =
+            if has_stopped_growing && !retries_help { self.until_round(usual, now) } else { jitter.second_half(usual) };
+        pause.max(retries.first_pause)
+    }
+
+    /// A pause from the second half of the `longest` one, which ends with the next round or leads to the one after it.
+    fn until_round(&mut self, longest: Duration, now: Instant) -> Duration {
+        let round = match self.next_round {
+            Some(round) if now < round => round,
+            Some(round) if now < round + longest => round + longest,
+            _ => now + longest,
+        };
+        self.next_round = Some(round);
+        (round - now).max(longest / 2)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    // A7
+    #[test]
+    fn records_stay_apart_only_while_retries_help() {
+        let retries = Retries::default();
+        for (retries_help, expected) in [(true, 50), (false, 1)] {
+            let mut pauses = DrawnPauses::default();
+            let jitter = Jitter::new(1);
+            let start = Instant::now();
+            // When each record is due, and its attempts by then.
+            let mut due: BTreeSet<_> = (0..50).map(|record| (start, 1, record)).collect();
+            while due.first().unwrap().0 < start + Duration::from_mins(4) {
+                let (now, attempts, record) = due.pop_first().unwrap();
+                let pause = pauses.after(attempts, (&retries, &jitter), retries_help, now);
+                let usual = retries.backoff(attempts);
+                assert!(usual / 2 <= pause && pause <= usual, "{pause:?} after {attempts} attempts");
+                due.insert((now + pause, attempts + 1, record));
+            }
+            assert_eq!(due.iter().map(|(at, ..)| at).collect::<BTreeSet<_>>().len(), expected);
+        }
+    }
+}
