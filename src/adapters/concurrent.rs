@@ -199,6 +199,17 @@ impl<T, Fut> KeyedWork<T, Fut> {
         self.release(slot.queue);
     }
 
+    /// Frees the slot of a delivery whose shard is suspended. Without a key, the delivery then waits like any other one
+    /// of that shard: after the end of the input, no redelivery could bring it back.
+    pub(super) fn suspend(&mut self, slot: HeldSlot, delivery: Delivery<T>) {
+        if slot.queue.is_none() {
+            self.wait_for_slot(slot.shard, Ready::new(delivery, Start::Keyless));
+        } else {
+            leave_without_call(delivery);
+        }
+        self.free_slot(slot);
+    }
+
     /// The next future that finishes, or the next error of the source. `poll_source` may get a resequencer to poll
     /// the source through.
     #[inline]

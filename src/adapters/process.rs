@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use self::{
     batch_failures::{BatchFailures, CallAnswer},
     batch_parts::{BatchParts, NextStep, WriteLimits},
-    call_size::LargestCall,
+    call_size::KnownFit,
     halving::HalvingPace,
     part_retries::PartRetries,
 };
@@ -172,7 +172,7 @@ where
             running: FuturesUnordered::new(),
             resting: VecDeque::new(),
             refused: OverloadQueue::new(),
-            largest_call: LargestCall::default(),
+            known_fit: KnownFit::default(),
             pace: HalvingPace::default(),
             blocked: HashMap::new(),
             retries: PartRetries::new(),
@@ -227,7 +227,7 @@ struct Calls<T, F, Fut> {
     resting: VecDeque<RestingBatch<T>>,
     /// The batches that keep their slots while the sink is overloaded, each with its shard.
     refused: OverloadQueue<(usize, BatchParts<T>)>,
-    largest_call: LargestCall,
+    known_fit: KnownFit,
     pace: HalvingPace,
     /// Shards of which a record was nacked although its batches are to be in order.
     blocked: HashMap<usize, RecordKey>,
@@ -414,7 +414,7 @@ where
         if let Some((failed, pause)) = parts.take_failed() {
             self.retries.add(failed, pause);
         }
-        if let Some(pause) = parts.take_overload_pause(&mut self.largest_call, now) {
+        if let Some(pause) = parts.take_overload_pause(&mut self.known_fit, now) {
             return self.refused.add((shard, parts), pause, now);
         }
         if !self.has_room() && !parts.is_leaving() {
@@ -426,7 +426,7 @@ where
             return self.resting.push_back(RestingBatch { shard, parts, until });
         }
         let items = self.limits().items;
-        match parts.next(items, self.largest_call) {
+        match parts.next(items) {
             NextStep::Call(part) => {
                 let watch = part.deliveries.first().map(|first| WatchedCalls::of(first.handle()));
                 let future = poll_scope::cleared(|| catch_unwind(AssertUnwindSafe(|| (self.handler)(part))));

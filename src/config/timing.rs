@@ -71,9 +71,6 @@ pub(crate) const LONGEST_RETRY_AFTER: Duration = Duration::from_mins(5);
 /// How often a refused item may take the place of a call that has just succeeded.
 pub(crate) const OVERLOAD_TURN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a batch is refused before it is halved although the sink has accepted one as large.
-pub(crate) const DOUBT_SIZE_AFTER: Duration = Duration::from_secs(30);
-
 /// How long a record may be refused before it stalls its shard.
 pub(crate) const OVERLOAD_LIMIT: Duration = Duration::from_mins(2);
 
@@ -194,8 +191,9 @@ const _: () = {
     // Probes get their chance before a wait ends in an error or counts as a stall.
     assert!(is_shorter(FIRST_GAP_PROBE, SET_WAIT_LIMIT) && is_shorter(LONGEST_OUTAGE_PAUSE, STALL_LIMIT));
     assert!(is_shorter(FIRST_OUTAGE_PAUSE, LONGEST_OUTAGE_PAUSE) && is_shorter(LONGEST_OUTAGE_PAUSE, FAILURE_MEMORY));
-    // A refused batch gets turns before its size is blamed, and is halved before it stalls its shard.
-    assert!(is_shorter(OVERLOAD_TURN_INTERVAL, DOUBT_SIZE_AFTER) && is_shorter(DOUBT_SIZE_AFTER, OVERLOAD_LIMIT));
+    // A turn does not replace every pause, and a refused record gets turns before it stalls its shard.
+    assert!(is_shorter(LONGEST_OVERLOAD_PAUSE, OVERLOAD_TURN_INTERVAL));
+    assert!(is_shorter(OVERLOAD_TURN_INTERVAL, OVERLOAD_LIMIT));
     // The next owner of a shard reports a failure before the last one forgets it.
     assert!(is_shorter(reported, FAILURE_MEMORY));
     assert!(is_shorter(CLONE_RECHECK, CLONE_LIMIT) && is_shorter(CLONE_LIMIT, LATE_CLONE_RECHECK));

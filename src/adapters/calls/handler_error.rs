@@ -69,7 +69,7 @@ impl HandlerError {
     /// use this for the limit of one tenant: its items would take all `n` calls.
     ///
     /// A `timeout` limits each call, and not the pauses. A close, a hand-over, a seek or a [`Pauser`](crate::Pauser)
-    /// ends the wait within a second, and nacks the record. [`max_age`](crate::KinesisStream::max_age) still applies. A
+    /// ends the wait within a second, and [`max_age`](crate::KinesisStream::max_age) still applies. A
     /// record that is refused for minutes is reported as a [stall](crate::Stall::Unsettled).
     ///
     /// ```

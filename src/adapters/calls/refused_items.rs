@@ -25,7 +25,7 @@ struct RefusedItem<T> {
 }
 
 impl<T> RefusedItem<T> {
-    /// Whether the record has to come again, or is given up because of another part.
+    /// Whether no call is allowed for now, or another part has failed the record.
     fn is_void(&self) -> bool {
         self.overload.is_interrupted() || self.held.delivery.as_ref().is_some_and(Delivery::has_failed_sibling)
     }
@@ -34,11 +34,15 @@ impl<T> RefusedItem<T> {
         self.is_void() || self.held.delivery.as_ref().is_some_and(|delivery| delivery.is_too_old(now))
     }
 
-    /// Starts the next call, or nacks the item and frees its slot.
+    /// Starts the next call, or frees the slot.
     fn end_pause<Fut>(mut self, work: &mut KeyedWork<T, Fut>, call: &mut impl MakeFuture<T, Fut>, now: Instant) {
         let is_void = self.is_void();
         let Some(delivery) = self.held.delivery.take() else { return work.free_slot(self.slot) };
         if is_void {
+            // A suspension ends the retries of an item that has failed, too (A14).
+            if self.before.is_none() && delivery.handle().is_suspended() && !delivery.has_failed_sibling() {
+                return work.suspend(self.slot, delivery);
+            }
             leave_without_call(delivery);
         } else if let Some(delivery) = self.overload.unless_expired(delivery, now) {
             let earlier = EarlierCalls { before: self.before, overload: Some(self.overload) };

@@ -4,7 +4,7 @@ use tokio::time::{Duration, Instant};
 
 use super::{
     batch_failures::RecordEnd,
-    call_size::{CallSize, LargestCall},
+    call_size::{CallSize, KnownFit},
 };
 use crate::{
     adapters::batches::batch::Batch,
@@ -59,26 +59,23 @@ impl BatchOverload {
     }
 
     /// Notes the answer to a call. Returns the pause before the next one, if the sink has refused items.
-    pub(super) fn called(
-        &mut self,
-        admission: Admission,
-        largest: &mut LargestCall,
-        now: Instant,
-    ) -> Option<OverloadPause> {
+    pub(super) fn called(&mut self, admission: Admission, known: &mut KnownFit, now: Instant) -> Option<OverloadPause> {
         match admission {
             Admission::Unknown => self.overload = None,
             Admission::All { sent } => {
                 self.accepted(now);
-                self.size.accepted_all(sent, largest);
+                self.size.accepted(sent, sent, known);
             }
             Admission::Limited { sent, refused, first, reason } => {
                 if refused < sent {
                     self.accepted(now);
-                    self.size.accepted_some(sent - refused);
+                    self.size.accepted(sent - refused, sent, known);
+                } else {
+                    self.size.refused(sent, *known);
                 }
                 let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, FIRST_BATCH_PAUSE, now));
-                if refused == sent && self.size.refused_all(sent, overload.lasted(now), *largest) {
-                    overload.reset_backoff();
+                if self.size.is_fallback() {
+                    return Some(OverloadPause { until: now, turn_at: now });
                 }
                 return Some(overload.pause(&first, reason, Duration::ZERO, now));
             }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::{
     batch_failures::{AfterCall, CallAnswer, RecordEnd, after_call},
     batch_overload::{Admission, BatchOverload},
-    call_size::LargestCall,
+    call_size::KnownFit,
     halving::Evidence,
     trials::{Trial, TrialEnd, Trials},
 };
@@ -113,7 +113,7 @@ impl<T> BatchParts<T> {
 
     /// Decides the next step of the batch. Call this once [`settle_call`](Self::settle_call) has the last part. The
     /// next part has at most `items`.
-    pub(super) fn next(&mut self, items: usize, largest: LargestCall) -> NextStep<T> {
+    pub(super) fn next(&mut self, items: usize) -> NextStep<T> {
         if self.must_wait() {
             return NextStep::Pause(ASSIGNMENT_RECHECK);
         }
@@ -132,7 +132,7 @@ impl<T> BatchParts<T> {
                 let is_whole = is_for_position(&failed);
                 let again = tried_again(failed, is_whole);
                 if again.is_empty() {
-                    return self.next(items, largest);
+                    return self.next(items);
                 }
                 again
             }
@@ -145,7 +145,7 @@ impl<T> BatchParts<T> {
             self.nack_rest(part);
             return NextStep::Done;
         }
-        let fitting = self.overload.size.items(largest);
+        let fitting = self.overload.size.items();
         let cut_at = if is_for_position(&part) || part.len() <= fitting {
             cut(&part, items.min(fitting))
         } else {
@@ -231,8 +231,8 @@ impl<T> BatchParts<T> {
 
     /// Notes what the last call has shown of the sink's limit. Returns the pause for which the batch has to keep its
     /// slot, if the sink has refused items.
-    pub(super) fn take_overload_pause(&mut self, largest: &mut LargestCall, now: Instant) -> Option<OverloadPause> {
-        self.overload.called(self.admission.take()?, largest, now)
+    pub(super) fn take_overload_pause(&mut self, known: &mut KnownFit, now: Instant) -> Option<OverloadPause> {
+        self.overload.called(self.admission.take()?, known, now)
     }
 
     /// Notes that a success has ended that pause early.

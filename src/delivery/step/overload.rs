@@ -28,7 +28,7 @@ pub(crate) struct Overload {
     id: OverloadId,
     since: Instant,
     first_pause: Duration,
-    /// How many pauses have doubled.
+    /// How many pauses there were.
     pauses: u32,
     turn_at: Instant,
     reason: Reason,
@@ -67,23 +67,14 @@ impl Overload {
         OverloadPause { until, turn_at: self.turn_at.max(now + asked) }
     }
 
-    /// Makes the next pause as short as the first one.
-    pub(crate) fn reset_backoff(&mut self) {
-        self.pauses = 0;
-    }
-
     /// Notes that a success has ended the pause early.
     pub(crate) fn take_turn(&mut self, now: Instant) {
         self.turn_at = now + OVERLOAD_TURN_INTERVAL;
     }
 
-    pub(crate) fn lasted(&self, now: Instant) -> Duration {
-        now - self.since
-    }
-
     /// Notes that the sink has accepted the item, or some of the batch.
     pub(crate) fn accepted(self, now: Instant) {
-        lock(&self.shard.state.context.watchdog.overloads).accepted(self.lasted(now), now);
+        lock(&self.shard.state.context.watchdog.overloads).accepted(now - self.since, now);
     }
 
     /// Whether the shard allows no further call for now: it is leaving or paused, or its lease is in doubt.

@@ -58,7 +58,7 @@ impl Shard {
         });
         let is_exhausted =
             matches!(disposition, Disposition::DeadLetter | Disposition::Error) && nack.symptom().is_some();
-        let may_be_overload = is_exhausted && self.attempts_exhausted(&record.reason);
+        let may_be_overload = is_exhausted && self.attempts_exhausted(ticket, &record.reason);
         self.enqueue(record, disposition);
         if let Some(run) = run {
             self.act_on_run(&run, may_be_overload);

@@ -73,8 +73,10 @@ impl Shard {
     }
 
     /// Notes that a record has exhausted its attempts. Returns whether that looks like overload, and warns if so.
-    pub(super) fn attempts_exhausted(&self, reason: &Reason) -> bool {
-        let may_be_overload = lock(&self.context.watchdog.recoveries).exhausted(Instant::now());
+    pub(super) fn attempts_exhausted(&self, ticket: Ticket, reason: &Reason) -> bool {
+        let Some((_, delivered_at)) = self.write(|inner| inner.tracker.unsettled(ticket)) else { return false };
+        let now = Instant::now();
+        let may_be_overload = lock(&self.context.watchdog.recoveries).exhausted(now - delivered_at, now);
         if may_be_overload {
             self.context.warn_of_unreported_overload(&reason.redacted());
         }
@@ -100,7 +102,8 @@ impl Shard {
     pub(super) fn act_on_run(&self, run: &RejectionRun, may_be_overload: bool) {
         let (context, records, error) = (&self.context, run.records, run.reason.redacted());
         let what = if may_be_overload {
-            "nearly all records are given up: others succeed at a retry, so the sink may be at its limit"
+            "nearly all records are given up: others succeed at a retry, so the sink may be at its limit. If the \
+             error is no refusal, look for a bug or a new format of the records"
         } else {
             "nearly all records are given up: look for a mistake in the program or a changed schema"
         };

@@ -13,7 +13,7 @@ use tokio::time::{Duration, Instant};
 use crate::{
     config::{
         redelivery::Reason,
-        timing::{FAILURE_MEMORY, STALL_LIMIT},
+        timing::{FAILURE_MEMORY, STALL_LIMIT, WATCHDOG_INTERVAL},
     },
     state::progress::tracker::{Ticket, Tracker},
     status::stall::{HeldBy, LastFailure, WatchedRecord},
@@ -235,6 +235,13 @@ impl FailedRecords {
         self.relieved_at = Some(now);
     }
 
+    /// Takes the time since the last check off the records whose pause is over: they wait for an overloaded sink.
+    pub(super) fn excuse_overdue(&mut self, now: Instant) {
+        for history in self.open.values_mut().filter(|history| history.retry_at < now) {
+            history.since = now.min(history.since + WATCHDOG_INTERVAL);
+        }
+    }
+
     /// The first record that keeps failing.
     pub(super) fn first_repeated(&self, tracker: &Tracker) -> Option<Ticket> {
         let mut repeated =
@@ -264,7 +271,8 @@ impl FailedRecords {
 
     pub(super) fn of(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
         let (_, history) = self.gravest(ticket)?;
-        let since = self.relieved_at.filter(|at| history.failed_at < *at).unwrap_or(history.since);
+        let since =
+            self.relieved_at.filter(|at| history.failed_at < *at).map_or(history.since, |at| at.max(history.since));
         Some(LastFailure { reason: history.reason.clone(), repeated_for: history.is_repeated().then(|| now - since) })
     }
 

@@ -35,9 +35,12 @@ impl Recoveries {
         self.last.back().is_some_and(|at| now - *at <= WITHIN)
     }
 
-    /// Notes that a record has exhausted its attempts. Returns whether that looks like overload.
-    pub(crate) fn exhausted(&mut self, now: Instant) -> bool {
-        if self.last.len() == MANY && now - self.last[0] <= WITHIN {
+    /// Notes that a record has exhausted its attempts, which took the time `lasted`. Returns whether that looks like
+    /// overload.
+    pub(crate) fn exhausted(&mut self, lasted: Duration, now: Instant) -> bool {
+        // When a run of bad records begins, stray errors of earlier records still recover for a moment.
+        let is_current = self.last.back().is_some_and(|at| now - *at <= lasted * 2 / 3);
+        if is_current && self.last.len() == MANY && now - self.last[0] <= WITHIN {
             self.exhausted += 1;
         } else {
             self.exhausted = 0;
@@ -60,7 +63,7 @@ mod tests {
             let start = Instant::now();
             (0..recovered).for_each(|_| recoveries.recovered(start));
             let then = start + Duration::from_secs(seconds);
-            let answers: Vec<_> = (0..exhausted).map(|_| recoveries.exhausted(then)).collect();
+            let answers: Vec<_> = (0..exhausted).map(|_| recoveries.exhausted(Duration::from_mins(5), then)).collect();
             assert_eq!(answers.last(), Some(&expected), "{row:?}");
         }
     }

@@ -75,8 +75,9 @@ impl ShardWatch {
         self.first_in_set.follow(progress.of_sets, now);
     }
 
-    /// Notes that an overloaded sink refuses records. A fold that waits for a record is not late then.
+    /// Notes that an overloaded sink refuses records. Neither a retry nor a fold that waits for a record is late then.
     pub(crate) fn note_overload(&mut self, now: Instant) {
+        self.failed.excuse_overdue(now);
         if self.awaited.is_some_and(|awaited| awaited.is_current(now) && !awaited.is_for_set) {
             self.first_in_set.restart(now);
         }

@@ -176,3 +176,21 @@ async fn a_job_waits_for_its_refused_items_and_a_stop_only_for_the_drain() {
         sleep(seconds(30)).await;
     }
 }
+
+// B13, B4, B9
+#[tokio::test(start_paused = true)]
+async fn a_job_finishes_its_refused_items_after_a_pause() {
+    for program in [Program::Handle, Program::MapRetrying, Program::Process] {
+        let service = Service::refusing(|_, at| at < 6_000);
+        let subscription = backlog(1, 100).instance("me").subscribe(readme()).await;
+        let pauser = subscription.pauser();
+        let pause = async {
+            sleep(seconds(5)).await;
+            pauser.pause();
+            sleep(seconds(2)).await;
+            pauser.resume();
+        };
+        to_end(join(service.run(program, items(subscription).take(10).boxed()), pause)).await.0.unwrap();
+        assert_eq!(service.stored().len(), 10, "{program:?}");
+    }
+}

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinesis_stream_seeds::sampled;
 
-use super::{BUCKET, Program, Service, backlog, readme};
+use super::{BUCKET, Program, Refuses, Service, backlog, readme};
 use crate::{
     DeliveryStreamExt,
     simulation::{
@@ -86,18 +86,34 @@ async fn a_batch_that_exceeds_the_burst_is_halved() {
 // B13
 #[tokio::test(start_paused = true)]
 async fn a_limit_of_requests_is_not_spent_on_small_batches() {
-    check(Program::Process, Limit::Requests { per_second: 1, burst: 2 }, (4, 12_000), 28, 10).await;
+    let one_a_second = Limit::Requests { per_second: 1, burst: 2 };
+    // The limit, what is refused besides, and the seconds for twelve batches.
+    let table: [(_, Refuses, _); 5] = [
+        (one_a_second, |_, _| false, 16),
+        (one_a_second, |_, at| at < 3_000, 20),
+        (one_a_second, |_, at| (2_000..62_000).contains(&at), 80),
+        (one_a_second, |name, at| (name[1..].parse::<u64>().unwrap() + at) % 50 == 0, 36),
+        (Limit::Concurrent { calls: 1, millis: 15_000 }, |_, _| false, 200),
+    ];
+    for (row, (limit, refuses, within)) in table.into_iter().enumerate() {
+        let harness = backlog(4, 6_000);
+        let service = Service { refuses, ..Service::new(limit) };
+        let subscription = harness.instance("me").subscribe(readme().stop_at_tip()).await;
+        to_end(service.run(Program::Process, items(subscription))).await.unwrap();
+        assert_eq!(service.stored().len(), 6_000);
+        assert!(harness.millis() < within * 1_000, "row {row}: {} ms", harness.millis());
+    }
 }
 
 // B13
 #[tokio::test(start_paused = true)]
 async fn under_a_limit_of_concurrent_calls_no_item_waits_for_the_whole_backlog() {
-    // If two calls ended at once, a new item could take the place of the second, and an item would need another turn.
-    let service = check(Program::Handle, Limit::Concurrent { calls: 1, millis: 40 }, (4, 1_500), 72, 3).await;
+    let service = check(Program::Handle, Limit::Concurrent { calls: 1, millis: 40 }, (4, 1_500), 72, 2).await;
     let log = service.log();
     let first_sent: BTreeMap<_, _> = log.sent.iter().rev().cloned().collect();
     let longest = log.stored.iter().map(|(name, at)| at - first_sent[name]).max().unwrap();
-    assert!(longest < 12_000, "{longest} ms");
+    // An item needs a second turn if the pause of another one ends in the same millisecond as the call.
+    assert!(longest < 22_000, "{longest} ms");
 }
 
 // B13

@@ -8,7 +8,7 @@ use crate::{
     DeliveryStreamExt, Health, StatsHandle,
     simulation::{
         model::{
-            harness::{CapturedLogs, range, seconds},
+            harness::{CapturedLogs, horizon, range, seconds},
             limit::Limit,
         },
         pipelines::steps::{Item, Transactions, items},
@@ -103,4 +103,23 @@ async fn an_exactly_once_sink_waits_for_an_overloaded_lookup_beyond_its_patience
     let looked_up = items(subscription).map_retrying(8, look_up).boxed();
     assert_eq!(during(table.write(looked_up, |_| Ok(())), first_stall(&stats, 110)).await, None);
     assert_eq!(table.rows(), range("a", 0..100));
+}
+
+// B13, L10
+#[tokio::test(start_paused = true)]
+async fn amid_overload_a_record_that_has_failed_twice_is_no_stall_and_poison_is_one() {
+    for (failures, is_stall) in [(2, false), (u32::MAX, true)] {
+        let service = Service::new(Limit::Items { per_second: 2, burst: 2 });
+        let subscription = backlog(1, 1_500).instance("me").subscribe(horizon()).await;
+        let stats = subscription.stats_handle();
+        let work = items(subscription).batches(50).unwrap().process(8, async |batch| {
+            let mut answer = service.post_all(&batch).await?;
+            if let Some(index) = batch.iter().position(|item| item.payload() == "a0" && item.attempt() <= failures) {
+                answer.retry(index, "status 500");
+            }
+            anyhow::Ok(answer)
+        });
+        let stall = during(work, first_stall(&stats, 290)).await;
+        assert_eq!(stall.is_some(), is_stall, "{stall:?}");
+    }
 }

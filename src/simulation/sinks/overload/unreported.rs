@@ -82,6 +82,17 @@ async fn bad_records_after_an_outage_are_not_taken_for_overload() {
     assert_eq!((dead(&harness).len(), logs.with("overloaded").len()), (20, 0));
 }
 
+// B13, A13
+#[tokio::test(start_paused = true)]
+async fn a_changed_schema_after_stray_errors_is_not_taken_for_overload() {
+    let logs = CapturedLogs::new();
+    // The first 100 records fail once, and all later ones always.
+    let service = Service { is_reported: false, ..Service::refusing(|name, at| at < 500 || name.len() > 3) };
+    let subscription = backlog(1, 200).instance("me").subscribe(horizon().max_attempts(5).dead_letter("dead")).await;
+    run_for(20, service.run(Program::Handle, items(subscription))).await;
+    assert_eq!([logs.with("overloaded").len(), logs.with("changed schema").len()], [0, 1]);
+}
+
 // B2, A9
 #[tokio::test(start_paused = true)]
 async fn after_split_each_process_sends_only_probes_to_a_sink_that_is_unavailable() {
