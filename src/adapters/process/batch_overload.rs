@@ -74,7 +74,7 @@ impl BatchOverload {
                     self.size.refused(sent, *known);
                 }
                 let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, FIRST_BATCH_PAUSE, now));
-                if self.size.is_fallback() {
+                if self.size.follows_at_once() {
                     return Some(OverloadPause { until: now, turn_at: now });
                 }
                 return Some(overload.pause(&first, reason, Duration::ZERO, now));

@@ -1,9 +1,12 @@
 //! How many items the next call for a batch has, after an overloaded sink has refused some (B13): pure.
 //!
 //! **A sink that refuses whole calls may limit their size or their number.** Only small calls help against the first
-//! limit, and they waste the second one. So the call after a pause is always a large one, and a halved *fallback*
-//! follows its refusal at once. If waiting has helped, the large call gets through. If only the fallback does, the
-//! size was the cause. No series of refusals can therefore make the calls small.
+//! limit, and they waste the second one. So the call after a pause is a large one, and a halved *fallback* follows its
+//! refusal at once. If waiting has helped, the large call gets through. If only the fallback does, the size was the
+//! cause. No series of refusals can therefore make the calls small.
+//!
+//! **A refused call may use up the limit,** as a transaction does that is rolled back. So now and then a small call
+//! goes alone after a pause: often if the sink has never accepted a call as large as the large one, and else seldom.
 //!
 //! **A sink that accepts part of a call has shown how much fits.** The next call has twice as many items, so that a
 //! large batch is not sent whole for every few items that get through.
@@ -11,13 +14,19 @@
 /// After so many large calls in a row that are refused whole, each further fallback is halved.
 const REFUSALS_BEFORE_HALVING: u32 = 3;
 
+/// A call of a size that has fitted goes alone from this many refusals on, after every second one.
+const REFUSALS_BEFORE_ALONE: u32 = 4;
+
+/// A single item goes alone after every so many refusals: the items may have become heavier, or the limit lower.
+const REFUSALS_FOR_EACH_SINGLE: u32 = 16;
+
 /// A sink that sheds a share of each call would otherwise make the calls ever smaller.
 const SMALLEST_FITTED_CALL: usize = 16;
 
 /// The factor by which calls grow after a large one was accepted.
 const GROWTH: usize = 4;
 
-/// The size at which the fallbacks of a step have last succeeded. The next batch need not search for it again.
+/// The largest call of which the sink of a step has accepted items. The next batch need not search for that size.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct KnownFit(Option<usize>);
 
@@ -30,6 +39,8 @@ pub(super) struct CallSize {
     refusals: u32,
     /// The sink has accepted part of an earlier call.
     has_accepted_part: bool,
+    /// The last call that the sink has accepted went [alone](Fallback::Alone).
+    has_accepted_alone: bool,
 }
 
 /// The small call, with its size.
@@ -37,38 +48,58 @@ pub(super) struct CallSize {
 enum Fallback {
     None,
     AfterRefusal(usize),
-    Now(usize),
+    /// Directly follows the refusal of a `large` call.
+    Now {
+        items: usize,
+        large: usize,
+    },
+    /// Follows a pause. The later fallbacks have the `usual` size again.
+    Alone {
+        items: usize,
+        usual: usize,
+    },
 }
 
 impl CallSize {
-    pub(super) const NEW: Self =
-        Self { large: usize::MAX, fallback: Fallback::None, refusals: 0, has_accepted_part: false };
+    pub(super) const NEW: Self = Self {
+        large: usize::MAX,
+        fallback: Fallback::None,
+        refusals: 0,
+        has_accepted_part: false,
+        has_accepted_alone: false,
+    };
 
     /// The most items of the next call.
     pub(super) fn items(self) -> usize {
-        if let Fallback::Now(items) = self.fallback { items } else { self.large }
+        match self.fallback {
+            Fallback::Now { items, .. } | Fallback::Alone { items, .. } => items,
+            Fallback::None | Fallback::AfterRefusal(_) => self.large,
+        }
     }
 
-    /// Whether the next call is a fallback, which needs no pause.
-    pub(super) fn is_fallback(self) -> bool {
-        matches!(self.fallback, Fallback::Now(_))
+    /// Whether the next call needs no pause.
+    pub(super) fn follows_at_once(self) -> bool {
+        matches!(self.fallback, Fallback::Now { .. })
     }
 
     /// Notes that the sink has `accepted` at least one of the `sent` items of a call.
     pub(super) fn accepted(&mut self, accepted: usize, sent: usize, known: &mut KnownFit) {
         self.refusals = 0;
-        if self.is_fallback() {
-            known.0 = Some(sent);
-            self.large = 2 * sent;
-        } else if accepted == sent {
-            known.0 = known.0.map(|known| known.max(sent));
-            self.large = self.large.max(GROWTH * sent);
-        } else if self.has_accepted_part {
-            self.large = SMALLEST_FITTED_CALL.max(2 * accepted);
-        } else {
+        known.0 = known.0.max(Some(sent));
+        match self.fallback {
+            Fallback::Now { .. } => self.large = 2 * sent,
+            Fallback::Alone { items, .. } if self.has_accepted_alone => {
+                known.0 = Some(items);
+                self.large = 2 * sent;
+            }
+            // The pause may have helped, and a large call would have got through too.
+            Fallback::Alone { .. } => {}
+            _ if accepted == sent => self.large = self.large.max(GROWTH * sent),
+            _ if self.has_accepted_part => self.large = SMALLEST_FITTED_CALL.max(2 * accepted),
             // One such answer may be a stray one, and is not worth several further calls.
-            self.has_accepted_part = true;
+            _ => self.has_accepted_part = true,
         }
+        self.has_accepted_alone = matches!(self.fallback, Fallback::Alone { .. });
         if !matches!(self.fallback, Fallback::None) {
             self.fallback = Fallback::AfterRefusal(sent);
         }
@@ -76,18 +107,36 @@ impl CallSize {
 
     /// Notes that the sink has refused all `sent` items of a call.
     pub(super) fn refused(&mut self, sent: usize, known: KnownFit) {
-        if !self.is_fallback() {
-            self.refusals = self.refusals.saturating_add(1);
-        }
-        let halves = self.refusals >= REFUSALS_BEFORE_HALVING;
         self.fallback = match self.fallback {
-            Fallback::Now(items) => Fallback::AfterRefusal(items),
-            _ if sent == 1 => self.fallback,
-            Fallback::None if halves => Fallback::Now(sent.div_ceil(2).min(known.0.unwrap_or(sent))),
-            Fallback::AfterRefusal(items) if halves => Fallback::Now(items.min(sent).div_ceil(2)),
-            Fallback::AfterRefusal(items) if items < sent => Fallback::Now(items),
-            Fallback::None | Fallback::AfterRefusal(_) => self.fallback,
+            Fallback::Now { items, large } => self.after_fallback(items, large, known),
+            Fallback::Alone { usual, .. } => Fallback::AfterRefusal(usual),
+            Fallback::None | Fallback::AfterRefusal(_) => {
+                self.refusals = self.refusals.saturating_add(1);
+                self.after_large_call(sent, known)
+            }
         };
+    }
+
+    fn after_large_call(self, large: usize, known: KnownFit) -> Fallback {
+        let halves = self.refusals >= REFUSALS_BEFORE_HALVING;
+        let items = match self.fallback {
+            Fallback::AfterRefusal(items) if halves => items.min(large).div_ceil(2),
+            Fallback::AfterRefusal(items) => items,
+            _ if halves => large.div_ceil(2).min(known.0.unwrap_or(large)),
+            _ => large,
+        };
+        if items < large { Fallback::Now { items, large } } else { self.fallback }
+    }
+
+    fn after_fallback(self, usual: usize, large: usize, known: KnownFit) -> Fallback {
+        let fitting = known.0.unwrap_or(usual);
+        if self.refusals.is_multiple_of(REFUSALS_FOR_EACH_SINGLE) {
+            Fallback::Alone { items: 1, usual }
+        } else if fitting < large && self.refusals >= REFUSALS_BEFORE_ALONE && self.refusals.is_multiple_of(2) {
+            Fallback::Alone { items: fitting, usual }
+        } else {
+            Fallback::AfterRefusal(usual)
+        }
     }
 }
 
@@ -100,8 +149,9 @@ mod tests {
     fn only_an_acceptance_makes_the_large_call_smaller() {
         // The known fit. The answers: all accepted (a), ten (t), one (o), or all refused (r). Then the size of the call
         // after each, for a batch that always has 100 items left.
-        let table: [(Option<usize>, &str, &[usize]); 5] = [
-            (None, "rrrrrrrra", &[100, 100, 50, 100, 25, 100, 13, 100, 100]),
+        let table: [(Option<usize>, &str, &[usize]); 6] = [
+            (Some(40), "rrrrrrrr", &[100, 100, 40, 100, 20, 40, 100, 10]),
+            (Some(100), "rrrrrrrra", &[100, 100, 50, 100, 25, 100, 13, 100, 100]),
             (None, "rrrrrarra", &[100, 100, 50, 100, 25, 50, 25, 50, 100]),
             (Some(5), "rrraa", &[100, 100, 5, 10, 40]),
             (None, "ttoa", &[100, 20, 16, 64]),

@@ -7,6 +7,8 @@ pub(crate) enum Limit {
     Items { per_second: u64, burst: u64 },
     /// A token bucket of items. The sink accepts a call whole or not at all.
     WholeCalls { per_second: u64, burst: u64 },
+    /// Like `WholeCalls`, but a refused call uses up the tokens that there are.
+    RolledBack { per_second: u64, burst: u64 },
     /// A token bucket of calls of any size.
     Requests { per_second: u64, burst: u64 },
     /// So many calls at a time, each of which takes so many milliseconds.
@@ -36,6 +38,7 @@ impl Limiter {
                 return (0..items).take_while(|_| self.take(1, per_second, burst, now)).count();
             }
             Limit::WholeCalls { per_second, burst } => self.take(items as u64, per_second, burst, now),
+            Limit::RolledBack { per_second, burst } => (0..items).all(|_| self.take(1, per_second, burst, now)),
             Limit::Requests { per_second, burst } => self.take(1, per_second, burst, now),
             Limit::Concurrent { calls, millis } => {
                 self.ends.retain(|end| now < *end);

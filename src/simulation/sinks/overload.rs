@@ -31,6 +31,11 @@ fn readme() -> KinesisStream {
     horizon().max_attempts(5).dead_letter("dead").pause_on_outage()
 }
 
+/// Settings under which any attempt that counts makes a dead letter.
+fn one_attempt() -> KinesisStream {
+    horizon().max_attempts(1).dead_letter("dead")
+}
+
 /// A stream with so many shards and records. Each shard has 50 keys.
 fn backlog(shards: usize, records: usize) -> Harness {
     let harness = Harness::new(&SHARDS[..shards]);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::{StreamExt, future::join};
 use tokio::time::sleep;
 
-use super::{Program, Service, TOO_MANY, backlog, readme};
+use super::{Program, Service, TOO_MANY, backlog, one_attempt, readme};
 use crate::{
     DeadLetter, DeliveryStreamExt, KinesisPosition, TooOld,
     simulation::{
@@ -59,7 +59,7 @@ async fn a_close_ends_the_wait_within_a_second_and_the_next_start_has_every_reco
     for program in Program::ALL {
         let harness = backlog(4, 100);
         let service = closed_for_a_while();
-        let subscription = harness.instance("me").subscribe(readme().max_attempts(1).ack_on_drop()).await;
+        let subscription = harness.instance("me").subscribe(one_attempt().ack_on_drop()).await;
         let closer = subscription.closer();
         let close = async {
             harness.until(15_000).await;
@@ -115,7 +115,7 @@ async fn a_pause_ends_the_calls_and_costs_neither_an_attempt_nor_the_order() {
     for program in Program::ALL {
         let harness = backlog(1, 100);
         let service = closed_for_a_while();
-        let subscription = harness.instance("me").subscribe(readme().max_attempts(1)).await;
+        let subscription = harness.instance("me").subscribe(one_attempt()).await;
         let pauser = subscription.pauser();
         let script = async {
             harness.until(5_000).await;
@@ -143,7 +143,7 @@ async fn max_age_ends_the_wait_as_too_old_says() {
         {
             let harness = backlog(1, 2);
             let service = closed_for_a_while();
-            let stream = readme().max_attempts(1).max_age(seconds(10)).too_old(becomes);
+            let stream = one_attempt().max_age(seconds(10)).too_old(becomes);
             let records = items(harness.instance("me").subscribe(stream).await);
             run_for(16, service.run(program, if parts > 1 { split(records, parts) } else { records })).await;
             let case = format!("{program:?}, {becomes:?}, {parts} parts");

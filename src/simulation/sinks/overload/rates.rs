@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinesis_stream_seeds::sampled;
 
-use super::{BUCKET, Program, Refuses, Service, backlog, readme};
+use super::{BUCKET, Program, Refuses, Service, backlog, one_attempt, readme};
 use crate::{
     DeliveryStreamExt,
     simulation::{
@@ -29,7 +29,7 @@ async fn check(
 ) -> Service {
     let harness = backlog(shards, records);
     let service = Service::new(limit);
-    let subscription = harness.instance("me").subscribe(readme().max_attempts(1).stop_at_tip()).await;
+    let subscription = harness.instance("me").subscribe(one_attempt().stop_at_tip()).await;
     let stats = subscription.stats_handle();
     to_end(service.run(program, items(subscription))).await.unwrap();
     let sent = service.log().sent.len();
@@ -85,6 +85,14 @@ async fn a_batch_that_exceeds_the_burst_is_halved() {
 
 // B13
 #[tokio::test(start_paused = true)]
+async fn a_batch_that_exceeds_the_burst_gets_through_although_refused_calls_use_the_limit_up() {
+    for shards in [1, 4] {
+        check(Program::Process, Limit::RolledBack { per_second: 200, burst: 200 }, (shards, 2_000), 60, 30).await;
+    }
+}
+
+// B13
+#[tokio::test(start_paused = true)]
 async fn a_limit_of_requests_is_not_spent_on_small_batches() {
     let one_a_second = Limit::Requests { per_second: 1, burst: 2 };
     // The limit, what is refused besides, and the seconds for twelve batches.
@@ -134,7 +142,7 @@ async fn only_the_refused_parts_of_a_record_are_sent_again() {
     for program in Program::ALL {
         let harness = backlog(1, 3);
         let service = Service::new(Limit::WholeCalls { per_second: 20, burst: 10 });
-        let subscription = harness.instance("me").subscribe(readme().max_attempts(1).stop_at_tip()).await;
+        let subscription = harness.instance("me").subscribe(one_attempt().stop_at_tip()).await;
         to_end(service.run(program, split(items(subscription), 60))).await.unwrap();
         assert_eq!(service.stored().len(), 180, "{program:?}");
         assert_eq!(BTreeSet::from_iter(service.stored()), BTreeSet::from_iter(parts(3, 60)), "{program:?}");
