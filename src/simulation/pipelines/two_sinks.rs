@@ -53,6 +53,31 @@ async fn records_come_again_if_a_set_beside_the_archive_is_given_back() {
     assert_eq!(tally(&bucket.rows().await, &range("a", 0..100)), EACH_ONCE);
 }
 
+// A10, L10
+#[tokio::test(start_paused = true)]
+async fn a_lagging_shard_is_healthy_again_although_its_sets_are_settled_before_the_other_parts() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 100);
+    let subscription = harness.instance("me").subscribe(horizon()).await;
+    let stats = subscription.stats_handle();
+    let (mut firsts, mut others) = tee(items(subscription));
+    for round in 0..20 {
+        let first = firsts.next().await.unwrap().unwrap();
+        let set = AckSet::from_iter([others.next().await.unwrap().unwrap()]);
+        if round < 2 {
+            set.nack();
+        } else {
+            set.ack();
+        }
+        first.ack();
+        sleep(seconds(1)).await;
+        if round == 1 {
+            assert!(stats.snapshot().sink_failure.is_some());
+        }
+    }
+    assert_eq!(stats.snapshot().health().to_string(), "ok");
+}
+
 // Z5
 #[tokio::test(start_paused = true)]
 async fn two_tables_that_wait_for_each_other_end_the_subscription() {

@@ -1,7 +1,7 @@
 //! What a shard remembers of the sets that were nacked (A10): pure, with the time passed in.
 //!
-//! Each such set ends the lease, and with it all that the tracker knows. This outlives the lease, until a set moves the
-//! checkpoint.
+//! Each such set ends the lease, and with it all that the tracker knows. This outlives the lease, until a set is settled
+//! and the checkpoint has moved.
 
 use std::collections::HashSet;
 
@@ -77,6 +77,11 @@ impl SetRetries {
             alone_since: if lasts { Some(now) } else { alone_since },
         });
         lasts.then_some(streak)
+    }
+
+    /// Whether a set was nacked, and the shard has not moved on since.
+    pub(super) fn has_failed(&self) -> bool {
+        self.streak.is_some()
     }
 
     /// Whether this was the oldest unsettled record at the last failure.

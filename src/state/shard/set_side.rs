@@ -31,9 +31,15 @@ impl Shard {
         let has_moved = self.settle(&[], |inner, _| {
             inner.written(last);
             let has_moved = inner.tracker.unpin(pin, records) && inner.tracker.covers(pin.ticket);
+            // A set that is always settled before the other parts of its records never moves the checkpoint itself.
+            let generation = pin.ticket.generation();
+            let has_recovered = inner.set_retries.has_failed() && inner.tracker.covers(Ticket::first_of(generation));
             // The set of another sink may end before the record at which the failures began.
             let oldest = inner.tracker.oldest().map(|(number, _)| number);
-            if has_moved && inner.rewound != Some(pin.ticket.generation()) && !inner.set_retries.failed_from(oldest) {
+            if (has_moved || has_recovered)
+                && inner.rewound != Some(generation)
+                && !inner.set_retries.failed_from(oldest)
+            {
                 inner.moved_on();
             }
             has_moved

@@ -93,7 +93,7 @@ struct Carried {
     number: SequenceNumber,
     part: Option<u64>,
     history: FailedAttempts,
-    /// Sets have failed. Only a set that moves the checkpoint ends that.
+    /// Sets have failed. That ends only once a set is settled and the checkpoint has moved.
     is_of_sets: bool,
     /// The latest epoch of the shard, and when this instance last held the shard or saw that epoch change.
     epoch: u64,
