@@ -11,13 +11,13 @@ use tokio::time::Instant;
 use crate::{config::timing::LONGEST_RECHECK, delivery::step::OverloadPause};
 
 /// The end of a pause, and the number of its arrival.
-type Place = (Instant, u64);
+type DueKey = (Instant, u64);
 
 /// The refused items or batches of one step.
 pub(super) struct OverloadQueue<I> {
     /// Each item with the time from which it may get a turn.
-    waiting: BTreeMap<Place, (I, Instant)>,
-    turns: BTreeSet<(Instant, Place)>,
+    waiting: BTreeMap<DueKey, (I, Instant)>,
+    turns: BTreeSet<(Instant, DueKey)>,
     /// The items whose pause has ended early.
     woken: VecDeque<I>,
     arrivals: u64,
@@ -37,29 +37,29 @@ impl<I> OverloadQueue<I> {
 
     pub(super) fn add(&mut self, item: I, pause: OverloadPause, now: Instant) {
         self.arrivals += 1;
-        let place = (pause.until, self.arrivals);
+        let key = (pause.until, self.arrivals);
         self.recheck_at.get_or_insert(now + LONGEST_RECHECK);
-        self.turns.insert((pause.turn_at, place));
-        self.waiting.insert(place, (item, pause.turn_at));
+        self.turns.insert((pause.turn_at, key));
+        self.waiting.insert(key, (item, pause.turn_at));
     }
 
-    fn remove(&mut self, place: Place) -> Option<I> {
-        let (item, turn_at) = self.waiting.remove(&place)?;
-        self.turns.remove(&(turn_at, place));
+    fn remove(&mut self, key: DueKey) -> Option<I> {
+        let (item, turn_at) = self.waiting.remove(&key)?;
+        self.turns.remove(&(turn_at, key));
         Some(item)
     }
 
     /// Ends the pause of the item that has been owed a turn for the longest time. Call this after a success.
     pub(super) fn take_turn(&mut self, now: Instant) -> Option<I> {
-        let (_, place) = *self.turns.first().filter(|(turn_at, _)| *turn_at <= now)?;
-        self.remove(place)
+        let (_, key) = *self.turns.first().filter(|(turn_at, _)| *turn_at <= now)?;
+        self.remove(key)
     }
 
     /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none.
     pub(super) fn next(&mut self, now: Instant, mut ends_early: impl FnMut(&mut I) -> bool) -> Option<I> {
         if self.recheck_at.is_some_and(|at| at <= now) {
-            for (place, (item, turn_at)) in self.waiting.extract_if(.., |_, (item, _)| ends_early(item)) {
-                self.turns.remove(&(turn_at, place));
+            for (key, (item, turn_at)) in self.waiting.extract_if(.., |_, (item, _)| ends_early(item)) {
+                self.turns.remove(&(turn_at, key));
                 self.woken.push_back(item);
             }
             self.recheck_at = (!self.waiting.is_empty()).then(|| now + LONGEST_RECHECK);
@@ -67,8 +67,8 @@ impl<I> OverloadQueue<I> {
         if let Some(item) = self.woken.pop_front() {
             return Some(item);
         }
-        let place = *self.waiting.keys().next().filter(|(until, _)| *until <= now)?;
-        self.remove(place)
+        let key = *self.waiting.keys().next().filter(|(until, _)| *until <= now)?;
+        self.remove(key)
     }
 
     /// When [`next`](Self::next) may have something.

@@ -54,7 +54,7 @@ pub(super) struct DeliveredRecord {
     pub(super) record: RecordHolder,
     /// An adapter has taken the delivery out of the order of its shard.
     pub(super) is_regrouped: bool,
-    pub(super) backoff: Backoff,
+    pub(super) pause_kind: PauseKind,
     /// How many resequencers the delivery has reached.
     pub(super) stage: Stage,
     /// When the subscription delivered the record. A retry in place does not pass the earlier steps again.
@@ -71,7 +71,7 @@ pub(super) struct DeliveredRecord {
 
 /// Whether the pause after a failed attempt has jitter (A7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Backoff {
+pub(super) enum PauseKind {
     Fixed,
     Drawn,
 }
@@ -113,7 +113,7 @@ impl DeliveredRecord {
     pub(super) fn new(handle: ShardHandle, record: RecordHolder, attempts: u32) -> Self {
         Self {
             is_regrouped: false,
-            backoff: Backoff::Fixed,
+            pause_kind: PauseKind::Fixed,
             stage: Stage::DELIVERED,
             delivered_at: handle.state.context.sink.now(),
             handle,
@@ -248,7 +248,7 @@ impl DeliveredRecord {
             self.attempts = self.attempts.saturating_sub(1);
         }
         let mut decided = decide(nack, self.attempts, self.handle.settings());
-        if self.backoff == Backoff::Drawn
+        if self.pause_kind == PauseKind::Drawn
             && nack.pause().is_none()
             && let Disposition::Redeliver(pause) = &mut decided
         {

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// What a call has shown of the limit of its sink. An item that has failed in another way was within that limit.
-pub(super) enum Admission {
+pub(super) enum Acceptance {
     All {
         sent: usize,
     },
@@ -28,7 +28,7 @@ pub(super) enum Admission {
     Unknown,
 }
 
-impl Admission {
+impl Acceptance {
     /// What these ends of a call show.
     pub(super) fn of<T>(part: &Batch<T>, ends: &[RecordEnd]) -> Self {
         let sent = part.len();
@@ -59,14 +59,19 @@ impl BatchOverload {
     }
 
     /// Notes the answer to a call. Returns the pause before the next one, if the sink has refused items.
-    pub(super) fn called(&mut self, admission: Admission, known: &mut KnownFit, now: Instant) -> Option<OverloadPause> {
-        match admission {
-            Admission::Unknown => self.overload = None,
-            Admission::All { sent } => {
+    pub(super) fn called(
+        &mut self,
+        acceptance: Acceptance,
+        known: &mut KnownFit,
+        now: Instant,
+    ) -> Option<OverloadPause> {
+        match acceptance {
+            Acceptance::Unknown => self.overload = None,
+            Acceptance::All { sent } => {
                 self.accepted(now);
                 self.size.accepted(sent, sent, known);
             }
-            Admission::Limited { sent, refused, first, reason } => {
+            Acceptance::Limited { sent, refused, first, reason } => {
                 if refused < sent {
                     self.accepted(now);
                     self.size.accepted(sent - refused, sent, known);

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{
     batch_failures::{AfterCall, CallAnswer, RecordEnd, after_call},
-    batch_overload::{Admission, BatchOverload},
+    batch_overload::{Acceptance, BatchOverload},
     call_size::KnownFit,
     halving::Evidence,
     trials::{Trial, TrialEnd, Trials},
@@ -61,7 +61,7 @@ pub(super) struct BatchParts<T> {
     /// The next of those parts is what did not fit into the last call.
     is_cut: bool,
     /// What the last call has shown, until `overload` has noted it.
-    admission: Option<Admission>,
+    acceptance: Option<Acceptance>,
     overload: BatchOverload,
     /// Set with `in_order`.
     sink: Option<SinkId>,
@@ -100,7 +100,7 @@ impl<T> BatchParts<T> {
             retry_at: None,
             rest: vec![Buffered::new(batch)],
             is_cut: false,
-            admission: None,
+            acceptance: None,
             overload: BatchOverload::new(),
             sink,
             is_halved: false,
@@ -226,13 +226,13 @@ impl<T> BatchParts<T> {
 
     /// Whether the sink has refused items of the call that has just finished.
     pub(super) fn is_refused(&self) -> bool {
-        matches!(self.admission, Some(Admission::Limited { .. }))
+        matches!(self.acceptance, Some(Acceptance::Limited { .. }))
     }
 
     /// Notes what the last call has shown of the sink's limit. Returns the pause for which the batch has to keep its
     /// slot, if the sink has refused items.
     pub(super) fn take_overload_pause(&mut self, known: &mut KnownFit, now: Instant) -> Option<OverloadPause> {
-        self.overload.called(self.admission.take()?, known, now)
+        self.overload.called(self.acceptance.take()?, known, now)
     }
 
     /// Notes that a success has ended that pause early.
@@ -296,7 +296,7 @@ impl<T> BatchParts<T> {
     /// is a part with refused items, whose drop would spend an attempt.
     pub(super) fn settle_call(&mut self) -> Option<Duration> {
         let (then, until) = self.answered.take()?;
-        self.admission = Some(Admission::Unknown);
+        self.acceptance = Some(Acceptance::Unknown);
         let mut part = match Arc::try_unwrap(mem::take(&mut self.called)) {
             Ok(part) => part,
             Err(shared) => {
@@ -350,7 +350,7 @@ impl<T> BatchParts<T> {
     /// Settles a part. There is an end for each record.
     fn settle(&mut self, part: Batch<T>, ends: Vec<RecordEnd>) {
         let Ok(part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
-        let admission = Admission::of(&part, &ends);
+        let acceptance = Acceptance::of(&part, &ends);
         let is_poison = self.finds_poison(&ends);
         let mut done = Vec::with_capacity(part.len());
         // The items that get another call here, each with whether the sink has only refused it.
@@ -380,11 +380,11 @@ impl<T> BatchParts<T> {
         if let Some((last, _)) = kept.last().filter(|(last, _)| !done.is_empty() && last.stage() == Stage::SINK) {
             last.handle().report(Notice::FailedInSink);
         }
-        if let Admission::Limited { refused, first, reason, .. } = &admission {
+        if let Acceptance::Limited { refused, first, reason, .. } = &acceptance {
             first.report(Notice::Overloaded(*refused, reason));
         }
         ack_all(done);
-        self.keep(kept, pause, admission);
+        self.keep(kept, pause, acceptance);
     }
 
     /// Whether these ends of a call show that its failed record is poison. A mere refusal shows nothing.
@@ -416,14 +416,17 @@ impl<T> BatchParts<T> {
         }
         let (delivery, pause) = delivery.nack_in_place(self.call.step, nack, reason, place)?;
         // The failure has spent no attempt, because the sink may be down.
-        if let Some(trials) = self.trials.as_mut().filter(|_| may_be_poison && delivery.attempt() < attempt) {
+        if may_be_poison
+            && delivery.attempt() < attempt
+            && let Some(trials) = &mut self.trials
+        {
             trials.ask(Some(Trial::Last));
         }
         Some((delivery, pause))
     }
 
     /// Keeps the items of a call that get another one. There is a `pause` if any of them has failed.
-    fn keep(&mut self, kept: Vec<(Delivery<T>, bool)>, pause: Option<Duration>, admission: Admission) {
+    fn keep(&mut self, kept: Vec<(Delivery<T>, bool)>, pause: Option<Duration>, acceptance: Acceptance) {
         // In order, neither the failed nor the refused items may pass the others.
         let stay_together = self.sink.is_some() && pause.is_some();
         let mut failed = Batch::default();
@@ -439,7 +442,7 @@ impl<T> BatchParts<T> {
             }
         }
         if !stay_together {
-            self.admission = Some(admission);
+            self.acceptance = Some(acceptance);
         }
         if !refused.is_empty() {
             if let Some(mut unsent) = self.rest.pop_if(|_| self.is_cut) {

@@ -2,7 +2,7 @@
 
 use crate::{
     config::redelivery::Reason,
-    delivery::{delivered_record::Backoff, record::Delivery, step::overload::Overload},
+    delivery::{delivered_record::PauseKind, record::Delivery, step::overload::Overload},
     state::{failures::evidence::FailureHistory, watchdog::failed_records::Setback},
 };
 
@@ -24,7 +24,7 @@ impl<T> Delivery<T> {
 
     /// Gives jitter to the pause that follows a failure of this delivery (A7).
     pub(crate) fn draw_pause(&mut self) {
-        self.acker.delivered.backoff = Backoff::Drawn;
+        self.acker.delivered.pause_kind = PauseKind::Drawn;
     }
 }
 
