@@ -165,6 +165,15 @@ groups:
           summary: "Kinesis throttles a quarter of the records for {{ $labels.stream }}"
           description: Add shards if all are full. If a single one is, spread the partition keys.
 
+      - alert: KinesisProducerBehind
+        # A paced or aggregating sink causes few throttles, however full its shards are. Add your `linger` to the limit.
+        expr: max by (stream) (avg_over_time(kinesis_producer_oldest_seconds[5m])) > 1
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Records for {{ $labels.stream }} wait {{ $value | humanizeDuration }} until they are stored"
+          description: A shard is full, or one partition key has more records than round trips. The log says which.
+
       - alert: KinesisProducerFull
         expr: sum by (stream) (kinesis_producer_waiting) > 0
         for: 10m

@@ -153,6 +153,10 @@ tests:
       - { series: 'kinesis_producer_throttles_total{stream="well"}', values: '0+20x30' }
       - { series: 'kinesis_producer_waiting{stream="full"}', values: '1x30' }
       - { series: 'kinesis_producer_waiting{stream="well"}', values: '1 0x29' }
+      - { series: 'kinesis_producer_records_total{stream="saturated"}', values: '0+100x30' }
+      - { series: 'kinesis_producer_throttles_total{stream="saturated"}', values: '0+2x30' }
+      - { series: 'kinesis_producer_oldest_seconds{stream="saturated"}', values: '3x12 0.5 3x16' }
+      - { series: 'kinesis_producer_oldest_seconds{stream="well"}', values: '0.05x15 30 0.05x13' }
     promql_expr_test:
       - expr: count by (alertname, stream, kind) (ALERTS{alertstate="firing"})
         eval_time: 3m
@@ -164,3 +168,4 @@ tests:
           - { labels: '{alertname="KinesisProducerStalled", stream="stalled"}', value: 1 }
           - { labels: '{alertname="KinesisProducerThrottled", stream="hot"}', value: 1 }
           - { labels: '{alertname="KinesisProducerFull", stream="full"}', value: 1 }
+          - { labels: '{alertname="KinesisProducerBehind", stream="saturated"}', value: 1 }

@@ -20,7 +20,7 @@ use self::sinks::Sinks;
 use crate::{
     config::stream_arn::check_region,
     error::KinesisError,
-    kinesis::{Service, describes::Describes, put_outages::PutOutages},
+    kinesis::{Service, describes::Describes, full_shards::FullShards, put_outages::PutOutages},
     state::context::SubscriptionContext,
     types::close_report::CloseReport,
     util::mutex::lock,
@@ -38,6 +38,7 @@ pub(crate) struct Connection {
     /// leaves nothing half written.
     pub(crate) describes: AssertUnwindSafe<Describes>,
     pub(crate) put_outages: PutOutages,
+    pub(crate) full_shards: FullShards,
     pub(crate) sinks: Sinks,
     /// The warnings that were logged, by stream and topic.
     warned: Mutex<BTreeSet<(String, &'static str)>>,

@@ -14,6 +14,7 @@
 //! - `positions`: what a sink may store with some deliveries,
 //! - `commit_all`: settling many deliveries with one checkpoint write per shard,
 //! - [`lease_handle`]: whether the shard is still leased to this instance,
+//! - [`relayed`]: what a publishing sink may know of the deliveries whose ackers it holds,
 //! - `json`: decoding payloads, with the feature of that name.
 //!
 //! **Redeliveries keep the record as Kinesis returned it.** The acker holds it, so the user can map the payload or move
@@ -30,6 +31,7 @@ mod part_stages;
 mod part_verdicts;
 mod positions;
 mod record;
+pub(crate) mod relayed;
 mod shard_handle;
 pub(crate) mod step;
 

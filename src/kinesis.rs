@@ -4,7 +4,7 @@
 //! - `answers`: the values that its calls return.
 //! - `records`: the records of one response, in one buffer.
 //! - `put_result`: what a response says about the published records.
-//! - `put_outages`: the log of requests to publish that keep failing.
+//! - `put_outages`: the log of requests to publish that keep failing. `full_shards`: of shards that keep throttling.
 //! - `sdk`: [`SdkService`], which makes the calls with the AWS SDK. Besides `aws`, `cbor` and `json`, no other code
 //!   knows the SDK's types for Kinesis.
 //! - `cbor`: the bodies of the calls that carry records, in CBOR instead of the SDK's JSON.
@@ -32,6 +32,7 @@ mod date_header;
 pub(crate) mod describes;
 mod fan_out;
 mod frames;
+pub(crate) mod full_shards;
 mod json;
 pub(crate) mod listing_pages;
 mod malformed;

@@ -45,6 +45,7 @@ pub(crate) use self::dynamodb::fuzz_row as fuzz_dynamodb_row;
 pub use self::embedded::EmbeddedLeaseStore;
 #[cfg(all(fuzzing, feature = "embedded"))]
 pub(crate) use self::embedded::fuzz_row as fuzz_embedded_row;
+pub(crate) use self::internal::Internal;
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresLeaseStore;
 pub(crate) use self::{endpoints::Endpoints, quiet_mark::marks, same_stream::is_same_stream};
@@ -595,6 +596,18 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// Removes the row, because its shard no longer exists and no other row depends on it. Conditional on the row being
     /// as seen.
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write>;
+
+    /// Whether the rows end with the process. No other crate can call or implement this method.
+    #[doc(hidden)]
+    fn __is_in_memory(&self, _: Internal) -> bool {
+        false
+    }
+}
+
+mod internal {
+    /// An argument that no other crate can name.
+    #[derive(Clone, Copy, Debug)]
+    pub struct Internal;
 }
 
 impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
@@ -656,5 +669,9 @@ impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
         (**self).delete(key, seen)
+    }
+
+    fn __is_in_memory(&self, internal: Internal) -> bool {
+        (**self).__is_in_memory(internal)
     }
 }

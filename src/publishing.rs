@@ -12,7 +12,8 @@
 //! - [`publisher`]: the public API, `Publisher`.
 //! - [`sink`]: `PublishSink`, the handle that a pipeline feeds.
 //! - [`shared`]: the state that all handles of a sink share with its sender.
-//! - [`held`]: a record in a sink, in memory that is reused. `prepared`: its bytes.
+//! - [`held`]: a record in a sink, in memory that is reused. `prepared`: its bytes. `pending`: who waits for it.
+//! - [`relays`]: a record with an `Acker` is sent only under its lease, and not past a failed record of its key.
 //! - [`admission`]: the pure rules of room in bytes. No key and no shard takes the room of the others.
 //! - [`accumulator`]: the pure rules. They choose the entries of the next request and decide what each response means
 //!   for each record: settle, retry, back off or split. They pace the shards that throttle.
@@ -20,9 +21,10 @@
 //! - `missing_stream`: how long a stream that the service does not find may still appear.
 //! - [`single`]: one record with PutRecord, by the same rules.
 //! - [`sender`]: the task that makes the calls. `completion` tells the caller, the acker or the sink.
+//! - `unreported`: which handle gets a failure.
 //! - `meter`: the metrics, with the feature `metrics`. `warning`: what a sink logs once.
 //!
-//! `broker` and `prelude` use this folder. It uses `delivery` (ackers), `connection` and `kinesis`.
+//! `broker` and `prelude` use this folder. It uses `delivery` (ackers), `state`, `connection` and `kinesis`.
 
 pub(crate) mod accumulator;
 mod admission;
@@ -32,13 +34,16 @@ mod held;
 mod meter;
 mod missing_stream;
 pub(crate) mod options;
+mod pending;
 mod prepared;
 pub(crate) mod publisher;
 pub(crate) mod record;
+mod relays;
 mod sender;
 mod shard_map;
 mod shared;
 mod single;
 pub(crate) mod sink;
 pub(crate) mod stats;
+mod unreported;
 mod warning;

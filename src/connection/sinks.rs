@@ -29,8 +29,8 @@ pub(crate) trait Unsent: fmt::Debug + Send + Sync {
     /// Sends the records that were accepted so far, and waits until each is stored or has failed.
     fn send_all(&self) -> Sending<'_>;
 
-    /// Warns of the records that are still unsent, if there are any.
-    fn warn_of_unsent(&self);
+    /// Logs the records that are still unsent, if there are any.
+    fn log_unsent(&self);
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl Sinks {
             () = deadline => {}
         }
         for sink in &sinks {
-            sink.warn_of_unsent();
+            sink.log_unsent();
         }
         // The shutdown of the next clone would wait for these sinks all over again.
         lock(&self.0).retain(|known| !sinks.iter().any(|sink| known.ptr_eq(&Arc::downgrade(sink))));

@@ -179,6 +179,19 @@ impl ServiceFailure {
         self.kind == FailureKind::Credentials && *self.detail == *NO_CREDENTIALS
     }
 
+    /// Whether Kinesis has throttled the call, rather than KMS.
+    pub(crate) fn is_throttle_of_stream(&self) -> bool {
+        self.kind == FailureKind::Throttled && !self.detail.contains("KMSThrottling")
+    }
+
+    /// The shard that the message names, as in "Rate exceeded for shard shardId-000000000001 in stream orders".
+    pub(crate) fn named_shard(&self) -> Option<crate::types::id::ShardId> {
+        const PREFIX: &str = "shardId-";
+        let name = &self.detail[self.detail.find(PREFIX)?..];
+        let digits = name[PREFIX.len()..].bytes().take_while(u8::is_ascii_digit).count();
+        (digits > 0).then(|| name[..PREFIX.len() + digits].into())
+    }
+
     /// The call that failed.
     #[must_use]
     pub fn action(&self) -> Action {

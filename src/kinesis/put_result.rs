@@ -105,6 +105,14 @@ impl PutResults {
         })
     }
 
+    /// The entries that have failed, each with its index.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = (usize, &ServiceFailure)> {
+        self.rows.iter().enumerate().filter_map(|(at, row)| match row {
+            Row::InResponse(_) => None,
+            Row::Other(result) => Some((at, (**result).as_ref().err()?)),
+        })
+    }
+
     /// Names the region and the endpoint in each failure.
     pub(super) fn at(mut self, target: &Arc<CallTarget>) -> Self {
         for row in &mut self.rows {

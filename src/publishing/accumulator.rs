@@ -81,6 +81,10 @@ use self::{
 };
 pub(crate) use crate::publishing::accumulator::{request::Request, response::Answer};
 
+/// A response that takes longer is not awaited for records that another reader sends. This fits between the end of a
+/// drain and the deadline of its close (L9).
+const LATE: Duration = Duration::from_secs(2);
+
 /// How records are sent. The setters of [`PublishTo`](crate::PublishTo) document each.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PublishRules {
@@ -95,6 +99,8 @@ pub(crate) struct PublishRules {
     pub(crate) aggregate: Option<usize>,
     /// Whether records of different keys may share an aggregate.
     pub(crate) across_keys: bool,
+    /// Fixes the jitter, so that a simulation replays.
+    pub(crate) seed: Option<u64>,
 }
 
 /// A record with its result. `T` is the value that was accepted with it.
@@ -118,6 +124,8 @@ struct PublishCounts {
     call_time: Duration,
     retries: u64,
     throttles: u64,
+    /// The records that have left without a result.
+    recalled: u64,
 }
 
 /// A request under way.
@@ -175,7 +183,7 @@ pub(crate) struct Accumulator<T> {
 
 impl<T> Accumulator<T> {
     pub(crate) fn new(stream: Arc<str>, rules: PublishRules) -> Self {
-        let backoff = Backoff::new(RandomState::new().hash_one(&stream));
+        let backoff = Backoff::new(rules.seed.unwrap_or_else(|| RandomState::new().hash_one(&stream)));
         Self {
             stream,
             map: rules.across_keys.then(|| ListedMap::new(rules.timeout)),
@@ -290,7 +298,7 @@ impl<T> Accumulator<T> {
 
     /// A snapshot, without what waits for room.
     pub(crate) fn stats(&self, now: Instant) -> PublishStats {
-        let PublishCounts { published, bytes, failures, requests, answered, call_time, retries, throttles } =
+        let PublishCounts { published, bytes, failures, requests, answered, call_time, retries, throttles, recalled } =
             self.counts;
         let failed = failures.total();
         PublishStats {
@@ -304,7 +312,7 @@ impl<T> Accumulator<T> {
             call_time,
             retries,
             throttles,
-            in_flight: self.next_ticket - published - failed,
+            in_flight: self.next_ticket - published - failed - recalled,
             in_flight_bytes: 0,
             waiting: 0,
             oldest: self.oldest().map(|(_, accepted)| now.saturating_duration_since(accepted)),
@@ -325,6 +333,58 @@ impl<T> Accumulator<T> {
         while let Some(entry) = self.ready.pop() {
             self.fail(entry, Turn::Unanswered, |_| error.clone());
         }
+    }
+
+    /// Whether a request that is under way has such a record.
+    pub(super) fn has_sent(&self, matches: impl Fn(&PendingRecord<T>) -> bool) -> bool {
+        let unconfirmed = self.unconfirmed.iter().flat_map(|(bundle, _)| bundle.entries());
+        self.flights.values().flat_map(Flight::entries).chain(unconfirmed).flat_map(QueuedEntry::items).any(matches)
+    }
+
+    /// Stops waiting for the late requests that have only such records. These records are ready again.
+    pub(super) fn abandon_late(&mut self, matches: impl Fn(&PendingRecord<T>) -> bool, now: Instant) {
+        let is_needless = |_: &u64, flight: &mut Flight<T>| {
+            flight.sent_at + LATE <= now && flight.entries().flat_map(QueuedEntry::items).all(&matches)
+        };
+        let flights: Vec<_> = self.flights.extract_if(.., is_needless).collect();
+        for (_, flight) in flights {
+            self.counts.answered += 1;
+            self.counts.call_time += now - flight.sent_at;
+            for entry in flight.bundles.into_iter().flat_map(Bundle::into_entries) {
+                self.retry(entry, now);
+            }
+        }
+    }
+
+    /// Removes such records without a result, unless they are under way. It looks at every open record.
+    pub(super) fn recall(
+        &mut self,
+        matches: impl Fn(&PendingRecord<T>) -> bool,
+        now: Instant,
+    ) -> Vec<Box<PendingRecord<T>>> {
+        let has_match = |entry: &QueuedEntry<T>| entry.items().any(&matches);
+        if self.suspects.iter().flatten().flat_map(Bundle::entries).any(has_match) {
+            for entry in mem::take(&mut self.suspects).into_iter().flatten().flat_map(Bundle::into_entries) {
+                self.retry(entry, now);
+            }
+        }
+        let mut recalled = self.keys.remove_queued(&matches);
+        let mut entries = self.ready.remove(has_match);
+        entries.extend(self.resting.extract_if(.., |_, entry| has_match(entry)).map(|(_, entry)| entry));
+        entries.extend(self.pacer.remove(has_match));
+        for mut entry in entries {
+            self.pacer.vacate(&mut entry);
+            let room = entry.items().filter(|item| matches(item)).map(|item| item.record.room()).sum();
+            self.freed.push(FreedKey::recalled(&entry, room));
+            let mut kept = Vec::new();
+            entry.for_each_item(|item| if matches(&item) { recalled.push(item) } else { kept.push(item) });
+            for item in kept.into_iter().rev() {
+                self.keys.queue(&item).push_front(item);
+            }
+        }
+        self.advance_keys();
+        self.counts.recalled += recalled.len() as u64;
+        recalled
     }
 
     /// The room that each throttled shard should have in the sink: what it stores in a quarter of the delivery timeout.

@@ -143,6 +143,14 @@ impl<T> Admission<T> {
         Some((self.remove(key, place)?, was_in_the_way))
     }
 
+    /// Removes such waiting records, in no order. Others may have room afterwards.
+    pub(super) fn recall(&mut self, matches: impl Fn(&T) -> bool) -> Vec<T> {
+        let matching = self.queues.values().flatten().filter(|waiting| matches(&waiting.record));
+        let tickets: Vec<_> =
+            matching.map(|waiting| WaitingTicket { key: waiting.need.route.key, ticket: waiting.ticket }).collect();
+        tickets.into_iter().filter_map(|ticket| self.withdraw(ticket)).map(|(record, _)| record).collect()
+    }
+
     /// Removes all waiting records, whether or not there is room. The sink takes no record after that.
     pub(super) fn admit_all(&mut self) -> Vec<(T, Reservation)> {
         self.heads.clear();

@@ -3,11 +3,7 @@
 use tokio::sync::oneshot;
 
 use super::error::PublishError;
-use crate::{
-    delivery::Acker,
-    error::{KinesisError, chain::Chain},
-    publishing::record::Published,
-};
+use crate::{delivery::Acker, error::chain::Chain, publishing::record::Published};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -31,7 +27,7 @@ impl Completion {
         }
     }
 
-    /// The sink cannot accept any record; the caller learns that from the error.
+    /// The record is not sent, and that is no attempt of its delivery.
     pub(super) fn give_back(self) {
         if let Self::Acker(acker) = self {
             acker.nack_unseen();
@@ -41,8 +37,7 @@ impl Completion {
     /// The record failed. Returns the error, unless a dead letter reports it.
     pub(super) fn fail(self, error: PublishError) -> Result<(), PublishError> {
         let Self::Acker(acker) = self else { return Err(error) };
-        let is_poison = matches!(error.cause(), KinesisError::Invalid { .. } | KinesisError::Refused { .. });
-        if is_poison && acker.has_dead_letters() {
+        if error.is_poison() && acker.has_dead_letters() {
             acker.reject(Chain(&error));
             return Ok(());
         }

@@ -35,6 +35,11 @@ impl PublishError {
         Self(Box::new(PublishFailure { record, attempts, cause }))
     }
 
+    /// Whether the record itself is the cause, so that no retry can succeed.
+    pub(super) fn is_poison(&self) -> bool {
+        matches!(self.0.cause, KinesisError::Invalid { .. } | KinesisError::Refused { .. })
+    }
+
     /// The record as the caller gave it.
     pub fn record(&self) -> &Outgoing {
         &self.0.record

@@ -4,7 +4,7 @@
 //! recorder is looked up at each export. Install it before you make a sink.
 //!
 //! Several sinks may write to one stream. So counters and gauges change by what was new since the last export, and show
-//! the sum of all sinks.
+//! the sum of all sinks. The age of the oldest record is their maximum.
 
 #[cfg(feature = "metrics")]
 pub(super) use self::exporter::PublishMeter;
@@ -13,6 +13,8 @@ pub(super) use self::nothing::PublishMeter;
 
 #[cfg(feature = "metrics")]
 mod exporter;
+#[cfg(feature = "metrics")]
+mod oldest;
 
 #[cfg(not(feature = "metrics"))]
 mod nothing {

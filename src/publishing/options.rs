@@ -60,8 +60,15 @@ impl PublishTo {
             attempts: u32::MAX,
             aggregate: None,
             across_keys: false,
+            seed: None,
         };
         Self { name: name.into(), rules, has_linger: false, max_in_flight_bytes: 64 << 20 }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn seeded(mut self, seed: u64) -> Self {
+        self.rules.seed = Some(seed);
+        self
     }
 
     /// Whether records of one partition key keep their order. Default: [`PublishOrder::ByKey`], which keeps it.
@@ -73,7 +80,8 @@ impl PublishTo {
 
     /// How long a record waits for others to share its request: 0 to 1 minute. Default: 10 ms, about the time of one
     /// request; 100 ms if records are aggregated across keys. A full request goes out at once, and a flush sends
-    /// everything at once.
+    /// everything at once. `forward` flushes whenever its input is pending, and `send` after each record, so use `feed`
+    /// or [`publish`](crate::PublishSink::publish) if records are to linger.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.rules.linger = linger;
         self.has_linger = true;

@@ -18,6 +18,7 @@ use crate::{
         shared::SinkShared,
         single,
         sink::PublishSink,
+        unreported::HandleId,
     },
 };
 
@@ -106,7 +107,9 @@ impl Publisher {
             let mut answers = Vec::new();
             for record in records {
                 let (caller, answer) = oneshot::channel();
-                let submitted = shared.submit(record, Completion::Caller(caller)).map(|submitted| submitted.waiting);
+                let submitted = shared
+                    .submit(record, Completion::Caller(caller), HandleId::default())
+                    .map(|submitted| submitted.waiting);
                 if let Ok(Some(waiting)) = submitted {
                     shared.admitted(waiting).await;
                 }

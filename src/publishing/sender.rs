@@ -26,6 +26,7 @@ use crate::{
     publishing::{
         accumulator::{Answer, Request},
         meter::PublishMeter,
+        relays::SuccessorSearch,
         shard_map::{LONGEST_WAIT, ListAnswer, ListRequest},
         shared::{SenderStep, SinkShared},
     },
@@ -52,8 +53,10 @@ impl Sender {
     async fn run(&mut self) {
         let Self { shared, meter } = self;
         let (mut calls, mut listings) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut searches = FuturesUnordered::new();
         loop {
-            let SenderStep { requests, listing, service, wake, is_done } = shared.step();
+            let SenderStep { requests, listing, search, service, wake, is_done } = shared.step();
+            searches.extend(search.map(SuccessorSearch::run));
             if let Some(service) = service {
                 calls.extend(requests.into_iter().map(|request| call(&service, &shared.stream, request)));
                 listings.extend(listing.map(|request| list(service, shared, request)));
@@ -70,6 +73,7 @@ impl Sender {
                     shared.answered(flight, answer);
                 }
                 Some(answer) = listings.next() => shared.listed(answer),
+                Some(taken) = searches.next() => shared.found(&taken),
                 () = shared.work() => {}
                 () = sleep_until_some(wake) => {}
                 () = sleep_until_some(export_at) => {}

@@ -9,6 +9,8 @@ use std::{collections::BTreeMap, hash::BuildHasher};
 
 use foldhash::fast::FixedState;
 
+use crate::types::id::ShardId;
+
 mod listed;
 
 pub(super) use self::listed::{LONGEST_WAIT, ListAnswer, ListRequest, ListedMap};
@@ -67,6 +69,7 @@ pub(super) struct ShardMap {
     ranges: BTreeMap<u64, KnownRange>,
     /// One of them, which confirmed the last record.
     confirmed: Option<KnownRange>,
+    names: BTreeMap<ShardKey, ShardId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -79,21 +82,21 @@ struct KnownRange {
 impl ShardMap {
     /// Notes which shard stored a record.
     #[inline]
-    pub(super) fn learn(&mut self, hash: u64, shard: impl AsRef<[u8]>) -> ShardKey {
-        let shard = ShardKey::of(shard);
+    pub(super) fn learn(&mut self, hash: u64, name: impl AsRef<[u8]>) -> ShardKey {
+        let shard = ShardKey::of(&name);
         if !self.confirmed.is_some_and(|known| known.shard == shard && (known.first..=known.last).contains(&hash)) {
-            self.correct(hash, shard);
+            self.correct(hash, shard, name.as_ref());
         }
         shard
     }
 
-    fn correct(&mut self, hash: u64, shard: ShardKey) {
+    fn correct(&mut self, hash: u64, shard: ShardKey, name: &[u8]) {
         let containing = self.containing(hash);
         self.confirmed = containing.filter(|known| known.shard == shard);
         match containing {
             Some(known) if known.shard == shard => return,
             Some(closed) => drop(self.ranges.remove(&closed.first)),
-            None if self.ranges.len() >= MOST_RANGES => self.ranges.clear(),
+            None if self.ranges.len() >= MOST_RANGES => *self = Self::default(),
             None => {}
         }
         let mut range = KnownRange { first: hash, last: hash, shard };
@@ -102,6 +105,12 @@ impl ShardMap {
             (range.first, range.last) = (range.first.min(same.first), range.last.max(same.last));
         }
         self.ranges.insert(range.first, range);
+        self.names.entry(shard).or_insert_with(|| String::from_utf8_lossy(name).as_ref().into());
+    }
+
+    /// The shard that is known to own a hash.
+    pub(super) fn owner(&self, hash: u64) -> Option<ShardId> {
+        self.names.get(&self.containing(hash)?.shard).cloned()
     }
 
     /// The known shard that is closest to a hash.

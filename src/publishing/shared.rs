@@ -6,7 +6,7 @@
 //! Each record's completion is notified exactly once, also if the task is dropped with its runtime.
 
 use std::{
-    fmt, mem,
+    fmt,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -32,6 +32,7 @@ use crate::{
         options::PublishTo,
         record::{Outgoing, Published},
         shared::state::SinkState,
+        unreported::HandleId,
     },
     util::{mutex::lock, watched::Watched},
 };
@@ -65,6 +66,30 @@ pub(super) struct Submitted {
     pub(super) has_failures: bool,
 }
 
+/// What a flush waits for. None waits for a redelivery, because the program may not poll its subscription meanwhile.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FlushScope {
+    /// The records that are being sent or wait for room. An outage of the lease store must not block a producer that
+    /// merely shares its sink with a relay.
+    Queued,
+    /// Also the relayed records that wait for their lease.
+    Relayed,
+    /// Also those behind a failed record that no start would read again. They stop waiting for it.
+    Closing,
+}
+
+/// See [`SinkShared::claim_failures`].
+pub(super) struct FailureClaim {
+    shared: Arc<SinkShared>,
+    handle: HandleId,
+}
+
+impl Drop for FailureClaim {
+    fn drop(&mut self) {
+        self.shared.state().failures.flushing.remove(&self.handle);
+    }
+}
+
 impl SinkShared {
     pub(super) fn new(connection: Arc<Connection>, to: PublishTo) -> Result<Self, KinesisError> {
         let (name, rules, bytes) = to.checked()?;
@@ -83,14 +108,21 @@ impl SinkShared {
     /// Takes a record, or returns it with the cause. If there is no room for it, the record waits: see
     /// [`admitted`](Self::admitted).
     #[inline]
-    pub(super) fn submit(&self, record: Outgoing, mut completion: Completion) -> Result<Submitted, PublishError> {
+    pub(super) fn submit(
+        &self,
+        record: Outgoing,
+        mut completion: Completion,
+        handle: HandleId,
+    ) -> Result<Submitted, PublishError> {
         completion.detach();
         // Only a plain record is copied under the lock, into the memory that an earlier one left.
         let prepared = match (!Prepared::is_plain(&record)).then(|| Prepared::new(&record)).transpose() {
             Ok(prepared) => prepared,
             Err(cause) => {
                 let refused = PublishError::new(record, 0, cause);
-                return completion.fail(refused).map(|()| Submitted { waiting: None, has_failures: true });
+                let failed = completion.fail(refused);
+                self.state().failures.has_just_reported = failed.is_err();
+                return failed.map(|()| Submitted { waiting: None, has_failures: true });
             }
         };
         let (connected, now) = (self.connect(), Instant::now());
@@ -107,6 +139,7 @@ impl SinkShared {
         }
         held.wants_receipt = matches!(completion, Completion::Caller(_));
         held.completion.completion = completion;
+        held.completion.handle = handle;
         let (waiting, is_news) = state.submit(held, now);
         let has_failures = !state.failures.is_empty();
         drop(state);
@@ -149,7 +182,7 @@ impl SinkShared {
         record: Outgoing,
     ) -> Result<impl Future<Output = Result<Published, PublishError>>, PublishError> {
         let (caller, outcome) = oneshot::channel();
-        let waiting = self.submit(record, Completion::Caller(caller))?.waiting;
+        let waiting = self.submit(record, Completion::Caller(caller), HandleId::default())?.waiting;
         let withdraws = waiting.map(|waiting| WithdrawOnDrop { shared: self, waiting });
         Ok(outcome.map(|outcome| {
             drop(withdraws);
@@ -169,7 +202,34 @@ impl SinkShared {
     /// # Cancel safety
     ///
     /// Cancel safe: sending continues.
-    pub(super) async fn flush(&self) {
+    pub(super) async fn flush(&self, scope: FlushScope) {
+        if scope == FlushScope::Queued {
+            return self.flush_queued().await;
+        }
+        // Relayed records can leave the queues meanwhile, and come back with later tickets.
+        loop {
+            let readmitted = self.state().readmitted;
+            self.flush_queued().await;
+            self.review_held_back(scope);
+            self.settled.wait_for(|_| (!self.state().relays.has_suspended()).then_some(())).await;
+            if self.state().readmitted == readmitted {
+                return;
+            }
+        }
+    }
+
+    /// A flush must not end before records that the next review would queue.
+    fn review_held_back(&self, scope: FlushScope) {
+        let mut state = self.state();
+        if state.relays.held_back() > 0 {
+            state.review(scope == FlushScope::Closing, Instant::now());
+            drop(state);
+            self.work.notify_one();
+            self.settled.change(|_| ());
+        }
+    }
+
+    async fn flush_queued(&self) {
         let submitted = self.state().admission.next_ticket();
         let is_admitted = || self.state().admission.waiting_from() >= submitted;
         self.settled.wait_for(|_| is_admitted().then_some(())).await;
@@ -177,9 +237,15 @@ impl SinkShared {
         self.settled.wait_for(|settled| (*settled >= upto).then_some(())).await;
     }
 
-    /// The next failure that the sink has not reported yet.
-    pub(super) fn failure(&self) -> Option<PublishError> {
-        self.state().failures.pop_front()
+    /// The next failure that this handle has to report.
+    pub(super) fn failure(&self, handle: HandleId) -> Option<PublishError> {
+        self.state().failures.take(handle)
+    }
+
+    /// Keeps the failures of this handle's records for it, until the result is dropped.
+    pub(super) fn claim_failures(self: &Arc<Self>, handle: HandleId) -> FailureClaim {
+        self.state().failures.flushing.insert(handle);
+        FailureClaim { shared: Arc::clone(self), handle }
     }
 
     /// The last handle is gone.
@@ -187,7 +253,8 @@ impl SinkShared {
         let mut state = self.state();
         state.is_closed = true;
         state.accumulator.skip_linger();
-        let unheard = mem::take(&mut state.failures);
+        state.relays.ended_at_error = state.failures.has_just_reported;
+        let unheard = state.failures.take_all();
         drop(state);
         self.work.notify_one();
         self.warn(unheard);
@@ -220,17 +287,27 @@ impl Unsent for SinkShared {
     }
 
     fn send_all(&self) -> Sending<'_> {
-        Box::pin(self.flush())
+        Box::pin(self.flush(FlushScope::Closing))
     }
 
-    fn warn_of_unsent(&self) {
-        let stats = self.stats();
-        let records = stats.in_flight + stats.waiting as u64;
+    fn log_unsent(&self) {
+        let state = self.state();
+        let PublishStats { in_flight, waiting, .. } = state.stats(Instant::now());
+        let relayed = state.relays.resumable() as u64;
+        drop(state);
+        let records = (in_flight + waiting as u64).saturating_sub(relayed);
         if records > 0 {
-            tracing::warn!(
+            tracing::error!(
                 stream = %self.stream, records,
                 "the shutdown ends with unpublished records: they are lost if the program ends now. To wait for them, \
                  call `close` on the `PublishSink` or on a clone of it before `shutdown`"
+            );
+        }
+        if relayed > 0 {
+            tracing::warn!(
+                stream = %self.stream, records = relayed,
+                "the shutdown ends before relayed records are published: the next start relays them. To wait for \
+                 them, call `close` on the `PublishSink` or on a clone of it before `shutdown`"
             );
         }
     }

@@ -1,7 +1,7 @@
 //! [`PublishSink`]: the handle of a sink. It batches records, keeps order, retries, and reports every record's result.
 //!
 //! **A dropped sink keeps sending** until all records that it accepted are settled: it has accepted them, and
-//! deliveries depend on them. Records that are dropped with their runtime settle as interrupted, and their ackers give
+//! deliveries depend on them. Only `relays` takes any back. Records that are dropped with their runtime settle as interrupted, and their ackers give
 //! the deliveries back, whatever a drop means for that subscription.
 //!
 //! **A failure is reported to the sink as well as to the acker.** A nack alone would retry a record that can never
@@ -12,7 +12,10 @@
 use std::{
     fmt,
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     task::{Context, Poll, ready},
 };
 
@@ -25,7 +28,8 @@ use crate::{
         completion::Completion,
         record::{Outgoing, Published},
         sender,
-        shared::{SinkShared, Submitted},
+        shared::{FailureClaim, FlushScope, SinkShared, Submitted},
+        unreported::HandleId,
     },
 };
 
@@ -61,8 +65,10 @@ use crate::{
 ///
 /// # Errors
 ///
-/// An error of the sink concerns the one record that it carries. The sink stays usable. It reports each failure once,
-/// to the clone that is used next: when that has accepted another record, and during a flush.
+/// An error of the sink concerns the one record that it carries. The sink stays usable. It reports each failure once. A
+/// handle that waits in a flush, as in `send`, gets the failures of its own records. Any other failure goes to the
+/// clone that is used next: when that has accepted another record, and during a flush. After a cancelled `send`, a
+/// handle counts as waiting until its next flush has ended or it is dropped.
 ///
 /// A record can never be published if it is outside a limit or the service refuses it. If it came with an [`Acker`]
 /// whose subscription has [dead letters](crate::KinesisStream::dead_letter), the sink [rejects](Acker::reject) the
@@ -74,7 +80,19 @@ use crate::{
 /// `start_send` calls and of the first polls of [`publish`](Self::publish), if each handle or stream of futures has one
 /// of them at a time.
 ///
+/// # Relays
+///
+/// A record with an [`Acker`] is sent only while this instance holds the lease of its delivery. After a close or a
+/// hand-over, the sink gives the remaining ones back without an error, and the next owner of the shard relays them. The
+/// sink keeps sending if nobody would: with leases in memory, with `start_at`, and at the end of a job.
+///
+/// If such a record fails, the later ones of its key wait for its redelivery, unless it can never be published. A flush
+/// does not wait for them. Rule P6 of the semantics has the details.
+///
 /// # Flushing, closing, dropping
+///
+/// `send` flushes, so it waits for the records of all clones; [`publish`](Self::publish) waits for one. `forward`
+/// flushes whenever its input is pending, which defeats [`linger`](crate::PublishTo::linger); `feed` does not.
 ///
 /// [`flush`](Self::flush) and [`SinkExt::flush`](futures::SinkExt::flush) send everything at once and wait until every
 /// record accepted so far is settled. Closing does the same. After the last clone is dropped, the task still sends the
@@ -87,7 +105,8 @@ use crate::{
 ///
 /// # async fn example(broker: ConnectedKinesisBroker, quakes: Subscription) -> Result<(), KinesisError> {
 /// // Strong earthquakes go on to another stream. Each is acknowledged once it is stored there.
-/// let alerts = broker.publisher().sink("alerts")?;
+/// let an_hour = std::time::Duration::from_secs(3_600);
+/// let alerts = broker.publisher().sink(PublishTo::new("alerts").delivery_timeout(an_hour))?;
 /// quakes
 ///     .tolerant()
 ///     .try_filter_map(async |quake| {
@@ -105,11 +124,16 @@ use crate::{
 #[must_use = "a sink does nothing until records are sent"]
 pub struct PublishSink {
     handle: Arc<Handle>,
+    id: HandleId,
+    /// What `flush` waits for. That depends on whether the last record of this handle was relayed.
+    scope: FlushScope,
     /// The last record of this handle waits for room.
     room_wait: Option<Waiting>,
     /// This handle has put a record since its flush under way began.
     put_since_flush: bool,
-    flush_wait: Option<Waiting>,
+    flush_wait: Option<(FlushScope, Waiting)>,
+    /// Set while the flush of the trait `Sink` is pending.
+    claim: Option<FailureClaim>,
 }
 
 type Waiting = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
@@ -133,7 +157,17 @@ impl PublishSink {
     }
 
     fn of(handle: Arc<Handle>) -> Self {
-        Self { handle, room_wait: None, put_since_flush: false, flush_wait: None }
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        let id = HandleId(NEXT_ID.fetch_add(1, Ordering::Relaxed));
+        Self {
+            handle,
+            id,
+            scope: FlushScope::Relayed,
+            room_wait: None,
+            put_since_flush: false,
+            flush_wait: None,
+            claim: None,
+        }
     }
 
     /// Publishes one record in a request with others. Waits until the record is stored or has failed. The same failures
@@ -157,7 +191,8 @@ impl PublishSink {
     ///
     /// Not cancel safe: if the future is dropped, the record may or may not be published. The sink takes the record
     /// with the first poll, and sends it although the future is dropped. Only a record that still waits for room is
-    /// taken back.
+    /// taken back. So a retry after a `timeout` around this call repeats the record: set
+    /// [`delivery_timeout`](crate::PublishTo::delivery_timeout) instead.
     ///
     /// # Panics
     ///
@@ -178,8 +213,7 @@ impl PublishSink {
     ///
     /// Cancel safe: sending continues.
     pub async fn flush(&mut self) -> Result<(), PublishError> {
-        self.handle.0.flush().await;
-        self.failure()
+        self.flush_within(self.scope).await
     }
 
     /// Like [`flush`](Self::flush), and drops this handle.
@@ -192,7 +226,7 @@ impl PublishSink {
     ///
     /// Sending continues.
     pub async fn close(mut self) -> Result<(), PublishError> {
-        self.flush().await
+        self.flush_within(FlushScope::Closing).await
     }
 
     /// A snapshot of the sink. Takes a short lock.
@@ -201,8 +235,18 @@ impl PublishSink {
         self.handle.0.stats()
     }
 
+    async fn flush_within(&mut self, scope: FlushScope) -> Result<(), PublishError> {
+        let _claim = self.take_claim();
+        self.handle.0.flush(scope).await;
+        self.failure()
+    }
+
+    fn take_claim(&mut self) -> FailureClaim {
+        self.claim.take().unwrap_or_else(|| self.handle.0.claim_failures(self.id))
+    }
+
     fn failure(&self) -> Result<(), PublishError> {
-        self.handle.0.failure().map_or(Ok(()), Err)
+        self.handle.0.failure(self.id).map_or(Ok(()), Err)
     }
 
     #[inline]
@@ -218,7 +262,7 @@ impl PublishSink {
     #[inline]
     fn put(&mut self, record: Outgoing, completion: Completion) -> Result<(), PublishError> {
         self.put_since_flush = true;
-        let Submitted { waiting, has_failures } = self.handle.0.submit(record, completion)?;
+        let Submitted { waiting, has_failures } = self.handle.0.submit(record, completion, self.id)?;
         if let Some(waiting) = waiting {
             let shared = Arc::clone(&self.handle.0);
             self.room_wait = Some(Box::pin(async move { shared.admitted(waiting).await }));
@@ -226,16 +270,25 @@ impl PublishSink {
         if has_failures { self.failure() } else { Ok(()) }
     }
 
-    /// Waits until all records are settled. A flush under way may have begun before the last ones: then another one
-    /// follows.
-    fn poll_flushed(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
+    fn poll_flushed(&mut self, cx: &mut Context<'_>, scope: FlushScope) -> Poll<Result<(), PublishError>> {
+        let claim = self.take_claim();
+        let flushed = self.poll_settled(cx, scope);
+        if flushed.is_pending() {
+            self.claim = Some(claim);
+        }
+        flushed
+    }
+
+    /// Waits until all records are settled. A flush under way may have begun before the last ones, or with another
+    /// scope: then another one follows.
+    fn poll_settled(&mut self, cx: &mut Context<'_>, scope: FlushScope) -> Poll<Result<(), PublishError>> {
+        self.flush_wait.take_if(|(begun_with, _)| *begun_with != scope);
         loop {
             self.failure()?;
-            let (shared, put_since_flush) = (&self.handle.0, &mut self.put_since_flush);
-            let flush_wait = self.flush_wait.get_or_insert_with(|| {
-                *put_since_flush = false;
-                let shared = Arc::clone(shared);
-                Box::pin(async move { shared.flush().await })
+            let (_, flush_wait) = self.flush_wait.get_or_insert_with(|| {
+                self.put_since_flush = false;
+                let shared = Arc::clone(&self.handle.0);
+                (scope, Box::pin(async move { shared.flush(scope).await }))
             });
             ready!(flush_wait.as_mut().poll(cx));
             self.flush_wait = None;
@@ -260,15 +313,16 @@ impl Sink<Outgoing> for PublishSink {
     }
 
     fn start_send(mut self: Pin<&mut Self>, record: Outgoing) -> Result<(), PublishError> {
+        self.scope = FlushScope::Queued;
         self.put(record, Completion::Sink)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
-        self.poll_flushed(cx)
+        self.poll_flushed(cx, FlushScope::Queued)
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
-        self.poll_flushed(cx)
+        self.poll_flushed(cx, FlushScope::Queued)
     }
 }
 
@@ -280,15 +334,16 @@ impl Sink<(Outgoing, Acker)> for PublishSink {
     }
 
     fn start_send(mut self: Pin<&mut Self>, (record, acker): (Outgoing, Acker)) -> Result<(), PublishError> {
+        self.scope = FlushScope::Relayed;
         self.put(record, Completion::Acker(acker))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
-        self.poll_flushed(cx)
+        self.poll_flushed(cx, FlushScope::Relayed)
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
-        self.poll_flushed(cx)
+        self.poll_flushed(cx, FlushScope::Closing)
     }
 }
 

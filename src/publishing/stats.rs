@@ -34,7 +34,8 @@ pub struct PublishStats {
     /// The bytes that the records in flight hold of [`max_in_flight_bytes`](crate::PublishTo::max_in_flight_bytes), as
     /// counted there.
     pub in_flight_bytes: usize,
-    /// Records that wait for room. `in_flight` does not contain them.
+    /// Records that wait for room, and relayed records that wait for their lease or for the redelivery of an earlier
+    /// one. `in_flight` does not contain them.
     pub waiting: usize,
     /// The time since the oldest record in flight was accepted.
     pub oldest: Option<Duration>,

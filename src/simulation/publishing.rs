@@ -25,12 +25,15 @@ mod busy_keys;
 mod deliveries;
 mod ends;
 mod failures;
+mod full_shards;
+mod handles;
 mod hot_spots;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod pacing;
 mod quota;
 mod random;
+mod relays;
 mod sending;
 mod shutdown;
 

@@ -55,6 +55,18 @@ impl<T> Backlog<T> {
         self.heads().map(|(_, entry, _)| entry).min_by_key(|entry| entry.first.ticket)
     }
 
+    pub(super) fn remove(&mut self, matches: impl Fn(&QueuedEntry<T>) -> bool) -> Vec<QueuedEntry<T>> {
+        let mut removed = Vec::new();
+        for queue in &mut self.queues {
+            removed.extend(queue.extract_if(.., |_, (entry, _)| matches(entry)).map(|(_, waited)| waited));
+        }
+        // The next record of each key inherits the time.
+        for (entry, came) in &mut removed {
+            entry.extend_timeout(self.excused(*came));
+        }
+        removed.into_iter().map(|(entry, _)| entry).collect()
+    }
+
     pub(super) fn into_entries(self) -> impl Iterator<Item = QueuedEntry<T>> {
         self.queues.into_iter().flatten().map(|(_, (entry, _))| entry)
     }

@@ -101,6 +101,22 @@ impl<T> KeyTable<T> {
         (id, next)
     }
 
+    /// Removes such records from the queues. Each key keeps the room of its entry, and so its place.
+    pub(super) fn remove_queued(&mut self, matches: impl Fn(&PendingRecord<T>) -> bool) -> Vec<Box<PendingRecord<T>>> {
+        let mut removed = Vec::new();
+        for (_, key) in self.keys.iter_mut().filter(|(_, key)| key.queue.iter().any(|item| matches(item))) {
+            for item in std::mem::take(&mut key.queue) {
+                if matches(&item) {
+                    key.room -= item.record.room();
+                    removed.push(item);
+                } else {
+                    key.queue.push_back(item);
+                }
+            }
+        }
+        removed
+    }
+
     /// The queue of the key of an open record.
     pub(super) fn queue(&mut self, open: &PendingRecord<T>) -> &mut Queue<T> {
         &mut self.keys[open.key_place].queue

@@ -18,7 +18,10 @@ use super::{
     entry::{QueuedEntry, Slot},
     window::{QUOTA_PERIOD, Throughput, Window},
 };
-use crate::publishing::shard_map::{ShardKey, ShardMap};
+use crate::{
+    publishing::shard_map::{ShardKey, ShardMap},
+    types::id::ShardId,
+};
 
 /// Pacing ends after this long without a throttle. It is longer than any backoff.
 const CALM: Duration = Duration::from_secs(15);
@@ -166,6 +169,15 @@ impl<T> Pacer<T> {
     /// The room in the sink that each throttled shard frees in this time.
     pub(super) fn capacities(&self, time: Duration, now: Instant) -> impl Iterator<Item = (ShardKey, usize)> {
         self.lanes.iter().filter_map(move |(shard, lane)| Some((*shard, lane.freed.within(time, now)?)))
+    }
+
+    pub(super) fn shard_of(&self, hash: u64) -> Option<ShardId> {
+        self.map.owner(hash)
+    }
+
+    /// Removes such entries from the backlogs.
+    pub(super) fn remove(&mut self, matches: impl Fn(&QueuedEntry<T>) -> bool) -> Vec<QueuedEntry<T>> {
+        self.lanes.values_mut().flat_map(|lane| lane.backlog.remove(&matches)).collect()
     }
 
     /// Removes all lanes, and returns their entries.

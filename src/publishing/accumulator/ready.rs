@@ -92,6 +92,19 @@ impl<T> Ready<T> {
         self.second = self.others.keys().next().copied().unwrap_or(u64::MAX);
     }
 
+    pub(super) fn remove(&mut self, matches: impl Fn(&QueuedEntry<T>) -> bool) -> Vec<QueuedEntry<T>> {
+        let mut all = mem::replace(self, Self::new());
+        let mut removed = Vec::new();
+        while let Some(entry) = all.pop() {
+            if matches(&entry) {
+                removed.push(entry);
+            } else {
+                self.push(entry);
+            }
+        }
+        removed
+    }
+
     pub(super) fn pop_if(&mut self, matches: impl FnOnce(&QueuedEntry<T>) -> bool) -> Option<QueuedEntry<T>> {
         if self.oldest().is_some_and(matches) { self.pop() } else { None }
     }

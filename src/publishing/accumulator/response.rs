@@ -17,7 +17,7 @@ use crate::{
         KinesisError,
         service::{FailureKind, ServiceFailure},
     },
-    kinesis::{Put, PutResults, Stored},
+    kinesis::{Put, PutResults, Stored, full_shards::ShardThrottles},
     publishing::{
         error::PublishError,
         record::{PublishOrder, Published},
@@ -58,7 +58,38 @@ pub(super) struct FreedKey {
     was_unhindered: bool,
 }
 
+impl FreedKey {
+    /// The key of an entry of which records with this room have left unsent.
+    pub(super) fn recalled<T>(entry: &QueuedEntry<T>, room: usize) -> Self {
+        Self { place: entry.first.key_place, room, since: Some(entry.first.since), was_unhindered: false }
+    }
+}
+
 impl<T> Accumulator<T> {
+    /// Counts the entries that each shard has throttled in a response. Kinesis names the shard in its message, which no
+    /// document promises. Otherwise the shard is the one that has stored records on both sides of the entry's hash.
+    pub(crate) fn throttles_in(&self, flight: u64, answer: &Answer) -> ShardThrottles {
+        let mut throttles = ShardThrottles::new();
+        let bundles = self.flights.get(&flight).map_or(&[][..], |flight| &flight.bundles);
+        let mut count = |bundle: &Bundle<T>, failure: &ServiceFailure| {
+            if failure.is_throttle_of_stream() {
+                let shard = failure.named_shard().or_else(|| self.pacer.shard_of(bundle.first.hash()));
+                *throttles.entry(shard).or_default() += 1;
+            }
+        };
+        match (answer, bundles) {
+            (Ok(results), _) => results.failures().for_each(|(at, failure)| {
+                if let Some(bundle) = bundles.get(at) {
+                    count(bundle, failure);
+                }
+            }),
+            // PutRecord has no result for its entry.
+            (Err(failure), [only]) => count(only, failure),
+            (Err(_), _) => {}
+        }
+        throttles
+    }
+
     /// Takes the response to a request.
     pub(crate) fn answer(&mut self, flight: u64, answer: Answer, now: Instant) {
         let Some(Flight { sent_at, bytes, bundles, .. }) = self.flights.remove(&flight) else { return };
@@ -295,7 +326,7 @@ impl<T> Accumulator<T> {
     }
 
     /// Makes the next record of each freed key ready.
-    fn advance_keys(&mut self) {
+    pub(super) fn advance_keys(&mut self) {
         let (mut freed, watches) = (mem::take(&mut self.freed), self.rules.order == PublishOrder::ByKey);
         let mut ready = Vec::with_capacity(freed.len());
         for key in freed.drain(..) {

@@ -25,6 +25,7 @@ fn rules() -> PublishRules {
         attempts: u32::MAX,
         aggregate: None,
         across_keys: false,
+        seed: None,
     }
 }
 

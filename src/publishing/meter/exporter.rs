@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::{Duration, Instant};
 
+use super::oldest::OldestAge;
 use crate::{
     publishing::stats::{PublishFailures, PublishStats},
     status::recorders::{MetricKind, Series, Unit, describe},
@@ -37,10 +38,11 @@ const GAUGES: [Reading<PublishStats>; 3] = [
     ("kinesis_producer_waiting", |stats| stats.waiting as u64),
 ];
 
+const OLDEST: &str = "kinesis_producer_oldest_seconds";
 const CALLS: &str = "kinesis_producer_call_seconds";
 
 /// Every metric: its name, kind, unit and description. `docs/monitoring.md` has the same list.
-const METRICS: [(&str, MetricKind, Unit, &str); 9] = [
+const METRICS: [(&str, MetricKind, Unit, &str); 10] = [
     ("kinesis_producer_records_total", MetricKind::Counter, Unit::Count, "Records stored."),
     (
         "kinesis_producer_bytes_total",
@@ -54,6 +56,7 @@ const METRICS: [(&str, MetricKind, Unit, &str); 9] = [
     ("kinesis_producer_in_flight", MetricKind::Gauge, Unit::Count, "Records accepted and not yet settled."),
     ("kinesis_producer_in_flight_bytes", MetricKind::Gauge, Unit::Bytes, "Bytes of these records."),
     ("kinesis_producer_waiting", MetricKind::Gauge, Unit::Count, "Records that wait for room in a sink."),
+    (OLDEST, MetricKind::Gauge, Unit::Seconds, "Time since the oldest record in flight was accepted."),
     (CALLS, MetricKind::Histogram, Unit::Seconds, "Time of a PutRecord or PutRecords call."),
 ];
 
@@ -63,6 +66,8 @@ pub(in crate::publishing) struct PublishMeter {
     totals: Vec<Series>,
     failed: Vec<Series>,
     gauges: Vec<Series>,
+    oldest: Series,
+    oldest_age: OldestAge,
     exported: Exported,
     /// When the next export is due. None before the first one.
     next: Option<Instant>,
@@ -88,6 +93,8 @@ impl PublishMeter {
             totals: TOTALS.map(|(name, _)| Series::new(name, &labels, &[])).into(),
             failed: FAILURE_KINDS.map(|(kind, _)| Series::new(FAILED, &labels, &[("kind", kind)])).into(),
             gauges: GAUGES.map(|(name, _)| Series::new(name, &labels, &[])).into(),
+            oldest: Series::new(OLDEST, &labels, &[]),
+            oldest_age: OldestAge::new(stream),
             labels,
             exported: Exported::default(),
             next: None,
@@ -131,6 +138,8 @@ impl PublishMeter {
             gauges: GAUGES.map(|(_, read)| read(stats)),
         };
         self.export_changes(now);
+        let gauge = self.oldest.gauge();
+        self.oldest_age.update(stats.oldest.unwrap_or_default(), |oldest| gauge.set(oldest.as_secs_f64()));
     }
 
     /// Looks each metric up: an exporter may forget one that was idle, and then a handle to it leads nowhere.
@@ -174,6 +183,6 @@ mod tests {
             METRICS.iter().filter_map(|(name, ..)| name.strip_prefix("kinesis_producer_")).collect();
         assert_eq!(documented, described);
         let exported = TOTALS.map(|(name, _)| name).into_iter().chain([FAILED]).chain(GAUGES.map(|(name, _)| name));
-        assert_eq!(exported.chain([CALLS]).collect::<Vec<_>>(), METRICS.map(|(name, ..)| name));
+        assert_eq!(exported.chain([OLDEST, CALLS]).collect::<Vec<_>>(), METRICS.map(|(name, ..)| name));
     }
 }

@@ -4,12 +4,15 @@ use std::{mem, sync::Arc};
 
 use tokio::time::Instant;
 
-use super::{SinkShared, state::Pending};
+use super::SinkShared;
 use crate::{
+    delivery::relayed::SourceId,
     kinesis::Service,
     publishing::{
         accumulator::{Answer, Request, SettledRecord},
         completion::Completion,
+        pending::{Held, Pending},
+        relays::SuccessorSearch,
         shard_map::{ListAnswer, ListRequest},
     },
 };
@@ -18,6 +21,7 @@ use crate::{
 pub(in crate::publishing) struct SenderStep {
     pub(in crate::publishing) requests: Vec<Request>,
     pub(in crate::publishing) listing: Option<ListRequest>,
+    pub(in crate::publishing) search: Option<SuccessorSearch>,
     pub(in crate::publishing) service: Option<Arc<dyn Service>>,
     pub(in crate::publishing) wake: Option<Instant>,
     /// Nothing is left to send, and no handle remains.
@@ -31,6 +35,13 @@ impl SinkShared {
         let mut state = self.state();
         state.accumulator.pass(now);
         let settled = state.settled(now);
+        let mut may_end_wait = false;
+        if state.relays.is_review_due(now) {
+            may_end_wait = state.relays.has_suspended();
+            state.review(false, now);
+        }
+        may_end_wait |= state.recall(now);
+        let given_back = mem::take(&mut state.relays.departures.to_give_back);
         let listing = state.accumulator.take_listing(now);
         let mut requests = Vec::new();
         while let Some(request) = state.accumulator.take(now) {
@@ -39,17 +50,25 @@ impl SinkShared {
         let step = SenderStep {
             requests,
             listing,
+            search: state.relays.take_search(now),
             service: self.service.get().cloned(),
-            wake: state.accumulator.wake(now),
-            is_done: state.is_closed && state.accumulator.is_empty(),
+            wake: state.accumulator.wake(now).into_iter().chain(state.relays.wake()).min(),
+            is_done: state.is_closed && state.accumulator.is_empty() && state.relays.held_back() == 0,
         };
         let warning = state.accumulator.warning();
         drop(state);
         if let Some(warning) = warning {
             warning.log(&self.connection, &self.stream);
         }
-        self.tell(settled);
+        if may_end_wait || !settled.is_empty() || !given_back.is_empty() {
+            self.tell(settled, given_back);
+        }
         step
+    }
+
+    /// Takes the sources whose leases another reader has taken.
+    pub(in crate::publishing) fn found(&self, taken: &[SourceId]) {
+        self.state().relays.found(taken);
     }
 
     /// Takes the answer to a listing of the shards.
@@ -60,6 +79,8 @@ impl SinkShared {
     /// Takes a response. The next step tells the results, once it has built the next requests: those who wait for room
     /// would otherwise wake up only to wait for the lock.
     pub(in crate::publishing) fn answered(&self, flight: u64, answer: Answer) {
+        let throttles = self.state().accumulator.throttles_in(flight, &answer);
+        self.connection.full_shards.note(&self.stream, &throttles, answer.as_ref().ok());
         self.state().accumulator.answer(flight, answer, Instant::now());
     }
 
@@ -80,30 +101,38 @@ impl SinkShared {
         state.admit_all(now);
         state.accumulator.abandon(&self.interrupted());
         let settled = state.settled(now);
+        state.relays.abandon();
+        let given_back = mem::take(&mut state.relays.departures.to_give_back);
         drop(state);
-        self.tell(settled);
+        self.tell(settled, given_back);
         self.settled.close();
     }
 
     /// Delivers results. It holds no lock meanwhile: a wake-up can drop a task, and that task can call back here.
-    fn tell(&self, settled: Vec<SettledRecord<Pending>>) {
-        if settled.is_empty() {
-            return;
-        }
+    fn tell(&self, settled: Vec<SettledRecord<Pending>>, given_back: Vec<Held>) {
         let (mut failures, mut spares) = (Vec::new(), Vec::with_capacity(settled.len()));
         for SettledRecord { mut held, outcome, .. } in settled {
             if !matches!((&held.completion.completion, &outcome), (Completion::Sink, Ok(None))) {
-                failures.extend(mem::take(&mut held.completion.completion).resolve(outcome));
+                let Pending { completion, handle, .. } = mem::take(&mut held.completion);
+                failures.extend(completion.resolve(outcome).map(|failure| (handle, failure)));
             }
             held.record.shrink();
             spares.push(held);
+        }
+        if !given_back.is_empty() {
+            tracing::debug!(records = given_back.len(), "relayed records are given back unsent");
+        }
+        for held in given_back {
+            held.completion.completion.give_back();
         }
         let mut state = self.state();
         state.spares.keep(&mut spares);
         // An idle sink keeps none. They are freed after the lock is released.
         let _unused = state.accumulator.is_empty().then(|| mem::take(&mut state.spares));
-        let unheard = if state.is_closed { mem::take(&mut failures) } else { Vec::new() };
-        state.failures.extend(failures);
+        for (handle, failure) in failures {
+            state.failures.push(handle, failure);
+        }
+        let unheard = if state.is_closed { state.failures.take_all() } else { Vec::new() };
         let upto = state.accumulator.open_from();
         drop(state);
         self.warn(unheard);

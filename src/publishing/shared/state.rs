@@ -1,16 +1,17 @@
 //! What a sink knows, behind one lock: the records that wait for room, and those that are being sent.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use crate::publishing::{
     accumulator::{Accumulator, PublishRules, SettledRecord},
     admission::{Admission, Reservation, WaitingTicket},
-    completion::Completion,
-    error::PublishError,
-    held::{PendingRecord, Spares},
+    held::Spares,
+    pending::{Held, Pending},
+    relays::Relays,
     stats::PublishStats,
+    unreported::Unreported,
 };
 
 /// See the module.
@@ -18,40 +19,89 @@ pub(super) struct SinkState {
     pub(super) admission: Admission<Held>,
     pub(super) accumulator: Accumulator<Pending>,
     pub(super) spares: Spares<Pending>,
-    /// Failures that the sink has yet to report.
-    pub(super) failures: VecDeque<PublishError>,
+    pub(super) relays: Relays,
+    /// How many relayed records were held back, and have then got new tickets.
+    pub(super) readmitted: u64,
+    pub(super) failures: Unreported,
     /// No handle is left.
     pub(super) is_closed: bool,
     /// The sender has ended.
     pub(super) is_over: bool,
 }
 
-/// A record's completion, and its room once it has some.
-#[derive(Debug, Default)]
-pub(super) struct Pending {
-    pub(super) completion: Completion,
-    room: Reservation,
-}
-
-pub(super) type Held = Box<PendingRecord<Pending>>;
-
 impl SinkState {
     pub(super) fn new(stream: Arc<str>, rules: PublishRules, bytes: usize) -> Self {
         Self {
             admission: Admission::new(bytes),
+            relays: Relays::new(rules.order),
+            readmitted: 0,
             accumulator: Accumulator::new(stream, rules),
             spares: Spares::default(),
-            failures: VecDeque::new(),
+            failures: Unreported::default(),
             is_closed: false,
             is_over: false,
         }
     }
 
-    /// Accepts a record, or lets it wait for room. Also returns whether the sender should check.
+    /// Accepts a record, or lets it wait. Returns its wait for room, and whether the sender should check.
     #[inline]
     pub(super) fn submit(&mut self, mut held: Held, now: Instant) -> (Option<WaitingTicket>, bool) {
-        let ((route, of_key), bytes) = (self.accumulator.route(&held.record), held.record.room());
+        self.failures.has_just_reported = false;
+        let (route, of_key) = self.accumulator.route(&held.record);
         held.route = route;
+        if held.completion.acker().is_none() {
+            return self.seek_room(held, of_key, now);
+        }
+        let is_first_relayed = self.relays.wake().is_none();
+        let Some(held) = self.relays.enter(held, now) else { return (None, true) };
+        let (waiting, is_news) = self.seek_room(held, of_key, now);
+        self.readmit(now);
+        (waiting, is_news || is_first_relayed)
+    }
+
+    /// Looks at the leases of the relayed records. `is_closing`: the program may end next.
+    pub(super) fn review(&mut self, is_closing: bool, now: Instant) {
+        self.relays.review(is_closing || self.is_closed, now);
+        self.readmit(now);
+    }
+
+    /// Takes the relayed records that must not be sent out of the queues. Returns whether there were any.
+    pub(super) fn recall(&mut self, now: Instant) -> bool {
+        if !self.relays.needs_recall {
+            return false;
+        }
+        let relays = &self.relays;
+        self.accumulator.abandon_late(|held| relays.is_superseded(held), now);
+        let mut recalled = self.accumulator.recall(|held| relays.must_recall(held), now);
+        for held in &recalled {
+            self.admission.release(held.completion.room);
+        }
+        recalled.extend(self.admission.recall(|held| relays.must_recall(held)));
+        // A record that is under way may come back for a retry.
+        self.relays.needs_recall = self.accumulator.has_sent(|held| relays.must_recall(held));
+        if recalled.is_empty() {
+            return false;
+        }
+        self.relays.take_back(recalled);
+        self.admit_waiting(now);
+        self.readmit(now);
+        true
+    }
+
+    /// Queues the relayed records that are no longer held back.
+    fn readmit(&mut self, now: Instant) {
+        while let Some(held) = self.relays.departures.to_send.pop_front() {
+            self.readmitted += 1;
+            let of_key = self.accumulator.room_of(held.route.key);
+            self.seek_room(held, of_key, now);
+        }
+    }
+
+    /// `of_key` is the room that the records of the record's key have.
+    #[inline]
+    fn seek_room(&mut self, held: Held, of_key: usize, now: Instant) -> (Option<WaitingTicket>, bool) {
+        let route = held.route;
+        let bytes = held.record.room();
         if let Some(room) = self.admission.try_enter(route, of_key, bytes) {
             return (None, self.accept(held, room, now));
         }
@@ -73,7 +123,8 @@ impl SinkState {
     /// The records that settled since the last call. Their room goes to records that wait.
     pub(super) fn settled(&mut self, now: Instant) -> Vec<SettledRecord<Pending>> {
         let settled = self.accumulator.settled();
-        for SettledRecord { held, shard, .. } in &settled {
+        for SettledRecord { held, shard, outcome } in &settled {
+            self.relays.settled(held, outcome.as_ref().err());
             if let Some(shard) = shard {
                 self.admission.learn(held.route, *shard);
             }
@@ -95,7 +146,7 @@ impl SinkState {
 
     pub(super) fn stats(&self, now: Instant) -> PublishStats {
         PublishStats {
-            waiting: self.admission.waiting(),
+            waiting: self.admission.waiting() + self.relays.held_back(),
             in_flight_bytes: self.admission.held(),
             ..self.accumulator.stats(now)
         }

@@ -6,10 +6,15 @@ use metrics::with_local_recorder;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tokio::{runtime::Builder, time::sleep};
 
-use super::{records, send, sink, to};
+use super::{numbered, quota::Quota, records, send, sink, to};
 use crate::simulation::model::put_service::{Outcome, PutService};
 
-use crate::{error::service::FailureKind, publishing::record::Outgoing, simulation::model::harness::seconds};
+use crate::{
+    PublishTo,
+    error::service::FailureKind,
+    publishing::record::Outgoing,
+    simulation::model::harness::{millis, seconds},
+};
 
 /// The metrics by name and labels, except the stream's. Histograms show how many values they hold.
 fn seen(recorder: &DebuggingRecorder) -> BTreeMap<String, f64> {
@@ -60,4 +65,29 @@ fn two_sinks_and_a_single_record_add_up_in_the_metrics_of_their_stream() {
     with_local_recorder(&recorder, || drop(runtime));
     let metrics = seen(&recorder);
     assert_eq!((metrics["in_flight"], metrics["in_flight_bytes"]), (-1.0, -1_280.0));
+}
+
+// P4
+#[test]
+fn the_gauge_of_the_oldest_record_is_that_of_the_slowest_sink_of_its_stream() {
+    let recorder = DebuggingRecorder::new();
+    let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    with_local_recorder(&recorder, || {
+        runtime.block_on(async {
+            // The sinks of all tests share the gauge of a stream.
+            let to = || PublishTo::new("saturated");
+            let mut saturated = sink(&Quota::one_shard(100, 1).service(), to());
+            let mut quick = sink(&PutService::kind(), to());
+            send(&mut saturated, numbered(2_000, 2_000).collect()).await;
+            sleep(millis(10_500)).await;
+            send(&mut quick, records("a")).await;
+            quick.close().await.unwrap();
+            sleep(millis(1)).await;
+            let oldest = seen(&recorder)["oldest_seconds"];
+            assert!((9.5..=10.5).contains(&oldest), "{oldest}");
+            saturated.flush().await.unwrap();
+            sleep(seconds(2)).await;
+            assert!(seen(&recorder)["oldest_seconds"] < f64::EPSILON);
+        });
+    });
 }

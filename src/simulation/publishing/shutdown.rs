@@ -44,7 +44,7 @@ async fn only_the_shutdown_of_the_last_broker_waits_for_a_sink_that_is_still_in_
 
 // L7, L9
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_leaves_a_sink_that_hangs_at_the_deadline_of_the_close_and_warns() {
+async fn a_shutdown_leaves_a_sink_that_hangs_at_the_deadline_of_the_close_and_logs_an_error() {
     // The drain of a subscription, the seconds of the signals and of the shutdown, and the second in which that ends.
     let table: [(Option<u64>, &[u64], u64, u128); 6] = [
         (None, &[], 0, 24),
@@ -79,7 +79,7 @@ async fn a_shutdown_leaves_a_sink_that_hangs_at_the_deadline_of_the_close_and_wa
         connection.leave(broker).await;
         assert_eq!(harness.millis() / 1_000, ends_in, "{row:?}");
         let lines = logs.with("the shutdown ends with unpublished records");
-        assert!(matches!(&lines[..], [line] if line.contains("records=3")), "{lines:?}");
+        assert!(matches!(&lines[..], [line] if line.contains("records=3") && line.contains("ERROR")), "{lines:?}");
     }
 }
 

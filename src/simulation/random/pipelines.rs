@@ -13,6 +13,7 @@
 //! 6. No record is given up that no function has failed. Under `pause_on_outage` that includes one which has failed
 //!    only in an outage, until the grace for quiet streams is over. A panic ends a pipeline only as A15 says.
 //! 7. After a signal, each subscription is over within its drain and 5 s, and so is each sink of the library.
+//! 8. A [`relay`] sends nothing without its lease. If its steps keep the order, so do the first copies of each key.
 //!
 //! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..2000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run. A seed replays exactly.
@@ -35,6 +36,7 @@ mod oracle;
 mod plain_sinks;
 mod plan;
 mod position_sinks;
+mod relay;
 mod source;
 mod starts;
 mod steps;
@@ -44,10 +46,10 @@ mod world;
 const STEPS: usize = 24;
 
 /// Plays a seed. Returns the fingerprint of its log.
-fn play(seed: u64) -> u64 {
+fn play(seed: u64, draw: fn(&mut Rng) -> Plan) -> u64 {
     let _names = ReplayHint(seed);
     let mut rng = Rng(seed);
-    let mut fleet = Fleet::begin(Plan::draw(&mut rng), rng);
+    let mut fleet = Fleet::begin(draw(&mut rng), rng);
     for _ in 0..STEPS {
         fleet.step();
     }
@@ -56,17 +58,24 @@ fn play(seed: u64) -> u64 {
 }
 
 /// What is wrong with the run of a seed, in one line.
-fn failure(seed: u64) -> Option<String> {
-    let panic = catch_unwind(|| println!("seed {seed}: fingerprint {:x}", play(seed))).err()?;
+fn failure(seed: u64, draw: fn(&mut Rng) -> Plan) -> Option<String> {
+    let panic = catch_unwind(|| println!("seed {seed}: fingerprint {:x}", play(seed, draw))).err()?;
     let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
     let violation = text.and_then(|text| text.lines().next()).unwrap_or("a panic");
-    Some(format!("seed {seed}: {violation} | {:?}", Plan::draw(&mut Rng(seed))))
+    Some(format!("seed {seed}: {violation} | {:?}", draw(&mut Rng(seed))))
 }
 
-// A5, A7 to A11, A14, A15, B1 to B9, B13, L9, Z1 to Z4
+// A5, A7 to A11, A14, A15, B1 to B9, B13, L9, P6, Z1 to Z4
 #[test]
 fn any_pipeline_keeps_the_guarantees() {
-    let failures: Vec<String> = sampled(10, seeds(400)).filter_map(failure).collect();
+    let failures: Vec<String> = sampled(10, seeds(400)).filter_map(|seed| failure(seed, Plan::draw)).collect();
+    assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
+}
+
+// P6
+#[test]
+fn any_relay_keeps_the_order_of_each_key() {
+    let failures: Vec<String> = sampled(10, seeds(200)).filter_map(|seed| failure(seed, Plan::draw_relay)).collect();
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
 }
 
@@ -74,7 +83,8 @@ fn any_pipeline_keeps_the_guarantees() {
 #[test]
 fn the_same_seed_replays_the_same_pipeline() {
     for seed in seeds(20) {
-        let outcome = || catch_unwind(|| play(seed)).map_err(|panic| panic.downcast_ref::<String>().cloned());
+        let draw = if seed % 5 == 4 { Plan::draw_relay } else { Plan::draw };
+        let outcome = || catch_unwind(|| play(seed, draw)).map_err(|panic| panic.downcast_ref::<String>().cloned());
         assert_eq!(outcome(), outcome(), "seed {seed}");
     }
 }

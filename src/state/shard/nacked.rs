@@ -124,6 +124,11 @@ impl Shard {
         });
     }
 
+    /// Whether a record of the current generation is unsettled.
+    pub(crate) fn is_open(&self, ticket: Ticket) -> bool {
+        self.write(|inner| inner.tracker.is_open(ticket))
+    }
+
     /// Whether a record that was delivered up to this time is still in the program's steps.
     pub(crate) fn has_in_steps(&self, until: Instant) -> bool {
         self.write(|inner| inner.tracker.has_in_steps(until))

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::{
     super::nemesis::{inject_faults, inject_outage, take_table_away},
     node::Node,
-    plan::{Leases, Plan, Setting, Weather},
+    plan::{Leases, Plan, Setting, Sink, Weather},
     starts::{Backup, SINK_DELAY},
     world::World,
 };
@@ -54,6 +54,8 @@ impl Fleet {
     pub(super) fn step(&mut self) {
         let (weather, stream) = (self.world.plan.weather, self.rng.index(self.world.streams.len()));
         match self.rng.below(28) {
+            // A relay gets a backlog that can outlast a drain.
+            0 if matches!(self.world.plan.sink, Sink::Relay(_)) => (0..12).for_each(|_| self.put()),
             0..10 => self.put(),
             10..12 => self.reshard(stream),
             17..20 if self.world.plan.starts.stops => self.stop_all(),

@@ -25,7 +25,7 @@ use super::{
     oracle::Place,
     plain_sinks,
     plan::{Leases, Setting, Sink, Step, Weather},
-    position_sinks, source,
+    position_sinks, relay, source,
     starts::{self, SINK_DELAY},
     steps,
     world::{DRAWN_PANIC, World},
@@ -246,6 +246,7 @@ impl Program {
             Sink::ByShard => position_sinks::by_shard(world, flow).await,
             Sink::Folds(folding) => position_sinks::write_folds(world, flow, folding).await,
             Sink::Transactions(size) => database::write(world, flow, sink, size).await,
+            Sink::Relay(relaying) => relay::write(world, flow, relaying).await,
             Sink::Archive(folding) => archive::write(world, archive.unwrap(), flow, folding).await,
         }
     }
@@ -258,6 +259,11 @@ impl Program {
             self.world.plan.sink,
             Sink::Handle { .. } | Sink::Process { .. } | Sink::InOrder(..) | Sink::Transactions(_) | Sink::Archive(_)
         );
+        // `forward` waits for the steps before it, which may be the program's own.
+        let is_bare_relay = matches!(self.world.plan.sink, Sink::Relay(_))
+            && self.world.plan.steps.is_empty()
+            && self.world.plan.obstruction.is_none();
+        let is_of_library = is_of_library || is_bare_relay;
         let run = deadline::is_kept(drains.max().unwrap_or_default(), || !is_of_library || lock(&self.run).is_none());
         let subscriptions = contexts
             .iter()

@@ -47,6 +47,8 @@ pub(super) struct Oracle {
     rows: BTreeSet<Item>,
     /// The last row of each shard.
     last: BTreeMap<(usize, u64), Item>,
+    /// The latest row of each shard and key of a relay.
+    latest_of_key: BTreeMap<(usize, u64, u64), Item>,
     /// The streams that a seek may have moved back.
     sought: BTreeSet<usize>,
     violation: Option<String>,
@@ -69,6 +71,7 @@ impl Oracle {
             history,
             rows,
             last,
+            latest_of_key: BTreeMap::new(),
             sought,
             violation: None,
             log: Vec::new(),
@@ -97,6 +100,9 @@ impl Oracle {
         for item in items {
             let put = self.owed.remove(&(*item, place));
             self.arrived.extend((place == Place::Sink).then_some((*item, put)));
+            if place == Place::Sink {
+                self.check_key_order(*item, put.is_some());
+            }
             if place != Place::Sink || self.sought.contains(&item.record.stream) {
                 continue;
             }
@@ -110,6 +116,16 @@ impl Oracle {
             if let Some(last) = last.filter(|last| last > item && self.plan.is_ordered()) {
                 self.violate(format!("disorder: {item:?} is written after {last:?}"));
             }
+        }
+    }
+
+    fn check_key_order(&mut self, item: Item, is_first_copy: bool) {
+        let Some(relaying) = self.plan.ordered_relay() else { return };
+        let key = (item.record.stream, item.record.shard, relaying.key_of(item));
+        let latest = self.latest_of_key.get(&key).map_or(item, |latest| item.max(*latest));
+        self.latest_of_key.insert(key, latest);
+        if is_first_copy && latest > item {
+            self.violate(format!("overtaken: the first copy of {item:?} follows {latest:?} of its key"));
         }
     }
 
@@ -139,6 +155,10 @@ impl Oracle {
     /// Checks that a record has deserved its dead letter or its error. A batch that the library takes back has not.
     pub(super) fn check_blame(&mut self, record: RecordId, reason: &str) {
         let is_by_time = reason.starts_with("older than") || reason.starts_with("the call took more");
+        // The target of a relay has denied the record, or its `delivery_timeout` is over.
+        if reason.contains("was not published") {
+            return;
+        }
         let is_dropped = reason == "dropped" || reason == "dropped by a panic" && self.plan.panics.is_some();
         let is_by_program = is_dropped && self.plan.may_drop_deliveries();
         if !self.blamed.contains(&record) && !self.may_fall_to_outage(record) && !is_by_time && !is_by_program {

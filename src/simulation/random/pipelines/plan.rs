@@ -2,7 +2,7 @@
 
 use kinesis_stream_seeds::Rng;
 
-use super::{item::MOST_STEPS, world::Failure};
+use super::{item::MOST_STEPS, relay::Relaying, world::Failure};
 use crate::{KinesisError, TooOld, simulation::model::limit::Limit};
 
 /// The most parts of one record, after all splits.
@@ -188,6 +188,8 @@ pub(super) enum Sink {
     Archive(Folding),
     /// What `PostgresSink` does, on the table, with batches of this size.
     Transactions(usize),
+    /// Publishes each item with its acker.
+    Relay(Relaying),
 }
 
 /// What a transaction does with a batch that has no position.
@@ -276,6 +278,32 @@ impl Plan {
         }
     }
 
+    /// Draws a relay whose order can be judged.
+    pub(super) fn draw_relay(rng: &mut Rng) -> Self {
+        let steps = rng.index(3);
+        loop {
+            let plan = Self::draw(rng);
+            if plan.ordered_relay().is_some() && plan.steps.len() >= steps {
+                return plan;
+            }
+        }
+    }
+
+    /// The sink, if it is a relay that gets the first attempts of each shard in their order.
+    pub(super) fn ordered_relay(&self) -> Option<Relaying> {
+        use Step::{BufferBy, Buffered, Channel, ChunksTimeout, Filter, Resequence, Split, Tee};
+        let Sink::Relay(relaying) = self.sink else { return None };
+        let keeps_order = |step: &Step| match step {
+            BufferBy { queue, .. } => *queue == Queue::Shard,
+            _ => matches!(
+                step,
+                Split(_) | Filter | Buffered { .. } | ChunksTimeout(_) | Resequence | Tee(_) | Channel(_)
+            ),
+        };
+        let is_undisturbed = self.obstruction.is_none() && self.panics.is_none();
+        (is_undisturbed && self.steps.iter().all(keeps_order)).then_some(relaying)
+    }
+
     /// Whether the program keeps the rules of the API. One that breaks them loses records or is refused, as documented.
     fn is_valid(&self) -> bool {
         let fits_sink = match self.sink {
@@ -283,10 +311,12 @@ impl Plan {
             // The position of a part must not be stored (Z4).
             Sink::ByShard => !self.any(|step| matches!(step, Step::Split(_) | Step::Tee(_) | Step::TeeToSet(_))),
             Sink::InOrder(Recipe::Old, batching) => batching.group_by != Some(GroupBy::Part),
+            // A relay retries in its sink, where no attempt fails, so the alarm comes from the publisher (P4).
+            Sink::Relay(_) => !matches!(self.obstruction, Some(Obstruction::Sink { .. })),
             _ => true,
         };
         // A step that holds items drops them when the pipeline ends at an error.
-        let drops = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::ByShard)
+        let drops = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::ByShard | Sink::Relay(_))
             || matches!(
                 self.obstruction,
                 Some(Obstruction::Holds { .. } | Obstruction::Fails { verdict: Verdict::Drop, .. })
@@ -325,7 +355,7 @@ impl Plan {
             use Step::{Decode, Fail, Filter, Resequence, Retrying, Split};
             matches!(step, Split(_) | Filter | Decode(_) | Retrying { .. } | Resequence | Fail(..))
         };
-        let is_own = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::ByShard);
+        let is_own = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::ByShard | Sink::Relay(_));
         is_own || self.any(|step| !is_of_library(step)) || matches!(self.obstruction, Some(Obstruction::Holds { .. }))
     }
 
@@ -508,7 +538,7 @@ impl Sink {
         let batching = Batching::draw(rng, max_in_flight);
         let (items, wait) = (*rng.pick(&[1, 4, 15, 1_000]), *rng.pick(&[300, 2_000, 8_000]));
         let folding = Folding { items, wait, memory: *rng.pick(&[2_060, 4_200, usize::MAX]) };
-        match rng.below(24) {
+        match rng.below(26) {
             0 => Self::Acks(*rng.pick(&[1, 8])),
             1 => Self::Commits(batching),
             2..4 => Self::Process { batching, in_order: rng.one_in(3) },
@@ -519,6 +549,7 @@ impl Sink {
             13..15 => Self::Folds(folding),
             15..18 => Self::Transactions(batching.size),
             18..21 => Self::Archive(folding),
+            21..23 => Self::Relay(Relaying::draw(rng)),
             _ => Self::Handle { n: *rng.pick(&[1, 8]), in_key_order: rng.one_in(2) },
         }
     }

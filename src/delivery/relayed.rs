@@ -1,0 +1,162 @@
+//! What a publishing sink may know of the deliveries whose ackers it holds (P6).
+
+use std::sync::{Arc, Weak};
+
+use tokio::time::Instant;
+
+pub(crate) use crate::delivery::part_stages::PartRank;
+use crate::{
+    budget::CountedBytes,
+    delivery::{acker::Acker, delivered_record::SplitRecord},
+    lease::Internal,
+    state::{context::SubscriptionContext, lifecycle::CloseCause, progress::tracker::Ticket, shard::Shard},
+    types::id::ShardId,
+};
+
+/// Identifies a *source*: one generation of one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SourceId {
+    pub(crate) shard: usize,
+    pub(crate) generation: u64,
+}
+
+impl SourceId {
+    pub(crate) fn of(acker: &Acker) -> Self {
+        let key = acker.delivered.handle.key();
+        Self { shard: key.shard, generation: key.ticket.generation() }
+    }
+}
+
+/// Where a delivery stands in its source.
+#[derive(Clone, Debug)]
+pub(crate) struct SourcePlace {
+    pub(crate) ticket: Ticket,
+    pub(crate) rank: PartRank,
+    /// Each attempt at a record is split anew. None for a whole record.
+    split: Option<Weak<SplitRecord>>,
+}
+
+impl SourcePlace {
+    pub(crate) fn of(acker: &Acker) -> Self {
+        let split = acker.split_record().map(Arc::downgrade);
+        Self { ticket: acker.delivered.handle.ticket, rank: acker.rank(), split }
+    }
+
+    /// Whether both are parts of one attempt at a record.
+    pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
+        matches!((&self.split, &other.split), (Some(one), Some(other)) if one.ptr_eq(other))
+    }
+}
+
+/// Counts bytes that wait for this delivery against the bound of its subscription (A5), until the result is dropped.
+pub(crate) fn count_waiting_bytes(acker: &Acker, bytes: usize) -> CountedBytes {
+    acker.delivered.handle.state.returned_bytes.count_bytes(bytes)
+}
+
+/// What decides who sends the records of a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SourceFacts {
+    pub(crate) tenure: Tenure,
+    pub(crate) course: ReadCourse,
+    pub(crate) next_start: NextStart,
+    /// Whether a nacked record comes again in this generation.
+    pub(crate) redelivers: bool,
+}
+
+/// What has become of the lease under which the records were delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tenure {
+    Held,
+    /// Another instance may have taken the lease, or a renewal may still succeed (E3).
+    Expired,
+    Over,
+}
+
+/// Whether the subscription runs, or what has ended it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadCourse {
+    Running,
+    /// The program or a signal has asked for a close.
+    Stopped,
+    /// A bounded read has delivered all its records.
+    Completed,
+    /// The subscription has failed or was dropped. The drop after `take` looks like that of a cancelled pipeline.
+    CutOff,
+}
+
+/// Where the next start of the program reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NextStart {
+    AtCheckpoint,
+    /// The leases are in memory.
+    WithoutCheckpoint,
+    /// `start_at` overwrites the checkpoints (R6).
+    Forced,
+}
+
+/// The lease of a source. It keeps neither the subscription nor its lease store alive.
+#[derive(Debug)]
+pub(crate) struct SourceLease {
+    state: Weak<Shard>,
+    generation: u64,
+    pub(crate) shard: ShardId,
+    pub(crate) epoch: u64,
+}
+
+impl SourceLease {
+    pub(crate) fn of(acker: &Acker) -> Self {
+        let handle = &acker.delivered.handle;
+        Self {
+            state: Arc::downgrade(&handle.state),
+            generation: handle.ticket.generation(),
+            shard: handle.id().clone(),
+            epoch: handle.epoch,
+        }
+    }
+
+    /// Whether the subscription or any of its deliveries of this shard still exists.
+    pub(crate) fn exists(&self) -> bool {
+        self.state.strong_count() > 0
+    }
+
+    pub(crate) fn subscription(&self) -> Option<Arc<SubscriptionContext>> {
+        Some(Arc::clone(&self.state.upgrade()?.context))
+    }
+
+    /// Whether this record is settled. The end of its generation does not settle it.
+    pub(crate) fn is_settled(&self, ticket: Ticket) -> bool {
+        // In this order: the generation may end between the two questions.
+        self.state
+            .upgrade()
+            .is_some_and(|shard| !shard.is_open(ticket) && shard.assignment(self.generation).redelivers())
+    }
+
+    pub(crate) fn facts(&self, now: Instant) -> Option<SourceFacts> {
+        let shard = self.state.upgrade()?;
+        let context = &shard.context;
+        let lifecycle = &context.lifecycle;
+        // The course is read last, so that a lease which a close has released does not seem to be handed over.
+        let redelivers = shard.assignment(self.generation).redelivers();
+        let tenure = match shard.view().held_until(self.epoch) {
+            Some(_) if !lifecycle.can_settle() => Tenure::Over,
+            Some(until) if now < until => Tenure::Held,
+            Some(_) => Tenure::Expired,
+            None => Tenure::Over,
+        };
+        let course = match lifecycle.cause() {
+            None => ReadCourse::Running,
+            Some(CloseCause::Request | CloseCause::Signal) => ReadCourse::Stopped,
+            Some(_) if lifecycle.request().is_some_and(|request| request.is_signal) => ReadCourse::Stopped,
+            Some(CloseCause::ReachedStop) => ReadCourse::Completed,
+            Some(_) => ReadCourse::CutOff,
+        };
+        let next_start = if context.settings.start_at.is_some() {
+            NextStart::Forced
+        } else if context.store.__is_in_memory(Internal) {
+            NextStart::WithoutCheckpoint
+        } else {
+            NextStart::AtCheckpoint
+        };
+        Some(SourceFacts { tenure, course, next_start, redelivers })
+    }
+}

@@ -1,0 +1,142 @@
+//! Warns of a shard that keeps throttling the records that are published to it (P4).
+//!
+//! The connection keeps the counts, because each call of `publish` and `publish_all` has a sender of its own.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Mutex,
+};
+
+use tokio::time::{Duration, Instant};
+
+use crate::{kinesis::PutResults, types::id::ShardId, util::mutex::lock};
+
+/// A shard is full if it has throttled for this long, and at least one entry in `ONE_IN`.
+const FULL_AFTER: Duration = Duration::from_secs(8);
+const ONE_IN: u64 = 10;
+
+/// A shard that stores an entry has recovered if it has throttled none for this long.
+const RECOVERED_AFTER: Duration = Duration::from_secs(3);
+
+/// A shard that stores nothing has recovered after this time, which is longer than any backoff.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
+
+/// The least time between two warnings for a stream.
+const WARNING_INTERVAL: Duration = Duration::from_mins(5);
+
+/// How many entries of a request each shard has throttled. None stands for the shards that are not known.
+pub(crate) type ShardThrottles = BTreeMap<Option<ShardId>, u64>;
+
+/// The streams that have throttled lately.
+#[derive(Debug, Default)]
+pub(crate) struct FullShards(Mutex<HashMap<String, ThrottlingStream>>);
+
+#[derive(Debug, Default)]
+struct ThrottlingStream {
+    /// By the name of the shard, or `UNKNOWN`.
+    runs: BTreeMap<Vec<u8>, ThrottleRun>,
+    /// Nothing is counted until then.
+    silent_until: Option<Instant>,
+}
+
+const UNKNOWN: &[u8] = b"unknown";
+
+/// The entries of one shard since it began to throttle.
+#[derive(Clone, Copy, Debug)]
+struct ThrottleRun {
+    since: Instant,
+    last_throttle: Instant,
+    has_stored_since: bool,
+    throttled: u64,
+    stored: u64,
+}
+
+impl ThrottleRun {
+    fn is_over(&self, now: Instant) -> bool {
+        now >= self.last_throttle + if self.has_stored_since { RECOVERED_AFTER } else { FORGOTTEN_AFTER }
+    }
+}
+
+impl ThrottlingStream {
+    /// Counts a response. Returns a shard that is full.
+    fn note<'a>(
+        &mut self,
+        throttles: &ShardThrottles,
+        stored_in: impl Iterator<Item = &'a [u8]>,
+        now: Instant,
+    ) -> Option<(String, ThrottleRun)> {
+        self.silent_until.take_if(|until| *until <= now);
+        if self.silent_until.is_some() {
+            return None;
+        }
+        self.runs.retain(|_, run| !run.is_over(now));
+        for (shard, entries) in throttles {
+            let name = shard.as_ref().map_or(UNKNOWN, |shard| shard.as_str().as_bytes());
+            let begun =
+                ThrottleRun { since: now, last_throttle: now, has_stored_since: false, throttled: 0, stored: 0 };
+            let run = self.runs.entry(name.to_vec()).or_insert(begun);
+            run.last_throttle = now;
+            run.has_stored_since = false;
+            run.throttled += entries;
+        }
+        for name in stored_in.flat_map(|shard| [shard, UNKNOWN]) {
+            if let Some(run) = self.runs.get_mut(name) {
+                run.has_stored_since = true;
+                run.stored += 1;
+            }
+        }
+        let (name, run) = self
+            .runs
+            .extract_if(.., |_, run| run.last_throttle >= run.since + FULL_AFTER)
+            .find(|(_, run)| run.throttled * ONE_IN >= run.throttled + run.stored)?;
+        self.silent_until = Some(now + WARNING_INTERVAL);
+        Some((String::from_utf8_lossy(&name).into_owned(), run))
+    }
+}
+
+impl FullShards {
+    /// Notes the throttles of a request, and its results if it has any.
+    pub(crate) fn note(&self, stream: &str, throttles: &ShardThrottles, results: Option<&PutResults>) {
+        let mut streams = lock(&self.0);
+        if throttles.is_empty() && !streams.contains_key(stream) {
+            return;
+        }
+        let known = streams.entry(stream.to_owned()).or_default();
+        let stored_in = results.into_iter().flat_map(PutResults::iter).flatten().map(|stored| stored.shard);
+        if let Some((shard, ThrottleRun { throttled, stored, .. })) = known.note(throttles, stored_in, Instant::now()) {
+            let other_shards = known.runs.keys().filter(|name| *name != UNKNOWN).count();
+            tracing::warn!(
+                shard,
+                throttled,
+                stored,
+                other_shards,
+                "a shard of the target is full, so its records wait: spread the partition keys or split the shard. If \
+                 other shards throttle too, add shards. For small records, set `PublishTo::aggregate_across_keys()` \
+                 (feature `kpl`)"
+            );
+        } else if known.runs.is_empty() && known.silent_until.is_none() {
+            streams.remove(stream);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::service::{Action, FailureKind, ServiceFailure};
+
+    // P4
+    #[test]
+    fn a_shard_that_stores_nothing_is_named_by_its_message_despite_long_pauses() {
+        let message = "Rate exceeded for shard shardId-000000000002 in stream orders under account 111111111111.";
+        let shard = ServiceFailure::new(Action::PutRecords, FailureKind::Throttled, message).named_shard();
+        let throttles = ShardThrottles::from([(shard, 1)]);
+        let mut stream = ThrottlingStream::default();
+        let begun = Instant::now();
+        for (second, is_reported) in [(0, false), (7, false), (17, true), (27, false), (320, false), (330, true)] {
+            let others = std::iter::repeat_n(&b"shardId-000000000001"[..], 499);
+            let full = stream.note(&throttles, others, begun + Duration::from_secs(second)).map(|(name, _)| name);
+            assert_eq!(full.as_deref(), is_reported.then_some("shardId-000000000002"), "{second}");
+        }
+    }
+}

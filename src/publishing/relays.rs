@@ -1,0 +1,227 @@
+//! Decides whether the records that came with an `Acker` may be sent (P6).
+//!
+//! ```text
+//! submit ─► source ─► admission ─► accumulator ─► in flight
+//!            │ ▲          │             │
+//!            │ └──────────┴─────────────┘ recalled: the lease is gone, or an earlier record of the key has failed
+//!            ├─► held back, until the lease is renewed or the failed record is redelivered
+//!            └─► given back unsent
+//! ```
+//!
+//! A `source` is one generation of one shard. `duty` has the rules, `failed_keys` the records that wait for a
+//! redelivery, and `successors` watches the leases that were released.
+//!
+//! **A record that is held back has no room in the sink,** because the redelivery for which it waits needs that room.
+//! Its bytes count against the bound of its subscription, which stops new records and lets redeliveries pass.
+
+use std::{collections::BTreeMap, mem};
+
+use tokio::time::{Duration, Instant};
+
+use self::{
+    duty::SendDuty,
+    source::{Clearance, Departures, RelaySource, place_of},
+};
+use crate::{
+    delivery::relayed::{SourceId, SourceLease},
+    publishing::{
+        error::PublishError,
+        pending::{Held, SinkRecord},
+        record::PublishOrder,
+    },
+};
+
+mod duty;
+mod failed_keys;
+mod source;
+mod successors;
+
+pub(super) use self::successors::SuccessorSearch;
+
+/// How old the last look at the leases may be when a request is built. A look takes a lock of each shard.
+const FRESH: Duration = Duration::from_millis(20);
+
+/// How often the sink looks at the leases while it sends nothing.
+const IDLE_REVIEW: Duration = Duration::from_millis(250);
+
+/// How often the rows of released leases are read. A subscription with default settings reads them as often.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Whether the sink reads the rows of released leases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SearchState {
+    Needless,
+    DueAt(Instant),
+    Running,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Relays {
+    order: PublishOrder,
+    sources: BTreeMap<SourceId, RelaySource>,
+    pub(super) departures: Departures,
+    /// The program has dropped the sink after an error.
+    pub(super) ended_at_error: bool,
+    /// Records may be on their way that must not be sent.
+    pub(super) needs_recall: bool,
+    /// None while the sink holds no relayed record.
+    reviewed_at: Option<Instant>,
+    search: SearchState,
+}
+
+impl Relays {
+    pub(super) fn new(order: PublishOrder) -> Self {
+        Self {
+            order,
+            sources: BTreeMap::new(),
+            departures: Departures::default(),
+            ended_at_error: false,
+            needs_recall: false,
+            reviewed_at: None,
+            search: SearchState::Needless,
+        }
+    }
+
+    /// Takes a new record. Returns it if it may be sent. Records that have waited for it are then in the departures.
+    #[inline]
+    pub(super) fn enter(&mut self, record: Held, now: Instant) -> Option<Held> {
+        let Some(acker) = record.completion.acker() else { return Some(record) };
+        let source =
+            self.sources.entry(SourceId::of(acker)).or_insert_with(|| RelaySource::new(SourceLease::of(acker)));
+        if source.records == 0 {
+            source.refresh(self.ended_at_error, now);
+        }
+        self.reviewed_at.get_or_insert(now);
+        source.enter(record, &mut self.departures);
+        self.departures.to_send.pop_front()
+    }
+
+    /// Notes that a record was stored, or has failed with this error.
+    #[inline]
+    pub(super) fn settled(&mut self, record: &SinkRecord, error: Option<&PublishError>) {
+        let Some(source) = source_id(record).and_then(|id| self.sources.get_mut(&id)) else { return };
+        source.records -= 1;
+        // A record that can never be published would block its key for ever.
+        if self.order == PublishOrder::ByKey && error.is_some_and(|error| !error.is_poison()) {
+            source.failed_keys.miss(record.route.key, place_of(record));
+            self.needs_recall = true;
+        }
+    }
+
+    pub(super) fn must_recall(&self, record: &SinkRecord) -> bool {
+        self.source_of(record).is_some_and(|source| source.clearance(record) != Clearance::Send)
+    }
+
+    /// Whether another reader sends this record, whatever becomes of it here.
+    pub(super) fn is_superseded(&self, record: &SinkRecord) -> bool {
+        self.source_of(record).is_some_and(|source| source.duty == SendDuty::GiveBack)
+    }
+
+    /// Takes the records that were recalled.
+    pub(super) fn take_back(&mut self, mut records: Vec<Held>) {
+        records.sort_unstable_by_key(|record| (source_id(record), record.completion.arrival));
+        for record in records {
+            let source = source_id(&record).and_then(|id| self.sources.get_mut(&id));
+            source.expect("only records of a source are recalled").direct(record, &mut self.departures);
+        }
+    }
+
+    pub(super) fn is_review_due(&self, now: Instant) -> bool {
+        self.reviewed_at.is_some_and(|at| at + FRESH <= now)
+    }
+
+    /// Looks at the leases, and lets the records depart that need not wait. `is_closing`: the program may end next.
+    pub(super) fn review(&mut self, is_closing: bool, now: Instant) {
+        let mut later_shard = None;
+        let mut unused = Vec::new();
+        for (id, source) in self.sources.iter_mut().rev() {
+            // Without an acker in the sink, a look could drop the last reference to a subscription under the sink's
+            // lock. The subscription may own a handle of the sink.
+            if source.records > 0 {
+                let before = source.duty;
+                source.refresh(self.ended_at_error, now);
+                self.needs_recall |= source.duty != before;
+                source.release(is_closing, &mut self.departures);
+            } else if source.failed_keys.is_empty() || !source.lease.exists() || later_shard == Some(id.shard) {
+                unused.push(*id);
+            }
+            later_shard = Some(id.shard);
+        }
+        for id in unused {
+            self.sources.remove(&id);
+        }
+        self.reviewed_at = self.sources.values().any(|source| source.records > 0).then_some(now);
+        let has_unclaimed = self.unclaimed().next().is_some();
+        self.search = match (self.search, has_unclaimed) {
+            (SearchState::Needless, true) => SearchState::DueAt(now + SEARCH_INTERVAL),
+            (SearchState::DueAt(_), false) => SearchState::Needless,
+            (search, _) => search,
+        };
+    }
+
+    /// When to review the leases if nothing happens before.
+    pub(super) fn wake(&self) -> Option<Instant> {
+        self.reviewed_at.map(|at| at + IDLE_REVIEW)
+    }
+
+    /// The read of the lease rows that is due.
+    pub(super) fn take_search(&mut self, now: Instant) -> Option<SuccessorSearch> {
+        if !matches!(self.search, SearchState::DueAt(due) if due <= now) {
+            return None;
+        }
+        self.search = SearchState::Running;
+        let mut search = SuccessorSearch::default();
+        for (id, source) in self.unclaimed() {
+            search.add(*id, &source.lease);
+        }
+        Some(search)
+    }
+
+    /// Takes the result of a search.
+    pub(super) fn found(&mut self, taken: &[SourceId]) {
+        self.search = SearchState::Needless;
+        for id in taken {
+            if let Some(source) = self.sources.get_mut(id) {
+                source.duty = SendDuty::GiveBack;
+                self.needs_recall = true;
+            }
+        }
+    }
+
+    /// Gives back all that is held back: the sender has ended.
+    pub(super) fn abandon(&mut self) {
+        for mut source in mem::take(&mut self.sources).into_values() {
+            source.duty = SendDuty::GiveBack;
+            source.release(true, &mut self.departures);
+        }
+    }
+
+    /// How many records wait for a lease or a redelivery.
+    pub(super) fn held_back(&self) -> usize {
+        self.sources.values().map(|source| source.held_back).sum()
+    }
+
+    pub(super) fn has_suspended(&self) -> bool {
+        self.sources.values().any(RelaySource::has_suspended)
+    }
+
+    /// How many records of the sink the next start would read again.
+    pub(super) fn resumable(&self) -> usize {
+        self.sources.values().filter(|source| source.is_resumed).map(|source| source.records).sum()
+    }
+
+    fn source_of(&self, record: &SinkRecord) -> Option<&RelaySource> {
+        self.sources.get(&source_id(record)?)
+    }
+
+    /// The sources whose records are sent without a lease, until another reader takes over.
+    fn unclaimed(&self) -> impl Iterator<Item = (&SourceId, &RelaySource)> {
+        self.sources.iter().filter(|(_, source)| source.records > 0 && source.duty == SendDuty::SendUntilTaken)
+    }
+}
+
+#[inline]
+fn source_id(record: &SinkRecord) -> Option<SourceId> {
+    record.completion.acker().map(SourceId::of)
+}

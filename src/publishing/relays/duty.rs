@@ -1,0 +1,95 @@
+//! Whether a sink sends the records of a source, or leaves them to the next reader of the shard (P6). Pure.
+//!
+//! **A record is given back only if somebody will read it again.** And a job ends with all its work: after `take` or a
+//! bounded read, the lease is released while the program still waits for its sink.
+
+use crate::delivery::relayed::{NextStart, ReadCourse, SourceFacts, Tenure};
+
+/// What a sink does with the records of a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SendDuty {
+    Send,
+    /// The sink sends, and reads the lease row now and then to see whether another reader has taken over.
+    SendUntilTaken,
+    /// The records wait until the lease is renewed or lost.
+    Suspend,
+    GiveBack,
+}
+
+/// What a sink does with a record while an earlier one of its key has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BehindFailure {
+    Wait,
+    GiveBack,
+    Send,
+}
+
+/// `ended_at_error`: the program has dropped the sink after an error, as `forward` does.
+pub(super) fn send_duty(facts: SourceFacts, ended_at_error: bool) -> SendDuty {
+    use ReadCourse::{Completed, Running, Stopped};
+    match (facts.tenure, facts.course, facts.next_start) {
+        (Tenure::Expired, Running, _) | (Tenure::Expired, Stopped, NextStart::AtCheckpoint) => SendDuty::Suspend,
+        (Tenure::Over, Running, _) | (Tenure::Over, Stopped, NextStart::AtCheckpoint) => SendDuty::GiveBack,
+        (Tenure::Over, _, NextStart::AtCheckpoint) if ended_at_error => SendDuty::GiveBack,
+        // The next reader may have another range, and so would not read these records.
+        (Tenure::Held | Tenure::Expired, ..) | (_, Completed, _) | (.., NextStart::Forced) => SendDuty::Send,
+        (Tenure::Over, ..) => SendDuty::SendUntilTaken,
+    }
+}
+
+pub(super) fn behind_failure(facts: SourceFacts) -> BehindFailure {
+    if facts.redelivers {
+        BehindFailure::Wait
+    } else if facts.course == ReadCourse::Running || facts.next_start == NextStart::AtCheckpoint {
+        BehindFailure::GiveBack
+    } else {
+        BehindFailure::Send
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        ReadCourse::{Completed, CutOff, Running, Stopped},
+        SendDuty::{GiveBack, Send, SendUntilTaken, Suspend},
+        Tenure::{Expired, Held, Over},
+        *,
+    };
+
+    const STARTS: [NextStart; 3] = [NextStart::AtCheckpoint, NextStart::WithoutCheckpoint, NextStart::Forced];
+
+    // P6
+    #[test]
+    fn records_are_given_back_only_if_somebody_reads_them_again() {
+        // The lease, the subscription, whether the sink has ended at an error, and the duty for each of `STARTS`.
+        let table = [
+            (Held, Running, true, [Send; 3]),
+            (Held, Stopped, false, [Send; 3]),
+            (Expired, Running, false, [Suspend; 3]),
+            (Expired, Stopped, false, [Suspend, Send, Send]),
+            (Expired, Completed, false, [Send; 3]),
+            (Over, Running, false, [GiveBack; 3]),
+            (Over, Stopped, false, [GiveBack, SendUntilTaken, Send]),
+            (Over, Completed, false, [Send; 3]),
+            (Over, Completed, true, [GiveBack, Send, Send]),
+            (Over, CutOff, false, [SendUntilTaken, SendUntilTaken, Send]),
+            (Over, CutOff, true, [GiveBack, SendUntilTaken, Send]),
+        ];
+        for row @ (tenure, course, ended_at_error, duties) in table {
+            let facts = STARTS.map(|next_start| SourceFacts { tenure, course, next_start, redelivers: false });
+            assert_eq!(facts.map(|facts| send_duty(facts, ended_at_error)), duties, "{row:?}");
+        }
+    }
+
+    // P6
+    #[test]
+    fn a_key_passes_a_failed_record_only_if_that_never_comes_again() {
+        use BehindFailure::{GiveBack, Send, Wait};
+        let table =
+            [(Running, true, [Wait; 3]), (Running, false, [GiveBack; 3]), (CutOff, false, [GiveBack, Send, Send])];
+        for row @ (course, redelivers, expected) in table {
+            let facts = STARTS.map(|next_start| SourceFacts { tenure: Held, course, next_start, redelivers });
+            assert_eq!(facts.map(behind_failure), expected, "{row:?}");
+        }
+    }
+}

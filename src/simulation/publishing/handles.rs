@@ -1,0 +1,64 @@
+//! Which clone of a sink returns a failure (P3).
+
+use futures::{FutureExt, SinkExt, future::join_all};
+use tokio::time::sleep;
+
+use super::{sink, to};
+use crate::{
+    FailureKind, Outgoing, PublishSink,
+    simulation::model::{
+        harness::{millis, seconds},
+        put_service::{Outcome, PutService},
+    },
+};
+
+/// A sink whose service refuses the payload "bad".
+fn choosy() -> PublishSink {
+    let put_service = PutService::new(|_, entries| {
+        let is_refused = entries.iter().any(|entry| entry.data == "bad");
+        if is_refused { Outcome::Refused(FailureKind::Rejected) } else { Outcome::Stored }
+    });
+    sink(&put_service, to())
+}
+
+// P3
+#[tokio::test(start_paused = true)]
+async fn a_handle_that_waits_in_a_flush_gets_the_failures_of_its_own_records() {
+    for uses_send in [true, false] {
+        let sink = choosy();
+        let tasks = (0..1_000_u64).map(|number| {
+            let mut sink = sink.clone();
+            let record = Outgoing::new(number.to_string(), if number % 97 == 5 { "bad" } else { "good" });
+            tokio::spawn(async move {
+                sleep(millis(number / 100 * 15)).await;
+                if uses_send {
+                    return sink.send(record).await;
+                }
+                sink.feed(record).await?;
+                sink.flush().await
+            })
+        });
+        let results = join_all(tasks).await.into_iter().map(Result::unwrap).enumerate();
+        let failed: Vec<_> = results.filter_map(|(number, result)| result.err().map(|_| number)).collect();
+        assert_eq!(failed, (5..1_000).step_by(97).collect::<Vec<_>>());
+    }
+}
+
+// P3
+#[tokio::test(start_paused = true)]
+async fn the_failures_of_a_handle_that_does_not_wait_go_to_the_next_one() {
+    let mut sink = choosy();
+    let mut feeds = sink.clone();
+    feeds.feed(Outgoing::new("fed", "bad")).await.unwrap();
+    let mut cancels = sink.clone();
+    cancels.feed(Outgoing::new("cancelled", "bad")).await.unwrap();
+    assert!(cancels.flush().now_or_never().is_none());
+    let mut dropped = sink.clone();
+    assert!(dropped.send(Outgoing::new("dropped", "bad")).now_or_never().is_none());
+    sleep(seconds(1)).await;
+    drop(dropped);
+    for _ in 0..3 {
+        sink.flush().await.unwrap_err();
+    }
+    sink.flush().await.unwrap();
+}
