@@ -2,15 +2,16 @@
 
 use std::sync::{Arc, Weak};
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 pub(crate) use crate::delivery::part_stages::PartRank;
 use crate::{
     budget::CountedBytes,
     delivery::{acker::Acker, delivered_record::SplitRecord},
-    lease::Internal,
+    lease::{Internal, Lease},
+    position::{Checkpoint, Origin},
     state::{context::SubscriptionContext, lifecycle::CloseCause, progress::tracker::Ticket, shard::Shard},
-    types::id::ShardId,
+    types::id::{SequenceNumber, ShardId},
 };
 
 /// Identifies a *source*: one generation of one shard.
@@ -51,6 +52,11 @@ impl SourcePlace {
 /// Counts bytes that wait for this delivery against the bound of its subscription (A5), until the result is dropped.
 pub(crate) fn count_waiting_bytes(acker: &Acker, bytes: usize) -> CountedBytes {
     acker.delivered.handle.state.returned_bytes.count_bytes(bytes)
+}
+
+/// The pause after a nack of this delivery (A7).
+pub(crate) fn redelivery_pause(acker: &Acker) -> Duration {
+    acker.delivered.handle.settings().retries.backoff(acker.delivered.attempts)
 }
 
 /// What decides who sends the records of a source.
@@ -95,12 +101,14 @@ pub(crate) enum NextStart {
 }
 
 /// The lease of a source. It keeps neither the subscription nor its lease store alive.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct SourceLease {
     state: Weak<Shard>,
     generation: u64,
     pub(crate) shard: ShardId,
-    pub(crate) epoch: u64,
+    epoch: u64,
+    /// The latest record that the sink has got.
+    latest: (Ticket, SequenceNumber),
 }
 
 impl SourceLease {
@@ -111,7 +119,27 @@ impl SourceLease {
             generation: handle.ticket.generation(),
             shard: handle.id().clone(),
             epoch: handle.epoch,
+            latest: (handle.ticket, acker.delivered.record.sequence_number.clone()),
         }
+    }
+
+    /// Notes another record of the source.
+    pub(crate) fn note(&mut self, acker: &Acker) {
+        let ticket = acker.delivered.handle.ticket;
+        if ticket > self.latest.0 {
+            self.latest = (ticket, acker.delivered.record.sequence_number.clone());
+        }
+    }
+
+    /// Whether the row shows a later owner that works on the records of this source. One that is past them may have
+    /// skipped them, as with `start_at`.
+    pub(crate) fn is_continued_in(&self, row: &Lease) -> bool {
+        let origin = row.checkpoint.as_ref().map(Checkpoint::origin);
+        let checkpoint = origin.as_ref().and_then(Origin::record);
+        let Some(checkpoint) = checkpoint.map(SequenceNumber::as_str) else { return false };
+        // The other reader's order of delivery is not known here, so this relies on the numbers of records growing.
+        let latest = self.latest.1.as_str();
+        row.epoch > self.epoch && (checkpoint.len(), checkpoint) <= (latest.len(), latest)
     }
 
     /// Whether the subscription or any of its deliveries of this shard still exists.

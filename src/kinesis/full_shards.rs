@@ -110,9 +110,8 @@ impl FullShards {
                 throttled,
                 stored,
                 other_shards,
-                "a shard of the target is full, so its records wait: spread the partition keys or split the shard. If \
-                 other shards throttle too, add shards. For small records, set `PublishTo::aggregate_across_keys()` \
-                 (feature `kpl`)"
+                "a shard of the target is full: its records wait. Spread the partition keys or split the shard. If \
+                 other shards throttle too, add shards. Aggregation helps if Kinesis records are below 1 KiB"
             );
         } else if known.runs.is_empty() && known.silent_until.is_none() {
             streams.remove(stream);

@@ -23,7 +23,7 @@ use self::{
     source::{Clearance, Departures, RelaySource, place_of},
 };
 use crate::{
-    delivery::relayed::{SourceId, SourceLease},
+    delivery::relayed::{SourceId, SourceLease, redelivery_pause},
     publishing::{
         error::PublishError,
         pending::{Held, SinkRecord},
@@ -36,7 +36,7 @@ mod failed_keys;
 mod source;
 mod successors;
 
-pub(super) use self::successors::SuccessorSearch;
+pub(super) use self::{duty::FeedState, successors::SuccessorSearch};
 
 /// How old the last look at the leases may be when a request is built. A look takes a lock of each shard.
 const FRESH: Duration = Duration::from_millis(20);
@@ -46,6 +46,9 @@ const IDLE_REVIEW: Duration = Duration::from_millis(250);
 
 /// How often the rows of released leases are read. A subscription with default settings reads them as often.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How long a flush waits at most until a redelivery is due. Other keys wait meanwhile in a loop of `send`.
+const LONGEST_FLUSH_PAUSE: Duration = Duration::from_secs(10);
 
 /// Whether the sink reads the rows of released leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,8 +64,8 @@ pub(super) struct Relays {
     order: PublishOrder,
     sources: BTreeMap<SourceId, RelaySource>,
     pub(super) departures: Departures,
-    /// The program has dropped the sink after an error.
-    pub(super) ended_at_error: bool,
+    /// When the record that has failed last is redelivered, as far as a flush waits for that.
+    pub(super) redelivery_due: Instant,
     /// Records may be on their way that must not be sent.
     pub(super) needs_recall: bool,
     /// None while the sink holds no relayed record.
@@ -76,7 +79,7 @@ impl Relays {
             order,
             sources: BTreeMap::new(),
             departures: Departures::default(),
-            ended_at_error: false,
+            redelivery_due: Instant::now(),
             needs_recall: false,
             reviewed_at: None,
             search: SearchState::Needless,
@@ -90,8 +93,9 @@ impl Relays {
         let source =
             self.sources.entry(SourceId::of(acker)).or_insert_with(|| RelaySource::new(SourceLease::of(acker)));
         if source.records == 0 {
-            source.refresh(self.ended_at_error, now);
+            source.refresh(now);
         }
+        source.lease.note(acker);
         self.reviewed_at.get_or_insert(now);
         source.enter(record, &mut self.departures);
         self.departures.to_send.pop_front()
@@ -99,12 +103,15 @@ impl Relays {
 
     /// Notes that a record was stored, or has failed with this error.
     #[inline]
-    pub(super) fn settled(&mut self, record: &SinkRecord, error: Option<&PublishError>) {
+    pub(super) fn settled(&mut self, record: &SinkRecord, error: Option<&PublishError>, now: Instant) {
         let Some(source) = source_id(record).and_then(|id| self.sources.get_mut(&id)) else { return };
         source.records -= 1;
         // A record that can never be published would block its key for ever.
         if self.order == PublishOrder::ByKey && error.is_some_and(|error| !error.is_poison()) {
             source.failed_keys.miss(record.route.key, place_of(record));
+            let pause = record.completion.acker().map(redelivery_pause).unwrap_or_default();
+            // The nack follows a moment later.
+            self.redelivery_due = now + pause.min(LONGEST_FLUSH_PAUSE) + FRESH;
             self.needs_recall = true;
         }
     }
@@ -131,8 +138,8 @@ impl Relays {
         self.reviewed_at.is_some_and(|at| at + FRESH <= now)
     }
 
-    /// Looks at the leases, and lets the records depart that need not wait. `is_closing`: the program may end next.
-    pub(super) fn review(&mut self, is_closing: bool, now: Instant) {
+    /// Looks at the leases, and lets the records depart that need not wait.
+    pub(super) fn review(&mut self, feeding: FeedState, now: Instant) {
         let mut later_shard = None;
         let mut unused = Vec::new();
         for (id, source) in self.sources.iter_mut().rev() {
@@ -140,9 +147,10 @@ impl Relays {
             // lock. The subscription may own a handle of the sink.
             if source.records > 0 {
                 let before = source.duty;
-                source.refresh(self.ended_at_error, now);
+                source.feeding = source.feeding.max(feeding);
+                source.refresh(now);
                 self.needs_recall |= source.duty != before;
-                source.release(is_closing, &mut self.departures);
+                source.release(&mut self.departures);
             } else if source.failed_keys.is_empty() || !source.lease.exists() || later_shard == Some(id.shard) {
                 unused.push(*id);
             }
@@ -193,7 +201,7 @@ impl Relays {
     pub(super) fn abandon(&mut self) {
         for mut source in mem::take(&mut self.sources).into_values() {
             source.duty = SendDuty::GiveBack;
-            source.release(true, &mut self.departures);
+            source.release(&mut self.departures);
         }
     }
 

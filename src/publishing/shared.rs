@@ -37,10 +37,14 @@ use crate::{
     util::{mutex::lock, watched::Watched},
 };
 
+mod flush;
 mod sender_side;
 mod state;
 
-pub(super) use crate::publishing::shared::sender_side::SenderStep;
+pub(super) use crate::publishing::shared::{
+    flush::{FailureClaim, Flush},
+    sender_side::SenderStep,
+};
 
 /// See the module.
 pub(super) struct SinkShared {
@@ -64,30 +68,6 @@ pub(super) struct Submitted {
     pub(super) waiting: Option<WaitingTicket>,
     /// Whether [`SinkShared::failure`] may have one.
     pub(super) has_failures: bool,
-}
-
-/// What a flush waits for. None waits for a redelivery, because the program may not poll its subscription meanwhile.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FlushScope {
-    /// The records that are being sent or wait for room. An outage of the lease store must not block a producer that
-    /// merely shares its sink with a relay.
-    Queued,
-    /// Also the relayed records that wait for their lease.
-    Relayed,
-    /// Also those behind a failed record that no start would read again. They stop waiting for it.
-    Closing,
-}
-
-/// See [`SinkShared::claim_failures`].
-pub(super) struct FailureClaim {
-    shared: Arc<SinkShared>,
-    handle: HandleId,
-}
-
-impl Drop for FailureClaim {
-    fn drop(&mut self) {
-        self.shared.state().failures.flushing.remove(&self.handle);
-    }
 }
 
 impl SinkShared {
@@ -120,9 +100,7 @@ impl SinkShared {
             Ok(prepared) => prepared,
             Err(cause) => {
                 let refused = PublishError::new(record, 0, cause);
-                let failed = completion.fail(refused);
-                self.state().failures.has_just_reported = failed.is_err();
-                return failed.map(|()| Submitted { waiting: None, has_failures: true });
+                return completion.fail(refused).map(|()| Submitted { waiting: None, has_failures: true });
             }
         };
         let (connected, now) = (self.connect(), Instant::now());
@@ -197,38 +175,11 @@ impl SinkShared {
         upto
     }
 
-    /// Waits until all records submitted so far are settled.
+    /// Waits until all records submitted so far are settled, or are held back.
     ///
     /// # Cancel safety
     ///
     /// Cancel safe: sending continues.
-    pub(super) async fn flush(&self, scope: FlushScope) {
-        if scope == FlushScope::Queued {
-            return self.flush_queued().await;
-        }
-        // Relayed records can leave the queues meanwhile, and come back with later tickets.
-        loop {
-            let readmitted = self.state().readmitted;
-            self.flush_queued().await;
-            self.review_held_back(scope);
-            self.settled.wait_for(|_| (!self.state().relays.has_suspended()).then_some(())).await;
-            if self.state().readmitted == readmitted {
-                return;
-            }
-        }
-    }
-
-    /// A flush must not end before records that the next review would queue.
-    fn review_held_back(&self, scope: FlushScope) {
-        let mut state = self.state();
-        if state.relays.held_back() > 0 {
-            state.review(scope == FlushScope::Closing, Instant::now());
-            drop(state);
-            self.work.notify_one();
-            self.settled.change(|_| ());
-        }
-    }
-
     async fn flush_queued(&self) {
         let submitted = self.state().admission.next_ticket();
         let is_admitted = || self.state().admission.waiting_from() >= submitted;
@@ -242,18 +193,11 @@ impl SinkShared {
         self.state().failures.take(handle)
     }
 
-    /// Keeps the failures of this handle's records for it, until the result is dropped.
-    pub(super) fn claim_failures(self: &Arc<Self>, handle: HandleId) -> FailureClaim {
-        self.state().failures.flushing.insert(handle);
-        FailureClaim { shared: Arc::clone(self), handle }
-    }
-
     /// The last handle is gone.
     pub(super) fn close(&self) {
         let mut state = self.state();
         state.is_closed = true;
         state.accumulator.skip_linger();
-        state.relays.ended_at_error = state.failures.has_just_reported;
         let unheard = state.failures.take_all();
         drop(state);
         self.work.notify_one();
@@ -287,7 +231,7 @@ impl Unsent for SinkShared {
     }
 
     fn send_all(&self) -> Sending<'_> {
-        Box::pin(self.flush(FlushScope::Closing))
+        Box::pin(Flush::CLOSE.run(self, None))
     }
 
     fn log_unsent(&self) {
@@ -306,8 +250,7 @@ impl Unsent for SinkShared {
         if relayed > 0 {
             tracing::warn!(
                 stream = %self.stream, records = relayed,
-                "the shutdown ends before relayed records are published: the next start relays them. To wait for \
-                 them, call `close` on the `PublishSink` or on a clone of it before `shutdown`"
+                "the shutdown ends before relayed records are published: the next start relays them"
             );
         }
     }

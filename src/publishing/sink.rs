@@ -28,7 +28,7 @@ use crate::{
         completion::Completion,
         record::{Outgoing, Published},
         sender,
-        shared::{FailureClaim, FlushScope, SinkShared, Submitted},
+        shared::{FailureClaim, Flush, SinkShared, Submitted},
         unreported::HandleId,
     },
 };
@@ -68,7 +68,8 @@ use crate::{
 /// An error of the sink concerns the one record that it carries. The sink stays usable. It reports each failure once. A
 /// handle that waits in a flush, as in `send`, gets the failures of its own records. Any other failure goes to the
 /// clone that is used next: when that has accepted another record, and during a flush. After a cancelled `send`, a
-/// handle counts as waiting until its next flush has ended or it is dropped.
+/// handle counts as waiting until its next flush has ended or it is dropped, or until a close of another clone has
+/// waited a second for it.
 ///
 /// A record can never be published if it is outside a limit or the service refuses it. If it came with an [`Acker`]
 /// whose subscription has [dead letters](crate::KinesisStream::dead_letter), the sink [rejects](Acker::reject) the
@@ -87,7 +88,8 @@ use crate::{
 /// sink keeps sending if nobody would: with leases in memory, with `start_at`, and at the end of a job.
 ///
 /// If such a record fails, the later ones of its key wait for its redelivery, unless it can never be published. A flush
-/// does not wait for them. Rule P6 of the semantics has the details.
+/// waits for them only until that redelivery is due, and a close leaves them to the next start with a warning.
+/// Rule P6 of the semantics has the details.
 ///
 /// # Flushing, closing, dropping
 ///
@@ -125,13 +127,13 @@ use crate::{
 pub struct PublishSink {
     handle: Arc<Handle>,
     id: HandleId,
-    /// What `flush` waits for. That depends on whether the last record of this handle was relayed.
-    scope: FlushScope,
+    /// False if the last record of this handle had no acker.
+    is_of_relay: bool,
     /// The last record of this handle waits for room.
     room_wait: Option<Waiting>,
     /// This handle has put a record since its flush under way began.
     put_since_flush: bool,
-    flush_wait: Option<(FlushScope, Waiting)>,
+    flush_wait: Option<(Flush, Waiting)>,
     /// Set while the flush of the trait `Sink` is pending.
     claim: Option<FailureClaim>,
 }
@@ -159,15 +161,7 @@ impl PublishSink {
     fn of(handle: Arc<Handle>) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let id = HandleId(NEXT_ID.fetch_add(1, Ordering::Relaxed));
-        Self {
-            handle,
-            id,
-            scope: FlushScope::Relayed,
-            room_wait: None,
-            put_since_flush: false,
-            flush_wait: None,
-            claim: None,
-        }
+        Self { handle, id, is_of_relay: true, room_wait: None, put_since_flush: false, flush_wait: None, claim: None }
     }
 
     /// Publishes one record in a request with others. Waits until the record is stored or has failed. The same failures
@@ -203,17 +197,18 @@ impl PublishSink {
     }
 
     /// Sends everything at once. Waits until every record accepted so far, through any clone, is settled.
+    /// [Relayed records](Self#relays) behind a failed one are the exception.
     ///
     /// # Errors
     ///
-    /// The first failure that no call has returned yet; call `flush` again for the next one. Failures of
-    /// [`publish`](Self::publish) are returned by its own future only.
+    /// The first failure that no call has returned yet, and for which no other handle waits; call `flush` again for
+    /// the next one. Failures of [`publish`](Self::publish) are returned by its own future only.
     ///
     /// # Cancel safety
     ///
     /// Cancel safe: sending continues.
     pub async fn flush(&mut self) -> Result<(), PublishError> {
-        self.flush_within(self.scope).await
+        self.run(Flush { is_of_relay: self.is_of_relay, is_close: false }).await
     }
 
     /// Like [`flush`](Self::flush), and drops this handle.
@@ -226,7 +221,7 @@ impl PublishSink {
     ///
     /// Sending continues.
     pub async fn close(mut self) -> Result<(), PublishError> {
-        self.flush_within(FlushScope::Closing).await
+        self.run(Flush::CLOSE).await
     }
 
     /// A snapshot of the sink. Takes a short lock.
@@ -235,14 +230,14 @@ impl PublishSink {
         self.handle.0.stats()
     }
 
-    async fn flush_within(&mut self, scope: FlushScope) -> Result<(), PublishError> {
+    async fn run(&mut self, flush: Flush) -> Result<(), PublishError> {
         let _claim = self.take_claim();
-        self.handle.0.flush(scope).await;
+        flush.run(&self.handle.0, Some(self.id)).await;
         self.failure()
     }
 
     fn take_claim(&mut self) -> FailureClaim {
-        self.claim.take().unwrap_or_else(|| self.handle.0.claim_failures(self.id))
+        self.claim.take().unwrap_or_else(|| FailureClaim::new(&self.handle.0, self.id))
     }
 
     fn failure(&self) -> Result<(), PublishError> {
@@ -270,25 +265,26 @@ impl PublishSink {
         if has_failures { self.failure() } else { Ok(()) }
     }
 
-    fn poll_flushed(&mut self, cx: &mut Context<'_>, scope: FlushScope) -> Poll<Result<(), PublishError>> {
+    fn poll_flushed(&mut self, cx: &mut Context<'_>, flush: Flush) -> Poll<Result<(), PublishError>> {
         let claim = self.take_claim();
-        let flushed = self.poll_settled(cx, scope);
+        let flushed = self.poll_settled(cx, flush);
         if flushed.is_pending() {
             self.claim = Some(claim);
         }
         flushed
     }
 
-    /// Waits until all records are settled. A flush under way may have begun before the last ones, or with another
-    /// scope: then another one follows.
-    fn poll_settled(&mut self, cx: &mut Context<'_>, scope: FlushScope) -> Poll<Result<(), PublishError>> {
-        self.flush_wait.take_if(|(begun_with, _)| *begun_with != scope);
+    /// Waits until all records are settled. A flush under way may have begun before the last ones, or be of another
+    /// kind: then another one follows.
+    fn poll_settled(&mut self, cx: &mut Context<'_>, flush: Flush) -> Poll<Result<(), PublishError>> {
+        self.flush_wait.take_if(|(begun, _)| *begun != flush);
         loop {
             self.failure()?;
             let (_, flush_wait) = self.flush_wait.get_or_insert_with(|| {
                 self.put_since_flush = false;
                 let shared = Arc::clone(&self.handle.0);
-                (scope, Box::pin(async move { shared.flush(scope).await }))
+                let id = self.id;
+                (flush, Box::pin(async move { flush.run(&shared, Some(id)).await }))
             });
             ready!(flush_wait.as_mut().poll(cx));
             self.flush_wait = None;
@@ -313,16 +309,16 @@ impl Sink<Outgoing> for PublishSink {
     }
 
     fn start_send(mut self: Pin<&mut Self>, record: Outgoing) -> Result<(), PublishError> {
-        self.scope = FlushScope::Queued;
+        self.is_of_relay = false;
         self.put(record, Completion::Sink)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
-        self.poll_flushed(cx, FlushScope::Queued)
+        self.poll_flushed(cx, Flush { is_of_relay: false, is_close: false })
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
-        self.poll_flushed(cx, FlushScope::Queued)
+        self.poll_flushed(cx, Flush { is_of_relay: false, is_close: true })
     }
 }
 
@@ -334,16 +330,16 @@ impl Sink<(Outgoing, Acker)> for PublishSink {
     }
 
     fn start_send(mut self: Pin<&mut Self>, (record, acker): (Outgoing, Acker)) -> Result<(), PublishError> {
-        self.scope = FlushScope::Relayed;
+        self.is_of_relay = true;
         self.put(record, Completion::Acker(acker))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
-        self.poll_flushed(cx, FlushScope::Relayed)
+        self.poll_flushed(cx, Flush { is_of_relay: true, is_close: false })
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), PublishError>> {
-        self.poll_flushed(cx, FlushScope::Closing)
+        self.poll_flushed(cx, Flush::CLOSE)
     }
 }
 

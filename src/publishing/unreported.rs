@@ -4,7 +4,7 @@
 //! next, since its own handle may never be used again.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     mem,
 };
 
@@ -17,40 +17,78 @@ pub(super) struct HandleId(pub(super) u64);
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Unreported {
-    /// By their numbers, which grow.
-    failures: BTreeMap<u64, (HandleId, PublishError)>,
-    by_handle: BTreeSet<(HandleId, u64)>,
+    /// The failures of each handle's records, with numbers that grow. No queue is empty.
+    queues: BTreeMap<HandleId, VecDeque<(u64, PublishError)>>,
+    /// The handles that have failures and no claim, by the number of their first failure.
+    unclaimed: BTreeMap<u64, HandleId>,
+    claims: BTreeSet<HandleId>,
     next_number: u64,
-    pub(super) flushing: BTreeSet<HandleId>,
     /// A failure was reported, and the program has submitted no record since.
     pub(super) has_just_reported: bool,
 }
 
 impl Unreported {
     pub(super) fn is_empty(&self) -> bool {
-        self.failures.is_empty()
+        self.queues.is_empty()
     }
 
     pub(super) fn push(&mut self, owner: HandleId, failure: PublishError) {
-        self.failures.insert(self.next_number, (owner, failure));
-        self.by_handle.insert((owner, self.next_number));
+        self.queues.entry(owner).or_default().push_back((self.next_number, failure));
         self.next_number += 1;
+        self.offer(owner);
     }
 
     /// The next failure for this handle. Its own come first.
     pub(super) fn take(&mut self, handle: HandleId) -> Option<PublishError> {
-        let number = match self.by_handle.range((handle, 0)..=(handle, u64::MAX)).next() {
-            Some((_, own)) => *own,
-            None => *self.failures.iter().find(|(_, (owner, _))| !self.flushing.contains(owner))?.0,
-        };
-        let (owner, failure) = self.failures.remove(&number)?;
-        self.by_handle.remove(&(owner, number));
+        let owner = if self.queues.contains_key(&handle) { handle } else { *self.unclaimed.values().next()? };
+        let queue = self.queues.get_mut(&owner)?;
+        let (number, failure) = queue.pop_front()?;
+        if queue.is_empty() {
+            self.queues.remove(&owner);
+        }
+        self.unclaimed.remove(&number);
+        self.offer(owner);
         self.has_just_reported = true;
         Some(failure)
     }
 
     pub(super) fn take_all(&mut self) -> Vec<PublishError> {
-        self.by_handle.clear();
-        mem::take(&mut self.failures).into_values().map(|(_, failure)| failure).collect()
+        self.unclaimed.clear();
+        mem::take(&mut self.queues).into_values().flatten().map(|(_, failure)| failure).collect()
+    }
+
+    /// Keeps the failures of this handle's records for it.
+    pub(super) fn claim(&mut self, handle: HandleId) {
+        self.claims.insert(handle);
+        if let Some(first) = self.first_of(handle) {
+            self.unclaimed.remove(&first);
+        }
+    }
+
+    pub(super) fn release(&mut self, handle: HandleId) {
+        self.claims.remove(&handle);
+        self.offer(handle);
+    }
+
+    /// If all failures are claimed by other handles, one of these handles and the number of its first failure.
+    pub(super) fn withheld_from(&self, handle: HandleId) -> Option<(HandleId, u64)> {
+        if self.queues.contains_key(&handle) || !self.unclaimed.is_empty() {
+            return None;
+        }
+        let owner = *self.queues.keys().next()?;
+        Some((owner, self.first_of(owner)?))
+    }
+
+    fn first_of(&self, handle: HandleId) -> Option<u64> {
+        Some(self.queues.get(&handle)?.front()?.0)
+    }
+
+    /// Lets any handle take the first failure of this one, unless that is claimed.
+    fn offer(&mut self, owner: HandleId) {
+        if !self.claims.contains(&owner)
+            && let Some(first) = self.first_of(owner)
+        {
+            self.unclaimed.insert(first, owner);
+        }
     }
 }

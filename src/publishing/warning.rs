@@ -1,4 +1,4 @@
-//! What makes a sink slower or dearer than its user expects.
+//! What makes a sink slower or dearer than its user expects, or lets it send less.
 
 use crate::{
     connection::Connection,
@@ -14,6 +14,8 @@ pub(super) enum Warning {
     NoShardMap(Option<ServiceFailure>),
     /// The stream does not place records by their keys.
     KeysIgnored,
+    /// Relayed records are not sent, because the failed record before them does not come back in time.
+    LeftBehindFailure,
 }
 
 impl Warning {
@@ -33,6 +35,11 @@ impl Warning {
             Self::KeysIgnored if connection.is_first_warning(stream, "keys ignored") => tracing::warn!(
                 "records are not aggregated: the stream ignores partition keys (record distribution strategy AUTO), \
                  so the KCL would drop aggregates"
+            ),
+            Self::LeftBehindFailure if connection.is_first_warning(stream, "left behind") => tracing::warn!(
+                %stream,
+                "relayed records are left behind a failed record of their key: they stay unsettled, and are published \
+                 after that record, if need be by the next start"
             ),
             _ => {}
         }

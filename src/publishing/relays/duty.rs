@@ -24,13 +24,24 @@ pub(super) enum BehindFailure {
     Send,
 }
 
-/// `ended_at_error`: the program has dropped the sink after an error, as `forward` does.
-pub(super) fn send_duty(facts: SourceFacts, ended_at_error: bool) -> SendDuty {
+/// Whether the program still gives the sink records of a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::publishing) enum FeedState {
+    Open,
+    /// A handle was closed since the last record, or all were dropped. The program may end next.
+    Closed,
+    /// The program has dropped the sink after the failure of an accepted record, as `forward` does.
+    Failed,
+}
+
+pub(super) fn send_duty(facts: SourceFacts, feeding: FeedState) -> SendDuty {
     use ReadCourse::{Completed, Running, Stopped};
     match (facts.tenure, facts.course, facts.next_start) {
+        // After `take`, the subscription still runs while `forward` closes the sink.
+        (Tenure::Expired, Running, _) if feeding == FeedState::Closed => SendDuty::Send,
         (Tenure::Expired, Running, _) | (Tenure::Expired, Stopped, NextStart::AtCheckpoint) => SendDuty::Suspend,
         (Tenure::Over, Running, _) | (Tenure::Over, Stopped, NextStart::AtCheckpoint) => SendDuty::GiveBack,
-        (Tenure::Over, _, NextStart::AtCheckpoint) if ended_at_error => SendDuty::GiveBack,
+        (Tenure::Over, _, NextStart::AtCheckpoint) if feeding == FeedState::Failed => SendDuty::GiveBack,
         // The next reader may have another range, and so would not read these records.
         (Tenure::Held | Tenure::Expired, ..) | (_, Completed, _) | (.., NextStart::Forced) => SendDuty::Send,
         (Tenure::Over, ..) => SendDuty::SendUntilTaken,
@@ -50,6 +61,7 @@ pub(super) fn behind_failure(facts: SourceFacts) -> BehindFailure {
 #[cfg(test)]
 mod tests {
     use super::{
+        FeedState::{Closed, Failed, Open},
         ReadCourse::{Completed, CutOff, Running, Stopped},
         SendDuty::{GiveBack, Send, SendUntilTaken, Suspend},
         Tenure::{Expired, Held, Over},
@@ -61,23 +73,24 @@ mod tests {
     // P6
     #[test]
     fn records_are_given_back_only_if_somebody_reads_them_again() {
-        // The lease, the subscription, whether the sink has ended at an error, and the duty for each of `STARTS`.
+        // The lease, the subscription, the program, and the duty for each of `STARTS`.
         let table = [
-            (Held, Running, true, [Send; 3]),
-            (Held, Stopped, false, [Send; 3]),
-            (Expired, Running, false, [Suspend; 3]),
-            (Expired, Stopped, false, [Suspend, Send, Send]),
-            (Expired, Completed, false, [Send; 3]),
-            (Over, Running, false, [GiveBack; 3]),
-            (Over, Stopped, false, [GiveBack, SendUntilTaken, Send]),
-            (Over, Completed, false, [Send; 3]),
-            (Over, Completed, true, [GiveBack, Send, Send]),
-            (Over, CutOff, false, [SendUntilTaken, SendUntilTaken, Send]),
-            (Over, CutOff, true, [GiveBack, SendUntilTaken, Send]),
+            (Held, Running, Failed, [Send; 3]),
+            (Held, Stopped, Open, [Send; 3]),
+            (Expired, Running, Open, [Suspend; 3]),
+            (Expired, Running, Closed, [Send; 3]),
+            (Expired, Stopped, Closed, [Suspend, Send, Send]),
+            (Expired, Completed, Open, [Send; 3]),
+            (Over, Running, Open, [GiveBack; 3]),
+            (Over, Stopped, Open, [GiveBack, SendUntilTaken, Send]),
+            (Over, Completed, Open, [Send; 3]),
+            (Over, Completed, Failed, [GiveBack, Send, Send]),
+            (Over, CutOff, Open, [SendUntilTaken, SendUntilTaken, Send]),
+            (Over, CutOff, Failed, [GiveBack, SendUntilTaken, Send]),
         ];
-        for row @ (tenure, course, ended_at_error, duties) in table {
+        for row @ (tenure, course, feeding, duties) in table {
             let facts = STARTS.map(|next_start| SourceFacts { tenure, course, next_start, redelivers: false });
-            assert_eq!(facts.map(|facts| send_duty(facts, ended_at_error)), duties, "{row:?}");
+            assert_eq!(facts.map(|facts| send_duty(facts, feeding)), duties, "{row:?}");
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
 
 use super::{
-    duty::{BehindFailure, SendDuty, behind_failure, send_duty},
+    duty::{BehindFailure, FeedState, SendDuty, behind_failure, send_duty},
     failed_keys::{FailedKeys, FailureAhead},
 };
 use crate::{
@@ -18,6 +18,8 @@ use crate::{
 pub(in crate::publishing) struct Departures {
     pub(in crate::publishing) to_send: VecDeque<Held>,
     pub(in crate::publishing) to_give_back: Vec<Held>,
+    /// A record is given back because the failed one before it is not redelivered here.
+    pub(in crate::publishing) has_left_behind: bool,
 }
 
 /// What becomes of one record now.
@@ -45,6 +47,7 @@ pub(super) struct RelaySource {
     suspended: BTreeMap<u64, Held>,
     pub(super) failed_keys: FailedKeys<Held>,
     arrivals: u64,
+    pub(super) feeding: FeedState,
 }
 
 impl RelaySource {
@@ -60,6 +63,7 @@ impl RelaySource {
             suspended: BTreeMap::new(),
             failed_keys: FailedKeys::new(),
             arrivals: 0,
+            feeding: FeedState::Open,
         }
     }
 
@@ -84,6 +88,7 @@ impl RelaySource {
     /// Takes a new record. If it may be sent, it is the first that this adds to the departures.
     pub(super) fn enter(&mut self, mut record: Held, departures: &mut Departures) {
         self.records += 1;
+        self.feeding = FeedState::Open;
         self.stamp(&mut record);
         self.direct(record, departures);
     }
@@ -122,6 +127,7 @@ impl RelaySource {
             Clearance::GiveBack => {
                 if self.duty != SendDuty::GiveBack {
                     self.failed_keys.miss(key, place);
+                    departures.has_left_behind |= self.behind_failure == BehindFailure::GiveBack;
                 }
                 self.records -= 1;
                 departures.to_give_back.push(record);
@@ -131,22 +137,23 @@ impl RelaySource {
     }
 
     /// Looks at the lease. A source that was given back stays so.
-    pub(super) fn refresh(&mut self, ended_at_error: bool, now: Instant) {
+    pub(super) fn refresh(&mut self, now: Instant) {
         if self.duty != SendDuty::GiveBack
             && let Some(facts) = self.lease.facts(now)
         {
-            self.duty = send_duty(facts, ended_at_error);
+            self.duty = send_duty(facts, self.feeding);
             self.behind_failure = behind_failure(facts);
             self.is_resumed = facts.next_start == NextStart::AtCheckpoint;
         }
     }
 
-    /// Lets the records depart that have nothing to wait for any more. `is_closing`: the program may end next.
-    pub(super) fn release(&mut self, is_closing: bool, departures: &mut Departures) {
+    /// Lets the records depart that have nothing to wait for any more.
+    pub(super) fn release(&mut self, departures: &mut Departures) {
         if self.duty == SendDuty::Suspend {
             return;
         }
-        let gives_up_order = self.behind_failure == BehindFailure::Send || is_closing && !self.is_resumed;
+        let gives_up_order =
+            self.behind_failure == BehindFailure::Send || self.feeding != FeedState::Open && !self.is_resumed;
         let stops_waiting = gives_up_order || self.duty == SendDuty::GiveBack;
         // The keys are still blocked here, so the suspended records find their places among those that wait.
         let suspended = std::mem::take(&mut self.suspended).into_values().collect();

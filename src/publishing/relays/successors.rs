@@ -5,34 +5,32 @@ use std::{collections::BTreeMap, sync::Arc};
 use crate::{
     delivery::relayed::{SourceId, SourceLease},
     state::context::SubscriptionContext,
-    types::id::ShardId,
 };
 
 /// The sources in question, by subscription.
 #[derive(Debug, Default)]
 pub(in crate::publishing) struct SuccessorSearch(Vec<(Arc<SubscriptionContext>, ReleasedLeases)>);
 
-/// Sources, each with its shard and its epoch.
-type ReleasedLeases = Vec<(SourceId, ShardId, u64)>;
+type ReleasedLeases = Vec<(SourceId, SourceLease)>;
 
 impl SuccessorSearch {
     pub(super) fn add(&mut self, id: SourceId, lease: &SourceLease) {
         let Some(subscription) = lease.subscription() else { return };
-        let released = (id, lease.shard.clone(), lease.epoch);
+        let released = (id, lease.clone());
         match self.0.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &subscription)) {
             Some((_, leases)) => leases.push(released),
             None => self.0.push((subscription, vec![released])),
         }
     }
 
-    /// Reads the lease rows, and returns the sources whose lease was taken. A failed read finds none.
+    /// Reads the lease rows, and returns the sources that another reader relays. A failed read finds none.
     pub(in crate::publishing) async fn run(self) -> Vec<SourceId> {
         let mut taken = Vec::new();
         for (subscription, released) in self.0 {
             let Ok(leases) = subscription.leases_of(&subscription.stream).await else { continue };
-            let epochs: BTreeMap<_, _> = leases.rows.iter().map(|row| (&row.key.shard, row.epoch)).collect();
-            for (id, shard, epoch) in released {
-                if epochs.get(&shard).is_some_and(|latest| *latest > epoch) {
+            let rows: BTreeMap<_, _> = leases.rows.iter().map(|row| (&row.key.shard, row)).collect();
+            for (id, lease) in released {
+                if rows.get(&lease.shard).is_some_and(|row| lease.is_continued_in(row)) {
                     taken.push(id);
                 }
             }

@@ -14,6 +14,7 @@ use crate::{
         pending::{Held, Pending},
         relays::SuccessorSearch,
         shard_map::{ListAnswer, ListRequest},
+        warning::Warning,
     },
 };
 
@@ -56,7 +57,11 @@ impl SinkShared {
             is_done: state.is_closed && state.accumulator.is_empty() && state.relays.held_back() == 0,
         };
         let warning = state.accumulator.warning();
+        let has_left_behind = mem::take(&mut state.relays.departures.has_left_behind);
         drop(state);
+        if has_left_behind {
+            Warning::LeftBehindFailure.log(&self.connection, &self.stream);
+        }
         if let Some(warning) = warning {
             warning.log(&self.connection, &self.stream);
         }

@@ -9,7 +9,7 @@ use crate::publishing::{
     admission::{Admission, Reservation, WaitingTicket},
     held::Spares,
     pending::{Held, Pending},
-    relays::Relays,
+    relays::{FeedState, Relays},
     stats::PublishStats,
     unreported::Unreported,
 };
@@ -61,7 +61,14 @@ impl SinkState {
 
     /// Looks at the leases of the relayed records. `is_closing`: the program may end next.
     pub(super) fn review(&mut self, is_closing: bool, now: Instant) {
-        self.relays.review(is_closing || self.is_closed, now);
+        let feeding = if self.is_closed && self.failures.has_just_reported {
+            FeedState::Failed
+        } else if self.is_closed || is_closing {
+            FeedState::Closed
+        } else {
+            FeedState::Open
+        };
+        self.relays.review(feeding, now);
         self.readmit(now);
     }
 
@@ -124,7 +131,7 @@ impl SinkState {
     pub(super) fn settled(&mut self, now: Instant) -> Vec<SettledRecord<Pending>> {
         let settled = self.accumulator.settled();
         for SettledRecord { held, shard, outcome } in &settled {
-            self.relays.settled(held, outcome.as_ref().err());
+            self.relays.settled(held, outcome.as_ref().err(), now);
             if let Some(shard) = shard {
                 self.admission.learn(held.route, *shard);
             }

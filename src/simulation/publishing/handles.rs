@@ -62,3 +62,12 @@ async fn the_failures_of_a_handle_that_does_not_wait_go_to_the_next_one() {
     }
     sink.flush().await.unwrap();
 }
+
+// P3
+#[tokio::test(start_paused = true)]
+async fn a_close_returns_the_failure_of_a_cancelled_send() {
+    let sink = choosy();
+    let mut cancels = sink.clone();
+    assert!(cancels.send(Outgoing::new("cancelled", "bad")).now_or_never().is_none());
+    sink.close().await.unwrap_err();
+}

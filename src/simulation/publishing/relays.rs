@@ -317,3 +317,68 @@ async fn a_shutdown_reports_no_loss_of_records_that_the_next_start_reads_again()
     connection.leave(connection.join().unwrap()).await;
     assert_eq!((logs.with("ERROR").len(), logs.with("the next start relays them").len()), (0, 1));
 }
+
+// P6
+#[tokio::test(start_paused = true)]
+async fn a_job_that_ignores_an_error_sends_its_other_records_or_warns() {
+    for (flushes, stored, warnings) in [(true, 99, 0), (false, 3, 1)] {
+        let harness = backlog(100);
+        let logs = CapturedLogs::new();
+        let target =
+            PutService::new(|k, _| if k == 3 { Outcome::Refused(FailureKind::Denied) } else { Outcome::Stored });
+        let mut sink = sink(&target, to());
+        let mut deliveries = harness.instance("me").subscribe(horizon()).await.take(100);
+        while let Some(delivery) = deliveries.try_next().await.unwrap() {
+            let output = outputs(delivery, 1, 1).remove(0);
+            _ = if flushes { sink.send(output).await } else { sink.feed(output).await };
+        }
+        assert_eq!(sink.close().await.is_ok(), flushes);
+        Copies::of(&target).assert_complete(stored, 0);
+        assert_eq!(logs.with("relayed records are left behind").len(), warnings);
+    }
+}
+
+// P6
+#[tokio::test(start_paused = true)]
+async fn the_records_before_an_invalid_one_are_sent_although_it_ends_the_relay() {
+    let harness = backlog(100);
+    let target = target_down(0..0);
+    let records = harness.instance("me").subscribe(horizon()).await.map_ok(|delivery| match name(&delivery) {
+        "a90" => (Outgoing::new("", "no key"), Acker::from(delivery)),
+        _ => outputs(delivery, 1, 1).remove(0),
+    });
+    records.forward(sink(&target, to()).sink_err_into()).await.unwrap_err();
+    sleep(seconds(25)).await;
+    Copies::of(&target).assert_complete(90, 0);
+}
+
+// P6, R6
+#[tokio::test(start_paused = true)]
+async fn a_reader_that_skips_the_records_of_a_cancelled_relay_does_not_end_it() {
+    let harness = backlog(1_000);
+    let target = target_down(0..0);
+    let subscription = harness.instance("me").subscribe(horizon()).await;
+    timeout(seconds(5), relay(subscription, 1, sink(&target, to()))).await.unwrap_err();
+    sleep(millis(100)).await;
+    let _skips = harness.instance("next").subscribe(KinesisStream::new("s").start_at(KinesisPosition::latest())).await;
+    sleep(seconds(10)).await;
+    harness.kinesis.put("a", 1);
+    sleep(seconds(60)).await;
+    Copies::of(&target).assert_complete(1_000, 0);
+}
+
+// P6, E3
+#[tokio::test(start_paused = true)]
+async fn a_job_ends_although_its_lease_store_is_down() {
+    let harness = backlog(1_000);
+    let target = target_down(0..0);
+    let instance = harness.instance("me");
+    let mut subscription = instance.subscribe(horizon()).await;
+    let outage = async {
+        sleep(seconds(5)).await;
+        instance.table.script.plan_first(Rule::everything(), Fault::Hang);
+    };
+    let job = timeout(seconds(55), relay(subscription.by_ref().take(1_000), 1, sink(&target, to())));
+    tokio::join!(job, outage).0.unwrap().unwrap();
+    Copies::of(&target).assert_complete(1_000, 0);
+}

@@ -1,15 +1,21 @@
 //! The end of a run: the faults are over, everything arrives, and a restart repeats nothing that it must not.
 
-use std::sync::atomic::Ordering;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+};
+
+use futures::FutureExt;
 
 use super::{
     fleet::Fleet,
+    item::STREAMS,
     node::Node,
     obstruction,
-    plan::{Obstruction, Setting},
+    plan::{Obstruction, Setting, Sink},
     world::World,
 };
-use crate::{simulation::model::harness::millis, util::mutex::lock};
+use crate::{LeaseStore, simulation::model::harness::millis, util::mutex::lock};
 
 /// Without faults, nothing makes no progress for longer than this, in milliseconds: a lease expires, a call times out,
 /// a reader that gave up is replaced, and a dead letter is retried.
@@ -24,6 +30,9 @@ const REPAIR_AFTER: u64 = 30_000;
 /// The longest `checkpoint_interval` that is drawn, and a read of the leases.
 const CHECKPOINTS_WITHIN: u64 = 26_000;
 
+/// More than the records of any run.
+const MOST_CHECKPOINTS: usize = 100_000;
+
 impl Fleet {
     pub(super) fn finish(&mut self) {
         self.note("the faults are over");
@@ -32,10 +41,7 @@ impl Fleet {
         self.nodes.iter_mut().chain(self.leaving.iter_mut().map(|(node, _)| node)).for_each(Node::heal);
         self.until_all_has_arrived();
         if self.world.plan.has(Setting::Bounded) {
-            self.until_none_is_left(|world| {
-                let left = world.streams.len() - lock(&world.complete).len();
-                (left, "streams whose bounded read is not complete".to_owned())
-            });
+            self.until_complete();
         } else {
             if let Some(obstruction) = self.world.plan.obstruction {
                 // An obstruction comes with steady traffic, with which a limited service could not keep up.
@@ -58,6 +64,25 @@ impl Fleet {
         self.close();
     }
 
+    /// Lets time pass until each bounded read is complete. A relay that needs more than 4 s for a record ends the read
+    /// early (B6), and can take many starts to repeat what it could not acknowledge. Its checkpoints must advance.
+    fn until_complete(&mut self) {
+        let is_relay = matches!(self.world.plan.sink, Sink::Relay(_));
+        let leases = Arc::clone(&self.leases);
+        let mut checkpoints = BTreeSet::new();
+        self.until_none_is_left(|world| {
+            let left = world.streams.len() - lock(&world.complete).len();
+            if left == 0 || !is_relay {
+                return (left, "streams whose bounded read is not complete".to_owned());
+            }
+            for row in STREAMS.iter().flat_map(|stream| leases.leases("test", stream).now_or_never().unwrap().unwrap())
+            {
+                checkpoints.insert((row.key, row.checkpoint.map(|checkpoint| checkpoint.to_string())));
+            }
+            (MOST_CHECKPOINTS - checkpoints.len(), "checkpoints at most, of an incomplete bounded read".to_owned())
+        });
+    }
+
     /// Lets time pass until the condition holds.
     fn until(&mut self, failure: &str, mut is_so: impl FnMut(&mut Self) -> bool) {
         let begun = self.world.clock.millis();
@@ -78,7 +103,7 @@ impl Fleet {
     }
 
     /// Lets time pass while a number of things falls to 0. A chunk that cannot fill may stop that, once it is reported.
-    fn until_none_is_left(&mut self, count: impl Fn(&World) -> (usize, String)) {
+    fn until_none_is_left(&mut self, mut count: impl FnMut(&World) -> (usize, String)) {
         let (mut least, mut since) = (usize::MAX, self.world.clock.millis());
         loop {
             let ((left, what), now) = (count(&self.world), self.world.clock.millis());

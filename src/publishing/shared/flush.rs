@@ -1,0 +1,103 @@
+//! What a flush or a close of one handle waits for (P3, P6).
+
+use std::sync::Arc;
+
+use tokio::time::{Duration, Instant, sleep, timeout_at};
+
+use super::SinkShared;
+use crate::publishing::{unreported::HandleId, warning::Warning};
+
+/// How long a close waits for another handle to take its failure, and how often it looks.
+const CLAIM_GRACE: Duration = Duration::from_secs(1);
+const CLAIM_CHECK: Duration = Duration::from_millis(10);
+
+/// See the module.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::publishing) struct Flush {
+    /// Whether the flush waits for relayed records that are held back. An outage of the lease store must not block a
+    /// producer that merely shares its sink with a relay.
+    pub(in crate::publishing) is_of_relay: bool,
+    /// The program may end next.
+    pub(in crate::publishing) is_close: bool,
+}
+
+impl Flush {
+    pub(in crate::publishing) const CLOSE: Self = Self { is_of_relay: true, is_close: true };
+
+    /// Waits until the records that were submitted so far are settled. A shutdown has no handle.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: sending continues.
+    pub(in crate::publishing) async fn run(self, shared: &SinkShared, handle: Option<HandleId>) {
+        // Relayed records can leave the queues meanwhile, and come back with later tickets.
+        loop {
+            let readmitted = shared.state().readmitted;
+            shared.flush_queued().await;
+            if !self.is_of_relay {
+                break;
+            }
+            self.await_held_back(shared).await;
+            if shared.state().readmitted == readmitted {
+                break;
+            }
+        }
+        if self.is_close
+            && let Some(handle) = handle
+        {
+            break_stale_claim(shared, handle).await;
+        }
+    }
+
+    async fn await_held_back(self, shared: &SinkShared) {
+        if shared.state().relays.held_back() == 0 {
+            return;
+        }
+        // A flush must not end before records that the next review would queue.
+        shared.state().review(self.is_close, Instant::now());
+        shared.work.notify_one();
+        shared.settled.change(|_| ());
+        shared.settled.wait_for(|_| (!shared.state().relays.has_suspended()).then_some(())).await;
+        // The program may not poll its subscription during a flush, so the redelivery itself cannot be awaited. But
+        // once that is due, it comes next, and a loop of `send` does not run ahead of the records that are held back.
+        let redelivery_due = shared.state().relays.redelivery_due;
+        let are_freed = shared.settled.wait_for(|_| (shared.state().relays.held_back() == 0).then_some(()));
+        if !self.is_close {
+            _ = timeout_at(redelivery_due, are_freed).await;
+        } else if shared.state().relays.held_back() > 0 {
+            Warning::LeftBehindFailure.log(&shared.connection, &shared.stream);
+        }
+    }
+}
+
+/// Frees a failure that its handle does not take. The trait `Sink` does not tell of a flush that was cancelled.
+async fn break_stale_claim(shared: &SinkShared, handle: HandleId) {
+    let until = Instant::now() + CLAIM_GRACE;
+    let withheld = || shared.state().failures.withheld_from(handle);
+    let Some(first @ (owner, _)) = withheld() else { return };
+    while withheld() == Some(first) {
+        if Instant::now() >= until {
+            return shared.state().failures.release(owner);
+        }
+        sleep(CLAIM_CHECK).await;
+    }
+}
+
+/// Keeps the failures of a handle's records for that handle, until this is dropped.
+pub(in crate::publishing) struct FailureClaim {
+    shared: Arc<SinkShared>,
+    handle: HandleId,
+}
+
+impl FailureClaim {
+    pub(in crate::publishing) fn new(shared: &Arc<SinkShared>, handle: HandleId) -> Self {
+        shared.state().failures.claim(handle);
+        Self { shared: Arc::clone(shared), handle }
+    }
+}
+
+impl Drop for FailureClaim {
+    fn drop(&mut self) {
+        self.shared.state().failures.release(self.handle);
+    }
+}
