@@ -39,13 +39,15 @@ groups:
           description: The sink is slow or paused, or a record keeps failing. If the sink has capacity, add instances.
 
       - alert: KinesisConsumerRecordsLost
-        # The second part, here and for producers, sees what happens right after the start: a counter that begins at 1
-        # does not increase.
+        # The second part, here and below, sees what has happened before the first scrape or while scrapes failed: a
+        # counter that begins at 1 does not increase.
         expr: |
           sum by (stream, consumer) (increase(kinesis_consumer_errors_total{class="loss"}[15m])) > 0
           or
           sum by (stream, consumer) (
-            kinesis_consumer_errors_total{class="loss"} unless kinesis_consumer_errors_total{class="loss"} offset 15m
+            kinesis_consumer_errors_total{class="loss"}
+              unless kinesis_consumer_errors_total{class="loss"}
+                == last_over_time(kinesis_consumer_errors_total{class="loss"}[1d] offset 15m)
           ) > 0
         labels: { severity: page }
         annotations:
@@ -53,12 +55,12 @@ groups:
           description: The log names shard and checkpoint. Raise the retention of the stream before you do anything else.
 
       - alert: KinesisConsumerNobodyReads
-        # The second part is for a consumer without any instance. Exclude programs that are meant to end, such as a
-        # backfill: their end looks the same.
+        # The second part is for a consumer without any instance, and fires for three days. Exclude programs that are
+        # meant to end, such as a backfill: their end looks the same.
         expr: |
           sum by (stream, consumer) (kinesis_consumer_leases_held) == 0
           or
-          sum by (stream, consumer) (max_over_time(kinesis_consumer_leases_held[6h])) > 0
+          sum by (stream, consumer) (max_over_time(kinesis_consumer_leases_held[3d])) > 0
             unless sum by (stream, consumer) (kinesis_consumer_leases_held)
         for: 2m
         labels: { severity: page }
@@ -100,7 +102,14 @@ groups:
           description: It is {{ $value | humanizeDuration }} behind. Raise the retention of the stream now.
 
       - alert: KinesisConsumerRecordsGivenUp
-        expr: sum by (stream, consumer) (increase(kinesis_consumer_spent_total[15m])) > 0
+        expr: |
+          sum by (stream, consumer) (increase(kinesis_consumer_spent_total[15m])) > 0
+          or
+          sum by (stream, consumer) (
+            kinesis_consumer_spent_total
+              unless kinesis_consumer_spent_total
+                == last_over_time(kinesis_consumer_spent_total[1d] offset 15m)
+          ) > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.consumer }} has given up records of {{ $labels.stream }}"
@@ -117,8 +126,11 @@ groups:
           description: All consumers of a shard share five reads a second. Count them, or raise the poll interval.
 
       - alert: KinesisConsumerStoreSlow
+        # An exporter without buckets has quantiles instead.
         expr: |
           histogram_quantile(0.9, sum by (le, stream, consumer) (rate(kinesis_consumer_store_call_seconds_bucket[5m]))) > 1
+          or
+          max by (stream, consumer) (kinesis_consumer_store_call_seconds{quantile="0.9"}) > 1
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -138,7 +150,11 @@ groups:
         expr: |
           sum by (stream, kind) (increase(kinesis_producer_failed_total[15m])) > 0
           or
-          sum by (stream, kind) (kinesis_producer_failed_total unless kinesis_producer_failed_total offset 15m) > 0
+          sum by (stream, kind) (
+            kinesis_producer_failed_total
+              unless kinesis_producer_failed_total
+                == last_over_time(kinesis_producer_failed_total[1d] offset 15m)
+          ) > 0
         labels: { severity: page }
         annotations:
           summary: "Records for {{ $labels.stream }} were not published: {{ $labels.kind }}"

@@ -94,7 +94,8 @@ tests:
       - { series: 'kinesis_consumer_errors_total{stream="s", consumer="back", class="loss"}', values: '_ _ 1x8' }
       - { series: 'kinesis_consumer_errors_total{stream="s", consumer="well", class="transient"}', values: '0+5x10' }
       - { series: 'kinesis_consumer_spent_total{stream="s", consumer="poisoned"}', values: '0 0 1x8' }
-      - { series: 'kinesis_consumer_spent_total{stream="s", consumer="well"}', values: '3x10' }
+      - { series: 'kinesis_consumer_spent_total{stream="s", consumer="well"}', values: '0x10' }
+      - { series: 'kinesis_consumer_spent_total{stream="s", consumer="early"}', values: '_ _ 500x8' }
     promql_expr_test:
       - expr: count by (alertname, consumer) (ALERTS{alertstate="firing"})
         eval_time: 3m
@@ -102,6 +103,27 @@ tests:
           - { labels: '{alertname="KinesisConsumerRecordsLost", consumer="lossy"}', value: 1 }
           - { labels: '{alertname="KinesisConsumerRecordsLost", consumer="back"}', value: 1 }
           - { labels: '{alertname="KinesisConsumerRecordsGivenUp", consumer="poisoned"}', value: 1 }
+          - { labels: '{alertname="KinesisConsumerRecordsGivenUp", consumer="early"}', value: 1 }
+
+  - name: an old failure, and later a failed scrape
+    interval: 1m
+    input_series:
+      - { series: 'kinesis_consumer_errors_total{stream="s", consumer="c", class="loss"}', values: '0 1x58 stale 1x120' }
+      - { series: 'kinesis_consumer_spent_total{stream="s", consumer="c"}', values: '0 1x58 stale 1x120' }
+      - { series: 'kinesis_producer_failed_total{stream="s", kind="refused"}', values: '0 1x58 stale 1x120' }
+      - { series: 'kinesis_producer_failed_total{stream="away", kind="refused"}', values: '0 1x58 stale _x90 1x30' }
+    promql_expr_test:
+      - { expr: 'count(ALERTS)', eval_time: 5m, exp_samples: [{ labels: '{}', value: 4 }] }
+      - { expr: 'max_over_time(ALERTS[150m])', eval_time: 175m }
+
+  - name: the last instance is gone
+    interval: 1m
+    input_series:
+      - { series: 'kinesis_consumer_leases_held{stream="s", consumer="gone"}', values: '2x5 stale' }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25h
+        exp_samples: [{ labels: '{alertname="KinesisConsumerNobodyReads"}', value: 1 }]
 
   - name: lag
     interval: 1m
@@ -130,12 +152,16 @@ tests:
       - { series: 'kinesis_consumer_store_call_seconds_bucket{stream="s", consumer="slow-table", call="renew", le="+Inf"}', values: '0+20x30' }
       - { series: 'kinesis_consumer_store_call_seconds_bucket{stream="s", consumer="well", call="renew", le="1"}', values: '0+20x30' }
       - { series: 'kinesis_consumer_store_call_seconds_bucket{stream="s", consumer="well", call="renew", le="+Inf"}', values: '0+20x30' }
+      - { series: 'kinesis_consumer_store_call_seconds{stream="s", consumer="no-buckets", call="renew", quantile="0.9"}', values: '2x30' }
+      - { series: 'kinesis_consumer_store_call_seconds{stream="s", consumer="quick", call="renew", quantile="0.9"}', values: '0.1x30' }
+      - { series: 'kinesis_consumer_store_call_seconds{stream="s", consumer="quick", call="renew", quantile="0.99"}', values: '2x30' }
     promql_expr_test:
       - expr: count by (alertname, consumer) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="KinesisConsumerThrottled", consumer="crowded"}', value: 1 }
           - { labels: '{alertname="KinesisConsumerStoreSlow", consumer="slow-table"}', value: 1 }
+          - { labels: '{alertname="KinesisConsumerStoreSlow", consumer="no-buckets"}', value: 1 }
 
   - name: publishing
     interval: 1m

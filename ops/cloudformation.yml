@@ -13,7 +13,9 @@ Parameters:
     Default: "true"
     AllowedValues: ["true", "false"]
   ShardCount:
-    Description: The shards of a stream that is created. Each takes 1 MiB or 1,000 records a second.
+    Description: >-
+      The shards of a stream that is created. Each takes 1 MiB or 1,000 records a second. An update may at most double
+      or halve their number.
     Type: Number
     Default: 1
     MinValue: 1
@@ -28,6 +30,11 @@ Parameters:
     Type: String
     Default: quakes-dead
     AllowedPattern: "[a-zA-Z0-9_.-]{1,128}"
+  CreateDeadLetterStream:
+    Description: Set to false if the dead-letter stream already exists, as after this stack was deleted.
+    Type: String
+    Default: "true"
+    AllowedValues: ["true", "false"]
   DeadLetterRetentionHours:
     Description: How long dead letters are kept.
     Type: Number
@@ -39,9 +46,16 @@ Parameters:
     Type: String
     Default: leases
     AllowedPattern: "[a-zA-Z0-9_.-]{3,255}"
+  CreateLeaseTable:
+    Description: Set to false if the table already exists, as after this stack was deleted.
+    Type: String
+    Default: "true"
+    AllowedValues: ["true", "false"]
 
 Conditions:
   CreatesStream: !Equals [!Ref CreateStream, "true"]
+  CreatesDeadLetterStream: !Equals [!Ref CreateDeadLetterStream, "true"]
+  CreatesLeaseTable: !Equals [!Ref CreateLeaseTable, "true"]
 
 Resources:
   Stream:
@@ -59,6 +73,7 @@ Resources:
 
   DeadLetterStream:
     Type: AWS::Kinesis::Stream
+    Condition: CreatesDeadLetterStream
     DeletionPolicy: RetainExceptOnCreate
     UpdateReplacePolicy: Retain
     Properties:
@@ -72,6 +87,7 @@ Resources:
   # Do not add a time to live: a row that expires loses its checkpoint.
   LeaseTable:
     Type: AWS::DynamoDB::Table
+    Condition: CreatesLeaseTable
     DeletionPolicy: RetainExceptOnCreate
     UpdateReplacePolicy: Retain
     Properties:
@@ -103,14 +119,14 @@ Resources:
             Action:
               - kinesis:DescribeStreamSummary
               - kinesis:PutRecord
-            Resource: !GetAtt DeadLetterStream.Arn
+            Resource: !Sub arn:${AWS::Partition}:kinesis:${AWS::Region}:${AWS::AccountId}:stream/${DeadLetterStreamName}
           - Effect: Allow
             Action:
               - dynamodb:Scan
               - dynamodb:GetItem
               - dynamodb:UpdateItem
               - dynamodb:DeleteItem
-            Resource: !GetAtt LeaseTable.Arn
+            Resource: !Sub arn:${AWS::Partition}:dynamodb:${AWS::Region}:${AWS::AccountId}:table/${LeaseTableName}
 
   ProducerPolicy:
     Type: AWS::IAM::ManagedPolicy
@@ -129,6 +145,38 @@ Resources:
               - kinesis:ListShards
             Resource: !Sub arn:${AWS::Partition}:kinesis:${AWS::Region}:${AWS::AccountId}:stream/${StreamName}
 
+  OperatorPolicy:
+    Type: AWS::IAM::ManagedPolicy
+    Properties:
+      Description: Reads both streams, redrives dead letters, and shows and resets leases with the tool kinesis-stream.
+      Path: /
+      PolicyDocument:
+        Version: "2012-10-17"
+        Statement:
+          - Effect: Allow
+            Action:
+              - kinesis:DescribeStreamSummary
+              - kinesis:ListShards
+              - kinesis:GetShardIterator
+              - kinesis:GetRecords
+              - kinesis:PutRecord
+              - kinesis:PutRecords
+            Resource: !Sub arn:${AWS::Partition}:kinesis:${AWS::Region}:${AWS::AccountId}:stream/${StreamName}
+          - Effect: Allow
+            Action:
+              - kinesis:DescribeStreamSummary
+              - kinesis:ListShards
+              - kinesis:GetShardIterator
+              - kinesis:GetRecords
+            Resource: !Sub arn:${AWS::Partition}:kinesis:${AWS::Region}:${AWS::AccountId}:stream/${DeadLetterStreamName}
+          - Effect: Allow
+            Action:
+              - dynamodb:Scan
+              - dynamodb:GetItem
+              - dynamodb:UpdateItem
+              - dynamodb:DeleteItem
+            Resource: !Sub arn:${AWS::Partition}:dynamodb:${AWS::Region}:${AWS::AccountId}:table/${LeaseTableName}
+
 Outputs:
   ConsumerPolicyArn:
     Description: Attach this policy to the role of the consumer.
@@ -136,3 +184,6 @@ Outputs:
   ProducerPolicyArn:
     Description: Attach this policy to the role of the producer.
     Value: !Ref ProducerPolicy
+  OperatorPolicyArn:
+    Description: Attach this policy to the role of whoever runs the tool kinesis-stream.
+    Value: !Ref OperatorPolicy

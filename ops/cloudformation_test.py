@@ -171,6 +171,22 @@ class Deployments(unittest.TestCase):
         self.assertEqual({resource for _, resource in grants(consumer)}, resources)
         self.assertEqual({resource for _, resource in grants(producer)}, {tides})
 
+    def test_a_new_stack_uses_the_streams_and_the_checkpoints_that_an_earlier_one_has_left(self):
+        for stream in ["quakes", "quakes-dead"]:
+            self.kinesis.create_stream(StreamName=stream, ShardCount=1)
+        dynamodb = self.account.client("dynamodb")
+        dynamodb.create_table(
+            TableName="leases",
+            BillingMode="PAY_PER_REQUEST",
+            KeySchema=[{"AttributeName": "leaseKey", "KeyType": "HASH"}],
+            AttributeDefinitions=[{"AttributeName": "leaseKey", "AttributeType": "S"}],
+        )
+        dynamodb.put_item(TableName="leases", Item={"leaseKey": {"S": "kept"}})
+        (options,) = re.findall(r"`(--parameter-overrides CreateStream=.*?)`", (ROOT / "ops/README.md").read_text())
+        consumer, _ = self.account.deploy(*options.split())
+        self.assertIn(("dynamodb:Scan", arn("dynamodb", "table/leases")), grants(consumer))
+        self.assertEqual(dynamodb.scan(TableName="leases")["Count"], 1)
+
     def test_the_policies_allow_every_call_of_the_programs(self):
         consumer, producer = self.account.deploy()
         with tempfile.NamedTemporaryFile() as file:
@@ -181,12 +197,28 @@ class Deployments(unittest.TestCase):
                 finally:
                     pager.kill()
                     print(output())
+        self.operate()
         calls = self.account.calls
+        operator = self.account.policy("OperatorPolicy")
+        self.assertEqual(calls["operator"] - grants(operator), set(), "the operator's policy lacks these")
         self.assertEqual(calls["consumer"] - grants(consumer), set(), "the consumer's policy lacks these")
         self.assertEqual(calls["producer"] - grants(producer), set(), "the producer's policy lacks these")
         # GetItem reads a row whose counter is not cached, and DeleteItem removes the row of a shard that has expired.
         unused = {action for action, _ in grants(consumer) - calls["consumer"]}
         self.assertEqual(unused, {"dynamodb:GetItem", "dynamodb:DeleteItem"})
+
+    def operate(self):
+        """Redrives the dead letter, looks at the stream and its consumer, and resets that."""
+        with tempfile.TemporaryDirectory() as home:
+            environment = self.account.environment("operator") | {"HOME": home, "KINESIS_STREAM_TABLE": "leases"}
+
+            def run(command):
+                return subprocess.check_output([TOOL, *command.split()], env=environment, text=True, timeout=60)
+
+            self.assertIn("Published 1 record", run("redrive quakes-dead --apply"))
+            self.assertIn("malformed", run("tail quakes-dead --from horizon --no-follow"))
+            for command in ["shards", "leases", "lag", "reset --consumer pager --to horizon --apply"]:
+                run(f"{command} --stream quakes")
 
     def exercise(self, pager, output):
         """Leads the consumer through a start, a dead letter, a split and a close."""

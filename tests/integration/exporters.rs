@@ -31,6 +31,21 @@ async fn assert_exported(render: impl Fn() -> String + Send + Sync) {
     for expected in LINES {
         assert!(page.lines().any(|line| line == expected), "{expected} is missing from:\n{page}");
     }
+    assert_quantiles_replace_buckets(&page);
+}
+
+/// An exporter has no buckets by default, so each query for buckets needs one for a quantile that this page has.
+fn assert_quantiles_replace_buckets(page: &str) {
+    for queries in [include_str!("../../ops/alerts.yml"), include_str!("../../ops/dashboard.json")] {
+        let queries = queries.replace('\\', "");
+        assert!(queries.contains("_bucket"));
+        for (at, _) in queries.match_indices("_bucket") {
+            let name = format!("{}{{", queries[..at].rsplit('(').next().unwrap());
+            let (_, labels) = queries[at..].split_once(&name).expect("a query for a quantile follows");
+            let quantile = labels.split('}').next().unwrap().rsplit(' ').next().unwrap();
+            assert!(page.lines().any(|line| line.starts_with(&name) && line.contains(quantile)), "{name} {quantile}");
+        }
+    }
 }
 
 // L8, P3

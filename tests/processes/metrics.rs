@@ -61,7 +61,9 @@ async fn alerts_and_dashboard_use_only_metrics_and_labels_that_a_worker_has() {
     let worker = fleet.joined().await;
     let url = format!("{}metrics", fleet.recorder.event("ready", &worker).await.text("page"));
     fleet.source.put_steadily(10, 10, Duration::ZERO).await;
-    let queries = &Series::all(ALERTS) | &Series::all(DASHBOARD);
+    let mut queries = &Series::all(ALERTS) | &Series::all(DASHBOARD);
+    // The worker has buckets. The test `integration::exporters` checks the queries for an exporter without any.
+    queries.retain(|query| !query.labels.contains_key("quantile"));
     assert!(queries.len() > 20, "{queries:?}");
     let end = Instant::now() + PATIENCE;
     loop {
