@@ -4,19 +4,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use aws_config::{
-    BehaviorVersion, Region, SdkConfig,
-    environment::EnvironmentVariableRegionProvider,
-    meta::{credentials::CredentialsProviderChain, region::RegionProviderChain},
-    profile::{ProfileFileCredentialsProvider, ProfileFileRegionProvider},
-    provider_config::ProviderConfig,
-    timeout::TimeoutConfig,
+    BehaviorVersion, Region, SdkConfig, environment::EnvironmentVariableRegionProvider,
+    meta::region::RegionProviderChain, profile::ProfileFileRegionProvider, timeout::TimeoutConfig,
 };
-use aws_sdk_kinesis::{Client, config::Credentials};
+use aws_sdk_kinesis::{Client, config::SharedCredentialsProvider};
 use clap::{Args, parser::ValueSource};
 use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker};
 
 use crate::{
     consumer::{Consumer, LeaseGroup, Table},
+    credentials::{self, CredentialSource},
     ending::Ending,
     output,
     postgres::Connection,
@@ -179,7 +176,6 @@ impl Access {
             loader = loader.endpoint_url(endpoint);
         }
         let is_local = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
-        let test = Credentials::builder().access_key_id("test").secret_access_key("test").provider_name("test").build();
         let mut region = RegionProviderChain::first_try(self.region.clone().map(Region::new));
         if let Some(profile) = &self.profile {
             check_profile(profile).await?;
@@ -188,21 +184,16 @@ impl Access {
         }
         let region = region.or_else(is_local.then_some(Region::from_static(LOCAL_REGION))).region().await;
         if let Some(profile) = &self.profile {
-            // The standard chain would prefer the keys of the environment, which may be of another account.
-            let context = ProviderConfig::without_region().with_region(region.clone());
-            let keys = ProfileFileCredentialsProvider::builder().configure(&context).profile_name(profile).build();
-            let keys = CredentialsProviderChain::first_try("profile", keys);
-            let keys = if is_local { keys.or_else("test", test) } else { keys };
-            loader = loader.profile_name(profile).credentials_provider(keys);
-        } else if is_local {
-            loader = loader.credentials_provider(test);
+            loader = loader.profile_name(profile);
         }
         if region.is_some() || self.profile.is_some() {
             loader = loader.region(region);
         }
-        let config = loader.load().await;
+        // The source of the credentials needs the region, so it takes the place of these keys below.
+        let config = loader.credentials_provider(credentials::test_keys()).load().await;
         config.region().context("no AWS region is known: use --region, or set AWS_REGION")?;
-        Ok(config)
+        let source = CredentialSource { profile: self.profile.clone(), region: config.region().cloned(), is_local };
+        Ok(config.into_builder().credentials_provider(SharedCredentialsProvider::new(source)).build())
     }
 }
 

@@ -24,6 +24,7 @@ mod access;
 mod admin;
 mod consumer;
 mod create;
+mod credentials;
 #[cfg(feature = "demo")]
 mod demo;
 mod edit;

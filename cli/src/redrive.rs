@@ -1,10 +1,10 @@
 //! `kinesis-stream redrive`
 
-use std::{io, path::PathBuf, pin::pin};
+use std::{error::Error, io, path::PathBuf, pin::pin};
 
 use anyhow::{Result, anyhow};
 use clap::{Args, parser::ValueSource};
-use kinesis_stream::{DeadLetter, MemoryLeaseStore, prelude::*};
+use kinesis_stream::{Action, DeadLetter, ErrorClass, FailureKind, MemoryLeaseStore, prelude::*};
 use tokio::{select, signal};
 
 use self::{fetch::Fetcher, journal::Journal, outlet::Outlet, run::Run};
@@ -139,6 +139,10 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     let (tally, ended) = run.finish();
     broker.shutdown().await;
     tally.note_other_consumers(&options.filter.given_up_by);
+    if read.is_err() && tally.is_empty() {
+        // The summary would say that there is nothing to publish.
+        return read;
+    }
     let printed = tally.print(options.apply.then_some(&path), json);
     read.and(ended)?;
     tally.check(options.apply)?;
@@ -161,7 +165,11 @@ fn stop_signals() -> io::Result<impl Stream<Item = ()>> {
 
 /// Passes each letter to the run. When that stops, this waits for the records in flight, so that the journal is exact.
 async fn pass(letters: Subscription, run: &Run<'_>) -> Result<()> {
-    let mut letters = letters.tolerant();
+    let mut has_letters = false;
+    let mut letters = letters.filter(|item| {
+        has_letters |= item.is_ok();
+        future::ready(item.as_ref().err().is_none_or(|error| ends_the_run(error, has_letters)))
+    });
     let wanted = letters.by_ref().take_until(run.stopped());
     // A dead letter has the key of its record.
     let handled = wanted.buffer_by_key(AT_ONCE, async |letter| {
@@ -172,7 +180,7 @@ async fn pass(letters: Subscription, run: &Run<'_>) -> Result<()> {
     let mut signals = pin!(stop_signals()?);
     loop {
         select! {
-            handled = &mut handled => return Ok(handled?),
+            handled = &mut handled => return handled.map_err(explained),
             _ = signals.next() => {}
         }
         log::end_early();
@@ -183,4 +191,28 @@ async fn pass(letters: Subscription, run: &Run<'_>) -> Result<()> {
         run.fail(anyhow!("interrupted; the next run goes on from here"));
         output::note("waiting for the records in flight; Ctrl-C again ends at once");
     }
+}
+
+/// The library retries a denied read for two minutes. That is worth waiting for only once reading has worked.
+fn ends_the_run(error: &KinesisError, has_letters: bool) -> bool {
+    let is_tolerated = matches!(error.class(), ErrorClass::Transient | ErrorClass::Loss);
+    !is_tolerated || !has_letters && denial(error).is_some()
+}
+
+/// The call that was denied, and its stream.
+fn denial(error: &KinesisError) -> Option<(Action, &str)> {
+    match error {
+        KinesisError::List { stream, source, .. } | KinesisError::Read { stream, source, .. }
+            if source.kind() == FailureKind::Denied =>
+        {
+            Some((source.action(), stream))
+        }
+        _ => None,
+    }
+}
+
+fn explained(error: KinesisError) -> anyhow::Error {
+    let Some((action, stream)) = denial(&error) else { return error.into() };
+    let cause = error.source().map(ToString::to_string).unwrap_or_default();
+    anyhow!("redrive needs the permission {action} on {stream}, and kms:Decrypt for a customer key: {cause}")
 }

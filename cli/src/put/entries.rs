@@ -240,6 +240,8 @@ mod tests {
             format!("\n \n{a}\n\r\n\t\n{b}"),
             format!("{a}\n\u{feff}{b}\n"),
             format!("[{a}, {b}]"),
+            format!("{a}{b}"),
+            format!("{a} {b}\n"),
             format!("\n[\n{pretty},\n  {b}\n]\n"),
             format!("{pretty}\n{b}\n"),
         ];

@@ -21,7 +21,7 @@ pub(super) enum Layout {
 
 /// The layout of a text that begins so. JSON behind other text has none: its lines would be fragments.
 pub(super) fn of(head: &[u8]) -> Result<Layout, String> {
-    if is_json(head) {
+    if is_json(head) || has_joined_objects(head) {
         return Ok(Layout::Json);
     }
     let Some(json) = Some(after_comments(head)).filter(|rest| is_json(rest)).or_else(|| after_preamble(head)) else {
@@ -65,6 +65,24 @@ fn is_json(head: &[u8]) -> bool {
         }
         None => false,
     }
+}
+
+/// Whether the first line has several objects and nothing else, as Firehose writes them. Its last one may be cut off.
+/// A tab between objects separates columns.
+fn has_joined_objects(head: &[u8]) -> bool {
+    let mut rest = head.trim_ascii_start().split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
+    let mut objects = 0;
+    while rest.starts_with(b"{") {
+        objects += 1;
+        let mut values = Deserializer::from_slice(rest).into_iter::<IgnoredAny>();
+        if !matches!(values.next(), Some(Ok(_))) {
+            // `--format json` names a malformed object, where a line would hide it among the others.
+            return objects > 2 || objects == 2 && is_unfinished(rest);
+        }
+        rest = &rest[values.byte_offset()..];
+        rest = &rest[rest.iter().take_while(|byte| **byte == b' ').count()..];
+    }
+    objects > 1 && rest.trim_ascii().is_empty()
 }
 
 /// Whether this is the beginning of an array or an object.
@@ -125,6 +143,11 @@ mod tests {
             ("/* a */ [{}]", Err("remove that")),
             ("```json\n[\n{}\n]\n```", Err("add --skip-lines 1")),
             ("HTTP/1.1 200 OK\nvia: a\n\n[\n{\"a\":1}\n]\n", Err("add --skip-lines 3")),
+            ("{\"a\":1}{\"a\":2}{\"a", Ok(Layout::Json)),
+            ("{\"a\":1}{\"a\":2}\n{\"a\":3}\n", Ok(Layout::Json)),
+            ("{\"key\":1}\t{\"a\":2}\n", Ok(Layout::Lines)),
+            ("{\"a\":1} {\"b\":2} done\n", Ok(Layout::Lines)),
+            ("[1][2]\n", Ok(Layout::Lines)),
             ("# a\nb\n", Ok(Layout::Lines)),
             ("# a\n{\"a\":1}\n{\"a\":2}\n", Ok(Layout::CommentedLines)),
             ("{\"a\":\n{\"a\":2}\n{\"a\":3}\n", Ok(Layout::Lines)),

@@ -89,6 +89,8 @@ impl Source {
         }
         let text = input::blank_lines(input::text(bytes)?, self.skip_lines)?;
         let (layout, mut copies) = match self.format {
+            // A key and its payload may both be JSON objects.
+            Format::Auto if key.has_delimiter() => (Some(Layout::Lines), Some(false)),
             Format::Auto => (None, key.is_given().then_some(false)),
             Format::Lines => (Some(Layout::Lines), Some(false)),
             Format::Json => (Some(Layout::Json), Some(false)),

@@ -105,6 +105,11 @@ impl LetterTally {
         self.selected.entry((letter.record().stream().to_owned(), letter.reason().to_owned())).or_default()
     }
 
+    /// Whether no record was read.
+    pub(super) fn is_empty(&self) -> bool {
+        self.selected.is_empty() && self.not_selected + self.other_records + self.rejects.count == 0
+    }
+
     pub(super) fn add_consumer(&mut self, letter: &DeadLetter) {
         self.consumers.insert(letter.consumer().to_owned());
     }

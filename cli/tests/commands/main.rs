@@ -16,6 +16,7 @@ use tokio::{
     try_join,
 };
 
+mod credentials;
 mod inputs;
 mod keys;
 mod outputs;
