@@ -18,6 +18,7 @@
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use kinesis_stream::{Bytes, prelude::*};
+#[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Duration, sleep, timeout};
 
@@ -49,7 +50,10 @@ async fn serve(broker: &ConnectedKinesisBroker) -> anyhow::Result<()> {
     let events = PublishTo::new("events").order(PublishOrder::Relaxed).delivery_timeout(DEADLINE);
     let sink = broker.publisher().sink(events)?;
     let routes = axum::Router::new().route("/events/{key}", axum::routing::post(publish)).with_state(sink);
+    #[cfg(unix)]
     let (mut ctrl_c, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    #[cfg(windows)]
+    let (mut ctrl_c, mut sigterm) = (tokio::signal::windows::ctrl_c()?, tokio::signal::windows::ctrl_shutdown()?);
     let stop = async move {
         tokio::select! { _ = ctrl_c.recv() => {}, _ = sigterm.recv() => {} }
     }

@@ -70,7 +70,7 @@ jobs:
   check:
     name: check on ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 45
+    timeout-minutes: 75
     strategy:
       fail-fast: false
       matrix:
@@ -83,3 +83,6 @@ jobs:
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo check --locked --package kinesis-stream --all-features
+      - run: cargo run --locked --example earthquakes
+      - run: cargo test --locked --workspace --no-run
+      - run: cargo test --locked --workspace --lib

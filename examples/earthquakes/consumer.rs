@@ -66,8 +66,8 @@ async fn append(file: Arc<File>, lines: Vec<Line>, journal: &Journal) -> Result<
 
 /// Opens the file to append. A killed consumer may have left half a line at its end; this cuts it off.
 fn reopen(path: &Path) -> io::Result<File> {
-    let file = File::options().append(true).open(path)?;
     let whole = fs::read(path)?.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-    file.set_len(whole as u64)?;
-    Ok(file)
+    // Windows does not let a handle that appends change the length.
+    File::options().write(true).open(path)?.set_len(whole as u64)?;
+    File::options().append(true).open(path)
 }

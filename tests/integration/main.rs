@@ -20,7 +20,9 @@ mod faults;
 mod kcl;
 mod layers;
 mod links;
+mod log;
 mod payloads;
+#[cfg(unix)]
 mod postgres;
 mod publishing;
 mod recipes;

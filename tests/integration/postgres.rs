@@ -13,13 +13,14 @@ use kinesis_stream_support::{chain, unique};
 use tokio::time::{Duration, sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
+use crate::log;
+
 mod addresses;
 mod anywhere;
 mod conflicts;
 mod format;
 mod job;
 mod limits;
-pub(crate) mod log;
 mod logins;
 mod round_trips;
 mod servers;

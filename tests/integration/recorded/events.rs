@@ -27,7 +27,7 @@ use tokio::time::{self, Duration, sleep};
 
 use super::overlay::{Overlay, response};
 use crate::{
-    postgres::log::Log,
+    log::Log,
     wire::{eventually, item, quick, record},
 };
 

@@ -13,7 +13,7 @@ use super::{
     split::committed,
     stored_as_text, table,
 };
-use crate::postgres::log::Log;
+use crate::log::Log;
 
 pub(crate) const RELEASE: &str = "9549157";
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 /// The name of every stream and table begins with it.
 pub(crate) const PREFIX: &str = "kinesis-stream-test-";
 
-/// The actions that the policy in `docs/on-aws.md` allows.
+/// The actions that the tests may call. The policy in `docs/on-aws.md` allows them.
 pub(crate) const ALLOWED: [&str; 22] = [
     "dynamodb:CreateTable",
     "dynamodb:DeleteItem",
@@ -150,11 +150,14 @@ mod tests {
         let mut actions = BTreeSet::new();
         for statement in statements {
             for resource in statement["Resource"].as_array().expect("a list").iter().filter_map(|arn| arn.as_str()) {
-                assert!(resource.contains(&format!("/{PREFIX}*")), "{resource}");
+                let has_no_resource = statement["Action"] == json!(["kinesis:ListStreams"]);
+                assert!(has_no_resource || resource.contains(&format!("/{PREFIX}*")), "{resource}");
             }
             actions.extend(statement["Action"].as_array().expect("a list").iter().filter_map(|action| action.as_str()));
         }
-        assert_eq!(actions, BTreeSet::from(ALLOWED));
+        // `EnableKinesisStreamingDestination` checks that its caller has these.
+        let indirect = ["kinesis:DescribeStream", "kinesis:ListStreams"];
+        assert_eq!(actions, ALLOWED.into_iter().chain(indirect).collect());
     }
 
     #[test]

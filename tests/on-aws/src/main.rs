@@ -20,8 +20,7 @@ use anyhow::Context;
 use clap::Parser;
 use futures::{StreamExt, stream};
 use tokio::{
-    select,
-    signal::unix::{Signal, SignalKind, signal},
+    select, signal,
     time::{Duration, sleep},
 };
 
@@ -149,15 +148,30 @@ async fn run_all(
 }
 
 /// Ctrl-C and SIGTERM.
+#[cfg(unix)]
 struct StopSignal {
-    interrupt: Signal,
-    terminate: Signal,
+    interrupt: signal::unix::Signal,
+    terminate: signal::unix::Signal,
+}
+
+/// Ctrl-C and Ctrl-Break.
+#[cfg(windows)]
+struct StopSignal {
+    interrupt: signal::windows::CtrlC,
+    terminate: signal::windows::CtrlBreak,
 }
 
 impl StopSignal {
     /// From now on these signals no longer end the process.
+    #[cfg(unix)]
     fn new() -> std::io::Result<Self> {
+        use signal::unix::{SignalKind, signal};
         Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+    }
+
+    #[cfg(windows)]
+    fn new() -> std::io::Result<Self> {
+        Ok(Self { interrupt: signal::windows::ctrl_c()?, terminate: signal::windows::ctrl_break()? })
     }
 
     /// Waits for the next one.
