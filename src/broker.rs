@@ -18,7 +18,7 @@ use crate::{
     config::{
         fan_out::FanOut, limits::check_name, settings::Settings, stream_arn::check_stream, wire_format::WireFormat,
     },
-    connection::{BrokerId, Connection},
+    connection::{BrokerId, Connection, settings::ConnectionSettings},
     error::KinesisError,
     kinesis::{SdkService, Service},
     lease::{LeaseStore, MemoryLeaseStore},
@@ -32,8 +32,10 @@ use crate::{
 /// The endpoint and credentials of Kinesis, the names of the consumer and of this instance, and the lease store.
 /// Building a broker does no I/O; [`connect`](Self::connect) may.
 ///
-/// A clone shares the connection: the configuration of the first clone that connects decides where it leads. Each clone
-/// closes the subscriptions that it made, and no others.
+/// **A clone shares the connection,** so the first clone that connects decides [`endpoint`](Self::endpoint),
+/// [`region`](Self::region), [`test_credentials`](Self::test_credentials), [`call_timeout`](Self::call_timeout) and
+/// [`wire_format`](Self::wire_format) for all. A clone with other values logs a warning: for several regions, begin
+/// each broker with [`new`](Self::new). Each clone closes the subscriptions that it made, and no others.
 ///
 /// ```no_run
 /// use kinesis_stream::prelude::*;
@@ -51,10 +53,7 @@ use crate::{
 pub struct KinesisBroker {
     /// The configuration that the user brought. None means the SDK's standard chain.
     config: Option<Box<SdkConfig>>,
-    /// Settings that take precedence over it.
-    access: Access,
-    call_timeout: Option<Duration>,
-    wire_format: Option<WireFormat>,
+    settings: ConnectionSettings,
     names: Names,
     store: Store,
     closes_on_signals: bool,
@@ -124,6 +123,9 @@ impl KinesisBroker {
     /// # }
     /// ```
     ///
+    /// An `SdkConfig` reads the profile files once, so it does not see keys that are replaced there. If another program
+    /// rotates them, use [`new`](Self::new), and choose the profile with `AWS_PROFILE`.
+    ///
     /// The configuration does not apply to the lease store: give it to `DynamoDbLeaseStore::from_config` as well.
     ///
     /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials)
@@ -135,9 +137,7 @@ impl KinesisBroker {
     fn with(config: Option<Box<SdkConfig>>) -> Self {
         Self {
             config,
-            access: Access::default(),
-            call_timeout: None,
-            wire_format: None,
+            settings: ConnectionSettings::default(),
             names: Names { consumer: "default".into(), owner: Uuid::new_v4().to_string().into() },
             store: Store::Default(MemoryLeaseStore::new(), Arc::new(Once::new())),
             closes_on_signals: false,
@@ -146,16 +146,22 @@ impl KinesisBroker {
     }
 
     /// The URL of a server other than AWS, for example `http://127.0.0.1:4567`. Not set by default.
+    ///
+    /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn endpoint(self, url: impl Into<String>) -> Self {
         self.set(|access| access.endpoint = Some(url.into()))
     }
 
     /// The region, for example `eu-central-1`. By default the one that the standard chain finds.
+    ///
+    /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn region(self, region: impl Into<String>) -> Self {
         self.set(|access| access.region = Some(region.into()))
     }
 
     /// Fixed fake credentials, for a local server. This also sets the region to `us-east-1` unless one is set.
+    ///
+    /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn test_credentials(self) -> Self {
         self.set(|access| access.test_credentials = true)
     }
@@ -166,15 +172,19 @@ impl KinesisBroker {
     ///
     /// If the configuration of [`from_config`](Self::from_config) has an attempt timeout, also a disabled one, that one
     /// applies instead.
+    ///
+    /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn call_timeout(mut self, limit: Duration) -> Self {
-        self.call_timeout = Some(limit);
+        self.settings.call_timeout = Some(limit);
         self
     }
 
     /// The format in which records travel. By default CBOR, or JSON if the environment variable `CBOR_ENABLED` is
     /// `false`. Against a server that does not understand CBOR, the connection changes to JSON by itself.
+    ///
+    /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn wire_format(mut self, format: WireFormat) -> Self {
-        self.wire_format = Some(format);
+        self.settings.wire_format = Some(format);
         self
     }
 
@@ -245,6 +255,7 @@ impl KinesisBroker {
     /// A publisher over this broker's connection, which may be opened later.
     #[must_use]
     pub fn publisher(&self) -> Publisher {
+        self.warn_of_ignored_settings();
         Publisher::new(Arc::clone(&self.connection))
     }
 
@@ -265,7 +276,7 @@ impl KinesisBroker {
     pub async fn connect(self) -> Result<ConnectedKinesisBroker, KinesisError> {
         check_name("owner_id", &self.names.owner)?;
         check_name("consumer", &self.names.consumer)?;
-        if let Some(limit) = self.call_timeout {
+        if let Some(limit) = self.settings.call_timeout {
             config::check_call_timeout(limit)?;
         }
         let listener = self.closes_on_signals.then(StopListener::of_process).transpose()?;
@@ -273,22 +284,26 @@ impl KinesisBroker {
             let config = match &self.config {
                 None => select! {
                     biased;
-                    loaded = config::load(&self.access, config::KINESIS) => loaded?,
+                    loaded = config::load(&self.settings.access, config::KINESIS) => loaded?,
                     Some(()) = OptionFuture::from(listener.map(StopListener::asked)) => return Ok(self.interrupted()),
                 },
-                Some(config) => config::with_access((**config).clone(), &self.access)?,
+                Some(config) => config::with_access((**config).clone(), &self.settings.access)?,
             };
             config::check(&config, config::KINESIS)?;
-            let config = match self.call_timeout {
+            let config = match self.settings.call_timeout {
                 Some(limit) => config::with_call_timeout(config, limit),
                 None => config,
             };
             let of_environment = || WireFormat::of_environment(|name| env::var(name).ok());
-            let format = self.wire_format.unwrap_or_else(of_environment);
-            #[cfg(feature = "object-store-aws")]
-            lock(&self.connection.s3_config).get_or_insert_with(|| s3::config(&config, &self.access));
-            self.connection.open(Arc::new(SdkService::new(&config, format)));
+            let format = self.settings.wire_format.unwrap_or_else(of_environment);
+            self.connection.opened_with.get_or_init(|| {
+                #[cfg(feature = "object-store-aws")]
+                lock(&self.connection.s3_config).get_or_insert_with(|| s3::config(&config, &self.settings.access));
+                self.connection.open(Arc::new(SdkService::new(&config, format)));
+                self.settings.clone()
+            });
         }
+        self.warn_of_ignored_settings();
         let id = self.connection.join()?;
         let Self { names, store, closes_on_signals, connection, .. } = self;
         Ok(ConnectedKinesisBroker { membership: Membership::Joined(id), names, store, closes_on_signals, connection })
@@ -309,8 +324,14 @@ impl KinesisBroker {
         }
     }
 
+    fn warn_of_ignored_settings(&self) {
+        if let Some(in_use) = self.connection.opened_with.get() {
+            self.settings.warn_if_ignored(in_use);
+        }
+    }
+
     fn set(mut self, set: impl FnOnce(&mut Access)) -> Self {
-        set(&mut self.access);
+        set(&mut self.settings.access);
         self
     }
 }

@@ -8,7 +8,7 @@ use std::{
     mem,
     panic::AssertUnwindSafe,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -16,7 +16,7 @@ use std::{
 use futures::future::join_all;
 use tokio::{select, time::Instant};
 
-use self::sinks::Sinks;
+use self::{settings::ConnectionSettings, sinks::Sinks};
 use crate::{
     config::stream_arn::check_region,
     error::KinesisError,
@@ -26,6 +26,7 @@ use crate::{
     util::mutex::lock,
 };
 
+pub(crate) mod settings;
 pub(crate) mod sinks;
 
 /// A connection: new, open or closed.
@@ -40,6 +41,8 @@ pub(crate) struct Connection {
     pub(crate) put_outages: PutOutages,
     pub(crate) full_shards: FullShards,
     pub(crate) sinks: Sinks,
+    /// The settings of the broker that has opened the connection.
+    pub(crate) opened_with: OnceLock<ConnectionSettings>,
     /// The warnings that were logged, by stream and topic.
     warned: Mutex<BTreeSet<(String, &'static str)>>,
     /// The configuration of the first broker that connects, as far as it applies to S3.

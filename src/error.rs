@@ -379,10 +379,11 @@ pub enum KinesisError {
         stream: Arc<str>,
         /// The shard.
         shard: ShardId,
-        /// The record that the checkpoint names.
+        /// The record that the checkpoint names. If the consumer has had no record of the shard, this is the time of
+        /// its checkpoint instead, as in `since 1767225600000 ms`.
         checkpoint: SequenceNumber,
-        /// The response of the service. None if it accepted the checkpoint and then returned nothing for a minute while
-        /// it reported the lag of the whole retention period.
+        /// The response of the service. None if it accepted the checkpoint, and then continued at its oldest record, or
+        /// returned nothing for a minute while it reported the lag of the whole retention period.
         source: Option<ServiceFailure>,
     },
 

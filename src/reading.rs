@@ -21,12 +21,14 @@
 //! - [`settled_record`]: the record of the checkpoint, which the first read brings once more,
 //! - [`shard_end`]: how a reader waits while an end is unconfirmed,
 //! - [`stuck_iterator`]: detects a checkpoint older than the retention, whose iterator never finds records,
+//! - [`expired_position`]: detects one whose iterator continues at the oldest record,
 //! - [`feed`]: one subscription to a shard: buffers an event, and ends if it is silent or not drained,
 //! - [`refusals`]: what it means that the service refuses a subscription,
 //! - [`consumer`]: registers the consumer of enhanced fan-out.
 
 mod catch_up;
 pub(crate) mod consumer;
+pub(crate) mod expired_position;
 pub(crate) mod feed;
 pub(crate) mod giving_up;
 pub(crate) mod next;

@@ -16,7 +16,7 @@
 //! - [`takes`]: which shards to open, and where.
 //! - [`sharing`]: which shards to hand over, and which to ask for.
 //! - [`removed`]: which shards and rows no longer belong to the stream.
-//! - [`unreadable`] and [`unowned`]: what to say about shards that nobody reads.
+//! - [`unreadable`], [`namesake`] and [`unowned`]: what to say about shards that nobody reads.
 //! - [`schedule`] and [`requested_passes`]: when to list, and how soon a requested pass may follow.
 //! - [`rest`]: whether a cheaper read is enough.
 //! - [`start_verdict`]: whether `subscribe` returns, waits or fails.
@@ -33,6 +33,7 @@ pub(crate) use self::io::{
     Action, FleetGauges, Input, ListingResult, Local, Purpose, ReaderPlan, StartVerdict, Step, StepOutcome,
 };
 use self::{
+    namesake::Namesake,
     requested_passes::RequestedPasses,
     resets::{RESET_LIMIT, Resets},
     rest::Rest,
@@ -56,6 +57,7 @@ use crate::{
 };
 
 mod io;
+mod namesake;
 mod ownership;
 mod removed;
 mod requested_passes;
@@ -159,6 +161,7 @@ pub(crate) struct Planner {
     listings: ListingSchedule,
     requested_passes: RequestedPasses,
     unowned: Unowned,
+    namesake: Namesake,
     unreadable: UnreadableRows,
     actions: VecDeque<Action>,
 }
@@ -181,6 +184,7 @@ impl Planner {
             listings: ListingSchedule::new(settings.list_interval, now),
             requested_passes: RequestedPasses::new(settings.renew_interval / 2, now),
             unowned: Unowned::default(),
+            namesake: Namesake::default(),
             unreadable: UnreadableRows::default(),
             actions: VecDeque::new(),
             known: Knowledge {
@@ -403,13 +407,16 @@ impl Planner {
             self.actions.push_back(Action::Fail(twin));
             return self.end_pass();
         }
-        self.actions.extend(self.unreadable.reports(self.known.scene(local)));
+        let scene = self.known.scene(local);
+        let of_namesake = self.namesake.enter(scene);
+        self.actions.push_back(Action::HeldBack(unreadable::held_back(scene).or(of_namesake)));
+        self.actions.extend(self.unreadable.reports(scene));
         // A listing older than the pass says nothing about a row that appeared since.
         let listed_at = Some(self.listings.completed_at()).filter(|at| *at >= self.notes.begun_at).unwrap_or(now);
         let was_open = self.known.stream.is_open();
         if self.known.stream.open(&self.known.table, listed_at) {
             let error = KinesisError::StreamRecreated { stream };
-            tracing::error!(error = %Chain(&error), "ignoring the checkpoints of the old stream");
+            tracing::error!(error = %Chain(&error), "ignoring the checkpoints of the old stream; {}", namesake::ADVICE);
             self.actions.push_back(Action::Report(None, error));
         }
         if !was_open && self.known.stream.is_open() {

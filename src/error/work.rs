@@ -13,7 +13,7 @@ pub(crate) enum Work {
     ListShards,
     ReadShards,
     WriteDeadLetters,
-    /// Reading a shard whose lease row is malformed.
+    /// Reading a shard whose lease row is malformed, or is held for another stream.
     ReadRows,
 }
 

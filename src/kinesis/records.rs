@@ -140,7 +140,7 @@ impl Records {
     }
 
     /// The sequence number of each record, and when it arrived.
-    pub(crate) fn positions(&self) -> impl Iterator<Item = (&str, Option<i64>)> {
+    pub(crate) fn positions(&self) -> impl DoubleEndedIterator<Item = (&str, Option<i64>)> {
         self.entries.iter().map(|entry| (self.text(entry.sequence_number), entry.arrived_at))
     }
 

@@ -77,6 +77,11 @@ fn wrong_encoding(text: &[u8]) -> Option<String> {
         [b'H', b'4', b's', b'I', ..] => {
             return Some("the payload is gzip in Base64 (decode it, then use `payload::decompress`)".into());
         }
+        // A version, whether the body is compressed with zlib, and the 16 bytes of the schema's id.
+        [3, compression @ (0 | 5), ..] if text.len() > 18 => {
+            let then = if *compression == 5 { ", then use `payload::decompress`" } else { "" };
+            return Some(format!("the payload has the header of the Glue Schema Registry (skip its 18 bytes{then})"));
+        }
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => "UTF-32",
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..0x80, 0, 1..0x80, 0, ..] | [0, 1..0x80, 0, 1..0x80, ..] => "UTF-16",
         _ if str::from_utf8(text).is_err() => "binary, or text in a legacy encoding",

@@ -23,11 +23,12 @@ use tracing::{Instrument, Span};
 
 use crate::{
     budget::{Forecast, Grant},
-    error::service::ServiceFailure,
+    error::{KinesisError, service::ServiceFailure},
     kinesis::ListedShard,
-    position::{Origin, start::tip_at},
+    position::{KinesisPosition, Origin, start::tip_at},
     reading::{
         catch_up::CatchUp,
+        expired_position::ExpiredPosition,
         giving_up::FailedCalls,
         pacing::Pace,
         place::{self, Opened, Place},
@@ -90,6 +91,15 @@ enum Cursor {
     End(Vec<ListedShard>),
 }
 
+/// Whether the reader has lost its checkpoint (H7).
+#[derive(Debug)]
+enum CheckpointLoss {
+    None,
+    /// The error waits until the lease row has the new place.
+    Unreported(Box<KinesisError>),
+    Reported,
+}
+
 /// What the line "opened the shard" says.
 #[derive(Debug)]
 struct OpeningLine {
@@ -140,6 +150,9 @@ pub(crate) struct Reader {
     refused_position: RefusedPosition,
     /// Detects a checkpoint that leads nowhere.
     stuck_iterator: StuckIterator,
+    /// Detects a position behind which records have expired.
+    expired_position: ExpiredPosition,
+    loss: CheckpointLoss,
     /// Detects that the shard lags because its reads ask for few records.
     slow_reads: SlowReads,
     /// Adds consumer, stream, shard and epoch to each log line of this reader.
@@ -193,6 +206,8 @@ impl Reader {
             read_since_placed: false,
             refused_position: RefusedPosition::default(),
             stuck_iterator: StuckIterator::default(),
+            expired_position: ExpiredPosition::default(),
+            loss: CheckpointLoss::None,
             slow_reads: SlowReads::default(),
         }
     }
@@ -201,8 +216,21 @@ impl Reader {
     pub(crate) fn quiet_until(&mut self, until: Option<i64>) {
         if let Some(until) = until {
             self.shard.quiet_until(self.opening.generation, until);
+            self.expired_position.at_tip(until);
         }
         self.quiet = QuietStretch::marked(until);
+    }
+
+    /// Notes that an earlier start has stored the origin, and no reset. If that start was at the tip, the consumer is
+    /// owed every record since. Another initial position may have been older than the retention from the first (H7).
+    pub(crate) fn resumes_earlier_start(&mut self) {
+        let settings = &self.context.settings;
+        let mut positions = settings.start_at.iter().chain(&settings.initial_position);
+        if let Origin::Timestamp(began) = self.resume
+            && positions.all(|position| *position == KinesisPosition::latest())
+        {
+            self.expired_position.at_tip(began);
+        }
     }
 
     /// Returns this reader with `place` as its first place.
@@ -269,6 +297,7 @@ impl Reader {
     async fn read_until_page(&mut self) -> Option<Page> {
         self.begin_after_sink().await?;
         loop {
+            self.report_loss().await;
             match &mut self.cursor {
                 Cursor::End(children) => {
                     self.shard.at_end(self.opening.generation, mem::take(children));

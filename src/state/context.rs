@@ -321,7 +321,7 @@ impl SubscriptionContext {
         lock(&self.failures).count(error);
     }
 
-    /// Notes the error about a shard that its unreadable lease row holds back. None if there is no such shard.
+    /// Notes the error about a shard that its lease row holds back. None if there is no such shard.
     pub(crate) fn held_back(&self, error: Option<KinesisError>) {
         lock(&self.failures).held_back(error, Instant::now());
     }

@@ -84,7 +84,7 @@ impl Failures {
         error.lasting(now - since)
     }
 
-    /// Notes the error about a shard that its unreadable lease row holds back. None if there is no such shard.
+    /// Notes the error about a shard that its lease row holds back. None if there is no such shard.
     pub(crate) fn held_back(&mut self, error: Option<KinesisError>, now: Instant) {
         let Some(last) = error else { return self.succeeded(Work::ReadRows) };
         let since = self.ongoing.get(&Work::ReadRows).map_or(now, |ongoing| ongoing.since);

@@ -108,7 +108,7 @@ pub enum Health {
     /// Something does not go on.
     Stalled(Stall),
     /// Something fails that only a person can end: a permission, a table, a stream or a key is missing, or a lease row
-    /// is malformed.
+    /// is malformed or is held for another stream of the same name.
     #[non_exhaustive]
     Denied {
         /// The last failure.

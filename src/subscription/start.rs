@@ -138,6 +138,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
     context.distribution.note(&context.stream, &described);
     let Described { arn, created, now, max_record_kib, retention, .. } = described;
     context.arn.get_or_init(|| Arc::clone(&arn));
+    context.retention.at_start.get_or_init(|| retention);
     let present = Present::new(now.map(|now| now.0), clock::unix_millis());
     context.service_clock.note(present.at_least, Instant::now());
     // The initial position of a service grows old while its checkpoints advance.

@@ -167,6 +167,8 @@ fn json_names_what_the_payload_is_instead() {
         (b"\0{\0}".to_vec(), "UTF-16"),
         (b"\xff\xfe\0\0".to_vec(), "UTF-32"),
         (b"\"caf\xe9\"".to_vec(), "legacy encoding"),
+        ([&[3, 0][..], &[0xb7; 16], b"{}"].concat(), "header of the Glue Schema Registry (skip its 18 bytes)"),
+        ([&[3, 5][..], &[0xb7; 16], &zlib(b"{}")].concat(), "skip its 18 bytes, then use `payload::decompress`"),
     ];
     for (bytes, cause) in table {
         assert_refused(payload::json::<Value>(&bytes), cause);

@@ -180,7 +180,7 @@ impl Opener {
         &self,
         shard: &Arc<Shard>,
         opening: ShardOpening,
-        (Step { place, .. }, plan): (&Step, ReaderPlan),
+        (Step { place, purpose, moved, .. }, plan): (&Step, ReaderPlan),
         placed: Option<place::Opened>,
     ) -> Reader {
         let awaited_until = plan.awaited_until.filter(|until| Instant::now() < *until);
@@ -193,6 +193,8 @@ impl Opener {
         reader.quiet_until(plan.quiet_until);
         if must_ask {
             reader = reader.after_sink(plan.sink);
+        } else if *purpose == Purpose::Resume && moved.is_none() {
+            reader.resumes_earlier_start();
         }
         if let Some(placed) = placed {
             reader = reader.at(placed.place);

@@ -114,7 +114,7 @@ pub(crate) enum Action {
     HandOver(Lease, Arc<str>),
     Forget(ShardId),
     Report(Option<ShardId>, KinesisError),
-    /// The error about a shard that its unreadable row holds back, if there is one.
+    /// The error about a shard that its lease row holds back, if there is one.
     HeldBack(Option<KinesisError>),
     Fail(KinesisError),
     Gauges(FleetGauges),

@@ -42,18 +42,10 @@ impl UnreadableRows {
     }
 
     /// An error for each row that is malformed, when it appears and every few minutes.
-    pub(super) fn reports(&mut self, Scene { identity, stream, table, local, .. }: Scene<'_>) -> Vec<Action> {
-        let error_of = |row: &UnreadableLease| KinesisError::Store {
-            stream: Arc::clone(&identity.stream),
-            shard: Some(row.key.shard.clone()),
-            action: "reading the row of the lease",
-            source: row.error.clone(),
-        };
-        let is_held_back =
-            |row: &&UnreadableLease| stream.shards.has(&row.key.shard) && !local.of(&row.key.shard).can_move();
-        let mut actions = vec![Action::HeldBack(table.unreadable.iter().find(is_held_back).map(error_of))];
+    pub(super) fn reports(&mut self, Scene { identity, table, .. }: Scene<'_>) -> Vec<Action> {
+        let mut actions = Vec::new();
         for row in self.due_reports(&table.unreadable, table.read_at) {
-            let (shard, error) = (&row.key.shard, error_of(row));
+            let (shard, error) = (&row.key.shard, error_of(&identity.stream, row));
             tracing::error!(
                 %shard, error = %Chain(&error),
                 "the shard is held back, and its children wait: its lease row is malformed"
@@ -61,6 +53,22 @@ impl UnreadableRows {
             actions.push(Action::Report(Some(shard.clone()), error));
         }
         actions
+    }
+}
+
+/// The error about a shard that its unreadable row holds back.
+pub(super) fn held_back(Scene { identity, stream, table, local, .. }: Scene<'_>) -> Option<KinesisError> {
+    let is_held_back =
+        |row: &&UnreadableLease| stream.shards.has(&row.key.shard) && !local.of(&row.key.shard).can_move();
+    table.unreadable.iter().find(is_held_back).map(|row| error_of(&identity.stream, row))
+}
+
+fn error_of(stream: &Arc<str>, row: &UnreadableLease) -> KinesisError {
+    KinesisError::Store {
+        stream: Arc::clone(stream),
+        shard: Some(row.key.shard.clone()),
+        action: "reading the row of the lease",
+        source: row.error.clone(),
     }
 }
 

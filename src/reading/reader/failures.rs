@@ -2,24 +2,26 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use tokio::time::{Duration, Instant};
+use tokio::time::{Duration, Instant, timeout};
 
-use super::{Cursor, ReadStep, Reader};
+use super::{CheckpointLoss, Cursor, ReadStep, Reader};
 use crate::{
     error::{
         KinesisError,
         chain::Chain,
         service::{Action, FailureKind, ServiceFailure},
     },
+    kinesis::Records,
     position::Origin,
     reading::{
+        expired_position::{Continuity, ExpiredPosition, PageTimes},
         giving_up::{AfterFailure, Surroundings},
         pacing::ReadOutcome,
         quiet::QuietStretch,
     },
     state::{service::retention::Unavailable, shard::Exit},
     status::warnings::{Cause, log_failure},
-    types::id::SequenceNumber,
+    types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
     util::backoff::doubled,
 };
 
@@ -28,6 +30,9 @@ const EXPIRED_IN_SILENCE: u32 = 2;
 
 /// The pauses between iterators that expire in a row: the first, and the longest.
 const EXPIRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+
+/// Kinesis keeps records for at least a day.
+const SHORTEST_RETENTION: Duration = Duration::from_hours(24);
 
 impl Reader {
     /// Handles a failed call. The pace decides how long to pause.
@@ -141,7 +146,9 @@ impl Reader {
 
     /// Continues at the oldest available record, and reports that the checkpoint is lost.
     pub(super) fn lose_checkpoint(&mut self, source: Option<ServiceFailure>) {
-        let Some(checkpoint) = self.resume.record().cloned() else { return };
+        let time = || self.resume.as_checkpoint().to_string().into();
+        let checkpoint = self.resume.record().cloned().unwrap_or_else(time);
+        self.expired_position = ExpiredPosition::default();
         self.cursor = Cursor::Lost;
         (self.resume, self.quiet) = (Origin::Horizon, QuietStretch::default());
         self.last_subscription.continuation = None;
@@ -149,9 +156,52 @@ impl Reader {
         let (stream, shard) = (Arc::clone(&self.context.stream), self.shard.id.clone());
         let lost = KinesisError::CheckpointLost { stream, shard, checkpoint, source };
         tracing::error!(error = %Chain(&lost), "a checkpoint is lost");
-        self.shard.report(lost);
+        self.loss = CheckpointLoss::Unreported(Box::new(lost));
         // It may be the checkpoint of a deleted stream of the same name.
         self.context.wakeups.check_stream_now();
+    }
+
+    /// Yields the loss of the checkpoint once the lease row no longer has it, so that a program which ends at the error
+    /// gets on at its next start.
+    pub(super) async fn report_loss(&mut self) {
+        let CheckpointLoss::Unreported(lost) = &self.loss else { return };
+        _ = timeout(self.context.settings.renew_interval, self.shard.restart_is_stored(self.opening.generation)).await;
+        self.shard.report(KinesisError::clone(lost));
+        self.loss = CheckpointLoss::Reported;
+    }
+
+    /// Whether a page continues where the reader was (H7). If not, the page is void, and the shard is opened again.
+    pub(super) async fn check_continuity(&mut self, records: &Records) -> bool {
+        let context = Arc::clone(&self.context);
+        let now = context.service_clock.at_least(Instant::now());
+        let (Some(now), Some(&Some(at_start))) = (now, context.retention.at_start.get()) else { return true };
+        let page = PageTimes { records, now };
+        let judge = |retention: Duration| {
+            self.expired_position.judge(&self.resume, page, i64::try_from(retention.as_millis()).unwrap_or(i64::MAX))
+        };
+        // The retention may have changed since the start. It is read only if the shortest one would show a loss.
+        let mut continuity = judge(at_start.min(SHORTEST_RETENTION));
+        if continuity != Continuity::NoSignOfLoss || judge(at_start) != Continuity::NoSignOfLoss {
+            let retention = context.retention.read(&*context.service, &context.stream).await;
+            continuity = judge(retention.ok().flatten().unwrap_or(at_start));
+        }
+        match continuity {
+            Continuity::NoSignOfLoss => {
+                self.expired_position.pass(page);
+                return true;
+            }
+            Continuity::InDoubt(record) => {
+                if let Origin::After(_) = self.resume {
+                    self.resume = Origin::At(ExtendedSequenceNumber::new(record.clone(), u64::MAX));
+                }
+                self.expired_position.doubt(record);
+                self.cursor = Cursor::Lost;
+                self.quiet = QuietStretch::default();
+                self.last_subscription.continuation = None;
+            }
+            Continuity::Lost => self.lose_checkpoint(None),
+        }
+        false
     }
 
     /// Checks after an empty response whether the position leads nowhere (R8). Every position is suspect until a record

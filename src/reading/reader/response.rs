@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use tokio::time::{Duration, Instant, timeout};
 
-use super::{Cursor, LATE_AFTER, ReadStep, Reader};
+use super::{CheckpointLoss, Cursor, LATE_AFTER, ReadStep, Reader};
 use crate::{
     budget::{Grant, RECORD_OVERHEAD},
     config::settings::Aggregates,
@@ -22,7 +22,7 @@ use crate::{
     },
     state::{
         page::{HeldBytes, Page},
-        shard::GenerationOver,
+        shard::{GenerationOver, ShardCounts},
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
 };
@@ -52,6 +52,13 @@ impl Arrival {
 impl Reader {
     /// Takes up what arrived. The grant is for its records.
     pub(super) async fn received(&mut self, arrival: Arrival, grant: Option<Grant>) -> ReadStep {
+        if !arrival.records.is_empty() && !self.check_continuity(&arrival.records).await {
+            self.shard.count(ShardCounts::end_silence);
+            self.last_subscription.began = arrival.limit.is_none().then_some(arrival.asked_at);
+            let lag = Some(arrival.behind.unwrap_or_default());
+            self.read_done(arrival.limit, ReadOutcome::Page { bytes: arrival.records.bytes(), lag });
+            return ReadStep::Again;
+        }
         let (facts, Arrival { mut records, next, behind, limit, asked_at }) = self.cut_at_stop(arrival);
         let stop = self.context.stop.get();
         let (is_at_tip, has_read_all) = (facts.is_at_tip(), facts.has_read_all(stop));
@@ -124,6 +131,7 @@ impl Reader {
         // After the end of a shard, the records of that time are in its children.
         if let Some(time) = facts.shows.filter(|_| matches!(self.cursor, Cursor::At(_) | Cursor::Tip)) {
             self.shard.idle_at(self.opening.generation, time);
+            self.expired_position.at_tip(time);
         }
         let told = self.told.filter(|_| facts.fill == Fill::Empty);
         if let Some(until) = told.and_then(|told| self.quiet.found_empty(told)) {
@@ -190,7 +198,11 @@ impl Reader {
     async fn prepare(&mut self, first: SequenceNumber, settled: u64, count: usize) -> Result<(), GenerationOver> {
         self.shard.fetched(self.opening.generation, count)?;
         if !self.has_read {
-            let place = Checkpoint::before(&ExtendedSequenceNumber::new(first, settled));
+            // The oldest record is about to expire, and the next start would lose its checkpoint once more.
+            let place = match self.loss {
+                CheckpointLoss::None => Checkpoint::before(&ExtendedSequenceNumber::new(first, settled)),
+                CheckpointLoss::Unreported(_) | CheckpointLoss::Reported => Checkpoint::Since(0),
+            };
             self.shard.store_first(self.opening.generation, place).await?;
             self.has_read = true;
         }

@@ -25,6 +25,7 @@ use crate::{
         },
         start::Ancestry,
     },
+    reading::expired_position::ExpiredPosition,
     state::{
         shard::ShardCounts,
         sink_calls::{SinkCalls, of_this_stream},
@@ -203,6 +204,11 @@ impl Reader {
             (Basis::Initial, None) if setup.kind == InitialKind::Relative => {}
             (Basis::Initial, _) => self.resume = initial.clone(),
             _ => (self.resume, self.forecast) = (place.origin(), Forecast::Unknown),
+        }
+        // The quiet mark of the row says nothing about another place.
+        self.expired_position = ExpiredPosition::default();
+        if *basis != Basis::Initial && records.marks.moved.is_none() {
+            self.resumes_earlier_start();
         }
         self.quiet_until(records.marks.quiet_until.filter(|_| records.row == Some(place)));
         let (origin, position) = (self.resume.clone(), records.sink.position.clone());

@@ -17,6 +17,7 @@ use crate::{
     types::commit::Commit,
 };
 
+mod expiry;
 mod retention;
 
 const DAY: Duration = Duration::from_hours(24);
@@ -277,7 +278,7 @@ async fn a_reader_whose_last_record_is_trimmed_while_it_does_not_read_restarts_a
 
 // H7
 #[tokio::test(start_paused = true)]
-async fn a_checkpoint_that_lands_at_the_oldest_kept_record_is_not_reported() {
+async fn a_checkpoint_that_lands_at_a_young_record_is_not_reported() {
     let harness = half_read().await;
     harness.kinesis.keeps(DAY, OnTrimmed::Land);
     harness.kinesis.trim("a", 4);

@@ -7,7 +7,9 @@ use crate::{
     error::{ErrorClass, KinesisError, service::FailureKind},
     position::KinesisPosition,
     simulation::model::{
-        harness::{Harness, horizon, item, latest, millis, name, names, next, range, seconds, take, within},
+        harness::{
+            CapturedLogs, Harness, horizon, item, latest, millis, name, names, next, range, seconds, take, within,
+        },
         script::Rule,
         scripted_service::ServiceOp,
     },
@@ -254,4 +256,29 @@ async fn an_instance_without_a_shard_learns_of_a_recreated_stream_from_the_rows(
     harness.kinesis.put("a", 1);
     assert_eq!(settle(&mut standby, 1).await, (vec!["a'3".to_owned()], [0, 0, 0]));
     assert_eq!(harness.owner("a").await, "standby");
+}
+
+// H7
+#[tokio::test(start_paused = true)]
+async fn a_stream_whose_leases_are_held_for_its_namesake_is_not_healthy() {
+    for starts_first in [0, 1] {
+        let table = crate::MemoryLeaseStore::new();
+        let regions = [Harness::on(&["a"], table.clone()), Harness::on(&["a"], table)];
+        sleep(seconds(60)).await;
+        regions[1].kinesis.recreate(&["a"]);
+        let logs = CapturedLogs::new();
+        let reading = regions[starts_first].instance("first").subscribe(horizon()).await;
+        let waiting = regions[1 - starts_first].instance("second").subscribe(horizon()).await;
+        sleep(seconds(30)).await;
+        let health = waiting.stats().health().to_string();
+        assert!(reading.stats().health().is_ok() && health.starts_with("denied") && health.contains("ARN"), "{health}");
+        let errors = logs.with("ERROR");
+        assert!(
+            errors.len() == 2 && errors.iter().all(|line| line.contains("region") && line.contains("ARN")),
+            "{errors:?}"
+        );
+        reading.close().await;
+        sleep(seconds(30)).await;
+        assert!(waiting.stats().health().is_ok());
+    }
 }

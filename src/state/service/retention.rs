@@ -27,7 +27,11 @@ type Response = Result<Option<Duration>, Unavailable>;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Retention(Mutex<Option<(Instant, Response)>>);
+pub(crate) struct Retention {
+    last: Mutex<Option<(Instant, Response)>>,
+    /// What the service said when the subscription started.
+    pub(crate) at_start: std::sync::OnceLock<Option<Duration>>,
+}
 
 impl Retention {
     /// The retention, at most half a minute old. None if the service does not tell.
@@ -36,7 +40,7 @@ impl Retention {
     ///
     /// Cancel safe: the next caller makes the call again.
     pub(crate) async fn read(&self, service: &dyn Service, stream: &str) -> Response {
-        let mut last = self.0.lock().await;
+        let mut last = self.last.lock().await;
         if let Some((at, response)) = *last
             && Instant::now() < at + if response.is_ok() { LIFETIME } else { PAUSE }
         {

@@ -193,6 +193,7 @@ impl LeaseTerm {
             self.checkpointer.owe_move(self.move_to(place.clone(), tracker.generation()));
         }
         self.checkpointer.begin_at(place, self.read(tracker));
+        self.progress.change(|progress| progress.has_begun = self.checkpointer.has_begun());
     }
 
     /// The move with which this generation begins at this place.

@@ -96,6 +96,13 @@ impl Shard {
         });
     }
 
+    /// Waits until the lease row holds the place of a [`restart`](Self::restart), or the generation is over.
+    pub(crate) async fn restart_is_stored(&self, generation: u64) {
+        if let Some(progress) = self.write(|inner| inner.current(generation).map(|term| term.progress())) {
+            progress.wait_for(|stored| stored.has_begun.then_some(())).await;
+        }
+    }
+
     /// Notes until when no record follows those that were read (R14).
     pub(crate) fn quiet_until(&self, generation: u64, until: i64) {
         self.write(|inner| {

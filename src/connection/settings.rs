@@ -1,0 +1,36 @@
+//! The settings of a broker that belong to its connection. Clones share that, so only the first one's apply (L3).
+
+use std::time::Duration;
+
+use crate::{aws::config::Access, config::wire_format::WireFormat};
+
+/// See the module.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConnectionSettings {
+    /// These take precedence over the SDK's configuration.
+    pub(crate) access: Access,
+    pub(crate) call_timeout: Option<Duration>,
+    pub(crate) wire_format: Option<WireFormat>,
+}
+
+impl ConnectionSettings {
+    /// Warns of each setting that differs from those with which the connection was opened.
+    pub(crate) fn warn_if_ignored(&self, in_use: &Self) {
+        let differences = [
+            ("endpoint", self.access.endpoint != in_use.access.endpoint),
+            ("region", self.access.region != in_use.access.region),
+            ("test_credentials", self.access.test_credentials != in_use.access.test_credentials),
+            ("call_timeout", self.call_timeout != in_use.call_timeout),
+            ("wire_format", self.wire_format != in_use.wire_format),
+        ];
+        let names: Vec<_> = differences.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect();
+        if !names.is_empty() {
+            tracing::warn!(
+                settings = names.join(", "),
+                ?in_use,
+                "a clone of a broker cannot change these settings: it uses those of the clone that connected first. \
+                 Begin each connection with `KinesisBroker::new()` or `from_config`"
+            );
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Lease rows that a live instance holds for another stream of the same name, as in another region (H7).
+//!
+//! Nobody reads those shards of this stream. The instances of a stream that was created again hold such rows too, but
+//! only until they notice, or their leases expire.
+
+use tokio::time::Instant;
+
+use super::{scene::Scene, table::Holder};
+use crate::{
+    error::{KinesisError, chain::Chain},
+    lease::Lease,
+};
+
+/// The cause that looks like a recreated stream, and its cure.
+pub(super) const ADVICE: &str = "if streams of this name in several regions or accounts share the lease table, they \
+                                 overwrite each other's checkpoints: subscribe to each by its ARN";
+
+/// See the module.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Namesake {
+    #[default]
+    None,
+    SeenSince(Instant),
+    Reported,
+}
+
+impl Namesake {
+    /// Enters the rows. Returns the error for the health, once such a row has outlasted two times to live.
+    pub(super) fn enter(&mut self, Scene { stream, table, settings, .. }: Scene<'_>) -> Option<KinesisError> {
+        let is_of_namesake = |row: &&Lease| {
+            let shard = &row.key.shard;
+            !row.is_of_stream(stream.created) && stream.shards.has(shard) && table.holder(shard) == Holder::Peer
+        };
+        let Some(row) = table.rows().find(is_of_namesake) else {
+            *self = Self::None;
+            return None;
+        };
+        let owner = row.owner.as_deref().unwrap_or_default();
+        let problem = format!("{owner:?} holds shard {} for another stream of this name; {ADVICE}", row.key.shard);
+        let error = KinesisError::invalid("stream", problem);
+        match *self {
+            Self::None => *self = Self::SeenSince(table.read_at),
+            Self::SeenSince(since) if table.read_at >= since + 2 * settings.lease_ttl => {
+                tracing::error!(error = %Chain(&error), "the leases belong to another stream: shards are not read");
+                *self = Self::Reported;
+            }
+            Self::SeenSince(_) | Self::Reported => {}
+        }
+        matches!(self, Self::Reported).then_some(error)
+    }
+}
