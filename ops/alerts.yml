@@ -47,7 +47,7 @@ groups:
           sum by (stream, consumer) (
             kinesis_consumer_errors_total{class="loss"}
               unless kinesis_consumer_errors_total{class="loss"}
-                == last_over_time(kinesis_consumer_errors_total{class="loss"}[1d] offset 15m)
+                == last_over_time(kinesis_consumer_errors_total{class="loss"}[1h] offset 15m)
           ) > 0
         labels: { severity: page }
         annotations:
@@ -108,7 +108,7 @@ groups:
           sum by (stream, consumer) (
             kinesis_consumer_spent_total
               unless kinesis_consumer_spent_total
-                == last_over_time(kinesis_consumer_spent_total[1d] offset 15m)
+                == last_over_time(kinesis_consumer_spent_total[1h] offset 15m)
           ) > 0
         labels: { severity: ticket }
         annotations:
@@ -153,7 +153,7 @@ groups:
           sum by (stream, kind) (
             kinesis_producer_failed_total
               unless kinesis_producer_failed_total
-                == last_over_time(kinesis_producer_failed_total[1d] offset 15m)
+                == last_over_time(kinesis_producer_failed_total[1h] offset 15m)
           ) > 0
         labels: { severity: page }
         annotations:

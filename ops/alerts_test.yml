@@ -111,10 +111,17 @@ tests:
       - { series: 'kinesis_consumer_errors_total{stream="s", consumer="c", class="loss"}', values: '0 1x58 stale 1x120' }
       - { series: 'kinesis_consumer_spent_total{stream="s", consumer="c"}', values: '0 1x58 stale 1x120' }
       - { series: 'kinesis_producer_failed_total{stream="s", kind="refused"}', values: '0 1x58 stale 1x120' }
-      - { series: 'kinesis_producer_failed_total{stream="away", kind="refused"}', values: '0 1x58 stale _x90 1x30' }
+      - { series: 'kinesis_producer_failed_total{stream="away", kind="refused"}', values: '0 1x58 stale _x40 1x80' }
     promql_expr_test:
       - { expr: 'count(ALERTS)', eval_time: 5m, exp_samples: [{ labels: '{}', value: 4 }] }
       - { expr: 'max_over_time(ALERTS[150m])', eval_time: 175m }
+
+  - name: a restart, and as many failures as before
+    interval: 1m
+    input_series:
+      - { series: 'kinesis_producer_failed_total{stream="s", kind="refused"}', values: '1x60 stale _x120 1x10' }
+    promql_expr_test:
+      - { expr: 'count(ALERTS)', eval_time: 185m, exp_samples: [{ labels: '{}', value: 1 }] }
 
   - name: the last instance is gone
     interval: 1m

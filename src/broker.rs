@@ -497,6 +497,8 @@ impl ConnectedKinesisBroker {
     /// # }
     /// ```
     ///
+    /// With an HTTP connector of your own, credentials are not reloaded when S3 refuses them.
+    ///
     /// # Errors
     ///
     /// [`KinesisError::Invalid`] as for `s3_store`, and if the builder refuses its options.

@@ -8,7 +8,9 @@ use kinesis_stream::{Action, DeadLetter, ErrorClass, FailureKind, MemoryLeaseSto
 use tokio::{select, signal};
 
 use self::{fetch::Fetcher, journal::Journal, outlet::Outlet, run::Run};
-use crate::{access::Access, ending::Ending, log, output, position::Position, rejects::Rejects};
+use crate::{
+    access::Access, ending::Ending, log, output, position::Position, rejects::Rejects, stream::is_listing_denied,
+};
 
 mod fetch;
 mod journal;
@@ -117,14 +119,21 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     let description = calls.describe().await?;
     options.from.check_start("--from", description.clock.at_most())?;
     options.from.check_before(&options.until, description.clock.at_most())?;
-    if options.from.names_record() && calls.shards().await?.len() > 1 {
+    // `subscribe` would wait half a minute for a listing that is denied.
+    let shards = match calls.shards().await {
+        Err(error) if is_listing_denied(&error) => return Err(error.context(needs(Action::ListShards, name))),
+        // The subscription retries any other failure.
+        Err(_) if !options.from.names_record() && !options.until.names_record() => Vec::new(),
+        listed => listed?,
+    };
+    if options.from.names_record() && shards.len() > 1 {
         let problem = "--from names a record, which would leave out the letters of the other shards: give a time";
         return Err(Ending::Usage(problem.to_owned()).into());
     }
     for end in [&options.from, &options.until] {
         end.note_zone();
         if end.names_record() {
-            end.find_record(&calls, &calls.shards().await?).await?;
+            end.find_record(&calls, &shards).await?;
         }
     }
     let path = options.state.clone().map_or_else(|| journal::default_path(name_of(name)), Ok)?;
@@ -139,12 +148,13 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     let (tally, ended) = run.finish();
     broker.shutdown().await;
     tally.note_other_consumers(&options.filter.given_up_by);
-    if read.is_err() && tally.is_empty() {
+    let ended = read.and(ended);
+    if ended.is_err() && tally.is_empty() {
         // The summary would say that there is nothing to publish.
-        return read;
+        return ended;
     }
     let printed = tally.print(options.apply.then_some(&path), json);
-    read.and(ended)?;
+    ended?;
     tally.check(options.apply)?;
     Ok(printed?)
 }
@@ -202,9 +212,7 @@ fn ends_the_run(error: &KinesisError, has_letters: bool) -> bool {
 /// The call that was denied, and its stream.
 fn denial(error: &KinesisError) -> Option<(Action, &str)> {
     match error {
-        KinesisError::List { stream, source, .. } | KinesisError::Read { stream, source, .. }
-            if source.kind() == FailureKind::Denied =>
-        {
+        KinesisError::Read { stream, source, .. } if source.kind() == FailureKind::Denied => {
             Some((source.action(), stream))
         }
         _ => None,
@@ -214,5 +222,9 @@ fn denial(error: &KinesisError) -> Option<(Action, &str)> {
 fn explained(error: KinesisError) -> anyhow::Error {
     let Some((action, stream)) = denial(&error) else { return error.into() };
     let cause = error.source().map(ToString::to_string).unwrap_or_default();
-    anyhow!("redrive needs the permission {action} on {stream}, and kms:Decrypt for a customer key: {cause}")
+    anyhow!("{}, and kms:Decrypt for a customer key: {cause}", needs(action, stream))
+}
+
+fn needs(action: Action, stream: &str) -> String {
+    format!("redrive needs the permission {action} on {stream}")
 }

@@ -16,6 +16,7 @@ use aws_sdk_kinesis::{
         describe_stream_summary::DescribeStreamSummaryError,
         get_records::{GetRecordsError, GetRecordsOutput},
         get_shard_iterator::GetShardIteratorError,
+        list_shards::ListShardsError,
     },
     primitives::{DateTime, DateTimeFormat},
     types::{self, RecordDistributionStrategy, ShardIteratorType},
@@ -270,6 +271,11 @@ fn is_throttled(error: &anyhow::Error) -> bool {
 pub(crate) fn is_missing(error: &anyhow::Error) -> bool {
     let failed = error.downcast_ref::<SdkError<DescribeStreamSummaryError>>();
     failed.and_then(ProvideErrorMetadata::code) == Some("ResourceNotFoundException")
+}
+
+pub(crate) fn is_listing_denied(error: &anyhow::Error) -> bool {
+    let failed = error.downcast_ref::<SdkError<ListShardsError>>();
+    failed.and_then(ProvideErrorMetadata::code) == Some("AccessDeniedException")
 }
 
 /// Whether the service refuses the place of an iterator, or does not know its shard.

@@ -2,18 +2,19 @@
 
 use std::{io, sync::Arc};
 
-use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider};
+use aws_credential_types::provider::ProvideCredentials;
 use aws_types::SdkConfig;
 use object_store::{
-    CredentialProvider,
+    ClientOptions, CredentialProvider,
     aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum},
+    client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector},
 };
 
 use super::error::CREDENTIALS;
 use crate::{
     aws::{
         config::{self, Access},
-        credentials,
+        credentials::{self, BackgroundCredentials},
     },
     error::{KinesisError, chain::Chain},
 };
@@ -40,9 +41,11 @@ pub(crate) fn store(
         return Err(KinesisError::invalid("bucket", problem));
     }
     let region = sdk.region().map(ToString::to_string).unwrap_or_default();
-    let provider = credentials::in_background(sdk).0.credentials_provider().ok_or(KinesisError::NotConnected)?;
-    let mut builder =
-        AmazonS3Builder::new().with_bucket_name(bucket).with_credentials(Arc::new(SdkCredentials(provider)));
+    let provider = credentials::in_background(sdk).1.ok_or(KinesisError::NotConnected)?;
+    let mut builder = AmazonS3Builder::new()
+        .with_bucket_name(bucket)
+        .with_credentials(Arc::new(SdkCredentials(provider.clone())))
+        .with_http_connector(SdkCredentials(provider));
     if let Some(endpoint) = config::service_endpoint(sdk, "S3").or_else(|| sdk.endpoint_url().map(String::from)) {
         config::check_endpoint(&endpoint)?;
         builder = builder.with_allow_http(endpoint.starts_with("http:")).with_endpoint(endpoint);
@@ -71,7 +74,7 @@ fn special_host(region: &str, is_fips: bool, is_dual_stack: bool) -> Option<Stri
 }
 
 #[derive(Debug)]
-struct SdkCredentials(SharedCredentialsProvider);
+struct SdkCredentials(BackgroundCredentials);
 
 #[async_trait::async_trait]
 impl CredentialProvider for SdkCredentials {
@@ -87,6 +90,32 @@ impl CredentialProvider for SdkCredentials {
             secret_key: keys.secret_access_key().into(),
             token: keys.session_token().map(String::from),
         }))
+    }
+}
+
+impl HttpConnector for SdkCredentials {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let client = ReqwestConnector::default().connect(options)?;
+        Ok(HttpClient::new(RefusalWatch { client, credentials: self.0.clone() }))
+    }
+}
+
+/// Has the credentials loaded again when S3 may have refused them. `object_store` does not tell its provider of that.
+#[derive(Debug)]
+struct RefusalWatch {
+    client: HttpClient,
+    credentials: BackgroundCredentials,
+}
+
+#[async_trait::async_trait]
+impl HttpService for RefusalWatch {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let response = self.client.execute(request).await?;
+        // An expired token has the status 400, and a response to HEAD has no body that could tell more.
+        if matches!(response.status().as_u16(), 400 | 401 | 403) {
+            self.credentials.refused();
+        }
+        Ok(response)
     }
 }
 

@@ -62,7 +62,7 @@ pub(crate) fn redelivery_pause(acker: &Acker) -> Duration {
 /// What decides who sends the records of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SourceFacts {
-    pub(crate) tenure: Tenure,
+    pub(crate) validity: LeaseValidity,
     pub(crate) course: ReadCourse,
     pub(crate) next_start: NextStart,
     /// Whether a nacked record comes again in this generation.
@@ -71,7 +71,7 @@ pub(crate) struct SourceFacts {
 
 /// What has become of the lease under which the records were delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tenure {
+pub(crate) enum LeaseValidity {
     Held,
     /// Another instance may have taken the lease, or a renewal may still succeed (E3).
     Expired,
@@ -165,11 +165,11 @@ impl SourceLease {
         let lifecycle = &context.lifecycle;
         // The course is read last, so that a lease which a close has released does not seem to be handed over.
         let redelivers = shard.assignment(self.generation).redelivers();
-        let tenure = match shard.view().held_until(self.epoch) {
-            Some(_) if !lifecycle.can_settle() => Tenure::Over,
-            Some(until) if now < until => Tenure::Held,
-            Some(_) => Tenure::Expired,
-            None => Tenure::Over,
+        let validity = match shard.view().held_until(self.epoch) {
+            Some(_) if !lifecycle.can_settle() => LeaseValidity::Over,
+            Some(until) if now < until => LeaseValidity::Held,
+            Some(_) => LeaseValidity::Expired,
+            None => LeaseValidity::Over,
         };
         let course = match lifecycle.cause() {
             None => ReadCourse::Running,
@@ -185,6 +185,6 @@ impl SourceLease {
         } else {
             NextStart::AtCheckpoint
         };
-        Some(SourceFacts { tenure, course, next_start, redelivers })
+        Some(SourceFacts { validity, course, next_start, redelivers })
     }
 }

@@ -8,7 +8,7 @@
 //!            └─► given back unsent
 //! ```
 //!
-//! A `source` is one generation of one shard. `duty` has the rules, `failed_keys` the records that wait for a
+//! A `source` is one generation of one shard. `policy` has the rules, `failed_keys` the records that wait for a
 //! redelivery, and `successors` watches the leases that were released.
 //!
 //! **A record that is held back has no room in the sink,** because the redelivery for which it waits needs that room.
@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, mem};
 use tokio::time::{Duration, Instant};
 
 use self::{
-    duty::SendDuty,
+    policy::SendPolicy,
     source::{Clearance, Departures, RelaySource, place_of},
 };
 use crate::{
@@ -31,12 +31,12 @@ use crate::{
     },
 };
 
-mod duty;
 mod failed_keys;
+mod policy;
 mod source;
 mod successors;
 
-pub(super) use self::{duty::FeedState, successors::SuccessorSearch};
+pub(super) use self::{policy::FeedState, successors::SuccessorSearch};
 
 /// How old the last look at the leases may be when a request is built. A look takes a lock of each shard.
 const FRESH: Duration = Duration::from_millis(20);
@@ -122,7 +122,7 @@ impl Relays {
 
     /// Whether another reader sends this record, whatever becomes of it here.
     pub(super) fn is_superseded(&self, record: &SinkRecord) -> bool {
-        self.source_of(record).is_some_and(|source| source.duty == SendDuty::GiveBack)
+        self.source_of(record).is_some_and(|source| source.policy == SendPolicy::GiveBack)
     }
 
     /// Takes the records that were recalled.
@@ -146,10 +146,10 @@ impl Relays {
             // Without an acker in the sink, a look could drop the last reference to a subscription under the sink's
             // lock. The subscription may own a handle of the sink.
             if source.records > 0 {
-                let before = source.duty;
+                let before = source.policy;
                 source.feeding = source.feeding.max(feeding);
                 source.refresh(now);
-                self.needs_recall |= source.duty != before;
+                self.needs_recall |= source.policy != before;
                 source.release(&mut self.departures);
             } else if source.failed_keys.is_empty() || !source.lease.exists() || later_shard == Some(id.shard) {
                 unused.push(*id);
@@ -191,7 +191,7 @@ impl Relays {
         self.search = SearchState::Needless;
         for id in taken {
             if let Some(source) = self.sources.get_mut(id) {
-                source.duty = SendDuty::GiveBack;
+                source.policy = SendPolicy::GiveBack;
                 self.needs_recall = true;
             }
         }
@@ -200,7 +200,7 @@ impl Relays {
     /// Gives back all that is held back: the sender has ended.
     pub(super) fn abandon(&mut self) {
         for mut source in mem::take(&mut self.sources).into_values() {
-            source.duty = SendDuty::GiveBack;
+            source.policy = SendPolicy::GiveBack;
             source.release(&mut self.departures);
         }
     }
@@ -225,7 +225,7 @@ impl Relays {
 
     /// The sources whose records are sent without a lease, until another reader takes over.
     fn unclaimed(&self) -> impl Iterator<Item = (&SourceId, &RelaySource)> {
-        self.sources.iter().filter(|(_, source)| source.records > 0 && source.duty == SendDuty::SendUntilTaken)
+        self.sources.iter().filter(|(_, source)| source.records > 0 && source.policy == SendPolicy::SendUntilTaken)
     }
 }
 

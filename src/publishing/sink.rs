@@ -1,8 +1,8 @@
 //! [`PublishSink`]: the handle of a sink. It batches records, keeps order, retries, and reports every record's result.
 //!
 //! **A dropped sink keeps sending** until all records that it accepted are settled: it has accepted them, and
-//! deliveries depend on them. Only `relays` takes any back. Records that are dropped with their runtime settle as interrupted, and their ackers give
-//! the deliveries back, whatever a drop means for that subscription.
+//! deliveries depend on them. Only `relays` takes any back. Records that are dropped with their runtime settle as
+//! interrupted, and their ackers give the deliveries back, whatever a drop means for that subscription.
 //!
 //! **A failure is reported to the sink as well as to the acker.** A nack alone would retry a record that can never
 //! succeed, without an end. The error ends a `forward`, and the record is redelivered when the pipeline starts again. A

@@ -21,27 +21,38 @@ pub(super) enum Warning {
 impl Warning {
     /// Logs it once for a connection and a stream: each call of `publish_all` has a separate sink.
     pub(super) fn log(self, connection: &Connection, stream: &str) {
+        let topic = match self {
+            Self::BusyKeys => "busy keys",
+            Self::NoShardMap(_) => "no shard map",
+            Self::KeysIgnored => "keys ignored",
+            Self::LeftBehindFailure => "left behind",
+        };
+        if connection.is_first_warning(stream, topic) {
+            self.write(stream);
+        }
+    }
+
+    fn write(self, stream: &str) {
         match self {
-            Self::BusyKeys if connection.is_first_warning(stream, "busy keys") => tracing::warn!(
+            Self::BusyKeys => tracing::warn!(
                 "a busy partition key limits publishing: to keep their order, its records go out one per round trip; \
                  to lift that, set `PublishTo::aggregate()` (feature `kpl`) or \
                  `PublishTo::order(PublishOrder::Relaxed)`, or use more keys"
             ),
-            Self::NoShardMap(failure) if connection.is_first_warning(stream, "no shard map") => tracing::warn!(
+            Self::NoShardMap(failure) => tracing::warn!(
                 error = failure.as_ref().map(|failure| tracing::field::display(Chain(failure))),
                 "records of different keys are not aggregated: the sink needs `kinesis:ListShards` to show the open \
                  shards, and keeps listing them"
             ),
-            Self::KeysIgnored if connection.is_first_warning(stream, "keys ignored") => tracing::warn!(
+            Self::KeysIgnored => tracing::warn!(
                 "records are not aggregated: the stream ignores partition keys (record distribution strategy AUTO), \
                  so the KCL would drop aggregates"
             ),
-            Self::LeftBehindFailure if connection.is_first_warning(stream, "left behind") => tracing::warn!(
+            Self::LeftBehindFailure => tracing::warn!(
                 %stream,
                 "relayed records are left behind a failed record of their key: they stay unsettled, and are published \
                  after that record, if need be by the next start"
             ),
-            _ => {}
         }
     }
 }

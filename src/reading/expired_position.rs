@@ -18,14 +18,14 @@ const NEARLY: i64 = 12;
 /// Arrival times are approximate, and the service tells its time in seconds.
 const TOLERANCE: i64 = 2_000;
 
-/// A reader that was never further than this from the end of the retention has begun at the oldest record. Records
-/// expire beside it until it has gained some ground, and they were never promised to it.
+/// A record that expires within this time is at the edge of the retention.
 const EDGE: i64 = 600_000;
 
 /// What matters of a page that has records.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageTimes<'a> {
     pub(crate) records: &'a Records,
+    pub(crate) is_at_tip: bool,
     pub(crate) now: i64,
 }
 
@@ -43,8 +43,9 @@ pub(crate) enum Continuity {
 pub(crate) struct ExpiredPosition {
     /// Until when all records are known to be read. None at a checkpoint, which has no time, and at a new start.
     read_until: Option<i64>,
-    /// The least age that `read_until` has had.
-    least_age: Option<i64>,
+    /// When the reader began, or last found that a doubt was wrong, and the age of its position then. Records expire
+    /// beside a reader that begins at the edge until it has gained some ground, so it has a while for that.
+    began: Option<(i64, i64)>,
     /// The record for which the shard was opened again.
     doubted: Option<SequenceNumber>,
 }
@@ -53,14 +54,17 @@ impl ExpiredPosition {
     /// Notes that nothing was left to read at this time.
     pub(crate) fn at_tip(&mut self, time: i64) {
         self.read_until = self.read_until.max(Some(time));
-        self.least_age = Some(0);
+        self.began = Some((time, 0));
     }
 
     /// Notes a page that is delivered.
-    pub(crate) fn pass(&mut self, PageTimes { records, now }: PageTimes<'_>) {
+    pub(crate) fn pass(&mut self, PageTimes { records, now, .. }: PageTimes<'_>) {
         self.read_until = self.read_until.max(records.positions().next_back().and_then(|(_, arrived_at)| arrived_at));
-        let age = self.read_until.map(|until| now.saturating_sub(until));
-        self.least_age = self.least_age.into_iter().chain(age).min();
+        let is_refuted =
+            self.doubted.as_ref().is_some_and(|doubted| records.sequence_number(0) == Some(doubted.as_str()));
+        if self.began.is_none() || is_refuted {
+            self.began = self.read_until.map(|until| (now, now.saturating_sub(until)));
+        }
     }
 
     pub(crate) fn doubt(&mut self, record: SequenceNumber) {
@@ -74,14 +78,19 @@ impl ExpiredPosition {
         let margin = retention / NEARLY;
         let may_have_expired = match self.read_until {
             Some(until) => {
-                let is_at_edge = self.least_age.is_some_and(|age| age > retention - EDGE);
+                let is_at_edge =
+                    self.began.is_some_and(|(at, age)| age > retention - EDGE && page.now < at.saturating_add(margin));
                 let usual_jump = if is_at_edge { margin } else { TOLERANCE };
                 until.saturating_add(TOLERANCE) < horizon && arrived_at.saturating_sub(until) > usual_jump
             }
             None => resume.record().is_some(),
         };
         let from_horizon = arrived_at.saturating_sub(horizon);
-        if !may_have_expired || from_horizon > margin.max(longest_gap(page.records)) {
+        if !may_have_expired || from_horizon > margin {
+            return Continuity::NoSignOfLoss;
+        }
+        // A checkpoint has no time, so the consumer may have been away for less than the retention, as a daily job is.
+        if self.read_until.is_none() && from_horizon > usual_pause(page).max(EDGE) {
             return Continuity::NoSignOfLoss;
         }
         match (resume.record(), resume) {
@@ -96,10 +105,15 @@ impl ExpiredPosition {
     }
 }
 
-/// The longest time between two records of a page. A shard with such gaps is not quiet for having one more.
-fn longest_gap(records: &Records) -> i64 {
-    let times = || records.positions().filter_map(|(_, arrived_at)| arrived_at);
-    times().zip(times().skip(1)).map(|(earlier, later)| later.saturating_sub(earlier)).max().unwrap_or(0)
+/// The longest time without a record that would be no pause in the traffic of this page.
+fn usual_pause(page: PageTimes<'_>) -> i64 {
+    let times = || page.records.positions().filter_map(|(_, arrived_at)| arrived_at);
+    let longest_gap = times().zip(times().skip(1)).map(|(earlier, later)| later.saturating_sub(earlier)).max();
+    match longest_gap {
+        Some(gap) => gap.saturating_mul(2),
+        None if page.is_at_tip => 0,
+        None => i64::MAX,
+    }
 }
 
 #[cfg(test)]
@@ -119,11 +133,14 @@ mod tests {
         // The position, the age of the last look at the tip, the ages of the records from "7" on, and the verdict. All
         // ages are in hours, of which 24 are kept. The shard was opened again for the record "2".
         let table = [
-            (at("1"), None, &[23][..], InDoubt("1".into())),
-            (at("2"), None, &[23], Lost),
+            (at("1"), None, &[24][..], InDoubt("1".into())),
+            (at("2"), None, &[23, 22], Lost),
+            (at("2"), None, &[23], NoSignOfLoss),
+            (at("2"), None, &[23, 23], NoSignOfLoss),
+            (at("2"), Some(30), &[23, 23], Lost),
             (at("7"), None, &[24], NoSignOfLoss),
             (at("2"), None, &[19, 18], NoSignOfLoss),
-            (at("2"), None, &[19, 13], Lost),
+            (at("2"), None, &[13, 1], NoSignOfLoss),
             (at("2"), Some(24), &[23], NoSignOfLoss),
             (Origin::After("1".into()), Some(30), &[23], InDoubt("1".into())),
             (Origin::After("2".into()), Some(30), &[23], NoSignOfLoss),
@@ -144,7 +161,7 @@ mod tests {
                 arrived_at: Some(-age * HOUR),
             };
             let records = Records::sharing_data(&(7..).zip(ages).map(record).collect::<Vec<_>>()).unwrap();
-            let judged = position.judge(&resume, PageTimes { records: &records, now: 0 }, 24 * HOUR);
+            let judged = position.judge(&resume, PageTimes { records: &records, is_at_tip: true, now: 0 }, 24 * HOUR);
             assert_eq!(judged, verdict, "{resume:?} {tip:?} {ages:?}");
         }
     }

@@ -147,3 +147,31 @@ async fn the_store_of_a_broker_has_the_keys_and_the_region_of_its_profile() {
     let scopes = server.bucket().scopes.clone();
     assert!(scopes.iter().all(|scope| scope.starts_with("testdev/") && scope.contains("/eu-west-3/s3/")), "{scopes:?}");
 }
+
+#[tokio::test]
+async fn an_archive_goes_on_with_the_keys_that_have_replaced_expired_ones() {
+    const FILE: &str = "AWS_SHARED_CREDENTIALS_FILE";
+    if !crate::is_child() {
+        let file = env::temp_dir().join(unique("keys"));
+        let environment = [(FILE, file.to_str().unwrap()), ("AWS_EC2_METADATA_DISABLED", "true")];
+        crate::in_own_process("s3::an_archive_goes_on_with_the_keys_that_have_replaced_expired_ones", &environment)
+            .await;
+        return fs::remove_file(file).unwrap();
+    }
+    let write_key = |key| {
+        let keys = format!("[default]\naws_access_key_id={key}\naws_secret_access_key=test");
+        fs::write(env::var(FILE).unwrap(), keys).unwrap();
+    };
+    write_key("old");
+    let kinesis = Emulator::start();
+    let server = S3Server::start().await;
+    let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").connect().await.unwrap();
+    let store = broker.s3_store_with(BUCKET, |builder| builder.with_allow_http(true).with_endpoint(&server.endpoint));
+    let archive = Archive::new(store.unwrap(), "");
+    let records = broker.subscribe(archive.resume(numbers(&kinesis).await)).await.unwrap();
+    write_key("new");
+    server.bucket().expired_key = Some("old");
+    write(&archive, records).await.unwrap();
+    assert_holds_all(&server);
+    assert!(server.bucket().scopes.iter().any(|scope| scope.starts_with("old/")));
+}

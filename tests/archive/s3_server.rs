@@ -25,6 +25,8 @@ pub(crate) struct Bucket {
     pub(crate) false_copies: VecDeque<&'static str>,
     /// The status and the code of every response.
     pub(crate) refusal: Option<(StatusCode, &'static str)>,
+    /// The access key that has expired.
+    pub(crate) expired_key: Option<&'static str>,
     /// Each put needs this header.
     pub(crate) demands: Option<&'static str>,
     /// The scopes of the signatures, as in `KEY/DAY/REGION/s3/aws4_request`.
@@ -75,6 +77,9 @@ async fn respond(
     bucket.scopes.insert(header("authorization").unwrap().split(['=', ',']).nth(1).unwrap().into());
     if let Some((status, code)) = bucket.refusal {
         return error(status, code);
+    }
+    if bucket.expired_key.is_some_and(|key| header("authorization").unwrap().contains(&format!("Credential={key}/"))) {
+        return error(StatusCode::BAD_REQUEST, "ExpiredToken");
     }
     let found =
         |content| ([("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")], content).into_response();

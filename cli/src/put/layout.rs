@@ -67,22 +67,22 @@ fn is_json(head: &[u8]) -> bool {
     }
 }
 
-/// Whether the first line has several objects and nothing else, as Firehose writes them. Its last one may be cut off.
-/// A tab between objects separates columns.
+/// Whether the text begins with objects that have no line break between them, as Firehose writes them. Whatever is
+/// malformed among them is then named, where a line would hide it. A tab between objects separates columns.
 fn has_joined_objects(head: &[u8]) -> bool {
-    let mut rest = head.trim_ascii_start().split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
-    let mut objects = 0;
-    while rest.starts_with(b"{") {
-        objects += 1;
-        let mut values = Deserializer::from_slice(rest).into_iter::<IgnoredAny>();
-        if !matches!(values.next(), Some(Ok(_))) {
-            // `--format json` names a malformed object, where a line would hide it among the others.
-            return objects > 2 || objects == 2 && is_unfinished(rest);
-        }
-        rest = &rest[values.byte_offset()..];
-        rest = &rest[rest.iter().take_while(|byte| **byte == b' ').count()..];
+    let line = head.trim_ascii_start().split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
+    match after_object(line) {
+        Some([b'{', ..]) => true,
+        // A line of a log may have two objects before its text.
+        Some([b' ', rest @ ..]) => after_object(rest).is_some_and(|rest| matches!(rest.trim_ascii(), [] | [b'{', ..])),
+        _ => false,
     }
-    objects > 1 && rest.trim_ascii().is_empty()
+}
+
+/// What follows the object with which the text begins.
+fn after_object(text: &[u8]) -> Option<&[u8]> {
+    let mut values = Deserializer::from_slice(text).into_iter::<IgnoredAny>();
+    (text.starts_with(b"{") && values.next()?.is_ok()).then(|| &text[values.byte_offset()..])
 }
 
 /// Whether this is the beginning of an array or an object.
@@ -147,6 +147,8 @@ mod tests {
             ("{\"a\":1}{\"a\":2}\n{\"a\":3}\n", Ok(Layout::Json)),
             ("{\"key\":1}\t{\"a\":2}\n", Ok(Layout::Lines)),
             ("{\"a\":1} {\"b\":2} done\n", Ok(Layout::Lines)),
+            ("{}{}hello{}", Ok(Layout::Json)),
+            ("{}{oops}{}", Ok(Layout::Json)),
             ("[1][2]\n", Ok(Layout::Lines)),
             ("# a\nb\n", Ok(Layout::Lines)),
             ("# a\n{\"a\":1}\n{\"a\":2}\n", Ok(Layout::CommentedLines)),

@@ -80,10 +80,11 @@ async fn redrive_names_the_permission_that_it_lacks_to_read_the_letters() {
     for op in [Op::ListShards, Op::GetShardIterator, Op::GetRecords] {
         let site = Site::new(1).await;
         site.kinesis.put(STREAM, "key", letter(1, "key", "timed out")).await;
-        let _denial = site.kinesis.faults().on(op).fail(AwsError::ACCESS_DENIED);
+        let denial = site.kinesis.faults().on(op).fail(AwsError::ACCESS_DENIED);
         let state = env::temp_dir().join(unique("journal"));
         let ended = site.run(&format!("redrive --state \"{}\"", state.display())).await;
         assert_eq!(ended.out, "");
+        assert!(op != Op::ListShards || denial.hits() == 1);
         let said = ended.failed(1);
         assert!(said.contains(&format!("error: redrive needs the permission kinesis:{op:?} on orders")), "{said}");
     }

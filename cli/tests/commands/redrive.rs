@@ -10,6 +10,7 @@ use aws_smithy_types::base64;
 use kinesis_stream::DeadLetter;
 use kinesis_stream_testing::{AwsError, unique};
 use serde_json::json;
+#[cfg(unix)]
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::{served::Served, *};

@@ -13,7 +13,7 @@ use crate::{
 
 /// The cause that looks like a recreated stream, and its cure.
 pub(super) const ADVICE: &str = "if streams of this name in several regions or accounts share the lease table, they \
-                                 overwrite each other's checkpoints: subscribe to each by its ARN";
+                                 overwrite each other's checkpoints: subscribe to all but one by their ARNs";
 
 /// See the module.
 #[derive(Clone, Copy, Debug, Default)]

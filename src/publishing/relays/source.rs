@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
 
 use super::{
-    duty::{BehindFailure, FeedState, SendDuty, behind_failure, send_duty},
     failed_keys::{FailedKeys, FailureAhead},
+    policy::{BehindFailure, FeedState, SendPolicy, behind_failure, send_policy},
 };
 use crate::{
     delivery::relayed::{NextStart, SourceLease, SourcePlace},
@@ -35,7 +35,7 @@ pub(super) enum Clearance {
 #[derive(Debug)]
 pub(super) struct RelaySource {
     pub(super) lease: SourceLease,
-    pub(super) duty: SendDuty,
+    pub(super) policy: SendPolicy,
     behind_failure: BehindFailure,
     /// Whether the next start reads the unsettled records again.
     pub(super) is_resumed: bool,
@@ -55,7 +55,7 @@ impl RelaySource {
     pub(super) fn new(lease: SourceLease) -> Self {
         Self {
             lease,
-            duty: SendDuty::Send,
+            policy: SendPolicy::Send,
             behind_failure: BehindFailure::Wait,
             is_resumed: false,
             records: 0,
@@ -72,9 +72,9 @@ impl RelaySource {
     }
 
     pub(super) fn clearance(&self, record: &SinkRecord) -> Clearance {
-        match self.duty {
-            SendDuty::GiveBack => return Clearance::GiveBack,
-            SendDuty::Suspend => return Clearance::AwaitLease,
+        match self.policy {
+            SendPolicy::GiveBack => return Clearance::GiveBack,
+            SendPolicy::Suspend => return Clearance::AwaitLease,
             _ if self.failed_keys.is_empty() => return Clearance::Send,
             _ => {}
         }
@@ -125,7 +125,7 @@ impl RelaySource {
                 self.failed_keys.wait(key, (place.ticket, arrival), record);
             }
             Clearance::GiveBack => {
-                if self.duty != SendDuty::GiveBack {
+                if self.policy != SendPolicy::GiveBack {
                     self.failed_keys.miss(key, place);
                     departures.has_left_behind |= self.behind_failure == BehindFailure::GiveBack;
                 }
@@ -138,10 +138,10 @@ impl RelaySource {
 
     /// Looks at the lease. A source that was given back stays so.
     pub(super) fn refresh(&mut self, now: Instant) {
-        if self.duty != SendDuty::GiveBack
+        if self.policy != SendPolicy::GiveBack
             && let Some(facts) = self.lease.facts(now)
         {
-            self.duty = send_duty(facts, self.feeding);
+            self.policy = send_policy(facts, self.feeding);
             self.behind_failure = behind_failure(facts);
             self.is_resumed = facts.next_start == NextStart::AtCheckpoint;
         }
@@ -149,12 +149,12 @@ impl RelaySource {
 
     /// Lets the records depart that have nothing to wait for any more.
     pub(super) fn release(&mut self, departures: &mut Departures) {
-        if self.duty == SendDuty::Suspend {
+        if self.policy == SendPolicy::Suspend {
             return;
         }
         let gives_up_order =
             self.behind_failure == BehindFailure::Send || self.feeding != FeedState::Open && !self.is_resumed;
-        let stops_waiting = gives_up_order || self.duty == SendDuty::GiveBack;
+        let stops_waiting = gives_up_order || self.policy == SendPolicy::GiveBack;
         // The keys are still blocked here, so the suspended records find their places among those that wait.
         let suspended = std::mem::take(&mut self.suspended).into_values().collect();
         self.direct_held_back(suspended, departures);

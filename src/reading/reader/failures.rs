@@ -1,18 +1,21 @@
 //! How a reader handles failed calls and checkpoints that lead nowhere.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering},
+};
 
 use tokio::time::{Duration, Instant, timeout};
 
-use super::{CheckpointLoss, Cursor, ReadStep, Reader};
+use super::{CheckpointLoss, Cursor, ReadStep, Reader, response::Arrival};
 use crate::{
     error::{
         KinesisError,
         chain::Chain,
         service::{Action, FailureKind, ServiceFailure},
     },
-    kinesis::Records,
-    position::Origin,
+    lease::Internal,
+    position::{AskedPosition, Origin, Position},
     reading::{
         expired_position::{Continuity, ExpiredPosition, PageTimes},
         giving_up::{AfterFailure, Surroundings},
@@ -170,12 +173,35 @@ impl Reader {
         self.loss = CheckpointLoss::Reported;
     }
 
+    /// Yields the loss of the checkpoint once the sink has a later position. No lease row outlives this process.
+    fn report_loss_after_progress(&mut self) {
+        let CheckpointLoss::Unreported(lost) = mem::replace(&mut self.loss, CheckpointLoss::Reported) else { return };
+        let shard = Arc::clone(&self.shard);
+        let next = shard.next_ticket(self.opening.generation);
+        tokio::spawn(async move {
+            if let Some(next) = next {
+                shard.passed(next).await;
+            }
+            shard.report(*lost);
+        });
+    }
+
+    /// Whether the reader stands at the record that `start_at` or `initial_position` names.
+    fn is_at_configured_record(&self) -> bool {
+        let settings = &self.context.settings;
+        settings.start_at.iter().chain(&settings.initial_position).any(|position| match &position.0 {
+            AskedPosition::Fixed(Position::Sequence(_, number)) => self.checkpoint() == Some(number.sequence_number()),
+            AskedPosition::Fixed(Position::After(_, number)) => self.checkpoint() == Some(number),
+            _ => false,
+        })
+    }
+
     /// Whether a page continues where the reader was (H7). If not, the page is void, and the shard is opened again.
-    pub(super) async fn check_continuity(&mut self, records: &Records) -> bool {
+    pub(super) async fn check_continuity(&mut self, arrival: &Arrival) -> bool {
         let context = Arc::clone(&self.context);
         let now = context.service_clock.at_least(Instant::now());
         let (Some(now), Some(&Some(at_start))) = (now, context.retention.at_start.get()) else { return true };
-        let page = PageTimes { records, now };
+        let page = PageTimes { records: &arrival.records, is_at_tip: arrival.behind == Some(Duration::ZERO), now };
         let judge = |retention: Duration| {
             self.expired_position.judge(&self.resume, page, i64::try_from(retention.as_millis()).unwrap_or(i64::MAX))
         };
@@ -199,7 +225,18 @@ impl Reader {
                 self.quiet = QuietStretch::default();
                 self.last_subscription.continuation = None;
             }
-            Continuity::Lost => self.lose_checkpoint(None),
+            // Every start would end at the error. A time that is too old gets this warning, too (R6).
+            Continuity::Lost if self.is_at_configured_record() => {
+                tracing::warn!("the start is older than the retention: its first records have expired");
+                self.expired_position.pass(page);
+                return true;
+            }
+            Continuity::Lost => {
+                self.lose_checkpoint(None);
+                if context.settings.sink_decides() && context.store.__is_in_memory(Internal) {
+                    self.report_loss_after_progress();
+                }
+            }
         }
         false
     }

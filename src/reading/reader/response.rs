@@ -52,7 +52,7 @@ impl Arrival {
 impl Reader {
     /// Takes up what arrived. The grant is for its records.
     pub(super) async fn received(&mut self, arrival: Arrival, grant: Option<Grant>) -> ReadStep {
-        if !arrival.records.is_empty() && !self.check_continuity(&arrival.records).await {
+        if !arrival.records.is_empty() && !self.check_continuity(&arrival).await {
             self.shard.count(ShardCounts::end_silence);
             self.last_subscription.began = arrival.limit.is_none().then_some(arrival.asked_at);
             let lag = Some(arrival.behind.unwrap_or_default());

@@ -169,16 +169,22 @@ impl Instance {
         start::start(context).await.unwrap()
     }
 
+    /// Subscribes with leases that the library knows to be in memory. It takes the scripted table for a durable one.
+    pub(crate) async fn subscribe_in_memory(&self, stream: KinesisStream, store: &MemoryLeaseStore) -> Subscription {
+        // A program that chooses its store at run time passes it like this.
+        let chosen: Arc<dyn LeaseStore> = Arc::new(store.clone());
+        start::start(self.context_on(stream, Arc::new(chosen))).await.unwrap()
+    }
+
     pub(crate) fn context(&self, stream: KinesisStream) -> Arc<SubscriptionContext> {
+        self.context_on(stream, Arc::clone(&self.table) as Arc<_>)
+    }
+
+    fn context_on(&self, stream: KinesisStream, store: Arc<dyn LeaseStore>) -> Arc<SubscriptionContext> {
         let consumer = stream.named_consumer().map_or_else(|| CONSUMER.into(), Arc::clone);
         let (name, settings) = stream.checked().unwrap();
         let identity = Identity { consumer, stream: name.into(), owner: Arc::clone(&self.owner) };
-        SubscriptionContext::new(
-            identity,
-            settings,
-            Arc::clone(&self.service) as Arc<dyn Service>,
-            Arc::clone(&self.table) as Arc<_>,
-        )
+        SubscriptionContext::new(identity, settings, Arc::clone(&self.service) as Arc<dyn Service>, store)
     }
 
     /// Kills the process: its later calls do not reach the lease table.

@@ -11,15 +11,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{LONG, sink, to};
 use crate::{
-    Acker, Delivery, DeliveryStreamExt, FailureKind, KinesisError, KinesisPosition, KinesisStream, LeaseStore,
-    MemoryLeaseStore, Outgoing, PublishSink, Subscription,
+    Acker, Delivery, DeliveryStreamExt, FailureKind, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
+    Outgoing, PublishSink, Subscription,
     simulation::model::{
         harness::{CapturedLogs, Harness, horizon, millis, name, seconds},
         put_service::{Outcome, PutService},
         script::{Fault, Rule},
     },
-    state::context::{Identity, SubscriptionContext},
-    subscription::start::start,
 };
 
 /// What the target has stored.
@@ -87,12 +85,7 @@ fn live(time: usize) -> Harness {
 }
 
 async fn in_memory(harness: &Harness, store: &MemoryLeaseStore, owner: &str) -> Subscription {
-    let (stream, settings) = horizon().checked().unwrap();
-    let identity = Identity { consumer: "test".into(), stream: stream.into(), owner: owner.into() };
-    // A program that chooses its store at run time passes it like this.
-    let chosen: Arc<dyn LeaseStore> = Arc::new(store.clone());
-    let context = SubscriptionContext::new(identity, settings, harness.instance(owner).service, Arc::new(chosen));
-    start(context).await.unwrap()
+    harness.instance(owner).subscribe_in_memory(horizon(), store).await
 }
 
 /// The outgoing records of a delivery: so many parts, which have one of so many keys of their shard.

@@ -190,10 +190,16 @@ impl LeaseTerm {
     pub(crate) fn restart_at(&mut self, place: Checkpoint, tracker: &Tracker, settings: &Settings) {
         if settings.sink_decides() {
             self.had_marks = true;
-            self.checkpointer.owe_move(self.move_to(place.clone(), tracker.generation()));
+            // The positions that the sink has stored in this generation are lost, too.
+            self.checkpointer.owe_move(Move { from: self.order(self.next_ticket(tracker)), place: place.clone() });
         }
         self.checkpointer.begin_at(place, self.read(tracker));
         self.progress.change(|progress| progress.has_begun = self.checkpointer.has_begun());
+    }
+
+    /// The ticket of the next record that is read.
+    pub(crate) fn next_ticket(&self, tracker: &Tracker) -> Ticket {
+        Ticket::of(tracker.generation(), self.read(tracker))
     }
 
     /// The move with which this generation begins at this place.

@@ -10,6 +10,7 @@ use crate::{
     position::Checkpoint,
     state::{
         page::Page,
+        progress::tracker::Ticket,
         shard::{
             counts::ShardCounts,
             inner::{GenerationOver, Shard},
@@ -100,6 +101,24 @@ impl Shard {
     pub(crate) async fn restart_is_stored(&self, generation: u64) {
         if let Some(progress) = self.write(|inner| inner.current(generation).map(|term| term.progress())) {
             progress.wait_for(|stored| stored.has_begun.then_some(())).await;
+        }
+    }
+
+    /// The ticket of the next record that is read. None if the generation is over.
+    pub(crate) fn next_ticket(&self, generation: u64) -> Option<Ticket> {
+        let next = self.write(|inner| Some(inner.term.as_ref()?.next_ticket(&inner.tracker)));
+        next.filter(|next| next.generation() == generation)
+    }
+
+    /// Waits until this record and all before it are settled, or its generation is over.
+    pub(crate) async fn passed(&self, ticket: Ticket) {
+        loop {
+            // Each renewal is a change.
+            let changed = self.changed();
+            if self.write(|inner| inner.current(ticket.generation()).is_none() || inner.tracker.covers(ticket)) {
+                return;
+            }
+            changed.await;
         }
     }
 

@@ -122,6 +122,7 @@ impl Test {
             .current_dir(repository())
             .kill_on_drop(true);
         // So that Ctrl-C reaches only this program, which then ends the tests.
+        #[cfg(unix)]
         command.process_group(0);
         // The tests need neither the account nor the region of the user.
         for (variable, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AWS_")) {

@@ -5,7 +5,7 @@ use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use super::lost;
 use crate::{
-    FanOut, KinesisError, KinesisPosition, KinesisStream, SinkPosition, Subscription,
+    FanOut, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore, SinkPosition, Subscription,
     simulation::model::{
         harness::{CapturedLogs, Harness, horizon, latest, millis, next, seconds, take},
         kinesis::OnTrimmed,
@@ -74,6 +74,10 @@ async fn read(subscription: &mut Subscription, time: u64) -> (usize, usize) {
     counts
 }
 
+fn resuming(position: Option<SinkPosition>) -> KinesisStream {
+    horizon().resume_from(move |_, _| ready(Ok::<_, std::io::Error>(position.clone())))
+}
+
 fn modes() -> [KinesisStream; 3] {
     [horizon(), horizon().read_limit(1), horizon().fan_out(FanOut::registered("expiry"))]
 }
@@ -109,9 +113,6 @@ async fn a_consumer_that_has_never_had_a_record_reports_the_loss_too() {
 #[tokio::test(start_paused = true)]
 async fn an_expired_position_of_a_sink_is_reported_once() {
     let mut shard = Expiring::new(24);
-    let resuming = |position: Option<SinkPosition>| {
-        horizon().resume_from(move |_, _| ready(Ok::<_, std::io::Error>(position.clone())))
-    };
     shard.put();
     let mut subscription = shard.subscribe(resuming(None)).await;
     let delivery = next(&mut subscription).await;
@@ -182,7 +183,9 @@ async fn a_program_that_dies_at_the_error_gets_on_at_its_next_start() {
 async fn a_quiet_shard_raises_no_alarm() {
     for stream in modes() {
         // The retention, and the hours before each record that is put while the consumer is down.
-        for (retention, hours) in [(24, &[60][..]), (24, &[50, 5, 5]), (168, &[170, 24]), (24, &[1, 22])] {
+        for (retention, hours) in
+            [(24, &[60][..]), (24, &[50, 5, 5]), (168, &[170, 24]), (24, &[1, 22]), (24, &[13, 12])]
+        {
             let logs = CapturedLogs::new();
             let mut shard = Expiring::new(retention);
             shard.put();
@@ -233,4 +236,61 @@ async fn records_that_are_kept_beyond_the_retention_are_read_once_and_without_an
         shard.pass(10, 240);
         assert_eq!(shard.run(stream, 120).await, (10, 0));
     }
+}
+
+// H7
+#[tokio::test(start_paused = true)]
+async fn a_daily_job_that_reads_a_daily_batch_raises_no_alarm() {
+    let mut shard = Expiring::new(24);
+    for _ in 0..3 {
+        shard.pass(1, 55);
+        shard.pass(5, 1);
+        shard.harness.kinesis.set_time(shard.harness.kinesis.millis() + 23 * 3_600_000);
+        shard.pass(0, 0);
+        assert_eq!(shard.run(horizon().stop_at_tip(), 60).await, (6, 0));
+    }
+}
+
+// H7, R6
+#[tokio::test(start_paused = true)]
+async fn a_start_at_an_expired_record_only_warns() {
+    let logs = CapturedLogs::new();
+    let mut shard = Expiring::new(24);
+    let kept = shard.pass(120, 30);
+    assert_eq!(shard.run(latest().start_at(KinesisPosition::after("a", "a0")), 10).await, (kept, 0));
+    assert_eq!(logs.with("the start is older than the retention").len(), 1);
+}
+
+// H7, Z1
+#[tokio::test(start_paused = true)]
+async fn a_sink_gets_on_after_a_loss_with_or_without_a_lease_store() {
+    let mut shard = Expiring::new(24);
+    shard.put();
+    let mut subscription = shard.subscribe(resuming(None)).await;
+    let delivery = next(&mut subscription).await;
+    let stream = resuming(Some(delivery.sink_position()));
+    delivery.ack();
+    let kept = shard.pass(120, 30);
+    lost(&mut subscription).await;
+    subscription.close().await;
+    assert_eq!(shard.run(stream.clone(), 10).await, (kept, 0));
+
+    let mut subscription = shard.harness.instance("me").subscribe_in_memory(stream, &MemoryLeaseStore::new()).await;
+    next(&mut subscription).await.ack();
+    assert_eq!(read(&mut subscription, 10).await, (kept - 1, 1));
+}
+
+// H7
+#[tokio::test(start_paused = true)]
+async fn a_reader_that_never_gains_on_the_oldest_record_reports_its_losses() {
+    let mut shard = Expiring::new(24);
+    shard.pass(3_600, 1);
+    let mut subscription = shard.subscribe(horizon().read_limit(1).reads_per_second(1)).await;
+    let mut losses = 0;
+    for _ in 0..18 {
+        // The iterator expires, and the next one tells the reader that the service's clock has jumped.
+        shard.pass(10, 1);
+        losses += read(&mut subscription, 4).await.1;
+    }
+    assert_eq!(losses, 1);
 }

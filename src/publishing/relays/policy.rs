@@ -3,11 +3,11 @@
 //! **A record is given back only if somebody will read it again.** And a job ends with all its work: after `take` or a
 //! bounded read, the lease is released while the program still waits for its sink.
 
-use crate::delivery::relayed::{NextStart, ReadCourse, SourceFacts, Tenure};
+use crate::delivery::relayed::{LeaseValidity, NextStart, ReadCourse, SourceFacts};
 
 /// What a sink does with the records of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SendDuty {
+pub(super) enum SendPolicy {
     Send,
     /// The sink sends, and reads the lease row now and then to see whether another reader has taken over.
     SendUntilTaken,
@@ -34,17 +34,23 @@ pub(in crate::publishing) enum FeedState {
     Failed,
 }
 
-pub(super) fn send_duty(facts: SourceFacts, feeding: FeedState) -> SendDuty {
+pub(super) fn send_policy(facts: SourceFacts, feeding: FeedState) -> SendPolicy {
     use ReadCourse::{Completed, Running, Stopped};
-    match (facts.tenure, facts.course, facts.next_start) {
+    match (facts.validity, facts.course, facts.next_start) {
         // After `take`, the subscription still runs while `forward` closes the sink.
-        (Tenure::Expired, Running, _) if feeding == FeedState::Closed => SendDuty::Send,
-        (Tenure::Expired, Running, _) | (Tenure::Expired, Stopped, NextStart::AtCheckpoint) => SendDuty::Suspend,
-        (Tenure::Over, Running, _) | (Tenure::Over, Stopped, NextStart::AtCheckpoint) => SendDuty::GiveBack,
-        (Tenure::Over, _, NextStart::AtCheckpoint) if feeding == FeedState::Failed => SendDuty::GiveBack,
+        (LeaseValidity::Expired, Running, _) if feeding == FeedState::Closed => SendPolicy::Send,
+        (LeaseValidity::Expired, Running, _) | (LeaseValidity::Expired, Stopped, NextStart::AtCheckpoint) => {
+            SendPolicy::Suspend
+        }
+        (LeaseValidity::Over, Running, _) | (LeaseValidity::Over, Stopped, NextStart::AtCheckpoint) => {
+            SendPolicy::GiveBack
+        }
+        (LeaseValidity::Over, _, NextStart::AtCheckpoint) if feeding == FeedState::Failed => SendPolicy::GiveBack,
         // The next reader may have another range, and so would not read these records.
-        (Tenure::Held | Tenure::Expired, ..) | (_, Completed, _) | (.., NextStart::Forced) => SendDuty::Send,
-        (Tenure::Over, ..) => SendDuty::SendUntilTaken,
+        (LeaseValidity::Held | LeaseValidity::Expired, ..) | (_, Completed, _) | (.., NextStart::Forced) => {
+            SendPolicy::Send
+        }
+        (LeaseValidity::Over, ..) => SendPolicy::SendUntilTaken,
     }
 }
 
@@ -62,9 +68,9 @@ pub(super) fn behind_failure(facts: SourceFacts) -> BehindFailure {
 mod tests {
     use super::{
         FeedState::{Closed, Failed, Open},
+        LeaseValidity::{Expired, Held, Over},
         ReadCourse::{Completed, CutOff, Running, Stopped},
-        SendDuty::{GiveBack, Send, SendUntilTaken, Suspend},
-        Tenure::{Expired, Held, Over},
+        SendPolicy::{GiveBack, Send, SendUntilTaken, Suspend},
         *,
     };
 
@@ -73,7 +79,7 @@ mod tests {
     // P6
     #[test]
     fn records_are_given_back_only_if_somebody_reads_them_again() {
-        // The lease, the subscription, the program, and the duty for each of `STARTS`.
+        // The lease, the subscription, the program, and the policy for each of `STARTS`.
         let table = [
             (Held, Running, Failed, [Send; 3]),
             (Held, Stopped, Open, [Send; 3]),
@@ -88,9 +94,9 @@ mod tests {
             (Over, CutOff, Open, [SendUntilTaken, SendUntilTaken, Send]),
             (Over, CutOff, Failed, [GiveBack, SendUntilTaken, Send]),
         ];
-        for row @ (tenure, course, feeding, duties) in table {
-            let facts = STARTS.map(|next_start| SourceFacts { tenure, course, next_start, redelivers: false });
-            assert_eq!(facts.map(|facts| send_duty(facts, feeding)), duties, "{row:?}");
+        for row @ (validity, course, feeding, policies) in table {
+            let facts = STARTS.map(|next_start| SourceFacts { validity, course, next_start, redelivers: false });
+            assert_eq!(facts.map(|facts| send_policy(facts, feeding)), policies, "{row:?}");
         }
     }
 
@@ -101,7 +107,7 @@ mod tests {
         let table =
             [(Running, true, [Wait; 3]), (Running, false, [GiveBack; 3]), (CutOff, false, [GiveBack, Send, Send])];
         for row @ (course, redelivers, expected) in table {
-            let facts = STARTS.map(|next_start| SourceFacts { tenure: Held, course, next_start, redelivers });
+            let facts = STARTS.map(|next_start| SourceFacts { validity: Held, course, next_start, redelivers });
             assert_eq!(facts.map(behind_failure), expected, "{row:?}");
         }
     }
