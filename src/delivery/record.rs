@@ -655,7 +655,8 @@ impl<T> Delivery<T> {
     /// settlement of its first delivery.
     pub(crate) fn settlement(&mut self, watch: &OutcomeWatch, queue: u64) -> Arc<TrackedOutcome> {
         let record_key = self.handle().key();
-        Settlement::attach(&mut self.acker.delivered.settlement, watch, queue, record_key)
+        let part = self.rank().id();
+        Settlement::attach(&mut self.acker.delivered.settlement, watch, queue, record_key, part)
     }
 }
 

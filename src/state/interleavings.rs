@@ -73,7 +73,13 @@ fn a_record_that_is_settled_elsewhere_wakes_its_watch() {
         let watch = OutcomeWatch::default();
         let nacked = |offset| {
             let mut settlement = None;
-            Settlement::attach(&mut settlement, &watch, offset, RecordKey { shard: 1, ticket: Ticket::of(1, offset) });
+            Settlement::attach(
+                &mut settlement,
+                &watch,
+                offset,
+                RecordKey { shard: 1, ticket: Ticket::of(1, offset) },
+                0,
+            );
             let settlement = settlement.unwrap();
             settlement.nacked();
             settlement

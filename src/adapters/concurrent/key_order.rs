@@ -126,7 +126,7 @@ impl<T> KeyOrder<T> {
     pub(super) fn finish(&mut self, settlement: &Arc<TrackedOutcome>) {
         // No redelivery arrives after the end of the input.
         let (record, has_ended) = (settlement.record_key, self.blocked.is_some());
-        let end = match settlement.outcome() {
+        let mut end = match settlement.outcome() {
             Outcome::Delivered | Outcome::Settled => WorkEnd::Free,
             Outcome::Redelivered if has_ended => WorkEnd::Free,
             Outcome::Nacked | Outcome::Redelivered if !has_ended => WorkEnd::Back(record),
@@ -134,6 +134,10 @@ impl<T> KeyOrder<T> {
         };
         match end {
             _ if self.parts == Parts::NoneSoFar => {}
+            WorkEnd::Free | WorkEnd::Back(_) if !has_ended && self.awaits_later_part(settlement) => {
+                self.has_new_wait |= end != WorkEnd::Free;
+                end = WorkEnd::Back(record);
+            }
             WorkEnd::Back(_) => {
                 self.awaited.insert(settlement.queue, Arc::clone(settlement));
                 self.has_new_wait = true;
@@ -144,6 +148,16 @@ impl<T> KeyOrder<T> {
         if let Some(blocked) = self.blocked.as_mut().filter(|_| settlement.outcome() == Outcome::Nacked) {
             *blocked += given_back;
         }
+    }
+
+    /// Whether a later part of this record was nacked in this queue, and has yet to come again. An earlier step may
+    /// pass the parts of a redelivery on one by one.
+    fn awaits_later_part(&self, finished: &TrackedOutcome) -> bool {
+        self.awaited.get(&finished.queue).is_some_and(|awaited| {
+            awaited.record_key == finished.record_key
+                && awaited.part > finished.part
+                && matches!(awaited.outcome(), Outcome::Nacked | Outcome::Redelivered)
+        })
     }
 
     /// Unblocks the queues that wait for a record which was settled or lost elsewhere. False if there is none.

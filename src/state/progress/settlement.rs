@@ -106,6 +106,8 @@ pub(crate) struct TrackedOutcome {
     /// The key queue of the record.
     pub(crate) queue: u64,
     pub(crate) record_key: RecordKey,
+    /// Orders the parts of a record. 0 for a whole record.
+    pub(crate) part: u64,
     outcome: AtomicU8,
     /// The entry of another watch on the same record.
     below: Option<Arc<Self>>,
@@ -146,6 +148,7 @@ impl Settlement {
         watch: &OutcomeWatch,
         queue: u64,
         record_key: RecordKey,
+        part: u64,
     ) -> Arc<TrackedOutcome> {
         let attached =
             settlement.iter().flat_map(Self::entries).find(|entry| entry.watch.as_ptr() == Arc::as_ptr(&watch.0));
@@ -156,7 +159,8 @@ impl Settlement {
         }
         let below = settlement.as_ref().map(|settlement| Arc::clone(&settlement.0));
         let outcome = AtomicU8::new(Outcome::Delivered as u8);
-        let entry = Arc::new(TrackedOutcome { watch: Arc::downgrade(&watch.0), queue, record_key, outcome, below });
+        let entry =
+            Arc::new(TrackedOutcome { watch: Arc::downgrade(&watch.0), queue, record_key, part, outcome, below });
         match settlement {
             Some(settlement) => settlement.0 = Arc::clone(&entry),
             None => *settlement = Some(Self(Arc::clone(&entry), None)),
@@ -226,7 +230,7 @@ mod tests {
         let watch = OutcomeWatch::default();
         let attached = |queue| {
             let mut settlement = None;
-            Settlement::attach(&mut settlement, &watch, queue, record_key(queue));
+            Settlement::attach(&mut settlement, &watch, queue, record_key(queue), 0);
             settlement.unwrap()
         };
         attached(0).settled();
@@ -257,10 +261,10 @@ mod tests {
     fn several_watches_track_one_record_with_one_entry_each() {
         let (one, other) = (OutcomeWatch::default(), OutcomeWatch::default());
         let mut settlement = None;
-        let first = Settlement::attach(&mut settlement, &one, 1, record_key(0));
-        let second = Settlement::attach(&mut settlement, &other, 2, record_key(0));
+        let first = Settlement::attach(&mut settlement, &one, 1, record_key(0), 0);
+        let second = Settlement::attach(&mut settlement, &other, 2, record_key(0), 0);
         for (watch, entry) in [(&one, &first), (&other, &second)] {
-            assert!(Arc::ptr_eq(entry, &Settlement::attach(&mut settlement, watch, entry.queue, record_key(0))));
+            assert!(Arc::ptr_eq(entry, &Settlement::attach(&mut settlement, watch, entry.queue, record_key(0), 0)));
         }
         let settlement = settlement.unwrap();
         settlement.nacked();
@@ -272,7 +276,7 @@ mod tests {
     #[test]
     fn a_watch_that_is_dropped_frees_the_records_that_it_has_not_taken() {
         let (watch, mut settlement) = (OutcomeWatch::default(), None);
-        let entry = Arc::downgrade(&Settlement::attach(&mut settlement, &watch, 1, record_key(0)));
+        let entry = Arc::downgrade(&Settlement::attach(&mut settlement, &watch, 1, record_key(0), 0));
         let settlement = settlement.unwrap();
         settlement.nacked();
         settlement.settled();

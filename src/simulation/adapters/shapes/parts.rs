@@ -208,6 +208,14 @@ async fn parts_with_keys_of_their_own_keep_their_order_through_random_failures()
         let (closer, written, busy) =
             (subscription.closer(), Mutex::new(BTreeMap::<_, Vec<u8>>::new()), Mutex::new(BTreeSet::new()));
         let parts = subscription.split_each(|bytes| Ok::<_, Infallible>(bytes.as_chunks::<2>().0.to_vec()));
+        // An earlier step may delay the parts of a redelivery.
+        let delays = draw(2) == 0;
+        let parts = parts.and_then(async |part| {
+            if delays && part.is_redelivery() {
+                sleep(millis(50)).await;
+            }
+            Ok(part)
+        });
         let work = parts.buffer_by(
             1 + draw(3),
             |part| part.payload()[0],

@@ -101,7 +101,7 @@ impl Oracle {
             let put = self.owed.remove(&(*item, place));
             self.arrived.extend((place == Place::Sink).then_some((*item, put)));
             if place == Place::Sink {
-                self.check_key_order(*item, put.is_some());
+                self.check_key_order(*item, put.is_some_and(|put| !self.may_be_skipped(put)));
             }
             if place != Place::Sink || self.sought.contains(&item.record.stream) {
                 continue;
@@ -217,12 +217,15 @@ impl Oracle {
         self.sought.insert(stream);
     }
 
-    /// What has yet to arrive of the records that were put before this time. A record that is skipped for its age
-    /// leaves no trace, so any record of that age may be one.
+    /// What has yet to arrive of the records that were put before this time.
     pub(super) fn missing(&self, before: u64) -> Vec<(Item, Place)> {
-        let skips = self.plan.source.too_old == Some(TooOld::Skip);
-        let is_owed = |put: u64| put < before && !(skips && put + MAX_AGE <= self.clock.millis());
+        let is_owed = |put: u64| put < before && !self.may_be_skipped(put);
         self.owed.iter().filter(|(_, put)| is_owed(**put)).map(|(owed, _)| *owed).collect()
+    }
+
+    /// A record that is skipped for its age leaves no trace, so any record of that age may be one.
+    fn may_be_skipped(&self, put: u64) -> bool {
+        self.plan.source.too_old == Some(TooOld::Skip) && put + MAX_AGE <= self.clock.millis()
     }
 
     /// Keeps the first violation.
