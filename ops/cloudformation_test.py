@@ -215,7 +215,8 @@ class Deployments(unittest.TestCase):
             def run(command):
                 return subprocess.check_output([TOOL, *command.split()], env=environment, text=True, timeout=60)
 
-            self.assertIn("Published 1 record", run("redrive quakes-dead --apply"))
+            # moto copies the records of a split shard into a child, so the malformed one has two letters.
+            self.assertIn("Published 2 records", run("redrive quakes-dead --apply"))
             self.assertIn("malformed", run("tail quakes-dead --from horizon --no-follow"))
             for command in ["shards", "leases", "lag", "reset --consumer pager --to horizon --apply"]:
                 run(f"{command} --stream quakes")
