@@ -255,7 +255,10 @@ pub use crate::{
         fold::{FoldByShard, shard_folds::Folded},
         order::Resequence,
         process::{Process, batch_failures::BatchFailures},
-        split::{DecodeEach, FilterAcking, SplitEach},
+        split::{
+            DecodeEach, FilterAcking, SplitEach,
+            parallel::{ParallelDecodeEach, ParallelSplitEach},
+        },
     },
     broker::{ConnectedKinesisBroker, KinesisBroker},
     config::{
@@ -325,6 +328,9 @@ mod manual {
 
     #[doc = include_str!("../docs/backpressure.md")]
     struct Backpressure;
+
+    #[doc = include_str!("../docs/behind.md")]
+    struct Behind;
 
     #[doc = include_str!("../docs/cookbook.md")]
     struct Cookbook;

@@ -23,6 +23,7 @@
 //! - [`stuck_iterator`]: detects a checkpoint older than the retention, whose iterator never finds records,
 //! - [`expired_position`]: detects one whose iterator continues at the oldest record,
 //! - [`feed`]: one subscription to a shard: buffers an event, and ends if it is silent or not drained,
+//! - [`small_events`]: how the events of a quiet shard keep up beside a backlog,
 //! - [`refusals`]: what it means that the service refuses a subscription,
 //! - [`consumer`]: registers the consumer of enhanced fan-out.
 
@@ -44,4 +45,5 @@ pub(crate) mod refused_position;
 pub(crate) mod settled_record;
 pub(crate) mod shard_end;
 pub(crate) mod slow_reads;
+mod small_events;
 pub(crate) mod stuck_iterator;

@@ -4,13 +4,15 @@
 //!
 //! 1. [`descriptor`]: `KinesisStream`, which stream to read and how; [`start`] turns it into a running subscription.
 //! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records of the [`merge`] of all shards.
-//!    [`tolerant`] hides the errors that the library handles, and [`last_verdicts`] ends a bounded read.
+//!    [`tolerant`] hides the errors that the library handles, [`busy_run`] makes the task yield, and [`last_verdicts`]
+//!    ends a bounded read.
 //! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes when a future completes,
 //!    [`signals`] at a request to stop the process, and [`read_control`] is the handle of `batches`.
 //!
 //! Nothing here runs while the user does not poll: the tasks of a subscription live in `coordination`, `reading` and
 //! `dead_letters`.
 
+mod busy_run;
 mod carried;
 pub(crate) mod close;
 mod close_on;

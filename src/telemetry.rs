@@ -49,6 +49,13 @@ const SHARD_TOTALS: [Reading<ShardStats, u64>; 16] = [
     ("kinesis_consumer_expired_iterators_total", |shard| shard.expired_iterators),
 ];
 
+const BUSY: &str = "kinesis_consumer_busy_seconds_total";
+const SATURATED: &str = "kinesis_consumer_saturated_seconds_total";
+
+/// The counters of time. They count whole seconds, because the counters of the facade are integers.
+const TIMES: [Reading<SubscriptionStats, u64>; 2] =
+    [(BUSY, |stats| stats.busy_time.as_secs()), (SATURATED, |stats| stats.saturated_time.as_secs())];
+
 const ERRORS: &str = "kinesis_consumer_errors_total";
 const ERROR_CLASSES: [Reading<ErrorCounts, u64>; 5] = [
     ("transient", |errors| errors.transient),
@@ -125,6 +132,8 @@ const METRICS: &[(&str, Kind, Unit, &str)] = &[
     ("kinesis_consumer_reads_total", Kind::Counter, Unit::Count, "GetRecords calls that were answered."),
     ("kinesis_consumer_throttles_total", Kind::Counter, Unit::Count, "Calls of readers that the service throttled."),
     ("kinesis_consumer_expired_iterators_total", Kind::Counter, Unit::Count, "Reads whose iterator had expired."),
+    (BUSY, Kind::Counter, Unit::Seconds, "Time that the task of the pipeline has spent computing."),
+    (SATURATED, Kind::Counter, Unit::Seconds, "Time for which a step has run all the calls that it may."),
     (ERRORS, Kind::Counter, Unit::Count, "Errors by class."),
     (LEASE_CHANGES, Kind::Counter, Unit::Count, "Leases taken, handed over on request, and lost to another instance."),
     ("kinesis_consumer_lag_seconds", Kind::Gauge, Unit::Seconds, "How far reading is behind the tip of a shard."),
@@ -182,6 +191,7 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
 struct Exporter {
     labels: [(&'static str, Arc<str>); 2],
     totals: [Counter; SHARD_TOTALS.len()],
+    times: [Counter; TIMES.len()],
     errors: [Counter; 5],
     lease_changes: [Counter; 4],
     gauges: [Gauge; GAUGES.len()],
@@ -190,6 +200,7 @@ struct Exporter {
     held: BTreeMap<ShardId, [Gauge; SHARD_GAUGES.len()]>,
     /// What was exported of each shard so far.
     exported: BTreeMap<ShardId, [u64; SHARD_TOTALS.len()]>,
+    exported_times: [u64; TIMES.len()],
     exported_errors: ErrorCounts,
     exported_leases: LeaseCounts,
 }
@@ -202,12 +213,14 @@ impl Exporter {
         let with = |name, key, value| Series::new(name, &labels, &[(key, value)]);
         Self {
             totals: SHARD_TOTALS.map(|(name, _)| Series::new(name, &labels, &[]).counter()),
+            times: TIMES.map(|(name, _)| Series::new(name, &labels, &[]).counter()),
             errors: ERROR_CLASSES.map(|(class, _)| with(ERRORS, "class", class).counter()),
             lease_changes: LEASE_CHANGE_KINDS.map(|(kind, _)| with(LEASE_CHANGES, "change", kind).counter()),
             gauges: GAUGES.map(|(name, _)| Series::new(name, &labels, &[]).gauge()),
             health: HEALTH_WORDS.map(|word| with(HEALTH, "health", word).gauge()),
             held: BTreeMap::new(),
             exported: BTreeMap::new(),
+            exported_times: [0; TIMES.len()],
             exported_errors: ErrorCounts::default(),
             exported_leases: LeaseCounts::default(),
             labels,
@@ -217,6 +230,10 @@ impl Exporter {
     fn export(&mut self, stats: &SubscriptionStats) {
         for shard in &stats.shards {
             self.count(shard);
+        }
+        for (((_, read), counter), exported) in TIMES.iter().zip(&self.times).zip(&mut self.exported_times) {
+            counter.increment(read(stats) - *exported);
+            *exported = read(stats);
         }
         for ((_, read), counter) in ERROR_CLASSES.iter().zip(&self.errors) {
             counter.increment(read(&stats.errors) - read(&self.exported_errors));

@@ -10,12 +10,14 @@
 //! - `redacted`: what `Debug` shows of payloads and keys, and what errors and logs show of a reason.
 //! - `serialized`: how shared texts are serialized, with the feature `serde`.
 //! - `signals`: Ctrl-C and SIGTERM, and their like on Windows.
+//! - `stopwatch`: the total time for which any of several holders was in some state.
 //! - `surrogates`: mends JSON that has half a surrogate pair.
 //! - `timer`: a timer for hand-written streams.
 //! - `watched`: a shared value. Tasks can wait for a change; the first to wait wakes first.
+//! - `yielding`: how a loop that always has work lets others run.
 //!
 //! This is the lowest folder: it imports nothing from this crate, and every folder may use it. The files do not depend
-//! on each other, except that `watched` locks with `mutex`.
+//! on each other, except that `stopwatch` and `watched` lock with `mutex`.
 
 pub(crate) mod atomics;
 pub(crate) mod backoff;
@@ -28,6 +30,8 @@ pub(crate) mod redacted;
 #[cfg(feature = "serde")]
 pub(crate) mod serialized;
 pub(crate) mod signals;
+pub(crate) mod stopwatch;
 pub(crate) mod surrogates;
 pub(crate) mod timer;
 pub(crate) mod watched;
+pub(crate) mod yielding;

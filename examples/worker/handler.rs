@@ -22,6 +22,9 @@ pub(crate) struct Handler {
     /// The work on records that contain this text never ends, to see what a stuck handler does
     #[arg(long, value_name = "TEXT")]
     hang_on: Option<String>,
+    /// Decode and work on all cores, and end at the first error that the library does not handle
+    #[arg(long, conflicts_with = "limit")]
+    pub(crate) parallel: bool,
 }
 
 impl Handler {
@@ -29,7 +32,7 @@ impl Handler {
     pub(crate) async fn handle(&self, delivery: Delivery, journal: &Journal) -> Result<(), KinesisError> {
         let steps = journal.about(&delivery);
         steps.begun();
-        match self.work(delivery.payload()).await {
+        match self.work(&String::from_utf8_lossy(delivery.payload())).await {
             Ok(()) => {
                 steps.done();
                 steps.settled(delivery.commit().await?);
@@ -40,9 +43,17 @@ impl Handler {
         Ok(())
     }
 
-    async fn work(&self, payload: &[u8]) -> Result<(), Failure> {
+    /// Works on a record that the library settles.
+    pub(crate) async fn call(&self, delivery: &Delivery<String>, journal: &Journal) -> Result<(), Failure> {
+        let steps = journal.about(delivery);
+        steps.begun();
+        self.work(delivery.payload()).await?;
+        steps.done();
+        Ok(())
+    }
+
+    async fn work(&self, text: &str) -> Result<(), Failure> {
         sleep(self.work).await;
-        let text = String::from_utf8_lossy(payload);
         let contains = |part: &Option<String>| part.as_ref().is_some_and(|part| text.contains(part));
         if contains(&self.hang_on) {
             future::pending::<()>().await;

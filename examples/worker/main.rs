@@ -83,7 +83,15 @@ async fn consume(
     journal: &Journal,
     stop: &CancellationToken,
 ) -> Result<(), Failure> {
-    let records = records.tolerant_with(|error| journal.error(error));
+    let errors = journal.clone();
+    let records = records.tolerant_with(move |error| errors.error(error));
+    if options.handler.parallel {
+        let texts = records.decode_each(|payload| String::from_utf8(payload.to_vec())).parallel();
+        let handler = Arc::new(options.handler.clone());
+        let journal = journal.clone();
+        let calls = texts.handle(AT_ONCE, async move |text| handler.call(text, &journal).await);
+        return Ok(calls.in_key_order().parallel().await?);
+    }
     let mut done = records.buffer_by_key(AT_ONCE, |delivery| options.handler.handle(delivery, journal));
     let mut left = options.limit.unwrap_or(usize::MAX);
     while let Some(outcome) = done.next().await {

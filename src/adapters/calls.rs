@@ -1,6 +1,6 @@
 //! Calls a function of the user's for each delivery, and retries the calls that fail (A14). [`Calls`] runs them in a
 //! [`KeyedWork`], asks [`handler_error`] what a failure means, and keeps the delivery in its [`retry_queue`].
-//! [`map_retrying`] yields what has succeeded, and [`handle`] acknowledges it.
+//! [`map_retrying`] yields what has succeeded, and [`handle`] acknowledges it. Parallel calls run in [`call_tasks`].
 //!
 //! **The function is cloned for each call, and called as `AsyncFnOnce`.** The future of an `AsyncFn` borrows the
 //! function, and the compiler then cannot prove that a pipeline with a borrowing closure is `Send`.
@@ -8,9 +8,11 @@
 //! **A delivery that waits for its retry takes none of the `n` slots,** or `n` poison records would stop all others. It
 //! keeps its key busy. Only the [`refused_items`] of an overloaded sink keep their slots, which slows the step down.
 
+mod call_tasks;
 mod call_timeout;
 pub(crate) mod handle;
 pub(crate) mod handler_error;
+mod long_polls;
 pub(crate) mod map_retrying;
 mod refused_items;
 mod retry_queue;
@@ -27,6 +29,7 @@ use futures::FutureExt;
 use tokio::time::Instant;
 
 use self::{
+    call_tasks::{CallSpawner, RunningCall},
     call_timeout::{CallTimeout, SpareTimeouts},
     handler_error::{FunctionError, Meaning, meaning_of},
     refused_items::RefusedItems,
@@ -72,6 +75,13 @@ pub struct Called<T, U> {
     attempt: Attempt<T>,
     /// None if the call was left out.
     result: Option<Result<(U, StepCall), Failure>>,
+}
+
+impl<T, U> Called<T, U> {
+    /// The end of a call that was dropped, which has nacked its delivery.
+    fn cancelled() -> Self {
+        Self { attempt: Attempt { delivery: None, earlier: None, timeout: None }, result: None }
+    }
 }
 
 fn call<T, U, X: FunctionError<Kind>, Kind>(
@@ -129,17 +139,41 @@ fn too_slow(limit: Duration) -> (Meaning, Reason) {
 /// [`call`], whose future has no name.
 type Call<T, F, Fut> = fn(F, Delivery<T>, Option<Box<EarlierCalls>>, StepId, Option<Box<CallTimeout>>) -> Fut;
 
-/// The running calls of one step, and its retries. Drop it before its source.
-pub(super) struct Calls<T, F, Fut> {
-    pub(super) work: KeyedWork<T, Fut>,
-    retries: RetryQueue<T>,
-    refused: RefusedItems<T>,
-    timeouts: SpareTimeouts,
+/// Makes the calls of one step.
+struct Caller<T, F, Fut> {
     f: F,
     call: Call<T, F, Fut>,
+    timeouts: SpareTimeouts,
+    /// Set by `parallel()`.
+    spawner: Option<CallSpawner<Fut>>,
+    id: StepId,
+}
+
+impl<T, F: Clone, Fut> Caller<T, F, Fut> {
+    #[inline]
+    fn start(
+        &mut self,
+        delivery: Delivery<T>,
+        earlier: Option<Box<EarlierCalls>>,
+        limit: Option<Duration>,
+    ) -> RunningCall<Fut> {
+        let timeout = self.timeouts.take(limit);
+        let Some(spawner) = &mut self.spawner else {
+            return RunningCall::Inline((self.call)(self.f.clone(), delivery, earlier, self.id, timeout));
+        };
+        let shard = delivery.handle().clone();
+        spawner.spawn((self.call)(self.f.clone(), delivery, earlier, self.id, timeout), shard)
+    }
+}
+
+/// The running calls of one step, and its retries. Drop it before its source.
+pub(super) struct Calls<T, F, Fut> {
+    pub(super) work: KeyedWork<T, RunningCall<Fut>>,
+    retries: RetryQueue<T>,
+    refused: RefusedItems<T>,
+    caller: Caller<T, F, Fut>,
     /// The last failure was a timeout.
     has_timed_out: bool,
-    id: StepId,
 }
 
 pub(super) fn calls<T, U, X, Kind, F>(
@@ -159,11 +193,8 @@ where
         work,
         retries: RetryQueue::new(),
         refused: RefusedItems::new(),
-        timeouts: SpareTimeouts::default(),
-        f,
-        call,
+        caller: Caller { f, call, timeouts: SpareTimeouts::default(), spawner: None, id: StepId::unique() },
         has_timed_out: false,
-        id: StepId::unique(),
     }
 }
 
@@ -178,16 +209,16 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<R, E>>> {
         loop {
+            ready!(self.work.yield_point.poll_proceed(cx));
             if self.kept() > 0 {
                 self.restart_due();
             }
             let limit = self.work.input.rule.timeout;
-            let mut call =
-                |delivery, earlier| (self.call)(self.f.clone(), delivery, earlier, self.id, self.timeouts.take(limit));
+            let mut call = |delivery, earlier| self.caller.start(delivery, earlier, limit);
             match self.work.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     if let Some(timeout) = attempt.timeout.take() {
-                        self.timeouts.put(timeout);
+                        self.caller.timeouts.put(timeout);
                     }
                     let Some((result, mut delivery)) =
                         result.and_then(|result| Some((result, attempt.delivery.take()?)))
@@ -284,7 +315,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
         }
         // `handle` retries only parts in place. No step follows it, so a whole record can be redelivered.
         if self.work.input.role == StepRole::Handles && !delivery.is_part() {
-            drop(delivery.nack_in_place(self.id, nack, reason, RetryPlace::Stream));
+            drop(delivery.nack_in_place(self.caller.id, nack, reason, RetryPlace::Stream));
             return self.work.release(queue);
         }
         self.has_timed_out = nack == Nack::TimedOut;
@@ -294,7 +325,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
             nack = Nack::Unavailable;
         }
         let before = before.unwrap_or_else(|| BeforeRetries::take(&mut delivery));
-        match delivery.nack_in_place(self.id, nack, reason, RetryPlace::Step) {
+        match delivery.nack_in_place(self.caller.id, nack, reason, RetryPlace::Step) {
             Some((delivery, pause)) => self.retries.add(Retry::new(delivery, before, queue), pause),
             None => self.work.release(queue),
         }
@@ -303,8 +334,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> Calls<T, F, Fut> {
     fn restart_due(&mut self) {
         let now = Instant::now();
         let limit = self.work.input.rule.timeout;
-        let mut call =
-            |delivery, earlier| (self.call)(self.f.clone(), delivery, earlier, self.id, self.timeouts.take(limit));
+        let mut call = |delivery, earlier| self.caller.start(delivery, earlier, limit);
         self.refused.end_pauses(&mut self.work, &mut call);
         while let Some(due) = self.retries.next(self.work.has_slot(), now) {
             match due {

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::{
     delivery::step::{FlushRequests, poll_scope},
-    util::timer::Timer,
+    util::{timer::Timer, yielding::YieldPoint},
 };
 
 /// Adds chunks with a time limit to every stream. In the [`prelude`](crate::prelude).
@@ -126,11 +126,19 @@ struct OpenChunk<T> {
     n: usize,
     timeout: Duration,
     timer: Timer,
+    yield_point: YieldPoint,
 }
 
 impl<T> OpenChunk<T> {
     fn new(n: usize, timeout: Duration) -> Self {
-        Self { items: Vec::new(), due: None, n: n.max(1), timeout, timer: Timer::default() }
+        Self {
+            items: Vec::new(),
+            due: None,
+            n: n.max(1),
+            timeout,
+            timer: Timer::default(),
+            yield_point: YieldPoint::default(),
+        }
     }
 
     /// Adds an item. Returns the chunk if it is full.
@@ -156,13 +164,12 @@ impl<T> OpenChunk<T> {
 
     /// The items so far, once they are due or a subscription waits for their verdicts.
     fn poll_due(&mut self, cx: &mut Context<'_>, flush: FlushRequests) -> Poll<Option<Vec<T>>> {
-        match self.due {
-            _ if flush.any() && !self.items.is_empty() => {}
-            None => return Poll::Pending,
-            Some(due) if due <= Instant::now() => {}
-            Some(due) => ready!(self.timer.poll(due, cx)),
+        let is_flushed = flush.any() && !self.items.is_empty();
+        if is_flushed || self.due.is_some_and(|due| due <= Instant::now() || self.timer.poll(due, cx).is_ready()) {
+            return Poll::Ready(self.take());
         }
-        Poll::Ready(self.take())
+        self.yield_point.note_idle();
+        Poll::Pending
     }
 
     /// How many chunks come of these items and of as many as the source says.
@@ -198,6 +205,7 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
         let mut this = self.project();
         let (flush, _lingering) = (FlushRequests::from_now(), poll_scope::linger(this.chunk.timeout));
         while !*this.ended {
+            ready!(this.chunk.yield_point.poll_proceed(cx));
             match this.source.as_mut().poll_next(cx) {
                 Poll::Ready(Some(item)) => {
                     if let Some(chunk) = this.chunk.add(item) {
@@ -264,6 +272,7 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
         }
         let (flush, _lingering) = (FlushRequests::from_now(), poll_scope::linger(this.chunk.timeout));
         while !*this.ended {
+            ready!(this.chunk.yield_point.poll_proceed(cx));
             match this.source.as_mut().poll_next(cx) {
                 Poll::Ready(Some(Ok(item))) => {
                     if let Some(chunk) = this.chunk.add(item) {

@@ -2,7 +2,10 @@
 
 use super::{
     calls::map_retrying::MapRetrying,
-    split::{DecodeEach, FilterAcking, SplitEach},
+    split::{
+        DecodeEach, FilterAcking, SplitEach,
+        parallel::{ParallelDecodeEach, ParallelSplitEach},
+    },
 };
 use crate::subscription::{Subscription, Tolerant};
 
@@ -49,5 +52,17 @@ impl<S: Closable, F, U> Closable for SplitEach<S, F, U> {
 impl<S: Closable, T, F, Fut> Closable for MapRetrying<S, T, F, Fut> {
     fn subscription(&self) -> &Subscription {
         self.source.subscription()
+    }
+}
+
+impl<S: Closable, T, U, E, F> Closable for ParallelDecodeEach<S, T, U, E, F> {
+    fn subscription(&self) -> &Subscription {
+        self.source.subscription()
+    }
+}
+
+impl<S: Closable, T, U, E, F> Closable for ParallelSplitEach<S, T, U, E, F> {
+    fn subscription(&self) -> &Subscription {
+        self.decoder.subscription()
     }
 }

@@ -39,7 +39,7 @@ use crate::{
             admit_start, cancel_calls, leave_without_call, poll_scope,
         },
     },
-    util::timer::Timer,
+    util::{timer::Timer, yielding::YieldPoint},
 };
 
 /// Makes the future of a delivery. A retry also gets what the earlier calls have left.
@@ -54,6 +54,8 @@ pub(super) struct KeyedWork<T, Fut> {
     slots: Slots<Ready<T>>,
     frontiers: Frontiers,
     pub(super) input: StepInput,
+    /// The caller polls this before each [`poll_finished`](Self::poll_finished).
+    pub(super) yield_point: YieldPoint,
     /// When to check on the waits whose end wakes nobody.
     recheck_at: Option<Instant>,
     timer: Timer,
@@ -113,6 +115,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
             slots: Slots::new(n.max(1), input.stopped().clone()),
             frontiers: Frontiers::default(),
             input,
+            yield_point: YieldPoint::default(),
             recheck_at: None,
             timer: Timer::default(),
         }
@@ -393,6 +396,7 @@ impl<T, Fut> KeyedWork<T, Fut> {
     fn poll_idle(&mut self, is_held_back: bool, cx: &mut Context<'_>) -> Poll<()> {
         let has_work = !self.running.is_empty() || is_held_back && self.waiting() > 0;
         if self.input.has_ended && !has_work {
+            self.input.note_saturation(false);
             self.input.announce_end(0);
             if let Some(blocked @ 1..) = self.keys.blocked.replace(0) {
                 self.input.warn_of_blocked_items(blocked);
@@ -406,6 +410,8 @@ impl<T, Fut> KeyedWork<T, Fut> {
     /// Ready once the step has made no progress for too long after the end of the input. Its futures are cancelled
     /// then, and the step has ended (B9). Call it whenever the step is pending, with what the caller keeps.
     pub(super) fn poll_standstill(&mut self, kept: KeptItems, cx: &mut Context<'_>) -> Poll<()> {
+        self.yield_point.note_idle();
+        self.input.note_saturation(!poll_scope::is_held_back() && self.slots.are_the_limit());
         if self.input.is_open() {
             self.input.overtime.end();
             return Poll::Pending;

@@ -56,7 +56,7 @@ use crate::{
             WatchedCalls, poll_scope,
         },
     },
-    util::{mutex::lock, timer::Timer},
+    util::{mutex::lock, timer::Timer, yielding::YieldPoint},
 };
 
 impl<S, T, E> Batches<S, T, E>
@@ -512,9 +512,19 @@ where
     R: Into<CallAnswer>,
     X: Display,
 {
-    /// Runs the phases below, and begins again after each one that has made progress.
     fn poll_end(mut self, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
+        let began = Instant::now();
+        let polled = self.poll_phases(cx);
+        self.input.note_busy_since(began);
+        self.input.note_saturation(polled.is_pending() && !self.calls.has_room());
+        polled
+    }
+
+    /// Runs the phases below, and begins again after each one that has made progress.
+    fn poll_phases(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
+        let mut yield_point = YieldPoint::default();
         loop {
+            ready!(yield_point.poll_proceed(cx));
             // 1. The deadline of a close comes first, because a call that blocks its thread would put it off (L9).
             if !self.calls.running.is_empty() && self.input.is_past_drain() {
                 ready!(self.input.poll_overdue(true, cx));

@@ -1,21 +1,32 @@
-//! One delivery into another, into many, or into none (A9). The parts that no later step wants wait in [`held_parts`].
+//! One delivery into another, into many, or into none (A9).
+//!
+//! The [`splitter`] yields parts, and keeps those that no later step wants in [`held_parts`]. The [`parallel`] forms
+//! run the function in [`decode_jobs`]. [`job_size`] and [`surplus`] bound what they decode ahead.
 
+mod decode_jobs;
 mod held_parts;
+mod job_size;
+pub(crate) mod parallel;
+mod splitter;
+mod surplus;
 
 use std::{
-    fmt, mem,
+    fmt,
     pin::Pin,
     task::{Context, Poll, ready},
-    vec,
 };
 
 use futures::Stream;
 use pin_project::pin_project;
 
-use self::held_parts::HeldParts;
+use self::{
+    decode_jobs::{DecodeJobs, spawn_job},
+    parallel::{ParallelDecodeEach, ParallelSplitEach},
+    splitter::Splitter,
+};
 use crate::delivery::{
     Delivery,
-    step::{Buffered, StepId, StepInput, StepRole, guarded, poll_scope},
+    step::{StepId, guarded},
 };
 
 /// The delivery with what `decode` makes of its payload. None if an error has rejected it, or a panic has nacked it.
@@ -37,21 +48,44 @@ fn decoded<T, U, X: fmt::Display>(
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct SplitEach<S, F, U> {
-    /// The rest of the record that is being yielded. Empty while any part is `held`.
-    parts: Buffered<vec::IntoIter<Delivery<U>>>,
-    held: HeldParts<U>,
+    splitter: Splitter<U>,
     #[pin]
     pub(super) source: S,
     split: F,
     id: StepId,
-    input: StepInput,
 }
 
 impl<S, F, U> SplitEach<S, F, U> {
     pub(super) fn new(source: S, split: F) -> Self {
-        let input = StepInput::new(StepRole::Works);
-        let held = HeldParts::new(input.stopped().clone());
-        Self { parts: Buffered::default(), held, source, split, id: StepId::unique(), input }
+        Self { splitter: Splitter::new(), source, split, id: StepId::unique() }
+    }
+
+    /// Runs the function, and the iterator that it returns, on all cores. The parts keep their order.
+    /// [`DecodeEach::parallel`] has the details.
+    ///
+    /// ```
+    /// use kinesis_stream::{payload, prelude::*};
+    /// use serde_json::Value;
+    ///
+    /// fn events(arrays: Subscription) -> impl Stream<Item = Result<Delivery<Value>, KinesisError>> {
+    ///     arrays.split_each(|array| payload::json::<Vec<Value>>(array)).parallel()
+    /// }
+    /// ```
+    pub fn parallel<T, E, I, X>(self) -> ParallelSplitEach<S, T, U, E, F>
+    where
+        S: Stream<Item = Result<Delivery<T>, E>>,
+        F: FnMut(&T) -> Result<I, X> + Clone + Send + 'static,
+        I: IntoIterator<Item = U>,
+        T: Send + 'static,
+        U: Send + 'static,
+        X: fmt::Display,
+    {
+        let spawn = |split: &F, payloads| {
+            let mut split = split.clone();
+            spawn_job(move |payload| split(payload).map(Vec::from_iter), payloads)
+        };
+        let decoder = ParallelDecodeEach::new(self.source, DecodeJobs::new(self.split, spawn, self.id));
+        ParallelSplitEach { splitter: self.splitter, decoder }
     }
 }
 
@@ -66,64 +100,13 @@ where
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
-        let mut is_source_pending = false;
-        loop {
-            if let Some(next) = this.parts.records.as_slice().first() {
-                if !poll_scope::is_shard_held_back(next.handle()) {
-                    this.held.note_yield();
-                    return Poll::Ready(this.parts.records.next().map(Ok));
-                }
-                this.held.push(this.parts.take());
-            }
-            // The source is polled also while parts are held: its calls may have a lock that a later step needs (B11).
-            let polls_source = !is_source_pending && !this.held.has_ended && !this.held.is_overfull();
-            if this.held.has_ended {
-                // A sink that hangs has to learn of the end. Unless `handle` hears of it, the end has to get there.
-                let is_heard = this.input.is_heard();
-                this.held.release(|shard| !is_heard || !shard.is_running() || shard.is_suspended());
-                this.input.announce_end(this.held.len());
-            }
-            if this.held.len() > 0
-                && !(polls_source && this.held.check_low_supply())
-                && let Some(part) = this.held.pop(cx)
-            {
-                this.held.note_yield();
-                return Poll::Ready(Some(Ok(part)));
-            }
-            if !polls_source {
-                if this.held.len() == 0 {
-                    return if mem::take(&mut this.held.has_ended) { Poll::Ready(None) } else { Poll::Pending };
-                }
-                ready!(this.held.poll_recheck(cx));
-                continue;
-            }
-            match this.input.poll(false, cx, |cx| this.source.as_mut().poll_next(cx)) {
-                Poll::Ready(Some(Ok(delivery))) => {
-                    delivery.handle().note_split();
-                    // The iterator is code of the user's, too.
-                    let split = |payload: &T| (this.split)(payload).map(Vec::from_iter);
-                    if let Some(items) = decoded(*this.id, delivery, split) {
-                        this.parts.records = this.held.admit(items.split(|items| items));
-                    }
-                }
-                // The type of this stream does not name that of the error, so the error cannot wait behind the parts.
-                Poll::Ready(Some(Err(error))) => {
-                    this.held.release_behind_error();
-                    return Poll::Ready(Some(Err(error)));
-                }
-                Poll::Ready(None) if this.held.len() == 0 => return Poll::Ready(None),
-                Poll::Ready(None) => {
-                    this.held.has_ended = true;
-                    this.held.release_leaving();
-                }
-                Poll::Pending => is_source_pending = true,
-            }
-        }
+        // The iterator is code of the user's, too.
+        let decode = |delivery| decoded(*this.id, delivery, |payload| (this.split)(payload).map(Vec::from_iter));
+        this.splitter.poll_next(|cx| this.source.as_mut().poll_next(cx), decode, cx)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let parts = self.parts.records.len() + self.held.len();
-        (parts, (self.held.has_ended || self.source.size_hint().1 == Some(0)).then_some(parts))
+        self.splitter.size_hint(&self.source)
     }
 }
 
@@ -141,6 +124,48 @@ pub struct DecodeEach<S, F> {
     pub(super) source: S,
     pub(super) decode: F,
     pub(super) id: StepId,
+}
+
+impl<S, F> DecodeEach<S, F> {
+    /// Runs the function on all cores, in tokio's blocking pool. Records, rejections and the errors of the source keep
+    /// their order. Use this if decoding keeps one core busy, as gzip and JSON can.
+    ///
+    /// ```
+    /// use kinesis_stream::{payload, prelude::*};
+    /// use serde_json::Value;
+    ///
+    /// fn decoded(quakes: Subscription) -> impl Stream<Item = Result<Delivery<Value>, KinesisError>> {
+    ///     quakes.decode_each(payload::json).parallel()
+    /// }
+    /// ```
+    ///
+    /// The records that are ready go to a thread as one job, so a lone record waits for no other. Each job calls its
+    /// own clone of the function: keep state that is large, or that changes, in an `Arc`.
+    ///
+    /// The step runs two jobs for each worker thread of the runtime, or for each core if the runtime has no workers. A
+    /// job has at most 128 records, and ends with the record that brings it to 256 KiB, as stored in the stream. Jobs
+    /// shrink to one record while the later steps are slow.
+    ///
+    /// # Cancel safety
+    ///
+    /// `next` is cancel safe. Dropping the stream nacks the records that it has not yielded, whatever
+    /// [`on_drop`](crate::KinesisStream::on_drop) says. Each job then ends after its current record.
+    ///
+    /// # Panics
+    ///
+    /// A panic of the function is a failed attempt, or goes on, as in [`handle`](crate::DeliveryStreamExt::handle).
+    /// Polling panics outside of a tokio runtime.
+    pub fn parallel<T, U, E, X>(self) -> ParallelDecodeEach<S, T, U, E, F>
+    where
+        S: Stream<Item = Result<Delivery<T>, E>>,
+        F: FnMut(&T) -> Result<U, X> + Clone + Send + 'static,
+        T: Send + 'static,
+        U: Send + 'static,
+        X: fmt::Display,
+    {
+        let spawn = |decode: &F, payloads| spawn_job(decode.clone(), payloads);
+        ParallelDecodeEach::new(self.source, DecodeJobs::new(self.decode, spawn, self.id))
+    }
 }
 
 impl<S, T, E, F, U, X> Stream for DecodeEach<S, F>

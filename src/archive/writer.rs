@@ -10,6 +10,7 @@ use std::{
 
 use futures::{Stream, StreamExt, stream};
 use object_store::{ObjectStore, path::Path};
+use tokio::time::Instant;
 
 use super::{
     commits::Commits,
@@ -135,6 +136,7 @@ impl Archive {
             let commits = Commits::new(&self.logs, &files);
             let mut committed = pin!(commits.commit_all(folds, &queued));
             let committed_or_overdue = poll_fn(|cx| {
+                let began = Instant::now();
                 if let Poll::Ready(result) = committed.as_mut().poll(cx) {
                     return Poll::Ready(result);
                 }
@@ -142,6 +144,7 @@ impl Archive {
                 if let Some(shard) = lock(&arrived).take() {
                     input.note_item(&shard);
                 }
+                input.note_busy_since(began);
                 input.poll_overdue(commits.has_unfinished(), cx).map(Ok)
             });
             committed_or_overdue.await?;

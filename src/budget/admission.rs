@@ -171,6 +171,10 @@ impl Budget {
         self.state().experience.learn(forecast, bytes, Instant::now());
     }
 
+    pub(crate) fn limit(&self) -> usize {
+        self.state().limit
+    }
+
     /// The bytes of all held pages.
     pub(crate) fn held(&self) -> usize {
         self.state().held
@@ -380,6 +384,20 @@ impl Grant {
     /// The bytes that the read may ask for, if these are fewer than its forecast.
     pub(crate) fn cut_to(&self) -> Option<usize> {
         self.cut_to
+    }
+
+    /// Reserves so many more bytes for a read, if they are free right now.
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+        let (GrantState::UnderWay { reservation } | GrantState::Late { reservation }) = &mut self.stage else {
+            return false;
+        };
+        let mut state = self.budget.state();
+        if (state.held + state.reserved).saturating_add(bytes) > state.limit {
+            return false;
+        }
+        state.reserved += bytes;
+        *reservation += bytes;
+        true
     }
 
     /// The read takes long. It keeps its room, but if all reads are late, one more may start.

@@ -504,7 +504,7 @@ impl<T> Delivery<T> {
     }
 
     /// The bytes of the record as Kinesis returned it, or a part's share of them.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.acker.split_record().map_or_else(|| self.acker.delivered.record.bytes(), |split| split.share)
     }
 

@@ -110,6 +110,12 @@ impl ShardHandle {
         self.state.awaits_turn.load(Ordering::Relaxed)
     }
 
+    /// Whether some step keeps the shard from delivering new records.
+    #[inline]
+    pub(crate) fn has_backpressure(&self) -> bool {
+        self.state.backpressure.load(Ordering::Relaxed) > 0
+    }
+
     /// Gives the lease up, so that the shard is read again from its checkpoint.
     pub(crate) fn rewind(&self) {
         self.state.rewind(self.ticket.generation(), None);
@@ -232,6 +238,14 @@ impl ShardHandle {
     /// Whether the subscription runs or drains.
     pub(crate) fn can_settle(&self) -> bool {
         self.state.context.lifecycle.can_settle()
+    }
+
+    /// Whether the drain of a requested close has run out, and no delivery can be settled any more.
+    pub(crate) fn is_past_drain(&self) -> bool {
+        let lifecycle = &self.state.context.lifecycle;
+        !lifecycle.is_running()
+            && !lifecycle.can_settle()
+            && lifecycle.request().is_some_and(|request| request.until <= Instant::now())
     }
 
     /// Whether the subscription has not been polled since its last item.

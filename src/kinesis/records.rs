@@ -105,6 +105,25 @@ impl Records {
         Ok(builder.finish())
     }
 
+    /// Copies the records of several responses into one buffer.
+    pub(crate) fn concat(all: &[Self]) -> Result<Self, TooLarge> {
+        let bytes = all.iter().map(|records| records.buffer.len()).sum();
+        let mut builder = RecordsBuilder::with_capacity(all.iter().map(Self::len).sum(), bytes);
+        for records in all {
+            let offset = builder.copy(&records.buffer)?.start;
+            let moved = |span: Span| Span { start: span.start + offset, end: span.end + offset };
+            for entry in &records.entries {
+                builder.push(RecordSpans {
+                    data: moved(entry.data),
+                    partition_key: entry.partition_key.map(moved),
+                    sequence_number: moved(entry.sequence_number),
+                    arrived_at: entry.arrived_at,
+                });
+            }
+        }
+        Ok(builder.finish())
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }

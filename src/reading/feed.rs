@@ -21,6 +21,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
+use super::read_size::held_bytes;
 use crate::{
     error::service::{Action, FailureKind, ServiceFailure},
     kinesis::{Incoming, Pushed, PushedEvents},
@@ -82,6 +83,41 @@ impl Feed {
             self.peeked = self.events.recv().await;
         }
         if let Some(Handed::Announced { bytes, .. }) = self.peeked { Some(bytes) } else { None }
+    }
+
+    /// Whether the next event has arrived already.
+    pub(crate) fn has_next(&self) -> bool {
+        self.peeked.is_some() || !self.events.is_empty()
+    }
+
+    /// The next event, unless it is a failure or the end of the shard, or `reserve` refuses its bytes. Those stay for
+    /// [`next`](Self::next).
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. An announced event for which `reserve` was called then arrives without an announcement.
+    pub(crate) async fn next_if(&mut self, mut reserve: impl FnMut(usize) -> bool) -> Option<Pushed> {
+        let announced = self.announced().await;
+        if let Some(bytes) = announced {
+            if self.has_stalled() || !reserve(bytes) {
+                return None;
+            }
+            if let Some(Handed::Announced { accept, .. }) = self.peeked.take() {
+                accept.send(()).ok()?;
+            }
+            self.announced().await;
+        }
+        match self.peeked.take()? {
+            Handed::Event(Ok(event))
+                if event.continuation.is_some() && (announced.is_some() || reserve(held_bytes(&event.records))) =>
+            {
+                Some(event)
+            }
+            other => {
+                self.peeked = Some(other);
+                None
+            }
+        }
     }
 
     /// Whether the subscription was dropped while its announced event waited.

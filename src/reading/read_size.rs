@@ -19,6 +19,7 @@ use std::time::Duration;
 use crate::{
     budget::{Forecast, LARGEST, RECORD_OVERHEAD},
     config::limits::{RECORDS_OF_A_READ, USUAL_READ},
+    kinesis::Records,
 };
 
 /// The bytes of a page while its shard lags. Two such reads a second reach the quota, also with a long round trip.
@@ -101,6 +102,11 @@ impl ReadSize {
             (forecast, _) => forecast,
         }
     }
+}
+
+/// The bytes that these records take while they are held.
+pub(super) fn held_bytes(records: &Records) -> usize {
+    records.bytes() + records.len() * RECORD_OVERHEAD
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ mod batches;
 mod buffer_by_key;
 mod handle;
 mod map_retrying;
+mod parallel_calls;
+mod parallel_decoding;
 mod process;
 mod resequence;
 pub(super) mod shapes;

@@ -1,6 +1,7 @@
 //! How a subscription starts, reports and ends.
 
 mod abrupt_ends;
+mod behind;
 mod closing;
 #[cfg(feature = "dynamodb")]
 mod endpoints;

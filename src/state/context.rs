@@ -59,6 +59,7 @@ use crate::{
     util::{
         mutex::lock,
         queued::{Late, within},
+        stopwatch::Stopwatch,
     },
 };
 
@@ -76,6 +77,8 @@ pub(crate) struct SubscriptionContext {
     /// Set before the subscription starts, if it has siblings already.
     pub(crate) siblings: OnceLock<Arc<Siblings>>,
     pub(crate) budget: Budget,
+    /// Further room for the small events of enhanced fan-out, while large ones fill the `budget` (B10).
+    pub(crate) small_events: Budget,
     pub(crate) returned_bytes: ReturnedBytes,
     pub(crate) turns: CatchUpTurns,
     /// The shards that are being read, among which the bounds are shared.
@@ -138,6 +141,10 @@ pub(crate) struct Gauges {
     pub(crate) lost: AtomicU64,
     /// Leases given up because reads failed.
     pub(crate) given_up: AtomicU64,
+    /// The time that the polls of the pipeline's last step have taken.
+    pub(crate) busy_nanos: AtomicU64,
+    /// Runs while some step lacks a slot.
+    pub(crate) saturation: Stopwatch,
     /// How many holders of records keep a bounded read open.
     pub(crate) pending_work: AtomicUsize,
     /// The pipeline ends in `handle`.
@@ -190,6 +197,7 @@ impl SubscriptionContext {
             stream,
             owner,
             budget: Budget::new(settings.max_buffered_bytes),
+            small_events: Budget::new(settings.max_buffered_bytes / 8),
             returned_bytes: ReturnedBytes::new(settings.max_buffered_bytes, shard_count.clone()),
             turns: CatchUpTurns::new(settings.max_buffered_bytes),
             shard_count,

@@ -3,7 +3,7 @@
 
 pub(crate) mod abandonment;
 pub(crate) mod input_end;
-mod task_mark;
+pub(crate) mod task_mark;
 
 use std::{
     sync::{

@@ -1,6 +1,9 @@
 //! Takes the snapshot that the user and the metrics see.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use crate::{
     config::position_sink::PositionSink,
@@ -12,7 +15,7 @@ use crate::{
 /// A snapshot of a subscription and its shards. It takes a few short locks for each shard.
 pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> SubscriptionStats {
     let gauges = &context.gauges;
-    let bytes_held = context.budget.held();
+    let bytes_held = context.budget.held() + context.small_events.held();
     let known = shards.all();
     let shards: Vec<_> = known.iter().map(|shard| shard.stats()).collect();
     let watermarks = known.iter().zip(&shards).filter_map(|(shard, stats)| {
@@ -40,6 +43,8 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
         bytes_kept: gauges.page_bytes.load(Ordering::Relaxed).saturating_sub(bytes_held),
         archive_bytes,
         max_archive_bytes,
+        busy_time: Duration::from_nanos(gauges.busy_nanos.load(Ordering::Relaxed)),
+        saturated_time: gauges.saturation.total(),
         unowned: gauges.unowned.load(Ordering::Relaxed),
         awaited: gauges.awaited.load(Ordering::Relaxed),
         leases: LeaseCounts {

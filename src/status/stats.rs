@@ -50,6 +50,17 @@ pub struct SubscriptionStats {
     pub archive_bytes: usize,
     /// The bound of `archive_bytes`, which is `Files::max_total_bytes`. Zero until an archive writes.
     pub max_archive_bytes: usize,
+    /// The total time that the pipeline's task has spent computing or blocked, in all its steps together. If this grows
+    /// by nearly a second each second, one core is the limit. Work that [`parallel`](crate::Handle::parallel) moves to
+    /// other threads does not count. Zero unless the pipeline ends in `handle`, `process`, a database sink or an
+    /// archive.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
+    pub busy_time: Duration,
+    /// The total time for which some step has run all the calls that its `n` allows: `handle`, `map_retrying`,
+    /// `process`, a database sink, or a `buffer_by` method. If this grows by nearly a second each second, those calls
+    /// are the limit.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
+    pub saturated_time: Duration,
     /// Shards whose leases other instances held when the subscription started, and which may still become free.
     pub awaited: usize,
     /// Shards that are ready to be read and unowned, because this instance is at its

@@ -32,6 +32,7 @@ use crate::{
     },
     status::stats::SubscriptionStats,
     subscription::{
+        busy_run::BusyRun,
         close::Closer,
         last_verdicts::{Ending, LastVerdicts},
         merge::{Item, Merge},
@@ -88,8 +89,7 @@ pub struct Subscription {
     /// looks ahead, such as `buffer_unordered`, returns this error before it takes the next one. That one may carry a
     /// settled record, which a pipeline that ends at the first error would lose.
     last_error: Option<ErrorClass>,
-    /// [`LONGEST_BUSY`] after the first poll since the stream was last pending.
-    busy_until: Option<Instant>,
+    busy: BusyRun,
     /// When the last item was delivered, if that was a record of the current page.
     delivered_at: Option<Instant>,
     last_verdicts: LastVerdicts,
@@ -98,13 +98,6 @@ pub struct Subscription {
     introduction: Introduction,
     end: Option<StreamEnd>,
 }
-
-/// The longest time for which the stream returns one item after another. Then it is pending once, so that other futures
-/// of its task, and other tasks, can run. Otherwise records that were read ahead could block them for many seconds.
-///
-/// The time that the consumer awaits between two items counts too, because a deadline around `next()` is only polled
-/// while the stream is pending. An idle timeout cannot be spared: it is polled in the same way (B12).
-const LONGEST_BUSY: Duration = Duration::from_millis(10);
 
 impl Subscription {
     pub(crate) fn new(
@@ -122,7 +115,7 @@ impl Subscription {
             timer: Timer::default(),
             has_redelivered: false,
             last_error: None,
-            busy_until: None,
+            busy: BusyRun::default(),
             delivered_at: None,
             last_verdicts: LastVerdicts::default(),
             declared_wait: Duration::ZERO,
@@ -209,11 +202,7 @@ impl Subscription {
         loop {
             let reading = self.read_clock();
             let now = reading.time();
-            if now > *self.busy_until.get_or_insert_with(|| now + LONGEST_BUSY) {
-                self.busy_until = None;
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
-            }
+            ready!(self.busy.poll_proceed(now, cx));
             if self.has_redelivered && !self.merge.has_page() {
                 _ = self.merge.poll_page(now, cx);
             }
@@ -280,7 +269,7 @@ impl Subscription {
         if self.context.events.has_news() || admitted != self.context.sink.admitted(now) {
             return Poll::Ready(());
         }
-        self.busy_until = None;
+        self.busy = BusyRun::default();
         if self.declared_wait < poll_scope::total_linger() {
             self.declared_wait = poll_scope::total_linger();
             self.context.watchdog.allow(IntendedWaits { batches: self.declared_wait, ..IntendedWaits::default() });

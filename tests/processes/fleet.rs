@@ -38,6 +38,8 @@ const DRAIN: Duration = Duration::from_millis(1_500);
 pub(crate) enum Kind {
     DynamoDb,
     Postgres,
+    /// On DynamoDB, with `parallel()` on the decoder and on `handle`.
+    Parallel,
     /// On DynamoDB. Every second worker is of the last release, and the others may balance by throughput.
     Mixed {
         by_throughput: bool,
@@ -146,6 +148,8 @@ impl Fleet {
             self.old.push(name.to_owned());
         } else if self.kind == (Kind::Mixed { by_throughput: true }) {
             command.arg("--balance-by-throughput");
+        } else if self.kind == Kind::Parallel {
+            command.arg("--parallel").env("TOKIO_WORKER_THREADS", "4");
         }
         self.crew.start(name, &mut command).unwrap();
     }

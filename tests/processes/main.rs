@@ -42,6 +42,12 @@ async fn a_fleet_with_random_kills_settles_every_record_in_order_and_no_worker_w
     play_seeds(Kind::DynamoDb).await;
 }
 
+// A1, B14, E2 to E5
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fleet_of_parallel_workers_loses_nothing_and_keeps_the_order_of_each_key() {
+    play_seeds(Kind::Parallel).await;
+}
+
 /// Plays the seeds of the environment, or else the first one.
 async fn play_seeds(kind: Kind) {
     let (mut seeds, mut running, mut report) = (seeds(1), JoinSet::new(), Report::default());

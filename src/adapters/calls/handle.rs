@@ -14,8 +14,9 @@ use std::{
 
 use futures::Stream;
 use pin_project::pin_project;
+use tokio::time::Instant;
 
-use super::{Called, Calls};
+use super::{Called, Calls, call_tasks::CallSpawner};
 use crate::{
     adapters::concurrent::key_order::QueueBy,
     delivery::{
@@ -99,6 +100,42 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
         }
         self
     }
+
+    /// Runs each call in a task of its own, so that the calls use all worker threads of the runtime. By default they
+    /// share the task that awaits this future, and so one core. A task costs a few microseconds.
+    ///
+    /// Neither the function nor the steps before it can borrow then. Move the client and the state into the function,
+    /// in an `Arc` unless they are cheap to clone:
+    ///
+    /// ```
+    /// use std::sync::Arc;
+    ///
+    /// use kinesis_stream::prelude::*;
+    /// # struct Index;
+    /// # impl Index { async fn add(&self, text: &[u8]) -> std::io::Result<()> { Ok(()) } }
+    ///
+    /// async fn index_all(texts: Subscription, index: Arc<Index>) -> Result<(), KinesisError> {
+    ///     texts.handle(32, async move |text| index.add(text.payload()).await).parallel().await
+    /// }
+    /// ```
+    ///
+    /// The limit of `n` calls, the order of keys, timeouts, panics and the drain work as before. A call runs in the
+    /// current span, but sees no task-local value. Leases are renewed on time even if all calls compute for seconds,
+    /// except on a runtime of one thread, where this method gains nothing.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future aborts the tasks. A call that is computing ends at its next `await` that is pending, and its
+    /// item is nacked then.
+    pub fn parallel(mut self) -> Self
+    where
+        Fut: Future<Output: Send> + Send + 'static,
+    {
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.calls.caller.spawner = Some(CallSpawner::new());
+        }
+        self
+    }
 }
 
 impl<S, T, E, F, Fut> Pipeline<S, T, F, Fut>
@@ -148,8 +185,10 @@ where
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
         if let Some(mut pipeline) = this.pipeline.as_mut().as_pin_mut() {
+            let began = Instant::now();
             let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_end(this.error, cx)));
             let input = &mut pipeline.project().calls.work.input;
+            input.note_busy_since(began);
             match polled {
                 Ok(Poll::Ready(())) => {}
                 // Once all subscriptions have closed, the calls that have outlasted their drains are cancelled.

@@ -10,7 +10,7 @@ use std::{
 use futures::Stream;
 use pin_project::pin_project;
 
-use super::{Called, Calls};
+use super::{Called, Calls, call_tasks::CallSpawner};
 use crate::delivery::Delivery;
 
 /// While other calls succeed, five that hang then hold an exactly-once sink up for less than half a minute.
@@ -49,6 +49,25 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.calls.work.set_timeout(timeout);
+        self
+    }
+
+    /// Runs each call in a task of its own, so that the calls use all worker threads of the runtime. They also run on
+    /// while the stream is not polled. [`Handle::parallel`](crate::Handle::parallel) has the details.
+    ///
+    /// ```
+    /// use kinesis_stream::prelude::*;
+    /// # async fn render(page: &Delivery) -> std::io::Result<Vec<u8>> { Ok(Vec::new()) }
+    ///
+    /// fn rendered(pages: Subscription) -> impl Stream<Item = Result<Delivery<Vec<u8>>, KinesisError>> {
+    ///     pages.tolerant().map_retrying(32, render).parallel()
+    /// }
+    /// ```
+    pub fn parallel(mut self) -> Self
+    where
+        Fut: Future<Output: Send> + Send + 'static,
+    {
+        self.calls.caller.spawner = Some(CallSpawner::new());
         self
     }
 }

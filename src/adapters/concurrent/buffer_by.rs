@@ -3,7 +3,7 @@
 use std::{
     fmt,
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     thread,
 };
 
@@ -122,6 +122,7 @@ where
             let call = OwningCall::begin(*this.id, &mut delivery);
             KeyedCall { future: call.run(|| poll_scope::cleared(|| (this.f)(delivery))), call }
         };
+        ready!(this.work.yield_point.poll_proceed(cx));
         while let Poll::Ready(finished) = this.work.poll_finished(&mut poll_source, &mut first_call, cx)? {
             let Some((result, queue)) = finished else { return Poll::Ready(None) };
             this.work.release(queue);

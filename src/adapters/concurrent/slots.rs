@@ -101,6 +101,11 @@ impl<I> Slots<I> {
         self.waiting
     }
 
+    /// Whether all slots are taken, or a shard that has its share waits for another one.
+    pub(super) fn are_the_limit(&self) -> bool {
+        !self.has_free() || !self.turns.is_empty()
+    }
+
     /// The items that wait.
     pub(super) fn items(&self) -> impl Iterator<Item = &I> {
         self.shards.iter().flatten().flat_map(|shard| shard.queue.iter())

@@ -127,6 +127,22 @@ impl StepInput {
         self.sources.iter().for_each(Source::warn_if_dropped);
     }
 
+    /// For the last step of a pipeline: counts a poll that has begun at this time, and ends now.
+    pub(crate) fn note_busy_since(&self, began: Instant) {
+        let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or_default();
+        for context in self.contexts() {
+            context.gauges.busy_nanos.fetch_add(nanos, Relaxed);
+        }
+    }
+
+    /// Notes whether the step lacks a slot from now on. Call this whenever the step waits.
+    #[inline]
+    pub(crate) fn note_saturation(&mut self, is_saturated: bool) {
+        for source in self.sources.iter_mut().filter(|source| source.saturation.is_some() != is_saturated) {
+            source.saturation = is_saturated.then(|| source.context.gauges.saturation.start());
+        }
+    }
+
     #[cold]
     fn take_answers(&mut self) {
         for context in poll_scope::take_answers(self.id) {
@@ -320,6 +336,7 @@ impl StepInput {
         // A panic may have kept the last poll from taking its answers.
         self.take_answers();
         self.note_end();
+        self.note_saturation(false);
         self.hold_back.release();
         self.contexts().for_each(|context| context.gauges.abandonment.abandon_all());
         self.close(&CloseCause::HandleEnded);

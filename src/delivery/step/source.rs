@@ -18,6 +18,7 @@ use crate::{
         lifecycle::{CloseCause, input_end::AnnouncedEnd},
     },
     types::close_report::CloseReport,
+    util::stopwatch::Lap,
 };
 
 /// `Sync`, as the streams are that keep one.
@@ -32,6 +33,8 @@ pub(super) struct Source {
     /// The step's polls reach the subscription. Otherwise its input may be a mere chunk of the deliveries.
     pub(super) is_polled: bool,
     pub(super) announced_end: Option<AnnouncedEnd>,
+    /// Set while the step lacks a slot.
+    pub(super) saturation: Option<Lap>,
 }
 
 impl Source {
@@ -40,7 +43,14 @@ impl Source {
         let report = maybe_done::<Wait<_>>(Box::pin(async move { lifecycle.over().await }));
         let lifecycle = Arc::clone(&context.lifecycle);
         let drain: Wait<()> = Box::pin(async move { lifecycle.request_expires().await });
-        Self { context: Arc::clone(context), report, drain: drain.fuse(), is_polled, announced_end: None }
+        Self {
+            context: Arc::clone(context),
+            report,
+            drain: drain.fuse(),
+            is_polled,
+            announced_end: None,
+            saturation: None,
+        }
     }
 
     /// Whether the subscription runs, and the step stands between it and a `handle`.

@@ -123,8 +123,14 @@ impl Family {
     }
 
     /// Whether an earlier start has come to this shard, and nothing says any more where it began there.
+    ///
+    /// That holds also if the sink has begun with a child. Its sibling may never have been claimed, and would inherit
+    /// the time of this start. A sink without epochs makes that sibling itself count as claimed.
     pub(crate) fn has_forgotten(&self, shard: &ShardId, answers: &Answers) -> Result<bool, Ask> {
-        Ok(self.was_only_claimed(shard, answers)? && !self.has_begun_below(shard, answers)?)
+        if !self.was_only_claimed(shard, answers)? {
+            return Ok(false);
+        }
+        Ok(answers.shards[shard].epoch.is_some() || !self.has_begun_below(shard, answers)?)
     }
 
     pub(crate) fn ancestors(&self, shard: &ShardId, answers: &Answers) -> Result<Ancestors, Ask> {
@@ -144,7 +150,7 @@ impl Family {
         Ok(was_claimed && records.row.is_none() && !records.has_begun())
     }
 
-    fn has_begun_below(&self, shard: &ShardId, answers: &Answers) -> Result<bool, Ask> {
+    pub(crate) fn has_begun_below(&self, shard: &ShardId, answers: &Answers) -> Result<bool, Ask> {
         for below in self.descendants(shard) {
             if self.records(below, answers)?.has_begun() {
                 return Ok(true);

@@ -7,14 +7,18 @@ use tracing::Instrument;
 
 use super::{
     Cursor, ITERATOR_LIFE, LATE_AFTER, ReadStep, Reader, holding,
-    response::{Arrival, behind, held_bytes},
+    response::{Arrival, behind},
 };
 use crate::{
     budget::Forecast,
     config::limits::{RECORDS_OF_A_READ, USUAL_READ},
     error::service::FailureKind,
     kinesis::{Fetched, body::if_admitted},
-    reading::{pacing::ReadOutcome, place::Place, read_size::ReadSize},
+    reading::{
+        pacing::ReadOutcome,
+        place::Place,
+        read_size::{ReadSize, held_bytes},
+    },
     state::{shard::ShardCounts, traces},
 };
 

@@ -7,12 +7,9 @@ use std::{
 
 use tokio::time::{Duration, Instant, sleep_until};
 
-use super::{
-    Cursor, ReadStep, Reader, holding,
-    response::{Arrival, held_bytes},
-};
+use super::{Cursor, ReadStep, Reader, holding, response::Arrival};
 use crate::{
-    budget::{Forecast, Grant, Turn},
+    budget::{Grant, Turn},
     error::{
         chain::Chain,
         service::{Action, FailureKind, ServiceFailure},
@@ -24,7 +21,9 @@ use crate::{
         giving_up::FailedCalls,
         pacing::ReadOutcome,
         place::Place,
+        read_size::held_bytes,
         refusals::{LEAST_LIFE, Refusal, Refusals},
+        small_events,
     },
     state::shard::ShardCounts,
     types::id::SequenceNumber,
@@ -67,6 +66,7 @@ impl Reader {
     /// Takes the next event of the subscription.
     pub(super) async fn next_event(&mut self) -> ReadStep {
         let sent_at = Instant::now();
+        let has_waited = matches!(&self.cursor, Cursor::At(Place::Feed(feed)) if feed.has_next());
         let mut grant = match self.room_for_event().await {
             Continue(grant) => grant,
             Break(step) => return step,
@@ -76,9 +76,10 @@ impl Reader {
         let event = holding(grant.as_mut(), feed.next()).await;
         let (began, had_events) = (feed.began(), feed.had_events());
         match event {
-            Some(Ok(pushed)) => {
+            Some(Ok(mut pushed)) => {
                 self.shard.count(ShardCounts::end_silence);
                 self.note_heartbeat(&pushed, sent_at);
+                let grant = self.fill_page(&mut pushed, grant, has_waited).await;
                 self.pushed(pushed, began, grant).await
             }
             ended => {
@@ -125,9 +126,26 @@ impl Reader {
 
     /// Waits for room for so many bytes, in place of the room that it holds.
     async fn admit(&mut self, bytes: usize, held: Option<Grant>) -> Grant {
-        let budget = &self.context.budget;
-        let turn = *self.last_subscription.turn.get_or_insert_with(|| budget.turn());
-        budget.admit_in(turn, Forecast::Exactly(bytes), held).await
+        let turn = *self.last_subscription.turn.get_or_insert_with(|| self.context.budget.turn());
+        small_events::admit(&self.context, turn, bytes, held).await
+    }
+
+    /// The room for the records of an event, if it has any. An event that `has_waited` for the reader gets those of
+    /// the events behind it, too.
+    async fn fill_page(&mut self, pushed: &mut Pushed, grant: Option<Grant>, has_waited: bool) -> Option<Grant> {
+        if pushed.records.is_empty() {
+            return None;
+        }
+        let mut grant = match grant {
+            Some(grant) => grant,
+            // An event without an announcement is here whether there is room for it or not.
+            None => self.admit(held_bytes(&pushed.records), None).await,
+        };
+        if has_waited && let Cursor::At(Place::Feed(feed)) = &mut self.cursor {
+            let joined = small_events::join_queued(pushed, feed, &mut grant).await;
+            self.shard.count(|counts| counts.reads += joined as u64);
+        }
+        Some(grant)
     }
 
     /// An empty event for which the reader had to wait lay in no buffer. It shows the tip of the time at which the wait
@@ -156,11 +174,6 @@ impl Reader {
             Cursor::End(children)
         };
         self.last_subscription.continuation = continuation;
-        let mut grant = grant.filter(|_| !records.is_empty());
-        if grant.is_none() && !records.is_empty() {
-            // A small event is here whether there is room for it or not.
-            grant = Some(self.admit(held_bytes(&records), None).await);
-        }
         if !records.is_empty() || behind.is_some_and(|behind| behind.is_zero()) {
             self.last_subscription.turn = None;
         }

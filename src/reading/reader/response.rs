@@ -6,7 +6,7 @@ use tokio::time::{Duration, Instant, timeout};
 
 use super::{CheckpointLoss, Cursor, LATE_AFTER, ReadStep, Reader};
 use crate::{
-    budget::{Grant, RECORD_OVERHEAD},
+    budget::Grant,
     config::settings::Aggregates,
     error::{service::Action, work::Work},
     kinesis::{Fetched, Records},
@@ -17,6 +17,7 @@ use crate::{
         pacing::ReadOutcome,
         place::Place,
         quiet::QuietStretch,
+        read_size::held_bytes,
         settled_record::{remove_settled, settled_user_records},
         shard_end::UnconfirmedEnds,
     },
@@ -213,9 +214,4 @@ impl Reader {
 /// How far a response is behind the tip of its shard.
 pub(super) fn behind(fetched: &Fetched) -> Option<Duration> {
     fetched.behind.and_then(|millis| u64::try_from(millis).ok()).map(Duration::from_millis)
-}
-
-/// The bytes that these records take while they are held.
-pub(super) fn held_bytes(records: &Records) -> usize {
-    records.bytes() + records.len() * RECORD_OVERHEAD
 }

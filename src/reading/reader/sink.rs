@@ -136,6 +136,7 @@ impl Reader {
         let records = Records { row: row.as_ref(), marks: &marks, sink: &progress };
         let (mut setup, mut ancestors, mut elsewhere) =
             (family.setup(&id, *ancestry), Ancestors::default(), Elsewhere::default());
+        let mut is_finished = false;
         if !records.has_begun() {
             elsewhere = calls.elsewhere().await?;
             let own_time = records.row.unwrap_or(&setup.initial).time().filter(|_| setup.kind == InitialKind::Relative);
@@ -144,8 +145,16 @@ impl Reader {
             answers.shards.insert(id.clone(), claim);
             ancestors = calls.gather(family, &mut answers, |answers| family.ancestors(&id, answers)).await?;
             setup.line = ancestors.line;
+            if is_forgotten && records.moved().is_none() {
+                is_finished =
+                    calls.gather(family, &mut answers, |answers| family.has_begun_below(&id, answers)).await?;
+            }
         }
-        let opening = Opening::new(records, setup);
+        let mut opening = Opening::new(records, setup);
+        if is_finished {
+            opening.place = Checkpoint::ShardEnd;
+            opening.basis = Basis::Descendant;
+        }
         if opening.basis == Basis::LostRows {
             self.context.fail(lost_rows(&id));
             // The row keeps its marks, so that each start ends here.

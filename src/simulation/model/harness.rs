@@ -280,6 +280,21 @@ pub(crate) fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
+/// Blocks the thread for so many real milliseconds, as a computation does.
+#[expect(clippy::disallowed_methods, reason = "no paused clock can stand for a busy thread")]
+pub(crate) fn compute_for(time: u64) {
+    std::thread::sleep(millis(time));
+}
+
+/// Blocks the thread until the condition holds. Panics after 20 s.
+pub(crate) fn block_until(condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + seconds(20);
+    while !condition() {
+        assert!(Instant::now() < deadline, "the condition does not come true");
+        compute_for(1);
+    }
+}
+
 /// Captures the warnings and errors that are logged while it lives, as text.
 pub(crate) struct CapturedLogs {
     lines: Arc<std::sync::Mutex<Vec<u8>>>,

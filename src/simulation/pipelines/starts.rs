@@ -129,6 +129,24 @@ async fn a_start_at_latest_fails_only_if_it_would_skip_records_that_a_users_sink
     }
 }
 
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_child_that_was_never_claimed_is_read_whole_although_its_parent_had_no_rows() {
+    let ago = || latest().initial_position(KinesisPosition::ago(seconds(10)));
+    let target = Target::User(Sink::default());
+    let harness = with_history(&["a"]).await;
+    let kinesis = &harness.kinesis;
+    let split = || {
+        kinesis.split("a", ["b", "c"]);
+        kinesis.put("b", 10);
+        kinesis.put("c", 10);
+    };
+    // The first process has room for only one of the children.
+    target.serve(&forgetting(&harness), ago().max_leases(1), split, plain).await.unwrap();
+    target.serve(&forgetting(&harness), ago(), || (), plain).await.unwrap();
+    assert_eq!(target.tally(&[range("b", 0..10), range("c", 0..10)]).await, EACH_ONCE);
+}
+
 // Z1, H5
 #[tokio::test(start_paused = true)]
 async fn shards_that_were_closed_before_the_first_start_stay_unread() {

@@ -30,6 +30,7 @@ mod database;
 mod endings;
 mod fleet;
 mod item;
+mod lockstep;
 mod node;
 mod obstruction;
 mod oracle;
@@ -65,7 +66,7 @@ fn failure(seed: u64, draw: fn(&mut Rng) -> Plan) -> Option<String> {
     Some(format!("seed {seed}: {violation} | {:?}", draw(&mut Rng(seed))))
 }
 
-// A5, A7 to A11, A14, A15, B1 to B9, B13, L9, P6, Z1 to Z4
+// A5, A7 to A11, A14, A15, B1 to B9, B13, B14, L9, P6, Z1 to Z4
 #[test]
 fn any_pipeline_keeps_the_guarantees() {
     let failures: Vec<String> = sampled(10, seeds(400)).filter_map(|seed| failure(seed, Plan::draw)).collect();

@@ -17,15 +17,17 @@ pub(crate) struct TaskMark(u32);
 impl TaskMark {
     /// Spends an eighth of the budget, so that a refill shows even after a few operations of the next poll.
     pub(super) fn set() -> Self {
+        Self::try_set().unwrap_or(Self(MOST_COUNTED))
+    }
+
+    /// Like [`set`](Self::set). None in a task without a budget, where a mark would stay current for ever.
+    pub(crate) fn try_set() -> Option<Self> {
         let budget = budget();
-        if budget == MOST_COUNTED {
-            return Self(budget);
-        }
-        Self(budget - spend(budget / 8))
+        (budget < MOST_COUNTED).then(|| Self(budget - spend(budget / 8)))
     }
 
     /// Whether the task shows no yield and no operation since the mark.
-    pub(super) fn is_current(self) -> bool {
+    pub(crate) fn is_current(self) -> bool {
         budget() == self.0
     }
 }

@@ -55,6 +55,8 @@ pub(crate) fn stats() -> SubscriptionStats {
         bytes_kept: 0,
         archive_bytes: 0,
         max_archive_bytes: 0,
+        busy_time: Duration::ZERO,
+        saturated_time: Duration::ZERO,
         awaited: 0,
         unowned: 0,
         leases: LeaseCounts::default(),

@@ -28,7 +28,7 @@ const LEAST_LIFE: u64 = 5_000;
 const HEARTBEAT: u64 = 5_000;
 const LIFE: u64 = 300_000;
 
-/// The most records of one event.
+/// The most records of one event, by default.
 const EVENT: u32 = 100;
 
 const STREAM_ARN: &str = "arn:aws:kinesis:us-east-1:000000000000:stream/s";
@@ -46,6 +46,7 @@ pub(super) struct Consumers {
     is_spoilt: bool,
     /// Subscriptions end before their first event.
     end_at_once: bool,
+    event_limits: BTreeMap<ShardId, u32>,
 }
 
 fn arn(name: &str, number: usize) -> String {
@@ -120,6 +121,11 @@ impl Kinesis {
         if consumers.registered.len() < before { Ok(()) } else { Err(FailureKind::NotFound) }
     }
 
+    /// Sets the most records of one event of a shard.
+    pub(in crate::simulation) fn limit_events(&self, shard: &str, records: u32) {
+        lock(&self.consumers).event_limits.insert(shard.into(), records);
+    }
+
     pub(in crate::simulation) fn subscribe(
         self: &Arc<Self>,
         arn: &str,
@@ -190,8 +196,9 @@ impl Subscription {
         if consumers.last.get(&key).is_none_or(|(number, _)| *number != self.number) {
             return Err(Some(FailureKind::NotReady));
         }
+        let limit = consumers.event_limits.get(&self.shard).copied().unwrap_or(EVENT);
         drop(consumers);
-        let Fetched { records, next, behind, children } = self.kinesis.read(iterator, EVENT).map_err(Some)?;
+        let Fetched { records, next, behind, children } = self.kinesis.read(iterator, limit).map_err(Some)?;
         if records.is_empty() && next.is_some() && now < self.last_event + HEARTBEAT {
             return Ok(None);
         }

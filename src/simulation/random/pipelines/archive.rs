@@ -3,8 +3,7 @@
 use std::{
     collections::BTreeSet,
     fmt,
-    future::poll_fn,
-    sync::{Arc, Mutex, mpsc},
+    sync::{Arc, Mutex},
 };
 
 use futures::{FutureExt, TryStreamExt, stream::BoxStream};
@@ -12,7 +11,6 @@ use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, memory::InMemory, path::Path,
 };
-use tokio::task::spawn_blocking;
 
 use super::{
     item::{Flow, Item, Payload},
@@ -70,9 +68,6 @@ pub(super) fn open(world: &Arc<World>) -> Archive {
 }
 
 /// Writes a flow to the archive.
-///
-/// The archive finishes its files on the blocking pool, which has one thread here. That thread is kept busy during each
-/// poll and does its work right after it, so that no race decides the order of events.
 pub(super) async fn write(
     world: &Arc<World>,
     archive: &Archive,
@@ -83,17 +78,7 @@ pub(super) async fn write(
     let lines = move || Lines(String::new(), Arc::clone(&world));
     let files = Files::new(lines).max_bytes(folding.items).max_wait(millis(folding.wait));
     let files = files.max_total_bytes(folding.memory);
-    let mut write = archive.write(flow, files).boxed();
-    poll_fn(|cx| {
-        let ((polling, polled), (working, worked)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
-        drop(spawn_blocking(move || polled.recv()));
-        let poll = write.poll_unpin(cx);
-        drop(spawn_blocking(move || drop(working)));
-        drop(polling);
-        _ = worked.recv();
-        poll
-    })
-    .await
+    archive.write(flow, files).boxed().await
 }
 
 /// A file with one item in each line.

@@ -21,6 +21,7 @@ use super::{
     archive,
     database::{self, DrawnDatabase},
     item::{Flow, STREAMS},
+    lockstep::in_lockstep,
     obstruction,
     oracle::Place,
     plain_sinks,
@@ -209,7 +210,8 @@ impl Program {
         let (source, is_cut_off) = source::cut_off(world, source);
         let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
         let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
-        match AssertUnwindSafe(self.sink(flow, archive.as_ref(), &database)).catch_unwind().await {
+        let sink = self.sink(flow, archive.as_ref(), &database).boxed();
+        match AssertUnwindSafe(in_lockstep(world.plan.uses_blocking_pool(), sink)).catch_unwind().await {
             Ok(result) => self.judge_end(&result, is_cut_off.load(Ordering::Relaxed)),
             Err(panic) if panic.downcast_ref() == Some(&DRAWN_PANIC) => world.went_on(&self.owner),
             Err(panic) => resume_unwind(panic),

@@ -185,8 +185,13 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     };
     // Older records may still advance through a chunk, which is no stall.
     let within = if world.needs_traffic() { HOLD + SLACK } else { ALARM_WITHIN };
-    // A shard whose rows all fail advances, and so is not stalled, while its records are given up one after another.
-    let advanced = if item.is_none() { world.oracle().last_given_up(shard) } else { None };
+    let advanced = match item {
+        // A shard whose rows all fail is not stalled while its records are given up one after another.
+        None => world.oracle().last_given_up(shard),
+        // A record holds its sink up only once the older ones are written.
+        Some(item) if is_held => world.oracle().last_written_before(item.record),
+        Some(_) => None,
+    };
     let since = hits[0].max(advanced.unwrap_or(0));
     let is_due = hits.get(needed_hits - 1).is_some_and(|last| now >= (since + within).max(last + SLACK));
     let is_over = is_held && (hits.len() > 1 || now >= hits[0] + HOLD * 9 / 10);

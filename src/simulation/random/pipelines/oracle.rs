@@ -38,6 +38,8 @@ pub(super) struct Oracle {
     given_up: BTreeSet<RecordId>,
     /// When a record of each shard was last given up.
     given_up_at: BTreeMap<u64, u64>,
+    /// When an item of each record was last written.
+    written_at: BTreeMap<RecordId, u64>,
     /// The records that a function of the program has failed.
     blamed: BTreeSet<RecordId>,
     /// The records that have failed in one outage: when they first did, and when that outage ends.
@@ -66,6 +68,7 @@ impl Oracle {
             arrived,
             given_up,
             given_up_at: BTreeMap::new(),
+            written_at: BTreeMap::new(),
             blamed,
             in_outage: BTreeMap::new(),
             history,
@@ -98,6 +101,7 @@ impl Oracle {
     pub(super) fn written(&mut self, place: Place, items: &[Item]) {
         self.note(&format!("{place:?} stores {items:?}"));
         for item in items {
+            self.written_at.insert(item.record, self.clock.millis());
             let put = self.owed.remove(&(*item, place));
             self.arrived.extend((place == Place::Sink).then_some((*item, put)));
             if place == Place::Sink {
@@ -174,6 +178,11 @@ impl Oracle {
         self.owed.retain(|(item, _), _| item.record != record);
         self.given_up.insert(record);
         self.given_up_at.insert(record.shard, self.clock.millis());
+    }
+
+    /// When an older record of the same shard was last written.
+    pub(super) fn last_written_before(&self, record: RecordId) -> Option<u64> {
+        self.written_at.range(RecordId { index: 0, ..record }..record).map(|(_, at)| *at).max()
     }
 
     pub(super) fn last_given_up(&self, shard: u64) -> Option<u64> {

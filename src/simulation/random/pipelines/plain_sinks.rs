@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    item::{Flow, Item, Payload, items},
+    item::{Flow, Item, MOST_STEPS, Payload, items},
     oracle::Place,
     plan::{Batching, Folding, Weather},
     position_sinks::folds,
@@ -73,9 +73,11 @@ pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(),
 }
 
 pub(super) async fn handle(world: &Arc<World>, flow: Flow, n: usize, in_key_order: bool) -> Result<(), KinesisError> {
-    let slots = Semaphore::new(n);
-    let write = async |delivery: &Delivery<Payload>| -> anyhow::Result<()> {
-        let _slot = take_slot(world, &slots);
+    let is_parallel = world.plan.parallel[MOST_STEPS];
+    let world = Arc::clone(world);
+    let slots = Arc::new(Semaphore::new(n));
+    let write = async move |delivery: &Delivery<Payload>| -> anyhow::Result<()> {
+        let _slot = take_slot(&world, &slots);
         world.check_limit()?;
         world.may_panic(&items([delivery]));
         match world.insert(Place::Sink, items([delivery])).await {
@@ -87,7 +89,10 @@ pub(super) async fn handle(world: &Arc<World>, flow: Flow, n: usize, in_key_orde
             written => Ok(written?),
         }
     };
-    let handled = flow.handle(n, write);
+    let mut handled = flow.handle(n, write);
+    if is_parallel {
+        handled = handled.parallel();
+    }
     if in_key_order { handled.in_key_order().await } else { handled.await }
 }
 

@@ -31,6 +31,8 @@ pub(super) struct Plan {
     pub(super) panics: Option<u64>,
     /// The limit of the service that `map_retrying`, `handle` and `process` call.
     pub(super) limit: Option<Limit>,
+    /// Whether the step with each index has `parallel()`, if it can. The last entry is that of the sink.
+    pub(super) parallel: [bool; MOST_STEPS + 1],
 }
 
 /// What the starts of a consumer have to cope with. All but the default needs a sink that stores positions.
@@ -249,6 +251,7 @@ impl Plan {
             let mut plan = Self {
                 starts: Starts::default(),
                 limit: None,
+                parallel: [false; _],
                 panics: source.draw_panics(rng),
                 obstruction: rng.one_in(3).then(|| Obstruction::draw(rng, steps.len())),
                 steps,
@@ -273,6 +276,9 @@ impl Plan {
                 if plan.can_report_overload() && rng.one_in(2) {
                     plan.limit = Some(*rng.pick(&LIMITS));
                 }
+                // A generator of its own lets a seed be compared with and without `parallel()`.
+                let mut coins = Rng(!rng.0);
+                plan.parallel = plan.parallel.map(|_| coins.one_in(2));
                 return plan;
             }
         }
@@ -334,6 +340,11 @@ impl Plan {
     fn can_report_overload(&self) -> bool {
         matches!(self.sink, Sink::Handle { .. } | Sink::Process { .. } | Sink::InOrder(..))
             || self.any(|step| matches!(step, Step::Retrying { .. }))
+    }
+
+    pub(super) fn uses_blocking_pool(&self) -> bool {
+        let decodes = |(step, is_parallel)| is_parallel && matches!(step, Step::Split(_) | Step::Decode(_));
+        matches!(self.sink, Sink::Archive(_)) || self.steps.iter().copied().zip(self.parallel).any(decodes)
     }
 
     pub(super) fn has(&self, setting: Setting) -> bool {

@@ -19,6 +19,7 @@ use tokio::{
 
 use super::{
     item::{Flow, Item, Payload, generation, items},
+    lockstep::in_lockstep,
     oracle::Place,
     plan::{Batching, GroupBy, Queue, Step, Verdict},
     world::World,
@@ -31,6 +32,7 @@ use crate::{
 /// Puts the step with this index behind a flow.
 pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
     let world = Arc::clone(world);
+    let is_parallel = world.plan.parallel[at];
     match world.plan.steps[at] {
         Step::Split(most) => {
             let split = move |whole: &Payload| {
@@ -38,7 +40,8 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
                 let parts = whole.item.parts(at, most).map(|item| Payload { item, held: Arc::clone(&whole.held) });
                 Ok::<_, Infallible>(parts.collect::<Vec<_>>())
             };
-            flow.split_each(split).boxed()
+            let parts = flow.split_each(split);
+            if is_parallel { parts.parallel().threads(1 + at).boxed() } else { parts.boxed() }
         }
         Step::Filter => {
             let keeps = move |delivery: &Delivery<Payload>| {
@@ -56,7 +59,8 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
                 world.oracle().blame(&[payload.item]);
                 Err("malformed")
             };
-            flow.decode_each(decode).boxed()
+            let decoded = flow.decode_each(decode);
+            if is_parallel { decoded.parallel().threads(1 + at).boxed() } else { decoded.boxed() }
         }
         Step::Unordered { n, slow } => {
             flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffer_unordered(n).boxed()
@@ -65,7 +69,7 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffered(n).boxed()
         }
         Step::BufferBy { queue, n, fails } => buffer_by(world, flow, (queue, n), fails),
-        Step::Retrying { n, slow, odds } => retrying(world, flow, (n, slow), odds),
+        Step::Retrying { n, slow, odds } => retrying(world, flow, (n, slow), odds, is_parallel),
         Step::Chunks(n) if world.needs_traffic() => flow.chunks(n).flat_map(stream::iter).boxed(),
         Step::Chunks(n) | Step::ChunksTimeout(n) => flow.chunks_timeout(n, millis(400)).flat_map(stream::iter).boxed(),
         Step::Batches(batching) => batches(&world, flow, batching)
@@ -86,7 +90,7 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
         }
         Step::Channel(size) => {
             let (sender, receiver) = mpsc::channel(size);
-            drop(tokio::spawn(flow.map(Ok).forward(sender)));
+            drop(tokio::spawn(in_lockstep(world.plan.uses_blocking_pool(), flow.map(Ok).forward(sender).boxed())));
             receiver.boxed()
         }
     }
@@ -169,7 +173,7 @@ fn buffer_by(world: Arc<World>, flow: Flow, (queue, n): (Queue, usize), fails: b
     results.try_filter_map(|passed| ready(Ok(passed))).boxed()
 }
 
-fn retrying(world: Arc<World>, flow: Flow, (n, slow): (usize, u64), odds: u64) -> Flow {
+fn retrying(world: Arc<World>, flow: Flow, (n, slow): (usize, u64), odds: u64, is_parallel: bool) -> Flow {
     let slots = Arc::new(Semaphore::new(n));
     let look_up = async move |delivery: &Delivery<Payload>| {
         let _slot = take_slot(&world, &slots);
@@ -188,7 +192,8 @@ fn retrying(world: Arc<World>, flow: Flow, (n, slow): (usize, u64), odds: u64) -
         world.oracle().note(&format!("the lookup of {:?} fails: {error}", delivery.payload().item));
         Err(error)
     };
-    flow.map_retrying(n, look_up).boxed()
+    let looked_up = flow.map_retrying(n, look_up);
+    if is_parallel { looked_up.parallel().boxed() } else { looked_up.boxed() }
 }
 
 /// Checks that no more calls run at once than there are slots.

@@ -1,0 +1,102 @@
+//! Where a call runs: in the task of its step, or under `parallel()` in a task of its own (B14).
+//!
+//! **The task runs the whole call, with its timeout.** So the call has ended whenever its step learns of an end, and
+//! slots and keys need no rule of their own.
+
+use std::{
+    future::poll_fn,
+    panic::resume_unwind,
+    pin::{Pin, pin},
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures::FutureExt;
+use pin_project::pin_project;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument;
+
+use super::{Called, long_polls::LongPolls};
+use crate::delivery::step::ShardHandle;
+
+/// A call as its step polls it. Dropping it cancels the call.
+#[pin_project(project = PinnedCall)]
+pub(in crate::adapters) enum RunningCall<Fut> {
+    Inline(#[pin] Fut),
+    Spawned(Box<dyn CallTask<Fut>>),
+}
+
+impl<T, U, Fut: Future<Output = Called<T, U>>> Future for RunningCall<Fut> {
+    type Output = Called<T, U>;
+
+    #[inline]
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match self.project() {
+            PinnedCall::Inline(call) => call.poll(cx),
+            PinnedCall::Spawned(task) => task.poll_end(cx).map(|called| called.unwrap_or_else(Called::cancelled)),
+        }
+    }
+}
+
+/// The handle of a task. The trait hides its output, which the public types of the steps cannot name.
+pub(in crate::adapters) trait CallTask<Fut>: Send + Sync {
+    /// None if the call was cancelled.
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<Option<Fut::Output>>
+    where
+        Fut: Future;
+}
+
+struct TaskHandle<Fut: Future>(AbortOnDropHandle<Option<Fut::Output>>);
+
+impl<Fut: Future<Output: Send>> CallTask<Fut> for TaskHandle<Fut> {
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<Option<Fut::Output>> {
+        self.0.poll_unpin(cx).map(|ended| match ended {
+            Ok(called) => called,
+            // The call has decided that its panic goes on (A15).
+            Err(failed) if failed.is_panic() => resume_unwind(failed.into_panic()),
+            // The runtime is shutting down.
+            Err(_) => None,
+        })
+    }
+}
+
+/// Spawns the calls of one step. Its function has the bounds that only `parallel()` demands.
+pub(super) struct CallSpawner<Fut> {
+    spawn: fn(Fut, ShardHandle, Arc<LongPolls>) -> RunningCall<Fut>,
+    /// None before the first call, because the step may be built outside of its runtime.
+    polls: Option<Arc<LongPolls>>,
+}
+
+impl<Fut> CallSpawner<Fut> {
+    pub(super) fn new() -> Self
+    where
+        Fut: Future<Output: Send> + Send + 'static,
+    {
+        Self { spawn, polls: None }
+    }
+
+    pub(super) fn spawn(&mut self, call: Fut, shard: ShardHandle) -> RunningCall<Fut> {
+        let polls = self.polls.get_or_insert_with(|| Arc::new(LongPolls::of_current_runtime()));
+        (self.spawn)(call, shard, Arc::clone(polls))
+    }
+}
+
+fn spawn<Fut>(call: Fut, shard: ShardHandle, polls: Arc<LongPolls>) -> RunningCall<Fut>
+where
+    Fut: Future<Output: Send> + Send + 'static,
+{
+    // A call of an SDK has many kilobytes, which would be copied into each future that wraps it.
+    let mut call = Box::pin(call);
+    let task = async move {
+        let until_drained = pin!(poll_fn(|cx| {
+            // The step drops its calls only once the close is over, when another instance may have the shard (L9).
+            if shard.is_past_drain() {
+                return Poll::Ready(None);
+            }
+            call.poll_unpin(cx).map(Some)
+        }));
+        polls.run(until_drained).await
+    };
+    let handle = AbortOnDropHandle::new(tokio::spawn(task.in_current_span()));
+    RunningCall::Spawned(Box::new(TaskHandle::<Fut>(handle)))
+}

@@ -1,0 +1,60 @@
+//! How many records go into one job of a parallel decoder (B14): pure, with the time passed in.
+//!
+//! A job costs some microseconds, so quick records need large jobs. But a record of a quiet shard waits behind all that
+//! is decoded ahead, and so does a close. So the jobs together hold what the later steps take in one [`WINDOW`]. That
+//! also spreads slow records over all threads.
+
+use tokio::time::{Duration, Instant};
+
+const WINDOW: Duration = Duration::from_millis(50);
+
+const MOST_RECORDS: usize = 128;
+
+/// A job takes no further record once it has so many bytes, as they are stored.
+pub(super) const JOB_BYTES: usize = 256 << 10;
+
+/// The counts from which the size follows.
+#[derive(Debug, Default)]
+pub(super) struct JobSize {
+    /// When the current window began, and how many records were taken in it and in the one before.
+    since: Option<Instant>,
+    current: usize,
+    previous: usize,
+}
+
+impl JobSize {
+    /// Notes records that the later steps take.
+    pub(super) fn taken(&mut self, records: usize) {
+        self.current = self.current.saturating_add(records);
+    }
+
+    /// The most records of each of so many jobs.
+    pub(super) fn records(&mut self, jobs: usize, now: Instant) -> usize {
+        let elapsed = now - *self.since.get_or_insert(now);
+        if elapsed >= WINDOW {
+            let in_window = self.current as u128 * WINDOW.as_millis() / elapsed.as_millis();
+            self.previous = usize::try_from(in_window).unwrap_or(usize::MAX);
+            self.current = 0;
+            self.since = Some(now);
+        }
+        (self.current.max(self.previous) / jobs).clamp(1, MOST_RECORDS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // B14
+    #[test]
+    fn the_size_of_four_jobs_follows_what_the_later_steps_take() {
+        let mut size = JobSize::default();
+        let start = Instant::now();
+        // The millisecond, the records that were taken since the row before, and the size.
+        let table = [(0, 0, 1), (1, 8, 2), (2, 192, 50), (50, 0, 50), (60, 4_000, 128), (1_050, 0, 50), (1_100, 3, 1)];
+        for (millis, taken, expected) in table {
+            size.taken(taken);
+            assert_eq!(size.records(4, start + Duration::from_millis(millis)), expected, "at {millis} ms");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! `decode_each` and `split_each` with their function on other threads (B14). The records wait in [`DecodeJobs`].
+
+use std::{
+    fmt,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use futures::Stream;
+use pin_project::pin_project;
+
+use super::{decode_jobs::DecodeJobs, splitter::Splitter};
+use crate::delivery::{
+    Delivery,
+    step::{Awaited, MOST_WAITING, StepInput, StepRole},
+};
+
+/// The stream of [`DecodeEach::parallel`](crate::DecodeEach::parallel).
+#[pin_project(project = PinnedDecoder)]
+#[must_use = "streams do nothing unless polled"]
+pub struct ParallelDecodeEach<S, T, U, E, F> {
+    // The first field, so it is dropped first: what nacking a record means depends on whether its source lives.
+    jobs: DecodeJobs<T, U, F>,
+    #[pin]
+    pub(in crate::adapters) source: S,
+    /// The error that follows the records of the jobs. The source is not polled meanwhile, because a poll would tell
+    /// the subscription that the program has handled the error (Z7).
+    error: Option<E>,
+    input: StepInput,
+}
+
+impl<S: Stream, T, U, E, F> ParallelDecodeEach<S, T, U, E, F> {
+    pub(super) fn new(source: S, jobs: DecodeJobs<T, U, F>) -> Self {
+        let mut input = StepInput::new(StepRole::Works);
+        input.set_length(source.size_hint().1);
+        Self { jobs, source, error: None, input }
+    }
+
+    /// Makes a simulation independent of its machine.
+    #[cfg(test)]
+    pub(crate) fn threads(mut self, threads: usize) -> Self {
+        self.jobs.threads = Some(threads);
+        self
+    }
+}
+
+impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> PinnedDecoder<'_, S, T, U, E, F> {
+    /// Starts jobs for what the source has ready. A step that `is_waiting` polls also while it is full, so that the
+    /// calls of earlier steps run on (B11). A channel needs no such poll, and would lose its backpressure.
+    fn take_input(&mut self, is_waiting: bool, cx: &mut Context<'_>) {
+        while !self.input.has_ended && self.error.is_none() {
+            let is_full = self.jobs.is_full();
+            if is_full && (!is_waiting || self.input.may_be_channel || self.jobs.len() >= MOST_WAITING) {
+                break;
+            }
+            match self.input.poll(is_full, cx, |cx| self.source.as_mut().poll_next(cx)) {
+                Poll::Ready(Some(Ok(delivery))) => {
+                    self.input.note_item(delivery.handle());
+                    self.jobs.push(delivery);
+                }
+                Poll::Ready(Some(Err(error))) => *self.error = Some(error),
+                Poll::Ready(None) => {
+                    self.input.note_end();
+                    self.input.announce_end(self.jobs.len());
+                }
+                Poll::Pending => break,
+            }
+        }
+        self.jobs.start_waiting();
+    }
+
+    /// Ready once the jobs have outlasted a close, or the end of the input (B9, L9).
+    fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.input.poll_overdue(true, cx).is_ready() {
+            return Poll::Ready(());
+        }
+        if self.input.is_open() {
+            return Poll::Pending;
+        }
+        self.input.poll_standstill(Awaited::Calls { has_timed_out: false }, self.jobs.len(), cx)
+    }
+}
+
+impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelDecodeEach<S, T, U, E, F> {
+    type Item = Result<Delivery<U>, E>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut this = self.project();
+        let mut has_polled_source = false;
+        loop {
+            if let Some(delivery) = this.jobs.pop() {
+                return Poll::Ready(Some(Ok(delivery)));
+            }
+            if this.jobs.poll_finished(cx).is_ready() {
+                // The next job runs while the later steps take the records of this one.
+                this.input.standstill.end();
+                this.take_input(false, cx);
+                has_polled_source = false;
+            } else if !has_polled_source {
+                this.take_input(true, cx);
+                has_polled_source = true;
+            } else if this.jobs.len() > 0 {
+                ready!(this.poll_overdue(cx));
+                this.jobs.clear();
+                this.input.note_end();
+            } else if let Some(error) = this.error.take() {
+                return Poll::Ready(Some(Err(error)));
+            } else if this.input.has_ended {
+                this.input.announce_end(0);
+                return Poll::Ready(None);
+            } else {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        let here = self.jobs.len() + usize::from(self.error.is_some());
+        let later = if self.input.has_ended { Some(0) } else { self.source.size_hint().1 };
+        (0, later.and_then(|later| later.checked_add(here)))
+    }
+}
+
+impl<S: fmt::Debug, T, U, E, F> fmt::Debug for ParallelDecodeEach<S, T, U, E, F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ParallelDecodeEach")
+            .field("source", &self.source)
+            .field("held", &self.jobs.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The stream of [`SplitEach::parallel`](crate::SplitEach::parallel).
+#[pin_project]
+#[must_use = "streams do nothing unless polled"]
+pub struct ParallelSplitEach<S, T, U, E, F> {
+    pub(super) splitter: Splitter<U>,
+    #[pin]
+    pub(in crate::adapters) decoder: ParallelDecodeEach<S, T, Vec<U>, E, F>,
+}
+
+#[cfg(test)]
+impl<S: Stream, T, U, E, F> ParallelSplitEach<S, T, U, E, F> {
+    /// See [`ParallelDecodeEach::threads`].
+    pub(crate) fn threads(self, threads: usize) -> Self {
+        Self { decoder: self.decoder.threads(threads), ..self }
+    }
+}
+
+impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelSplitEach<S, T, U, E, F> {
+    type Item = Result<Delivery<U>, E>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut this = self.project();
+        this.splitter.poll_next(|cx| this.decoder.as_mut().poll_next(cx), Some, cx)
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.splitter.size_hint(&self.decoder)
+    }
+}
+
+impl<S: fmt::Debug, T, U, E, F> fmt::Debug for ParallelSplitEach<S, T, U, E, F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ParallelSplitEach").field("source", &self.decoder.source).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,104 @@
+//! Yields the parts of records, or holds them back while no later step wants them (A9, B11).
+
+use std::{
+    mem,
+    task::{Context, Poll, ready},
+    vec,
+};
+
+use futures::Stream;
+
+use super::held_parts::HeldParts;
+use crate::{
+    delivery::{
+        Delivery,
+        step::{Buffered, Polled, StepInput, StepRole, poll_scope},
+    },
+    util::yielding::YieldPoint,
+};
+
+/// The parts of one step. Drop it before its source.
+pub(super) struct Splitter<U> {
+    /// The rest of the record that is being yielded. Empty while any part is `held`.
+    parts: Buffered<vec::IntoIter<Delivery<U>>>,
+    held: HeldParts<U>,
+    input: StepInput,
+    /// Parts are only `held` for a later step of the library, which yields by itself.
+    yield_point: YieldPoint,
+}
+
+impl<U> Splitter<U> {
+    pub(super) fn new() -> Self {
+        let input = StepInput::new(StepRole::Works);
+        let held = HeldParts::new(input.stopped().clone());
+        Self { parts: Buffered::default(), held, input, yield_point: YieldPoint::default() }
+    }
+
+    /// The next part, or the next error of the source. `decode` returns none for a record that it has settled.
+    #[inline]
+    pub(super) fn poll_next<T, E>(
+        &mut self,
+        mut poll_source: impl FnMut(&mut Context<'_>) -> Polled<T, E>,
+        mut decode: impl FnMut(Delivery<T>) -> Option<Delivery<Vec<U>>>,
+        cx: &mut Context<'_>,
+    ) -> Polled<U, E> {
+        let mut is_source_pending = false;
+        loop {
+            if let Some(next) = self.parts.records.as_slice().first() {
+                if !poll_scope::is_shard_held_back(next.handle()) {
+                    ready!(self.yield_point.poll_proceed(cx));
+                    self.held.note_yield();
+                    return Poll::Ready(self.parts.records.next().map(Ok));
+                }
+                self.held.push(self.parts.take());
+            }
+            // The source is polled also while parts are held: its calls may have a lock that a later step needs (B11).
+            let wants_input = !is_source_pending && !self.held.has_ended && !self.held.is_overfull();
+            if self.held.has_ended {
+                // A sink that hangs has to learn of the end. Unless `handle` hears of it, the end has to get there.
+                let is_heard = self.input.is_heard();
+                self.held.release(|shard| !is_heard || !shard.is_running() || shard.is_suspended());
+                self.input.announce_end(self.held.len());
+            }
+            if self.held.len() > 0
+                && !(wants_input && self.held.check_low_supply())
+                && let Some(part) = self.held.pop(cx)
+            {
+                self.held.note_yield();
+                return Poll::Ready(Some(Ok(part)));
+            }
+            if !wants_input {
+                self.yield_point.note_idle();
+                if self.held.len() == 0 {
+                    return if mem::take(&mut self.held.has_ended) { Poll::Ready(None) } else { Poll::Pending };
+                }
+                ready!(self.held.poll_recheck(cx));
+                continue;
+            }
+            match self.input.poll(false, cx, &mut poll_source) {
+                Poll::Ready(Some(Ok(delivery))) => {
+                    delivery.handle().note_split();
+                    if let Some(items) = decode(delivery) {
+                        self.parts.records = self.held.admit(items.split(|items| items));
+                    }
+                }
+                // The type of this stream does not name that of the error, so the error cannot wait behind the parts.
+                Poll::Ready(Some(Err(error))) => {
+                    self.held.release_behind_error();
+                    return Poll::Ready(Some(Err(error)));
+                }
+                Poll::Ready(None) if self.held.len() == 0 => return Poll::Ready(None),
+                Poll::Ready(None) => {
+                    self.held.has_ended = true;
+                    self.held.release_leaving();
+                }
+                Poll::Pending => is_source_pending = true,
+            }
+        }
+    }
+
+    pub(super) fn size_hint(&self, source: &impl Stream) -> (usize, Option<usize>) {
+        let parts = self.parts.records.len() + self.held.len();
+        (parts, (self.held.has_ended || source.size_hint().1 == Some(0)).then_some(parts))
+    }
+}

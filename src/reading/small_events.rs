@@ -1,0 +1,68 @@
+//! How the small events of a quiet shard keep up beside the large ones of a backlog (B10).
+//!
+//! **Events that have queued up make one page.** A shard gets one page in each turn. The service sends some ten events
+//! a second, so with a page for each, a shard would fall behind whenever the turns come less often.
+//!
+//! **Small events have room of their own.** An event cannot be cut as a read can, so a few large ones fill the budget
+//! for as long as the sink takes for one of them.
+
+use std::mem;
+
+use tokio::{
+    select,
+    time::{Duration, timeout},
+};
+
+use super::{feed::Feed, read_size::held_bytes};
+use crate::{
+    budget::{Forecast, Grant, Turn},
+    kinesis::{Pushed, Records},
+    state::context::SubscriptionContext,
+};
+
+/// The most bytes of a small event: about a fifth of a second of a shard at its write limit.
+const SMALL_EVENT: usize = 256 << 10;
+
+/// The most bytes of a page of joined events.
+const LARGEST_PAGE: usize = 2 << 20;
+
+/// The time for taking the events that have arrived out of their connection.
+const JOIN_TIME: Duration = Duration::from_millis(5);
+
+/// Waits for room for an event of so many bytes, in place of the room that the reader holds.
+pub(super) async fn admit(context: &SubscriptionContext, turn: Turn, bytes: usize, held: Option<Grant>) -> Grant {
+    let forecast = Forecast::Exactly(bytes);
+    let is_small = bytes <= SMALL_EVENT.min(context.small_events.limit());
+    select! {
+        biased;
+        grant = context.budget.admit_in(turn, forecast, held) => grant,
+        grant = context.small_events.admit(forecast), if is_small => grant,
+    }
+}
+
+/// Appends to a small event those that have queued up behind it, as far as its grant can grow. Returns their number.
+pub(super) async fn join_queued(first: &mut Pushed, feed: &mut Feed, grant: &mut Grant) -> usize {
+    let mut bytes = held_bytes(&first.records);
+    if bytes > SMALL_EVENT || first.continuation.is_none() {
+        return 0;
+    }
+    let mut reserve = |more: usize| {
+        bytes = bytes.saturating_add(more);
+        more <= SMALL_EVENT && bytes <= LARGEST_PAGE && grant.try_grow(more)
+    };
+    let mut later = Vec::new();
+    let take_all = async {
+        while let Some(event) = feed.next_if(&mut reserve).await {
+            first.continuation = event.continuation;
+            first.behind = event.behind;
+            later.push(event.records);
+        }
+    };
+    _ = timeout(JOIN_TIME, take_all).await;
+    let joined = later.len();
+    if joined > 0 {
+        later.insert(0, mem::take(&mut first.records));
+        first.records = Records::concat(&later).expect("small events are far from 4 GiB");
+    }
+    joined
+}

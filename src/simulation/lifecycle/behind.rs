@@ -1,0 +1,124 @@
+//! Each limit of `docs/behind.md` shows in the figure of its row, and in none of an earlier row.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use tokio::{
+    select,
+    time::{Duration, Instant, sleep},
+};
+
+use crate::{
+    Delivery, DeliveryStreamExt, HandlerError, ShardStats, SubscriptionStats,
+    simulation::model::{
+        harness::{Harness, compute_for, horizon, millis, seconds},
+        limit::{Limit, Limiter},
+        quotas::Quotas,
+    },
+    util::mutex::lock,
+};
+
+const GUIDE: &str = include_str!("../../../docs/behind.md");
+const SHARDS: [&str; 4] = ["a", "b", "c", "d"];
+
+/// The first row of the guide whose figure a subscription shows, which has run for this time.
+fn first_row(stats: &SubscriptionStats, time: Duration) -> &'static str {
+    let any = |shows: &dyn Fn(&ShardStats) -> bool| stats.shards.iter().any(shows);
+    let lagging = stats.shards.iter().filter(|shard| shard.work_lag > Some(time / 2)).count();
+    assert!(lagging > 0, "the consumer is not behind");
+    let mut rows = GUIDE.lines().filter_map(|line| line.strip_prefix("| **")?.split_once("** | `"));
+    let shows = |figure: &str| match figure.split('`').next().unwrap() {
+        "overloaded" => any(&|shard| shard.overloaded > 0),
+        "busy_time" => stats.busy_time > time / 2,
+        "saturated_time" => stats.saturated_time > time / 2,
+        "bytes" => any(&|shard| shard.throttles > 0 || shard.bytes > 1_500_000 * time.as_secs()),
+        "work_lag" => lagging == 1,
+        other => panic!("the guide names the unknown figure {other}"),
+    };
+    rows.find(|(_, figure)| shows(figure)).expect("some row fits").0
+}
+
+/// The last step.
+#[derive(Clone, Copy)]
+enum Sink {
+    Handle,
+    InKeyOrder,
+    Process,
+}
+
+/// Runs a consumer whose first shards have a backlog of one key, with records of so many bytes.
+#[expect(clippy::future_not_send, reason = "a simulation runs on one thread")]
+async fn diagnose(
+    (backlogs, bytes): (usize, usize),
+    sink: Sink,
+    time: Duration,
+    call: impl AsyncFn() -> Result<(), HandlerError>,
+) -> &'static str {
+    let harness = Harness::new(&SHARDS);
+    let data = Bytes::from(vec![0; bytes]);
+    for shard in &SHARDS[..backlogs] {
+        (0..5_000).for_each(|_| harness.kinesis.put_keyed(shard, shard, data.clone()));
+    }
+    let instance = harness.instance("i");
+    instance.service.share_quotas(&Arc::new(Quotas::with_round_trip(millis(10))));
+    let records = instance.subscribe(horizon()).await;
+    let stats = records.stats_handle();
+    let for_each = async |_: &Delivery| call().await;
+    let consume = async {
+        match sink {
+            Sink::Handle => records.handle(8, for_each).await,
+            Sink::InKeyOrder => records.handle(8, for_each).in_key_order().await,
+            Sink::Process => records.decode_each(|_| Ok::<_, String>(())).batches(10)?.process(2, |_| call()).await,
+        }
+    };
+    let began = Instant::now();
+    let look = async {
+        sleep(time).await;
+        first_row(&stats.snapshot(), began.elapsed())
+    };
+    select! {
+        biased;
+        row = look => row,
+        ended = consume => panic!("{ended:?}"),
+    }
+}
+
+async fn wait() -> Result<(), HandlerError> {
+    sleep(millis(100)).await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_limit_at_which_the_consumer_waits_has_its_row() {
+    let time = seconds(30);
+    for (backlogs, sink, expected) in [
+        (4, Sink::Handle, "Too few slots"),
+        (1, Sink::Handle, "Too few slots"),
+        (4, Sink::Process, "Too few slots"),
+        (1, Sink::InKeyOrder, "One hot key or shard"),
+        (1, Sink::Process, "One hot key or shard"),
+    ] {
+        assert_eq!(diagnose((backlogs, 100), sink, time, wait).await, expected);
+    }
+    for backlogs in [1, 4] {
+        assert_eq!(diagnose((backlogs, 50_000), Sink::Handle, time, async || Ok(())).await, "The read quota");
+    }
+    let limiter = Mutex::new(Limiter::new(Limit::Items { per_second: 20, burst: 5 }));
+    let began = Instant::now();
+    let post = async || match lock(&limiter).admit(1, u64::try_from(began.elapsed().as_millis()).unwrap()) {
+        0 => Err(HandlerError::overloaded("too many requests")),
+        _ => Ok(()),
+    };
+    assert_eq!(diagnose((4, 100), Sink::Handle, time, post).await, "An overloaded sink");
+}
+
+#[tokio::test]
+async fn calls_that_compute_show_as_one_busy_core() {
+    let compute = async || {
+        compute_for(20);
+        Ok(())
+    };
+    for sink in [Sink::Handle, Sink::Process] {
+        assert_eq!(diagnose((2, 100), sink, seconds(4), compute).await, "One busy core");
+    }
+}
