@@ -87,7 +87,7 @@ struct Options {
     #[arg(long)]
     way: Option<Way>,
     /// How often each way runs
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 11, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// `cargo bench` passes this. Without it, a small run only checks that the bench works.
     #[arg(long, hide = true)]
@@ -113,13 +113,13 @@ fn main() -> Result<()> {
     }
     runtime.enable_all().build()?.block_on(async {
         match work {
-            Work::Light => compare(&options, work, (10, 1_000), magnitudes::<5>).await,
-            Work::Heavy => compare(&options, work, (4, 250), magnitudes::<60>).await,
-            Work::LightValues => compare(&options, work, (10, 1_000), values::<5>).await,
-            Work::HeavyValues => compare(&options, work, (4, 250), values::<60>).await,
-            Work::Logs => compare(&options, work, (3, 40), log_events).await,
-            Work::Sdk => compare(&options, work, (2, 250), magnitudes::<0>).await,
-            Work::Model => compare(&options, work, (2, 80), on_a_model_core).await,
+            Work::Light => compare(&options, work, (3, 1_000), magnitudes::<5>).await,
+            Work::Heavy => compare(&options, work, (2, 200), magnitudes::<60>).await,
+            Work::LightValues => compare(&options, work, (3, 1_000), values::<5>).await,
+            Work::HeavyValues => compare(&options, work, (2, 200), values::<60>).await,
+            Work::Logs => compare(&options, work, (2, 25), log_events).await,
+            Work::Sdk => compare(&options, work, (2, 125), magnitudes::<0>).await,
+            Work::Model => compare(&options, work, (2, 40), on_a_model_core).await,
             Work::Shipper => ship(&options).await,
         }
     })
@@ -166,7 +166,8 @@ async fn compare<U: Send + Sync + 'static>(
     let stream = KinesisStream::new(STREAM).start_at(KinesisPosition::horizon());
     let stream = stream.read_limit(u32::try_from(records_per_page)?).reads_per_second(u32::MAX);
     let mut costs = vec![Vec::new(); ways.len()];
-    for _ in 0..options.rounds {
+    let rounds = if options.bench { options.rounds } else { 1 };
+    for _ in 0..rounds {
         for (way, costs) in ways.iter().zip(&mut costs) {
             let read = async {
                 if *way == Way::Bare {

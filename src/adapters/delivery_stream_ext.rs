@@ -65,7 +65,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// of `f` is called for each item, so do not `move` what is large or not `Clone` into it.
     ///
     /// Calls run in any order unless you add [`in_key_order`](Handle::in_key_order), and for any time unless you add a
-    /// [`timeout`](Handle::timeout).
+    /// [`timeout`](Handle::timeout). They share one core unless you add [`parallel`](Handle::parallel).
     ///
     /// The shards share the `n` calls. Among several shards, one gets about seven eighths of them at most, so a shard
     /// whose calls hang leaves some to the others. While `n` calls run, those of earlier steps run on, so they may use
@@ -144,7 +144,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # Cancel safety
     ///
     /// `next` is cancel safe. Dropping the stream nacks the items that it holds, whatever
-    /// [`on_drop`](crate::KinesisStream::on_drop) says. Calls run only while the stream is polled.
+    /// [`on_drop`](crate::KinesisStream::on_drop) says. Calls run only while the stream is polled, unless they are
+    /// [`parallel`](MapRetrying::parallel).
     ///
     /// # Panics
     ///
@@ -336,7 +337,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     }
 
     /// Replaces each payload with what `decode` makes of it. An error [rejects](Delivery::reject) the record with that
-    /// reason. Errors of the source pass, and `next` is cancel safe.
+    /// reason. Errors of the source pass, and `next` is cancel safe. To decode on all cores, add
+    /// [`parallel`](DecodeEach::parallel).
     ///
     /// ```
     /// use kinesis_stream::{payload, prelude::*};

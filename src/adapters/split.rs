@@ -85,7 +85,7 @@ impl<S, F, U> SplitEach<S, F, U> {
             spawn_job(move |payload| split(payload).map(Vec::from_iter), payloads)
         };
         let decoder = ParallelDecodeEach::new(self.source, DecodeJobs::new(self.split, spawn, self.id));
-        ParallelSplitEach { splitter: self.splitter, decoder }
+        ParallelSplitEach { splitter: self.splitter.with_small_lead(), decoder }
     }
 }
 

@@ -386,13 +386,14 @@ impl Grant {
         self.cut_to
     }
 
-    /// Reserves so many more bytes for a read, if they are free right now.
+    /// Reserves so many more bytes for a read, if there is room right now, within the limit or beside stalled pages.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         let (GrantState::UnderWay { reservation } | GrantState::Late { reservation }) = &mut self.stage else {
             return false;
         };
         let mut state = self.budget.state();
-        if (state.held + state.reserved).saturating_add(bytes) > state.limit {
+        let taken = (state.held + state.reserved).saturating_add(bytes);
+        if taken > state.limit && taken - state.parked.stalled_bytes() > state.limit / 4 {
             return false;
         }
         state.reserved += bytes;

@@ -85,9 +85,9 @@ impl Feed {
         if let Some(Handed::Announced { bytes, .. }) = self.peeked { Some(bytes) } else { None }
     }
 
-    /// Whether the next event has arrived already.
+    /// Whether an event has arrived since the reader took the last one.
     pub(crate) fn has_next(&self) -> bool {
-        self.peeked.is_some() || !self.events.is_empty()
+        self.had_events && (self.peeked.is_some() || !self.events.is_empty())
     }
 
     /// The next event, unless it is a failure or the end of the shard, or `reserve` refuses its bytes. Those stay for

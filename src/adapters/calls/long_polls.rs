@@ -14,12 +14,12 @@ use std::{
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     sync::Semaphore,
-    task::block_in_place,
+    task::{block_in_place, yield_now},
     time::{Duration, Instant},
 };
 
 /// The first polls count as long, since nothing is known of them yet.
-const FIRST_CREDIT: u32 = 1_000;
+const FIRST_CREDIT: u32 = 256;
 
 /// For how many short polls a step remembers its long ones.
 const MOST_CREDIT: u32 = 100_000;
@@ -57,6 +57,10 @@ impl LongPolls {
                 Poll::Ready(block_in_place(|| Handle::current().block_on(async { poll() })))
             });
             if let Poll::Ready(output) = polled.await {
+                if thread.is_none() {
+                    // The calls that are queued on this worker then end together, which wakes their step less often.
+                    yield_now().await;
+                }
                 return output;
             }
             drop(thread);

@@ -64,6 +64,9 @@ pub(super) struct HeldParts<U> {
     stopped: StoppedShards,
     /// Later steps no longer see that the steps before the split need time to yield again, so the lead is kept here.
     lead: Lead,
+    /// The most stored bytes of the lead beyond one record, and how many parts of the latest size that allows.
+    pub(super) lead_bytes: Option<usize>,
+    most_lead: usize,
     recheck_at: Option<Instant>,
     timer: Timer,
 }
@@ -89,6 +92,8 @@ impl<U> HeldParts<U> {
             has_ended: false,
             stopped,
             lead: Lead::default(),
+            lead_bytes: None,
+            most_lead: usize::MAX,
             recheck_at: None,
             timer: Timer::default(),
         }
@@ -131,6 +136,9 @@ impl<U> HeldParts<U> {
         // A download before the split may have a single slot, and so never yield late. With a lead of one record, it
         // still overlaps the work on the parts. The cap keeps a single large record from making the step overfull.
         self.lead.arrived(parts.len().min(lead::MOST), true);
+        if let Some(bytes) = self.lead_bytes {
+            self.most_lead = (bytes / parts.as_slice()[0].bytes().max(1)).max(parts.len());
+        }
         let known = self.shards.iter().position(|held| held.shard.shares_generation(&shard));
         let is_late = known.is_some() && self.is_held_back(&shard);
         let at = known.unwrap_or_else(|| {
@@ -146,7 +154,7 @@ impl<U> HeldParts<U> {
         held.has_late_record |= is_late;
         held.parts.records.extend(parts);
         held.parts.hold.keep_read_open(&shard);
-        if held.parts.records.len() > self.lead.items(Instant::now) {
+        if held.parts.records.len() > self.lead.items(Instant::now).min(self.most_lead) {
             held.parts.hold.stop_shard(&shard, &self.stopped);
         }
         if held.shard.key().precedes(&shard.key()) {
@@ -181,7 +189,7 @@ impl<U> HeldParts<U> {
         self.len -= 1;
         if parts.records.is_empty() {
             self.shards.pop_front();
-        } else if parts.records.len() <= self.lead.items(Instant::now) {
+        } else if parts.records.len() <= self.lead.items(Instant::now).min(self.most_lead) {
             parts.hold.lift_backpressure();
         }
         Some(part)
@@ -189,7 +197,7 @@ impl<U> HeldParts<U> {
 
     /// Whether so few parts are ready to go on that the steps before the split have to begin new work now.
     pub(super) fn check_low_supply(&mut self) -> bool {
-        let lead = self.lead.items(Instant::now);
+        let lead = self.lead.items(Instant::now).min(self.most_lead);
         if lead == 0 || !self.released.records.is_empty() || poll_scope::is_held_back() {
             return false;
         }

@@ -34,6 +34,13 @@ impl<U> Splitter<U> {
         Self { parts: Buffered::default(), held, input, yield_point: YieldPoint::default() }
     }
 
+    /// A parallel decoder yields many records late, so the lead would grow to all that it decodes ahead. Each shard
+    /// that a later step stops keeps a lead.
+    pub(super) fn with_small_lead(mut self) -> Self {
+        self.held.lead_bytes = Some(64 << 10);
+        self
+    }
+
     /// The next part, or the next error of the source. `decode` returns none for a record that it has settled.
     #[inline]
     pub(super) fn poll_next<T, E>(

@@ -96,8 +96,9 @@ async fn the_parts_of_many_stopped_shards_do_not_add_up() {
     let parts = records.split_each(counting(&calls)).parallel().threads(2);
     let hanging = parts.batches(10).unwrap().process(100, |_| pending::<io::Result<()>>());
     assert!(timeout(seconds(10), hanging).await.is_err());
-    // Three records of each shard, a surplus of 4 MiB, and the five jobs that were under way by then.
-    assert!((100..=150 + 128 + 40).contains(&calls.load(SeqCst)), "{calls:?} records are decoded");
+    // Each shard has a record in its call, one in the next batch, a lead of two, and one in a job. Besides, there is a
+    // surplus of 4 MiB, and the five jobs that were under way by then.
+    assert!((100..=5 * 50 + 128 + 40).contains(&calls.load(SeqCst)), "{calls:?} records are decoded");
 }
 
 // B14, A2
