@@ -45,6 +45,7 @@ struct ShardTurn {
     later: Pages,
     /// None before the first record.
     ends_at: Option<Instant>,
+    delivered: usize,
 }
 
 /// Shards that do not have the turn, in the order in which they get a page.
@@ -60,7 +61,7 @@ impl Waiting {
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
         while let Poll::Ready(Some((next, later))) = self.0.poll_next_unpin(cx) {
             if let Some((shard, page)) = next {
-                return Some(ShardTurn { shard, page, later, ends_at: None });
+                return Some(ShardTurn { shard, page, later, ends_at: None, delivered: 0 });
             }
         }
         None
@@ -77,6 +78,8 @@ pub(super) struct Merge {
     /// Until when the `finished` shards go first. None while the last turn was that of an `unfinished` one.
     finished_first_until: Option<Instant>,
     current: Option<ShardTurn>,
+    /// How many records were delivered in the last turn that has set its page aside. Zero once a turn was extended.
+    last_share: usize,
     pub(super) carried: CarriedRecords,
 }
 
@@ -88,6 +91,7 @@ impl Merge {
             unfinished: Waiting::default(),
             finished_first_until: None,
             current: None,
+            last_share: 0,
             carried: CarriedRecords::default(),
         }
     }
@@ -140,8 +144,14 @@ impl Merge {
 
     #[cold]
     fn begin_turn(&mut self, now: Instant, cx: &mut Context<'_>) {
-        if self.current.as_ref().is_some_and(|turn| turn.ends_at.is_some()) {
-            _ = self.poll_page(now, cx);
+        if let Some(turn) = self.current.as_ref().filter(|turn| turn.ends_at.is_some()) {
+            // Where calls end in bursts, the same shard may begin each of its turns with the last free slot. So a page
+            // that asks for no more than the shard before it has got may go on once.
+            if turn.delivered + turn.page.len() <= self.last_share {
+                self.last_share = 0;
+            } else {
+                _ = self.poll_page(now, cx);
+            }
         }
         if let Some(turn) = &mut self.current {
             turn.ends_at = Some(now + TURN);
@@ -152,7 +162,7 @@ impl Merge {
     /// old.
     // Not inline: its caller is generic, so it would be compiled in the user's crate, without its callees.
     pub(super) fn poll_record(&mut self, reading: ClockReading) -> Poll<Option<Item>> {
-        let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return Poll::Pending };
+        let Some(ShardTurn { shard, page, delivered, .. }) = &mut self.current else { return Poll::Pending };
         let position = page.peek();
         let permit = position
             .as_ref()
@@ -166,6 +176,7 @@ impl Merge {
             return Poll::Pending;
         };
         let Some(entry) = position.and_then(|position| page.take(position)) else { return Poll::Pending };
+        *delivered += 1;
         let shard = Arc::clone(shard);
         if page.is_empty() {
             self.end_turn();
@@ -215,7 +226,8 @@ impl Merge {
     /// Sets the rest of the current page aside, so that another shard has its turn.
     #[cold]
     pub(super) fn set_aside(&mut self) {
-        if let Some(ShardTurn { shard, page, later, .. }) = self.current.take() {
+        if let Some(ShardTurn { shard, page, later, delivered, .. }) = self.current.take() {
+            self.last_share = delivered;
             shard.set_aside(page);
             self.unfinished.push(later);
         }

@@ -90,18 +90,18 @@ async fn the_events_of_a_quiet_shard_do_not_queue_up_between_its_turns() {
 // B10, A5
 #[tokio::test(start_paused = true)]
 async fn a_small_event_does_not_wait_for_the_room_of_large_ones() {
-    for (quiet_records, record_bytes) in [(1, 100), (2, 20 << 10)] {
+    for (quiet_records, record_bytes, call) in [(2, 1 << 10, 70), (1, 100, 100), (2, 20 << 10, 100), (1, 100, 200)] {
         let (scene, records) = Scene::new(&["a", "b", "c", "d", "e", "f", "g", "h"], 8 << 10, quiet_records).await;
         let stats = records.stats_handle();
         let write = async |record: &Delivery| {
-            sleep(millis(100)).await;
+            sleep(millis(call)).await;
             scene.note_written(record);
             io::Result::Ok(())
         };
         select! {
             biased;
             ended = records.handle(32, write) => panic!("{ended:?}"),
-            () = scene.check(record_bytes, 3_000) => {}
+            () = scene.check(record_bytes, 4_000) => {}
             () = async {
                 while stats.snapshot().bytes_held <= (64 << 20) / 4 * 7 {
                     sleep(millis(100)).await;
