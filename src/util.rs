@@ -10,14 +10,15 @@
 //! - `redacted`: what `Debug` shows of payloads and keys, and what errors and logs show of a reason.
 //! - `serialized`: how shared texts are serialized, with the feature `serde`.
 //! - `signals`: Ctrl-C and SIGTERM, and their like on Windows.
+//! - `starvation`: whether the current task has gone on for long without a yield.
 //! - `stopwatch`: the total time for which any of several holders was in some state.
 //! - `surrogates`: mends JSON that has half a surrogate pair.
+//! - `task_mark`: whether the current task has yielded since an earlier moment.
 //! - `timer`: a timer for hand-written streams.
 //! - `watched`: a shared value. Tasks can wait for a change; the first to wait wakes first.
 //! - `yielding`: how a loop that always has work lets others run.
 //!
-//! This is the lowest folder: it imports nothing from this crate, and every folder may use it. The files do not depend
-//! on each other, except that `stopwatch` and `watched` lock with `mutex`.
+//! This is the lowest folder: it imports nothing from this crate, and every folder may use it.
 
 pub(crate) mod atomics;
 pub(crate) mod backoff;
@@ -30,8 +31,10 @@ pub(crate) mod redacted;
 #[cfg(feature = "serde")]
 pub(crate) mod serialized;
 pub(crate) mod signals;
+pub(crate) mod starvation;
 pub(crate) mod stopwatch;
 pub(crate) mod surrogates;
+pub(crate) mod task_mark;
 pub(crate) mod timer;
 pub(crate) mod watched;
 pub(crate) mod yielding;

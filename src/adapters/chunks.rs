@@ -126,19 +126,11 @@ struct OpenChunk<T> {
     n: usize,
     timeout: Duration,
     timer: Timer,
-    yield_point: YieldPoint,
 }
 
 impl<T> OpenChunk<T> {
     fn new(n: usize, timeout: Duration) -> Self {
-        Self {
-            items: Vec::new(),
-            due: None,
-            n: n.max(1),
-            timeout,
-            timer: Timer::default(),
-            yield_point: YieldPoint::default(),
-        }
+        Self { items: Vec::new(), due: None, n: n.max(1), timeout, timer: Timer::default() }
     }
 
     /// Adds an item. Returns the chunk if it is full.
@@ -164,12 +156,13 @@ impl<T> OpenChunk<T> {
 
     /// The items so far, once they are due or a subscription waits for their verdicts.
     fn poll_due(&mut self, cx: &mut Context<'_>, flush: FlushRequests) -> Poll<Option<Vec<T>>> {
-        let is_flushed = flush.any() && !self.items.is_empty();
-        if is_flushed || self.due.is_some_and(|due| due <= Instant::now() || self.timer.poll(due, cx).is_ready()) {
-            return Poll::Ready(self.take());
+        match self.due {
+            _ if flush.any() && !self.items.is_empty() => {}
+            None => return Poll::Pending,
+            Some(due) if due <= Instant::now() => {}
+            Some(due) => ready!(self.timer.poll(due, cx)),
         }
-        self.yield_point.note_idle();
-        Poll::Pending
+        Poll::Ready(self.take())
     }
 
     /// How many chunks come of these items and of as many as the source says.
@@ -204,8 +197,9 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
         let (flush, _lingering) = (FlushRequests::from_now(), poll_scope::linger(this.chunk.timeout));
+        let mut yield_point = YieldPoint::within_poll();
         while !*this.ended {
-            ready!(this.chunk.yield_point.poll_proceed(cx));
+            ready!(yield_point.poll_proceed(cx));
             match this.source.as_mut().poll_next(cx) {
                 Poll::Ready(Some(item)) => {
                     if let Some(chunk) = this.chunk.add(item) {
@@ -271,8 +265,9 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
             return Poll::Ready(Some(Err(error)));
         }
         let (flush, _lingering) = (FlushRequests::from_now(), poll_scope::linger(this.chunk.timeout));
+        let mut yield_point = YieldPoint::within_poll();
         while !*this.ended {
-            ready!(this.chunk.yield_point.poll_proceed(cx));
+            ready!(yield_point.poll_proceed(cx));
             match this.source.as_mut().poll_next(cx) {
                 Poll::Ready(Some(Ok(item))) => {
                     if let Some(chunk) = this.chunk.add(item) {

@@ -115,7 +115,11 @@ impl<T, Fut> KeyedWork<T, Fut> {
             slots: Slots::new(n.max(1), input.stopped().clone()),
             frontiers: Frontiers::default(),
             input,
-            yield_point: YieldPoint::default(),
+            yield_point: if role == StepRole::Handles {
+                YieldPoint::within_poll()
+            } else {
+                YieldPoint::between_items()
+            },
             recheck_at: None,
             timer: Timer::default(),
         }
@@ -456,6 +460,10 @@ impl<T, Fut> KeyedWork<T, Fut> {
     #[inline]
     pub(super) fn release(&mut self, queue: BusyQueue) {
         self.input.standstill.end();
+        // The step is about to yield an item, and the time until its next poll is that of its consumer.
+        if self.input.role != StepRole::Handles {
+            self.input.note_saturation(false);
+        }
         let Some(settlement) = queue else { return };
         self.keys.finish(&settlement);
         if settlement.outcome() == Outcome::Nacked {

@@ -522,7 +522,7 @@ where
 
     /// Runs the phases below, and begins again after each one that has made progress.
     fn poll_phases(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
-        let mut yield_point = YieldPoint::default();
+        let mut yield_point = YieldPoint::within_poll();
         loop {
             ready!(yield_point.poll_proceed(cx));
             // 1. The deadline of a close comes first, because a call that blocks its thread would put it off (L9).

@@ -6,6 +6,7 @@
 mod decode_jobs;
 mod held_parts;
 mod job_size;
+mod left_shards;
 pub(crate) mod parallel;
 mod splitter;
 mod surplus;

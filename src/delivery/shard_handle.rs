@@ -260,6 +260,11 @@ impl ShardHandle {
         }
     }
 
+    /// Whether an error has ended the subscription.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.state.context.ended_by.get().is_some()
+    }
+
     /// Whether the subscription has not begun to close.
     #[inline]
     pub(crate) fn is_running(&self) -> bool {

@@ -3,7 +3,6 @@
 
 pub(crate) mod abandonment;
 pub(crate) mod input_end;
-pub(crate) mod task_mark;
 
 use std::{
     sync::{

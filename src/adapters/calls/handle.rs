@@ -126,7 +126,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// # Cancel safety
     ///
     /// Dropping the future aborts the tasks. A call that is computing ends at its next `await` that is pending, and its
-    /// item is nacked then.
+    /// item is nacked then. If the runtime shuts down first, tokio prints a panic at the call's next timer.
     pub fn parallel(mut self) -> Self
     where
         Fut: Future<Output: Send> + Send + 'static,

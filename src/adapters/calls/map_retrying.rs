@@ -55,6 +55,8 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     /// Runs each call in a task of its own, so that the calls use all worker threads of the runtime. They also run on
     /// while the stream is not polled. [`Handle::parallel`](crate::Handle::parallel) has the details.
     ///
+    /// At most `n` results are ready at a time, so collect them with `chunks_timeout`, and not with `ready_chunks`.
+    ///
     /// ```
     /// use kinesis_stream::prelude::*;
     /// # async fn render(page: &Delivery) -> std::io::Result<Vec<u8>> { Ok(Vec::new()) }

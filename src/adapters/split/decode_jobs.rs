@@ -26,13 +26,14 @@ use tracing::Span;
 use super::{
     decoded,
     job_size::{JOB_BYTES, JobSize},
+    left_shards::LeftShards,
     surplus::Surplus,
 };
 use crate::{
     config::redelivery::Reason,
     delivery::{
         Delivery,
-        step::{Assignment, Buffered, OpenRead, Panic, StepId},
+        step::{Buffered, OpenRead, Panic, StepId},
     },
 };
 
@@ -90,6 +91,7 @@ impl<T> WaitingJob<T> {
 /// A job that has started, with its answers or their receiver.
 struct StartedJob<A> {
     answers: A,
+    started_at: Instant,
     deliveries: Buffered<vec::IntoIter<Delivery<()>>>,
     /// One for each record of a bounded read, because the records may be of several subscriptions.
     reads: Vec<OpenRead>,
@@ -105,6 +107,7 @@ pub(super) struct DecodeJobs<T, U, F> {
     /// None before the first poll, because the step may be built outside of its runtime.
     pub(super) threads: Option<usize>,
     surplus: Surplus,
+    left: LeftShards,
     size: JobSize,
     decode: F,
     spawn: SpawnJob<T, U, F>,
@@ -119,6 +122,7 @@ impl<T, U, F> DecodeJobs<T, U, F> {
             waiting: VecDeque::new(),
             len: 0,
             threads: None,
+            left: LeftShards::default(),
             surplus: Surplus::default(),
             size: JobSize::default(),
             decode,
@@ -176,7 +180,7 @@ impl<T, U, F> DecodeJobs<T, U, F> {
             let mut deliveries = Buffered::new(job.deliveries.take().into_iter());
             deliveries.hold = mem::take(&mut job.deliveries.hold);
             let answers = (self.spawn)(&self.decode, job.payloads);
-            self.running.push_back(StartedJob { answers, deliveries, reads: job.reads });
+            self.running.push_back(StartedJob { answers, started_at: Instant::now(), deliveries, reads: job.reads });
         }
     }
 
@@ -187,7 +191,12 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         let answers = ready!(oldest.answers.poll_unpin(cx)).unwrap_or_default().into_iter();
         self.size.taken(answers.len());
         let oldest = self.running.pop_front();
-        self.finished = oldest.map(|StartedJob { deliveries, reads, .. }| StartedJob { answers, deliveries, reads });
+        self.finished = oldest.map(|StartedJob { started_at, deliveries, reads, .. }| StartedJob {
+            answers,
+            started_at,
+            deliveries,
+            reads,
+        });
         self.start_waiting();
         Poll::Ready(())
     }
@@ -197,10 +206,11 @@ impl<T, U, F> DecodeJobs<T, U, F> {
         let job = self.finished.as_mut()?;
         for delivery in job.deliveries.records.by_ref() {
             self.len -= 1;
-            // After a seek or a lost lease, the subscription would not have delivered the record any more.
-            let is_revoked = delivery.handle().assignment() == Assignment::Revoked;
+            let is_wanted = self.left.admit(delivery.handle(), job.started_at);
             match job.answers.next() {
-                Some(answer) if !is_revoked => {
+                // `stop_after_rejections` may have ended the subscription, and so wants no further dead letter.
+                Some(Ok(Err(_))) if delivery.handle().has_failed() => delivery.nack_unseen(),
+                Some(answer) if is_wanted => {
                     let replay = |(): &()| answer.unwrap_or_else(|panic| resume_unwind(panic));
                     if let Some(delivery) = decoded(self.id, delivery, replay) {
                         self.surplus.note(&delivery);

@@ -31,7 +31,7 @@ impl<U> Splitter<U> {
     pub(super) fn new() -> Self {
         let input = StepInput::new(StepRole::Works);
         let held = HeldParts::new(input.stopped().clone());
-        Self { parts: Buffered::default(), held, input, yield_point: YieldPoint::default() }
+        Self { parts: Buffered::default(), held, input, yield_point: YieldPoint::between_items() }
     }
 
     /// A parallel decoder yields many records late, so the lead would grow to all that it decodes ahead. Each shard

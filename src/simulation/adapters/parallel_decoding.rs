@@ -135,3 +135,31 @@ async fn a_decoder_that_hangs_does_not_outlast_a_close() {
     let parts = records.split_each(hang).parallel().close_on(signal);
     assert_eq!(timeout(seconds(15), parts.count()).await, Ok(0));
 }
+
+// B14, L9
+#[tokio::test(start_paused = true)]
+async fn a_loop_that_turns_slow_does_not_spend_the_drain_on_what_was_decoded_ahead() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 3_000);
+    let records = harness.instance("i").subscribe(horizon().read_limit(3_000)).await.close_on(sleep(millis(2_050)));
+    let mut decoded = records.decode_each(counting(&Arc::default())).parallel().threads(2).enumerate();
+    while let Some((index, record)) = decoded.next().await {
+        if index >= 2_000 {
+            sleep(millis(100)).await;
+        }
+        record.unwrap().ack();
+    }
+    assert!(harness.millis() < 2_500, "the loop ends after {} ms", harness.millis());
+}
+
+// B14, A13
+#[tokio::test(start_paused = true)]
+async fn a_run_of_rejections_stops_at_its_limit_although_more_was_decoded_ahead() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1_000);
+    let stream = horizon().read_limit(1_000).dead_letter("dead").stop_after_rejections(100);
+    let records = harness.instance("i").subscribe(stream).await;
+    let decoded = records.decode_each(|_| Err::<(), _>("malformed")).parallel().threads(2);
+    assert!(decoded.handle(1, async |_| io::Result::Ok(())).await.is_err());
+    assert_eq!(harness.kinesis.written().len(), 100);
+}

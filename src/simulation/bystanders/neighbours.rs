@@ -109,8 +109,8 @@ const MOST_CALLS: usize = 250;
 
 // B12
 #[tokio::test]
-async fn the_steps_of_the_library_yield_to_a_timer_in_their_task_without_the_help_of_tokios_budget() {
-    for shape in [Shape::Handle, Shape::Chunks, Shape::Retrying, Shape::ByKey, Shape::Parts, Shape::Process] {
+async fn last_steps_and_chunks_yield_to_a_timer_in_their_task_without_the_help_of_tokios_budget() {
+    for shape in [Shape::Handle, Shape::Chunks, Shape::Process] {
         let calls = most_calls_in_a_sleep(shape, |pipeline| unconstrained(pipeline).boxed()).await;
         assert!(calls < MOST_CALLS, "{shape:?}: {calls} calls");
     }
@@ -118,8 +118,8 @@ async fn the_steps_of_the_library_yield_to_a_timer_in_their_task_without_the_hel
 
 // B12
 #[tokio::test]
-async fn the_combinators_of_futures_yield_to_a_timer_in_their_task() {
-    for shape in [Shape::Unordered, Shape::Concurrent] {
+async fn other_steps_and_the_combinators_of_futures_yield_to_a_timer_in_their_task() {
+    for shape in [Shape::Retrying, Shape::ByKey, Shape::Parts, Shape::Unordered, Shape::Concurrent] {
         let calls = most_calls_in_a_sleep(shape, |pipeline| pipeline).await;
         assert!(calls < MOST_CALLS, "{shape:?}: {calls} calls");
     }
@@ -132,5 +132,25 @@ async fn a_spawned_pipeline_lets_its_thread_serve_timers() {
     for shape in [Shape::Handle, Shape::Chunks] {
         let calls = most_calls_in_a_sleep(shape, spawn).await;
         assert!(calls < MOST_CALLS, "{shape:?}: {calls} calls");
+    }
+}
+
+// B12
+#[tokio::test(start_paused = true)]
+async fn a_consumer_that_awaits_its_writes_gets_full_chunks_of_ready_items() {
+    for shape in [Shape::Retrying, Shape::Parts, Shape::Unordered] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 2_000);
+        let records = harness.instance("i").subscribe(horizon().read_limit(2_000)).await;
+        let items = match shape {
+            Shape::Retrying => records.map_retrying(32, async |_| io::Result::Ok(0)).boxed(),
+            Shape::Parts => records.split_each(|_| Ok::<_, Infallible>(0..2_000)).boxed(),
+            _ => records.map_ok(|record| ready(Ok(record.map(|_| 0)))).try_buffer_unordered(64).boxed(),
+        };
+        let mut chunks = items.ready_chunks(100).take(10);
+        while let Some(chunk) = chunks.next().await {
+            assert_eq!(chunk.len(), 100, "{shape:?}");
+            sleep(millis(150)).await;
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use futures::StreamExt;
 use tokio::{
     select,
     time::{Duration, Instant, sleep},
@@ -121,4 +122,18 @@ async fn calls_that_compute_show_as_one_busy_core() {
     for sink in [Sink::Handle, Sink::Process] {
         assert_eq!(diagnose((2, 100), sink, seconds(4), compute).await, "One busy core");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lookup_is_saturated_only_while_its_consumer_waits_for_it() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 10);
+    let records = harness.instance("i").subscribe(horizon()).await;
+    let stats = records.stats_handle();
+    let mut looked_up = records.map_retrying(1, async |_| wait().await);
+    for _ in 0..5 {
+        looked_up.next().await.unwrap().unwrap().ack();
+        sleep(seconds(1)).await;
+    }
+    assert_eq!(stats.snapshot().saturated_time, millis(500));
 }

@@ -73,11 +73,15 @@ pub(crate) fn survive(context: &SubscriptionContext, call: PanickedCall<'_>, pan
              succeeded, as after a poisoned lock. The panic goes on"
         }
     };
-    tracing::error!(
-        target: LOG_TARGET,
-        stream = %context.stream, consumer = %context.consumer, shard = %call.shard, sequence_number = %call.first,
-        last_of_batch = call.last.map(tracing::field::display), error = ?reason.redacted(), "{what}"
-    );
+    // A parallel call may still compute when `main` returns, and tokio panics at its next timer. Its record is not to
+    // blame, and no setting would help.
+    if !context.lifecycle.is_over() {
+        tracing::error!(
+            target: LOG_TARGET,
+            stream = %context.stream, consumer = %context.consumer, shard = %call.shard, sequence_number = %call.first,
+            last_of_batch = call.last.map(tracing::field::display), error = ?reason.redacted(), "{what}"
+        );
+    }
     if after != AfterPanic::FailedCall {
         resume_unwind(panic);
     }

@@ -15,8 +15,7 @@ use std::{
 
 use tokio::time::{Duration, Instant};
 
-use super::task_mark::TaskMark;
-use crate::util::mutex::lock;
+use crate::util::{mutex::lock, task_mark::TaskMark};
 
 /// The longest time for which the mark of a stream's end is trusted. A task without a budget shows no yield.
 const AT_THE_END: Duration = Duration::from_millis(10);

@@ -16,7 +16,7 @@ pub(crate) struct TaskMark(u32);
 
 impl TaskMark {
     /// Spends an eighth of the budget, so that a refill shows even after a few operations of the next poll.
-    pub(super) fn set() -> Self {
+    pub(crate) fn set() -> Self {
         Self::try_set().unwrap_or(Self(MOST_COUNTED))
     }
 
