@@ -16,19 +16,12 @@
 //! How to read it: each column is a peak, in MiB. `unread` and `files` are what `stats()` reports, and `counted` adds
 //! the pages that deliveries keep alive. `resident` is what the system reports (Linux only).
 
-use std::{env, fs, process::Command, sync::Arc, time::Duration};
+use std::{env, fs, process::Command, time::Duration};
 
 use clap::Parser;
 use kinesis_stream::{
     StatsHandle,
-    archive::{
-        Archive, Files, JsonLines,
-        object_store::{
-            ObjectStore, ObjectStoreExt,
-            memory::InMemory,
-            throttle::{ThrottleConfig, ThrottledStore},
-        },
-    },
+    archive::{Files, JsonLines},
     prelude::*,
 };
 use kinesis_stream_support::canned::{self, Canned};
@@ -36,6 +29,8 @@ use tokio::{
     select,
     time::{Instant, sleep},
 };
+
+mod slow_archive;
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -118,27 +113,13 @@ async fn measure(options: &Options, sink: Sink, delay: Duration) -> Result<()> {
             reported = report => reported,
         };
     };
-    let objects = Arc::new(InMemory::new());
-    let store = Arc::new(ThrottledStore::new(Arc::clone(&objects), ThrottleConfig::default()));
-    let archive = Archive::new(Arc::clone(&store) as Arc<dyn ObjectStore>, "");
-    let records = broker.subscribe(archive.resume(stream)).await?;
-    store.config_mut(|config| config.wait_put_per_call = delay);
-    tokio::spawn(delete_published(objects));
+    let (archive, records) = slow_archive::subscribe(&broker, stream, delay).await?;
     let report = report(&name, records.stats_handle(), time);
     let lines = records.tolerant().map_ok(|record| record.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()));
     let files = bound.into_iter().fold(Files::new(JsonLines::plain), |files, mib| files.max_total_bytes(mib << 20));
     select! {
         ended = archive.write(lines, files) => Err(format!("{ended:?}").into()),
         reported = report => reported,
-    }
-}
-
-async fn delete_published(objects: Arc<InMemory>) -> Result<()> {
-    loop {
-        for file in objects.list(Some(&"data".into())).try_collect::<Vec<_>>().await? {
-            objects.delete(&file.location).await?;
-        }
-        sleep(SAMPLE_INTERVAL).await;
     }
 }
 

@@ -23,19 +23,10 @@ use aws_sdk_kinesis::{
 use clap::{Parser, ValueEnum};
 use futures::{future::try_join_all, stream};
 use kinesis_stream::{
-    archive::{
-        Archive, Files, JsonLines,
-        object_store::{
-            local::LocalFileSystem,
-            throttle::{ThrottleConfig, ThrottledStore},
-        },
-    },
+    archive::{Files, JsonLines},
     prelude::*,
 };
-use kinesis_stream_support::{
-    canned::{self, Canned},
-    unique,
-};
+use kinesis_stream_support::canned::{self, Canned};
 use tokio::{runtime::Builder, time::timeout};
 
 use self::{
@@ -45,6 +36,7 @@ use self::{
 
 mod computing;
 mod cost;
+mod slow_archive;
 
 const SHARDS: usize = 16;
 const CALLS: usize = 32;
@@ -65,7 +57,7 @@ enum Work {
     Sdk,
     /// Sleeps for 2 ms on one of eight modelled cores
     Model,
-    /// Archives the logs in a folder whose writes take a second
+    /// Archives the logs in a store whose writes take a second
     Shipper,
 }
 
@@ -246,19 +238,13 @@ async fn ship(options: &Options) -> Result<()> {
     let (shards, seconds) = if options.bench { (100, 75) } else { (2, 3) };
     let kinesis = Canned::backlog(shards, LOGS.len()).spawn()?;
     let (_, broker) = clients(kinesis.endpoint()).await?;
-    let folder = env::temp_dir().join(unique("shipper"));
-    fs::create_dir(&folder)?;
-    let store = Arc::new(ThrottledStore::new(LocalFileSystem::new_with_prefix(&folder)?, ThrottleConfig::default()));
-    let archive = Archive::new(Arc::clone(&store) as Arc<_>, "");
     let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon());
-    let records = broker.subscribe(archive.resume(stream)).await?;
-    store.config_mut(|config| config.wait_put_per_call = Duration::from_secs(1));
+    let (archive, records) = slow_archive::subscribe(&broker, stream, Duration::from_secs(1)).await?;
     let events = records.tolerant().split_each(|_| log_events());
     let events = if options.way == Some(Way::Decode) { events.boxed() } else { events.parallel().boxed() };
     let mut count = 0;
     let written = archive.write(events.inspect(|_| count += 1), Files::new(JsonLines::gzip));
     let ended = timeout(Duration::from_secs(seconds), written).await;
-    fs::remove_dir_all(&folder)?;
     if ended.is_ok() || count == 0 {
         return Err(format!("the shipper has got {count} events: {ended:?}").into());
     }

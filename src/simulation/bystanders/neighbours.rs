@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
-use tokio::{select, task::coop::unconstrained, time::sleep};
+use tokio::{join, select, task::coop::unconstrained, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
@@ -133,6 +133,30 @@ async fn a_spawned_pipeline_lets_its_thread_serve_timers() {
         let calls = most_calls_in_a_sleep(shape, spawn).await;
         assert!(calls < MOST_CALLS, "{shape:?}: {calls} calls");
     }
+}
+
+// B12: the recipe "Two streams in one program" of `docs/cookbook.md`
+#[tokio::test]
+async fn a_second_stream_in_a_join_is_served_during_the_backlog() {
+    let lagging = Harness::new(&["a"]);
+    lagging.kinesis.put("a", 2_000);
+    let backlog = lagging.instance("i").subscribe(horizon().read_limit(2_000)).await;
+    let closer = backlog.closer();
+    let calls = Arc::new(AtomicUsize::new(0));
+    let read_live_record = async {
+        while calls.load(SeqCst) == 0 {
+            sleep(millis(5)).await;
+        }
+        let live = Harness::new(&["b"]);
+        live.kinesis.put("b", 1);
+        let records = live.instance("i").subscribe(horizon()).await;
+        records.take(1).handle(32, async |_| io::Result::Ok(())).await.unwrap();
+        let calls_until_served = calls.load(SeqCst);
+        closer.close().await;
+        calls_until_served
+    };
+    let ((), calls_until_served) = join!(pipeline(Shape::Handle, backlog, &calls), read_live_record);
+    assert!(calls_until_served < 4 * MOST_CALLS, "{calls_until_served} calls");
 }
 
 // B12
