@@ -335,7 +335,7 @@ mod manual {
     #[doc = include_str!("../docs/cookbook.md")]
     struct Cookbook;
 
-    #[doc = include_str!("../docs/dead-letters.md")]
+    #[doc = include_str!("../docs/failures.md")]
     struct DeadLetters;
 
     #[doc = include_str!("../docs/exactly-once.md")]

@@ -44,7 +44,7 @@ pub(crate) struct Retries {
 }
 
 /// How the library writes a record to the [`dead_letter`](crate::KinesisStream::dead_letter) stream. The page
-/// `docs/dead-letters.md` of the repository describes both formats for other programs.
+/// `docs/failures.md` of the repository describes both formats for other programs.
 /// [`DeadLetter`](crate::DeadLetter) reads both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]

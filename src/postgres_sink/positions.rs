@@ -45,7 +45,7 @@ const KIND: TableKind = TableKind {
     connections: 8,
     if_missing: "the table was dropped while the sink ran: restore it, or a restart writes every record again",
     if_different: "the table has other columns or another key. If it holds the positions of a `resume_from` of your \
-                   own, migrate it as docs/upgrading.md shows",
+                   own, migrate it as docs/formats.md shows",
     if_denied: "permission denied: the role needs SELECT, INSERT and UPDATE on the table, and to create it, CREATE on \
                 its schema",
 };

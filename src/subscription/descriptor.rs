@@ -504,7 +504,7 @@ impl KinesisStream {
     /// ```
     ///
     /// A task of the library makes up to 16 calls at a time, in no promised order, and settles a record once its call
-    /// has returned `Ok`. It may pass a record twice, so make the write idempotent. `docs/dead-letters.md` has a recipe
+    /// has returned `Ok`. It may pass a record twice, so make the write idempotent. `docs/failures.md` has a recipe
     /// for a table.
     ///
     /// If a call fails or takes 30 s, the stream yields [`KinesisError::DeadLetterFunction`], and the library retries

@@ -5,7 +5,7 @@ use serde_json::Value;
 /// The name of every stream and table begins with it.
 pub(crate) const PREFIX: &str = "kinesis-stream-test-";
 
-/// The actions that the tests may call. The policy in `docs/on-aws.md` allows them.
+/// The actions that the tests may call. The policy in `tests/on-aws/README.md` allows them.
 pub(crate) const ALLOWED: [&str; 22] = [
     "dynamodb:CreateTable",
     "dynamodb:DeleteItem",
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn the_policy_in_the_documentation_allows_the_same_actions() {
-        let page = include_str!("../../../docs/on-aws.md");
+        let page = include_str!("../README.md");
         let policy = page.split("```json\n").nth(1).and_then(|rest| rest.split("```").next()).expect("it has a policy");
         let policy: serde_json::Value = serde_json::from_str(policy).expect("it is JSON");
         let statements = policy["Statement"].as_array().expect("it has statements");

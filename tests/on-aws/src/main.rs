@@ -1,5 +1,5 @@
 //! `on-aws`: runs the tests of this repository on Kinesis and DynamoDB in an AWS account, and writes a report.
-//! `docs/on-aws.md` says how to use it.
+//! `tests/on-aws/README.md` says how to use it.
 //!
 //! ```text
 //! tests (a process each) ─┐   test credentials            the user's credentials

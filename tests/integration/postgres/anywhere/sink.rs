@@ -328,9 +328,9 @@ async fn a_table_of_the_recipe_is_refused_until_it_is_migrated() {
     ))
     .await;
     let refused = job.start(job.sink(), job.stream(STREAM)).await.ended().await.unwrap_err();
-    assert!(refused.to_string().contains("migrate it as docs/upgrading.md shows"), "{refused}");
+    assert!(refused.to_string().contains("migrate it as docs/formats.md shows"), "{refused}");
 
-    let page = include_str!("../../../../docs/upgrading.md");
+    let page = include_str!("../../../../docs/formats.md");
     let migration = page.split("```sql\n").find(|block| block.starts_with("ALTER")).unwrap().split("```").next();
     let migration = migration.unwrap().replace("'orders'", "'numbers'");
     job.sql(&migration.replace("positions", "{table}_positions")).await;
