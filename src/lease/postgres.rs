@@ -70,9 +70,9 @@ const TRIES: u32 = 5;
 /// # TLS
 ///
 /// With the cargo feature `postgres-tls`, `sslmode` and `sslrootcert` mean what they mean in libpq. For Amazon RDS, end
-/// the URL with `?sslmode=verify-full&sslrootcert=global-bundle.pem`. The default, `prefer`, verifies nothing and also
-/// accepts a server without TLS. Without the feature and without [`tls`](Self::tls), connections are not encrypted, and
-/// a mode that demands TLS fails.
+/// the URL with `?sslmode=verify-full&sslrootcert=global-bundle.pem`. The default, `prefer`, verifies nothing unless
+/// there are root certificates, and also accepts a server without TLS. [`new`](Self::new) lists all modes. Without the
+/// feature and without [`tls`](Self::tls), connections are not encrypted, and a mode that demands TLS fails.
 ///
 /// # Connections
 ///
@@ -109,6 +109,59 @@ impl PostgresLeaseStore {
     ///
     /// `connection` is a URL such as `postgres://user:password@host/database`, or `key=value` pairs: see [`Config`].
     /// `table` is `name` or `schema.name`. Both parts are quoted, so case matters.
+    ///
+    /// # Hosts and passwords
+    ///
+    /// A connection string leads to the same host, port, user and database as in libpq, or it is refused. For example,
+    /// `host` in the query replaces the host of the URL, and a second `host=` replaces the first. A store or a sink
+    /// warns of that once, when it is made. To use several hosts, list them with commas.
+    ///
+    /// In a password before the host, write `/` as `%2F` and `@` as `%40`. Unlike libpq, the library accepts a `=` in a
+    /// value of the query, a `%` without two digits, and a raw `/` in a password where libpq's reading has no valid
+    /// port:
+    ///
+    /// | after `postgres://` | is read as |
+    /// |---|---|
+    /// | `app:ab/cd@localhost/quakes` | the user `app` with the password `ab/cd`, because `ab` is no port |
+    /// | `app:12/cd@localhost/quakes` | the host `app` with the port 12, as in libpq |
+    /// | `app:/cd@localhost/quakes` | the host `app` with the default port, as in libpq |
+    /// | `app:ab/cd@localhost/quakes?port=6432` | the host `app` with the port 6432, as in libpq |
+    ///
+    /// In the last three, the end of the password becomes the name of the database. So if that name has a raw `@`, the
+    /// error of a login leaves out the server's message, and says how to encode the password.
+    ///
+    /// # TLS options
+    ///
+    /// With the cargo feature `postgres-tls`, `sslmode` has these values. To verify *the authority* is to check that
+    /// the server's certificate is signed by one of your root certificates, or *roots*.
+    ///
+    /// | `sslmode` | encrypts | verifies |
+    /// |---|---|---|
+    /// | `disable` | no | nothing |
+    /// | `allow` | if the server refuses plain text | the authority, if there are roots |
+    /// | `prefer`, the default | unless the server refuses TLS or the handshake fails | as `allow` does |
+    /// | `require` | always | as `allow` does |
+    /// | `verify-ca` | always | the authority |
+    /// | `verify-full` | always | the authority and the host name |
+    ///
+    /// `sslrootcert` names the roots. It is either the path of a PEM file, or `system` for those of the operating
+    /// system, which implies `verify-full`. The default is `~/.postgresql/root.crt`, if that file exists. The file is
+    /// read again for each new connection, and so is `~/.postgresql/root.crl`, which revokes certificates. A Unix
+    /// socket uses no TLS, in any mode.
+    ///
+    /// The library differs from libpq in these ways:
+    ///
+    /// - If `sslrootcert` names a file that does not exist, that is an error in every mode.
+    /// - These certificates are refused, with an error that names the reason:
+    ///   - one of X.509 version 1, if there are roots or the server has only TLS 1.2;
+    ///   - a signed one that is marked as an authority (`CA:TRUE`);
+    ///   - under `verify-full`, one that has a wildcard only in its common name, or an IP address there beside other
+    ///     names.
+    /// - TLS needs a host that is a DNS name or an IP address. In place of `project:instance` for Cloud SQL, give the
+    ///   address, with `verify-ca`.
+    /// - `root.crl` refuses only the certificates that it lists. It may be expired, and need not cover every authority.
+    /// - Environment variables such as `PGSSLMODE` are not read.
+    /// - An unsupported option, such as `sslcert`, causes an error that names the option.
     ///
     /// # Errors
     ///
