@@ -9,6 +9,9 @@
 //! - **archive**: a test subscription, `split_each` and `Archive::write`, with the default limits.
 //!
 //! The ways take turns. "Records" in the table are log events. CPU time is that of all threads.
+//!
+//! By default, each of seven rounds writes two million events of four shards. For Parquet, the bare loop knows its six
+//! columns, while the archive checks each item against the schema.
 
 use std::{
     hint::black_box,

@@ -9,6 +9,8 @@
 //! - **sink**: a subscription into the sink, with leases in the same database.
 //!
 //! The ways take turns, and each begins with an empty table and new connections. CPU time is that of this process.
+//!
+//! By default, each of nine rounds inserts 400,000 rows. The server shares the cores with this process.
 
 use std::{env, iter};
 

@@ -17,6 +17,13 @@
 //! - **packed**: as **sink**, with [`PublishTo::aggregate_across_keys`]. The endpoint has one shard.
 //!
 //! CPU time (user plus system) is that of this process alone. Read the table like that of `read`.
+//!
+//! Where the time goes: a key that the sink does not hold yet costs an MD5 hash and a queue of its own. With as many
+//! `--keys` as `--records`, every record has that cost. An aggregate costs an MD5 sum. In **each**, most of the extra
+//! time goes to the futures in flight and to their results.
+//!
+//! Every way signs its requests with SHA-256. On a processor without SHA instructions, that takes a quarter of the
+//! library's time at 100 B, so the library's own work weighs less in the ratios.
 
 use std::{io, iter, num::NonZeroUsize};
 

@@ -37,6 +37,10 @@
 //! much, the machine was too busy. Records per second also depend on the endpoint, which needs a core for itself; CPU
 //! time does not.
 //!
+//! Where the time goes: in **handle**, a record waits for its shard's turn, and the lease is checked again before the
+//! call. In **commit-on-main**, waking the thread that writes the checkpoint costs more than the rest of the work on a
+//! small record. In **deaggregate** at 1 KiB, most of the time goes to checking the MD5 sum of each aggregate.
+//!
 //! This is not a criterion bench: criterion measures one function after another by the wall clock. This bench needs the
 //! CPU time of whole runs that take turns.
 
