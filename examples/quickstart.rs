@@ -12,6 +12,7 @@
 
 use std::io::Write;
 
+use anyhow::Context;
 use kinesis_stream::prelude::*;
 use tokio::time::{Duration, timeout};
 
@@ -23,30 +24,22 @@ async fn main() -> anyhow::Result<()> {
     let quakes = broker.subscribe(quakes).await?;
     let consumed = quakes
         .tolerant() // Drops the errors that the library logs and handles.
-        .map(async |quake| Ok(enrich(quake?).await))
+        .map(async |quake| {
+            let quake = quake?;
+            let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;
+            anyhow::Ok(quake.map(|_| row))
+        })
         .buffer_unordered(64)
-        .try_filter_map(future::ok) // Leaves out the failed lookups.
         .try_chunks_timeout(500, Duration::from_millis(50))
         .try_for_each(async |chunk| {
             let rows = Batch::from_iter(chunk);
-            match write(&rows).await {
-                Ok(()) => rows.ack(),
-                Err(error) => rows.nack_because(error), // Logs the error, and delivers the records again.
-            }
+            write(&rows).await?;
+            rows.ack();
             Ok(())
         })
         .await;
     broker.shutdown().await; // Stores the progress, also after an error.
     consumed
-}
-
-async fn enrich(quake: Delivery) -> Option<Delivery<String>> {
-    match timeout(Duration::from_secs(5), look_up(&quake)).await {
-        Ok(Ok(row)) => return Some(quake.map(|_| row)),
-        Ok(Err(error)) => quake.nack_because(error),
-        Err(_) => quake.nack_because("the lookup timed out"),
-    }
-    None
 }
 
 async fn look_up(quake: &Delivery) -> anyhow::Result<String> {

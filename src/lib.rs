@@ -8,40 +8,42 @@
 //!
 //! # A pipeline
 //!
-//! Chain the combinators that you know, and settle the records at the end:
+//! Chain the combinators that you know, and settle the records at the end. This pipeline ends at its first error:
 //!
 //! ```no_run
-//! # use std::time::Duration;
-//! # async fn enrich(quake: Delivery) -> Option<Delivery<String>> { Some(quake.map(|_| String::new())) }
+//! # use tokio::time::{Duration, timeout};
+//! # async fn look_up(quake: &Delivery) -> std::io::Result<String> { Ok(String::new()) }
 //! # async fn write(rows: &Batch<String>) -> std::io::Result<()> { Ok(()) }
-//! # async fn example() -> Result<(), KinesisError> {
+//! # async fn example() -> anyhow::Result<()> {
 //! use kinesis_stream::prelude::*;
 //!
 //! let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
 //! let quakes = broker.subscribe(KinesisStream::new("quakes").deaggregate()).await?;
 //! let consumed = quakes
 //!     .tolerant() // Drops the errors that the library logs and handles.
-//!     .map(async |quake| Ok(enrich(quake?).await)) // Your lookup: nacks and returns `None` at an error or a timeout.
+//!     .map(async |quake| {
+//!         let quake = quake?;
+//!         let row = timeout(Duration::from_secs(5), look_up(&quake)).await??;
+//!         anyhow::Ok(quake.map(|_| row))
+//!     })
 //!     .buffer_unordered(64)
-//!     .try_filter_map(future::ok)
 //!     .try_chunks_timeout(500, Duration::from_millis(50))
 //!     .try_for_each(async |chunk| {
 //!         let rows = Batch::from_iter(chunk);
-//!         match write(&rows).await {
-//!             Ok(()) => rows.ack(),
-//!             Err(error) => rows.nack_because(error),
-//!         }
+//!         write(&rows).await?;
+//!         rows.ack();
 //!         Ok(())
 //!     })
 //!     .await;
 //! broker.shutdown().await; // Stores the checkpoints, also after an error.
 //! consumed
 //! # }
-//! # use kinesis_stream::{Batch, Delivery, KinesisError};
+//! # use kinesis_stream::{Batch, Delivery};
 //! ```
 //!
 //! [`ack`](Delivery::ack) returns at once, and [`commit`](Delivery::commit) waits until the checkpoint is stored. A
-//! delivery that you drop is delivered again, unless you set [`ack_on_drop`](KinesisStream::ack_on_drop).
+//! delivery that you drop is delivered again, unless you set [`ack_on_drop`](KinesisStream::ack_on_drop). With that
+//! setting, a `?` or a cancellation acknowledges too, and so can lose a record.
 //!
 //! # A function for each record
 //!
@@ -115,37 +117,18 @@
 //!   and neither leases nor checkpoints depend on polling the stream.
 //! - If the descriptor names a stream of dead letters, a separate task writes them.
 //!
-//! # Parts
+//! # Where to look
 //!
-//! | part | is |
+//! | for | begin at |
 //! |---|---|
-//! | [`KinesisBroker`], [`ConnectedKinesisBroker`] | the configuration, and the connection made from it |
-//! | [`KinesisStream`], [`KinesisPosition`], [`OnDrop`] | what to read, from where, and how |
-//! | [`Subscription`], [`Tolerant`] | the stream of all shards |
-//! | [`DeliveryStreamExt::handle`], [`HandlerError`] | a function for each record: its result settles the record |
-//! | [`DeliveryStreamExt::map_retrying`] | a step that can fail, such as a lookup, retried in place |
-//! | [`Batches`], [`Batch`] | the same stream in batches |
-//! | [`Delivery`], [`Acker`], [`commit_all`], [`Commit`] | a record, the duty to settle it, and the result of a commit |
-//! | [`LeaseToken`] | whether this instance still holds the shard of a delivery, for long work |
-//! | [`Batches::process`], [`BatchFailures`] | a handler of batches: poison records are found by halving, and all is settled |
-//! | [`DeliveryStreamExt`], [`BufferBy`] | batches, and parallel work that keeps the order of each partition key |
-//! | [`Delivery::split`], [`AckSet`], [`FoldByShard`] | one record into many, and many into a file or a window |
-//! | [`Resequence`] | whole records in the order of their shard, behind any steps |
-//! | [`ChunkStreamExt`], [`TryChunkStreamExt`] | chunks of any stream, with a time limit |
-//! | [`KinesisStream::max_attempts`], [`KinesisStream::dead_letter`] | records that keep failing |
-//! | [`KinesisStream::max_age`], [`TooOld`] | records that are too old |
-//! | [`KinesisStream::stop_at`] | bounded replays and backfills |
-//! | [`KinesisBroker::close_on_signals`], [`Closer`], [`CloseReport`] | graceful shutdown |
-//! | [`DatabaseSink`], [`SinkDatabase`], `PostgresSink` | exactly once into a database with transactions |
-//! | [`KinesisStream::resume_from`], [`SinkPosition`], [`SinkClaim`] | exactly once by hand, into any other store |
-//! | [`Delivery::unavailable`], [`KinesisStream::pause_on_outage`], [`Pauser`] | outages of your sink, and pauses |
-//! | [`Seeker`] | moving a running subscription to another position |
-//! | [`StatsHandle`], [`SubscriptionStats`] | the state of every shard |
-//! | [`KinesisError`], [`ErrorClass`] | what went wrong, and how much it matters |
-//! | [`Publisher`], [`Outgoing`], [`Published`] | putting records into a stream |
-//! | [`PublishSink`], [`PublishTo`], [`PublishOrder`], [`PublishError`], [`PublishStats`] | publishing many records |
-//! | [`LeaseStore`], [`MemoryLeaseStore`], `EmbeddedLeaseStore`, `DynamoDbLeaseStore`, `PostgresLeaseStore` | leases and checkpoints |
-//! | [`prelude`] | everything that a pipeline needs, in one import |
+//! | the connection, credentials and signals | [`KinesisBroker`] |
+//! | what to read, attempts, dead letters and limits | [`KinesisStream`] |
+//! | closing, pausing, seeking and statistics | [`Subscription`] |
+//! | the steps of a pipeline | [`DeliveryStreamExt`] |
+//! | leases and checkpoints | [`LeaseStore`] |
+//! | exactly once into a database | [`DatabaseSink`] |
+//! | publishing | [`Publisher`] |
+//! | errors | [`KinesisError`] |
 //!
 //! # Features
 //!
@@ -336,7 +319,7 @@ mod manual {
     struct Cookbook;
 
     #[doc = include_str!("../docs/failures.md")]
-    struct DeadLetters;
+    struct Failures;
 
     #[doc = include_str!("../docs/exactly-once.md")]
     struct ExactlyOnce;

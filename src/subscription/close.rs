@@ -37,6 +37,9 @@ impl Closer {
     /// redelivery or for their dead letter. With [`resume_from`](crate::KinesisStream::resume_from) or
     /// [`handle`](crate::DeliveryStreamExt::handle), closing waits for dead letters as for deliveries in flight.
     ///
+    /// Do not await this in a handler: it would wait `drain_timeout` for the handler's own record, and leave that
+    /// unsettled. Let the handler cancel a token, and pass the token's future to `close_on`.
+    ///
     /// # Cancel safety
     ///
     /// Once this was polled, closing continues without it. A dropped future loses the report; another call gets it.

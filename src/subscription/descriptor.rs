@@ -147,7 +147,7 @@ impl KinesisStream {
     ///
     /// Each later transaction writes rows and [position](crate::Batch::sink_positions) together, and only if the sink
     /// still holds the [epoch](crate::Delivery::epoch) of these records. So an instance that was overtaken cannot
-    /// write, whatever it believes. `docs/exactly-once.md` has the statements for several databases, and
+    /// write, whatever it believes. `docs/custom-sinks.md` has the protocol, with calls for DynamoDB, and
     /// `PostgresSink` does all this for PostgreSQL.
     ///
     /// ```

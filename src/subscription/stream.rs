@@ -148,7 +148,7 @@ impl Subscription {
         Pauser::new(Arc::clone(&self.context), Arc::clone(&self.shards))
     }
 
-    /// A handle that closes the subscription from inside a pipeline. For Ctrl-C and SIGTERM, see
+    /// A handle that closes the subscription while a pipeline owns it. For Ctrl-C and SIGTERM, see
     /// [`close_on_signals`](crate::KinesisBroker::close_on_signals).
     #[must_use]
     pub fn closer(&self) -> Closer {

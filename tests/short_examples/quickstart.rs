@@ -1,18 +1,19 @@
-//! The README's pipeline as a process: it loses nothing when its lease store, its lookup or its write fails.
+//! The README's pipeline, and one that nacks, as processes: a failed lease store, lookup or write loses nothing.
 
-use std::{collections::BTreeSet, fs, ops::Range};
+use std::{collections::BTreeSet, fs, ops::Range, process::Stdio};
 
 use kinesis_stream_testing::{AwsError, DynamoDb, Emulator, Faults, Op, Server};
 use rustix::process::Signal;
 use tokio::{
-    process::Child,
+    process::{Child, Command},
     time::{Duration, sleep, timeout},
 };
 
 use crate::process::{Folder, ended, eventually, stop};
 
 const TROUBLED: &str = "troubled_quickstart";
-const DROPPING: &str = "dropping_quickstart";
+const NACKING: &str = "nacking_pipeline";
+const ACK_ON_DROP: &str = "ack-on-drop";
 
 /// A copy of the pipeline, with its lease table and a stream of two shards. The keys `alice` and `bob` have one each.
 struct Quickstart {
@@ -89,11 +90,55 @@ async fn the_pipeline_goes_on_while_dynamodb_throttles_for_ten_seconds() {
     assert!(stop(example, Signal::TERM).await.success());
 }
 
+// A2, L9
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn the_pipeline_ends_at_its_first_error_and_the_next_start_writes_exactly_the_rest() {
+    let case = async |trouble: &str, reason: &str| {
+        let program = Quickstart::new(TROUBLED).await;
+        program.put("alice", 0..1_000).await;
+        let example = program.start();
+        program.written(0..1_000).await;
+
+        program.begin(trouble);
+        program.put("alice", 1_000..2_000).await;
+        assert_eq!(ended(example).await.code(), Some(1));
+        program.logged(&format!("Error: {reason}")).await;
+
+        program.end(trouble);
+        let example = program.start();
+        program.written(1_000..2_000).await;
+        assert!(stop(example, Signal::TERM).await.success());
+    };
+    tokio::join!(
+        case("alice-fails", "no such place"),
+        case("alice-hangs", "the lookup timed out"),
+        case("write-fails", "the disk is full"),
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn the_pipeline_ends_under_head() {
+    let program = Quickstart::new("quickstart").await;
+    program.put("alice", 0..10).await;
+    let mut example = program.folder.command(program.example, &program.kinesis).stdout(Stdio::piped()).spawn().unwrap();
+    let rows: Stdio = example.stdout.take().unwrap().try_into().unwrap();
+    let head = Command::new("head").stdin(rows).stdout(Stdio::null()).spawn().unwrap();
+    assert!(ended(head).await.success());
+
+    program.put("alice", 10..1_000).await;
+    assert_eq!(ended(example).await.code(), Some(1));
+    program.logged("Error: Broken pipe").await;
+    program.logged("consumer quake-archive: closed").await;
+}
+
 // A2
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn with_ack_on_drop_the_records_around_a_malformed_one_are_written() {
-    let program = Quickstart::new(DROPPING).await;
+    let program = Quickstart::new(NACKING).await;
+    program.begin(ACK_ON_DROP);
     program.kinesis.put_all("quakes", [("alice", "1"), ("alice", "oops"), ("alice", "2")]).await;
     assert_eq!(ended(program.start()).await.code(), Some(1));
     program.logged("cannot decode the payload as JSON").await;
@@ -110,7 +155,8 @@ async fn with_ack_on_drop_the_records_around_a_malformed_one_are_written() {
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn with_ack_on_drop_the_lookups_that_an_error_cancels_are_repeated_at_the_next_start() {
-    let program = Quickstart::new(DROPPING).await;
+    let program = Quickstart::new(NACKING).await;
+    program.begin(ACK_ON_DROP);
     program.kinesis.put_all("quakes", [("alice", "1"), ("alice", "2"), ("alice", "oops")]).await;
     program.begin("alice-hangs");
     assert_eq!(ended(program.start()).await.code(), Some(1));
@@ -125,7 +171,7 @@ async fn with_ack_on_drop_the_lookups_that_an_error_cancels_are_repeated_at_the_
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn a_shard_is_served_while_the_lookups_of_the_other_hang() {
-    let program = Quickstart::new(TROUBLED).await;
+    let program = Quickstart::new(NACKING).await;
     program.put("bob", 0..100).await;
     let example = program.start();
     program.written(0..100).await;
@@ -149,8 +195,11 @@ async fn a_shard_is_served_while_the_lookups_of_the_other_hang() {
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn a_failed_lookup_or_write_is_logged_and_retried_also_with_ack_on_drop() {
-    let case = async |example: &'static str, trouble: &str, reason: &str| {
-        let program = Quickstart::new(example).await;
+    let case = async |acks_on_drop: bool, trouble: &str, reason: &str| {
+        let program = Quickstart::new(NACKING).await;
+        if acks_on_drop {
+            program.begin(ACK_ON_DROP);
+        }
         program.put("alice", 0..20).await;
         program.begin(trouble);
         let example = program.start();
@@ -160,11 +209,11 @@ async fn a_failed_lookup_or_write_is_logged_and_retried_also_with_ack_on_drop() 
         program.written(0..20).await;
         assert!(stop(example, Signal::TERM).await.success());
     };
-    for example in [TROUBLED, DROPPING] {
+    for acks_on_drop in [false, true] {
         tokio::join!(
-            case(example, "alice-fails", "no such place"),
-            case(example, "alice-hangs", "the lookup timed out"),
-            case(example, "write-fails", "the disk is full"),
+            case(acks_on_drop, "alice-fails", "no such place"),
+            case(acks_on_drop, "alice-hangs", "the lookup timed out"),
+            case(acks_on_drop, "write-fails", "the disk is full"),
         );
     }
 }

@@ -139,6 +139,15 @@ mod by_drop {
         assert_eq!(verdicts.all(), [Verdict::Dropped]);
     }
 
+    // A2
+    #[tokio::test(start_paused = true)]
+    async fn cancelling_a_pipeline_that_borrows_its_subscription_acknowledges_the_unfinished_records() {
+        let (mut quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
+        let hang = async |_quake| future::pending::<()>().await;
+        timeout(Duration::from_secs(5), quakes.by_ref().map(hang).buffer_unordered(64).count()).await.unwrap_err();
+        assert_eq!(verdicts.all(), [Verdict::Acked]);
+    }
+
     // A2, L9
     #[tokio::test(start_paused = true)]
     async fn cancelling_the_recipe_during_a_close_acknowledges_no_unfinished_record() {
@@ -163,17 +172,17 @@ mod chunks {
 
     // A2, A7
     #[tokio::test(start_paused = true)]
-    async fn a_chunk_whose_write_fails_is_written_again() {
+    async fn a_failed_write_ends_the_loop_and_acknowledges_only_the_chunks_before_it() {
         for on_drop in [OnDrop::Redeliver, OnDrop::Ack] {
             let stream = KinesisStream::new("quakes").on_drop(on_drop);
-            let (quakes, verdicts) = testing::subscription(["1", "2"]).stream(stream).await;
+            let (quakes, verdicts) = testing::subscription(["quake"; 502]).stream(stream).await;
             let is_first = Cell::new(true);
             let insert =
-                async |_: &[Delivery]| if is_first.replace(false) { Err(io::Error::other("busy")) } else { Ok(()) };
-            archive(quakes, insert).await.unwrap();
-            let attempts = [Verdict::Nacked { reason: Some("busy".into()), after: None }, Verdict::Acked];
-            assert_eq!(verdicts.attempts(0), attempts);
-            assert_eq!(verdicts.attempts(1), attempts);
+                async |_: &[Delivery]| if is_first.replace(false) { Ok(()) } else { Err(io::Error::other("refused")) };
+            let error = timeout(Duration::from_mins(1), archive(quakes, insert)).await.unwrap().unwrap_err();
+            assert_eq!(error.to_string(), "refused");
+            let nacked = Verdict::Nacked { reason: Some("refused".into()), after: None };
+            assert_eq!(verdicts.all(), [vec![Verdict::Acked; 500], vec![nacked; 2]].concat());
         }
     }
 

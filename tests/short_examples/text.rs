@@ -99,22 +99,13 @@ fn the_troubled_pager_is_the_readmes_program_with_more_lines_in_its_handler() {
 }
 
 #[test]
-fn the_troubled_quickstarts_are_the_readmes_pipeline_with_a_few_settings() {
+fn the_troubled_quickstart_is_the_readmes_pipeline_with_a_lease_table() {
     let lease_table = [
         ("    let broker =", "    let table = kinesis_stream::DynamoDbLeaseStore::new(\"leases\")?;\n    let broker ="),
         (".close_on_signals()", ".lease_store(table).close_on_signals()"),
     ];
     let troubled = edited(code(QUICKSTART), &lease_table);
     assert_eq!(untroubled(code(include_str!("troubled_quickstart.rs"))), troubled);
-
-    let decoding_and_dropping = [
-        ("subscribe(quakes)", "subscribe(quakes.ack_on_drop())"),
-        (".map(async", ".decode_each(kinesis_stream::payload::json)\n        .map(async"),
-        ("quake: Delivery)", "quake: Delivery<u32>)"),
-        ("quake: &Delivery)", "quake: &Delivery<u32>)"),
-        ("String::from_utf8_lossy(quake.payload()).into_owned()", "quake.payload().to_string()"),
-    ];
-    assert_eq!(untroubled(code(include_str!("dropping_quickstart.rs"))), edited(&troubled, &decoding_and_dropping));
 }
 
 #[test]

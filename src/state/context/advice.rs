@@ -111,7 +111,8 @@ impl SubscriptionContext {
                 stream = %self.stream, consumer = %self.consumer, left,
                 "the subscription was dropped before its records were settled: the drop has closed it, and the next \
                  start delivers them. Keep it until the pipeline has ended: return it from the task that forwards it, \
-                 or lend it to `take` with `by_ref()` (logged once)"
+                 or lend it to `take` with `by_ref()`. If you lend it, call `ack` instead of setting `ack_on_drop()`, \
+                 under which a cancellation would acknowledge unfinished records (logged once)"
             );
         }
     }

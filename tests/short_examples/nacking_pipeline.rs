@@ -1,5 +1,5 @@
-//! `troubled_quickstart.rs` with `decode_each` and `ack_on_drop()`.
-//! `text.rs` checks that it differs in nothing else.
+//! A pipeline of plain combinators that nacks what fails, as many programs do. A test can disturb its lookup and its
+//! write. The file `ack-on-drop` selects that setting.
 mod trouble;
 
 use std::io::Write;
@@ -13,7 +13,8 @@ async fn main() -> anyhow::Result<()> {
     let table = kinesis_stream::DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("quake-archive").lease_store(table).close_on_signals().connect().await?;
     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-    let quakes = broker.subscribe(quakes.ack_on_drop()).await?;
+    let on_drop = if std::fs::exists("ack-on-drop")? { OnDrop::Ack } else { OnDrop::Redeliver };
+    let quakes = broker.subscribe(quakes.on_drop(on_drop)).await?;
     let consumed = quakes
         .tolerant() // Drops the errors that the library logs and handles.
         .decode_each(kinesis_stream::payload::json)
