@@ -327,9 +327,6 @@ mod manual {
     #[doc = include_str!("../docs/fan-out.md")]
     struct FanOut;
 
-    #[doc = include_str!("../docs/lease-stores.md")]
-    struct LeaseStores;
-
     #[doc = include_str!("../docs/migrating-from-kcl.md")]
     struct MigratingFromKcl;
 
