@@ -464,13 +464,11 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// use kinesis_stream::prelude::*;
     /// # async fn upload(name: String, file: Vec<u8>) -> std::io::Result<()> { Ok(()) }
     ///
-    /// async fn archive(lines: Subscription) -> Result<(), KinesisError> {
+    /// async fn archive(lines: Subscription) -> anyhow::Result<()> {
     ///     let mut files = lines.tolerant().fold_by_shard(|_| Vec::new(), |file, line| file.write(line.payload()));
     ///     while let Some(file) = files.try_next().await? {
-    ///         match upload(file.position.to_string(), file.value).await {
-    ///             Ok(()) => file.acks.ack(),
-    ///             Err(error) => file.acks.nack_because(error),
-    ///         }
+    ///         upload(file.position.to_string(), file.value).await?;
+    ///         file.acks.ack();
     ///     }
     ///     Ok(())
     /// }

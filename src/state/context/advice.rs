@@ -241,8 +241,8 @@ impl SubscriptionContext {
         } else if !is_panic && is_first(&self.given_advice.dropped) {
             tracing::warn!(
                 %stream, %consumer, %shard,
-                "a delivery was dropped without being settled and {becomes}: call `commit` or `ack` on it, and \
-                 filter with `filter_acking`. \
+                "a delivery was dropped without being settled and {becomes}: that is expected after an error. \
+                 If the record is done, call `commit` or `ack` on it, and filter with `filter_acking`. \
                  `ack_on_drop` also ends this warning, but loses the records of a write that ends in `?` or is \
                  cancelled (logged once)"
             );
