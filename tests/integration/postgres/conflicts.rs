@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use kinesis_stream::{PostgresSink, prelude::*};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_postgres::{Transaction, error::SqlState, types::Type};
 
 use super::{
@@ -25,6 +25,28 @@ async fn upsert(job: &Job, transaction: &Transaction<'_>, events: &[Number]) -> 
     Ok(())
 }
 
+/// The number of events that committed transactions have counted.
+async fn committed(job: &Job) -> i64 {
+    let sum = format!("SELECT coalesce(sum(n), 0)::bigint FROM {}_counts", job.table);
+    job.admin().await.query_typed_one(&sum, &[]).await.unwrap().get(0)
+}
+
+/// Waits until nothing has been committed for [`PATIENCE`], and returns the number of events committed before that.
+///
+/// Each event costs a round trip, so a deadline for the whole backlog would test the speed of the machine.
+async fn stall(job: &Job, expected: i64) -> i64 {
+    let mut before = 0;
+    loop {
+        sleep(PATIENCE).await;
+        let now = committed(job).await;
+        assert!(now <= expected, "events were counted twice: {now} of {expected}");
+        if now == before {
+            return now;
+        }
+        before = now;
+    }
+}
+
 /// Writes the backlog with each of these sinks at once, as consumers of their own. Returns the number of conflicts.
 async fn conflicts(job: &Job, sinks: &[PostgresSink]) -> usize {
     job.sql("DROP TABLE IF EXISTS {table}_counts, {table}_positions").await;
@@ -39,10 +61,13 @@ async fn conflicts(job: &Job, sinks: &[PostgresSink]) -> usize {
         };
         sink.write(numbers(records), async |to, events| upsert(job, to, events).await.inspect_err(count)).await
     };
-    timeout(2 * PATIENCE, future::try_join_all(sinks.iter().enumerate().map(write))).await.expect("all end").unwrap();
-    let sum = format!("SELECT sum(n)::bigint FROM {}_counts", job.table);
-    let sum: i64 = job.admin().await.query_typed_one(&sum, &[]).await.unwrap().get(0);
-    assert_eq!((sum, job.letters()), (EVENTS * i64::try_from(sinks.len()).unwrap(), vec![]));
+    let expected = EVENTS * i64::try_from(sinks.len()).unwrap();
+    let written = tokio::select! {
+        written = future::try_join_all(sinks.iter().enumerate().map(write)) => written,
+        events = stall(job, expected) => panic!("stalled at {events} of {expected} events, {conflicts:?} conflicts"),
+    };
+    written.unwrap();
+    assert_eq!((committed(job).await, job.letters()), (expected, vec![]));
     println!("{} instances: {:?}, {conflicts:?} conflicts", sinks.len(), begun.elapsed());
     conflicts.into_inner()
 }
