@@ -555,7 +555,9 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     ///
     /// A store may leave this out. By default it stores only the checkpoint. The next reader of an idle shard then
     /// reads through the empty stretch again, and under [`resume_from`](crate::KinesisStream::resume_from) a seek holds
-    /// only on its own instance until the sink has a newer position.
+    /// only on its own instance until the sink has a newer position. The library then also cannot tell a wiped sink
+    /// from a new one: where a new sink would start after the checkpoint, the earlier records are skipped without an
+    /// error.
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         match &renewal.checkpoint {
             Some(checkpoint) => self.checkpoint(held, checkpoint),

@@ -135,7 +135,7 @@ const METRICS: &[(&str, Kind, Unit, &str)] = &[
     (BUSY, Kind::Counter, Unit::Seconds, "Time that the task of the pipeline has spent computing."),
     (SATURATED, Kind::Counter, Unit::Seconds, "Time for which a step has run all the calls that it may."),
     (ERRORS, Kind::Counter, Unit::Count, "Errors by class."),
-    (LEASE_CHANGES, Kind::Counter, Unit::Count, "Leases taken, handed over on request, and lost to another instance."),
+    (LEASE_CHANGES, Kind::Counter, Unit::Count, "Leases taken, handed over on request, lost, and given up."),
     ("kinesis_consumer_lag_seconds", Kind::Gauge, Unit::Seconds, "How far reading is behind the tip of a shard."),
     (
         "kinesis_consumer_work_lag_seconds",
