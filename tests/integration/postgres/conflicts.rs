@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use kinesis_stream::{PostgresSink, prelude::*};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{Transaction, error::SqlState, types::Type};
 
 use super::{
@@ -38,7 +38,7 @@ async fn stall(job: &Job, expected: i64) -> i64 {
     let mut before = 0;
     loop {
         sleep(PATIENCE).await;
-        let now = committed(job).await;
+        let now = timeout(PATIENCE, committed(job)).await.expect("the database answers");
         assert!(now <= expected, "events were counted twice: {now} of {expected}");
         if now == before {
             return now;
@@ -90,7 +90,9 @@ async fn shards_that_deadlock_are_written_one_at_a_time_with_one_warning() {
 #[ignore = "needs PostgreSQL"]
 async fn two_instances_that_deadlock_both_finish() {
     let job = Job::new(8, 0..EVENTS).await;
-    assert!(conflicts(&job, &[job.sink(), job.sink()]).await > 0);
+    // About 25 conflicts are usual. A slow machine has more, because the batches grow again with time.
+    let found = conflicts(&job, &[job.sink(), job.sink()]).await;
+    assert!((1..=150).contains(&found), "{found}");
 }
 
 // Z6: the statement is that of the manual
