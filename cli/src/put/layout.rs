@@ -67,16 +67,31 @@ fn is_json(head: &[u8]) -> bool {
     }
 }
 
-/// Whether the text begins with objects that have no line break between them, as Firehose writes them. Whatever is
-/// malformed among them is then named, where a line would hide it. A tab between objects separates columns.
+/// Whether the text begins with objects that have no line break between them, as Firehose writes them. A tab between
+/// objects separates columns.
 fn has_joined_objects(head: &[u8]) -> bool {
     let line = head.trim_ascii_start().split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
-    match after_object(line) {
+    let begins_joined = match after_object(line) {
         Some([b'{', ..]) => true,
         // A line of a log may have two objects before its text.
         Some([b' ', rest @ ..]) => after_object(rest).is_some_and(|rest| matches!(rest.trim_ascii(), [] | [b'{', ..])),
         _ => false,
+    };
+    begins_joined && !goes_on_as_text(line)
+}
+
+/// Whether a line only begins with JSON, as that of a log may. Something malformed amid joined objects is no such text:
+/// an error has to name it, where a line would hide it.
+fn goes_on_as_text(line: &[u8]) -> bool {
+    let mut values = Deserializer::from_slice(line).into_iter::<IgnoredAny>();
+    if values.find_map(Result::err).is_none_or(|error| error.is_eof()) {
+        return false;
     }
+    let (json, rest) = line.split_at(values.byte_offset());
+    let rest = rest.trim_ascii_end();
+    let joins_again = rest.windows(3).any(|bytes| matches!(bytes, b"}{\"" | b"}{}"));
+    let has_two_objects = after_object(json).and_then(after_object).is_some();
+    !(joins_again || has_two_objects && json.ends_with(b"}") && rest.ends_with(b"}"))
 }
 
 /// What follows the object with which the text begins.
@@ -147,6 +162,11 @@ mod tests {
             ("{\"a\":1}{\"a\":2}\n{\"a\":3}\n", Ok(Layout::Json)),
             ("{\"key\":1}\t{\"a\":2}\n", Ok(Layout::Lines)),
             ("{\"a\":1} {\"b\":2} done\n", Ok(Layout::Lines)),
+            ("{\"h\":1}{main} started\n", Ok(Layout::Lines)),
+            ("{\"h\":1}{main}\n", Ok(Layout::Lines)),
+            ("{\"h\":1}{main} got {\"a\":1}\n", Ok(Layout::Lines)),
+            ("{\"h\":1}{\"t\":2} started\n", Ok(Layout::Lines)),
+            ("{\"h\":1} {\"t\":2} {main} started\n", Ok(Layout::Lines)),
             ("{}{}hello{}", Ok(Layout::Json)),
             ("{}{oops}{}", Ok(Layout::Json)),
             ("[1][2]\n", Ok(Layout::Lines)),
