@@ -15,6 +15,7 @@ pub(super) mod harness;
 pub(super) mod host;
 pub(super) mod kinesis;
 pub(super) mod limit;
+mod line;
 pub(super) mod network;
 pub(super) mod put_service;
 pub(super) mod quotas;

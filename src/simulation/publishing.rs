@@ -36,6 +36,7 @@ mod random;
 mod relays;
 mod sending;
 mod shutdown;
+mod slow_lines;
 
 /// Longer than any wait of a test.
 const LONG: Duration = Duration::from_hours(1);

@@ -53,6 +53,8 @@ pub(super) struct History {
     /// How many times it was stored in an aggregate that readers may drop.
     pub(super) misplaced: u8,
     pub(super) last: Option<ServiceFailure>,
+    /// Since when its retry waits for a request, apart from the time that is excused.
+    pub(super) ready_at: Option<Instant>,
 }
 
 impl<T> QueuedEntry<T> {
@@ -109,6 +111,17 @@ impl<T> QueuedEntry<T> {
     pub(super) fn extend_timeout(&mut self, by: Duration) {
         for item in iter::once(&mut self.first).chain(self.more.iter_mut().flat_map(|more| &mut more.rest)) {
             item.since += by;
+        }
+    }
+
+    /// Keeps the wait for a request up to this time from using up the delivery timeout. Attempts and their pauses count.
+    #[inline]
+    pub(super) fn excuse_wait_until(&mut self, until: Instant) {
+        if self.attempts == 0 {
+            self.first.since = self.first.since.max(until);
+        } else if let Some(ready_at) = self.history().ready_at.filter(|ready_at| *ready_at < until) {
+            self.history().ready_at = Some(until);
+            self.extend_timeout(until - ready_at);
         }
     }
 

@@ -8,6 +8,7 @@ use std::{
 use futures::{FutureExt, future::pending};
 use tokio::time::{Duration, Instant, sleep};
 
+use super::line::Line;
 use crate::{
     connection::Connection,
     error::service::{Action, FailureKind, ServiceFailure},
@@ -65,6 +66,7 @@ struct State {
     /// The shard of each stored entry.
     shards: Vec<ShardId>,
     lister: Option<Lister>,
+    line: Option<Arc<Line>>,
     /// What a description says. None if it is refused.
     ignores_keys: Option<bool>,
 }
@@ -93,6 +95,7 @@ impl PutService {
             stored: Vec::new(),
             shards: Vec::new(),
             lister: None,
+            line: None,
             ignores_keys: None,
         };
         Arc::new(Self { start: Instant::now(), shard_of: Box::new(shard_of), round_trip, state: Mutex::new(state) })
@@ -106,6 +109,11 @@ impl PutService {
     /// From now on, this answers the listings.
     pub(crate) fn list_with(&self, lister: impl FnMut() -> Result<Vec<ListedShard>, FailureKind> + Send + 'static) {
         lock(&self.state).lister = Some(Box::new(lister));
+    }
+
+    /// From now on, the requests share this bandwidth.
+    pub(crate) fn limit_line(&self, kbit_per_second: usize) {
+        lock(&self.state).line.get_or_insert_default().set_kbit_per_second(kbit_per_second);
     }
 
     /// From now on, the stream can be described.
@@ -164,6 +172,12 @@ impl PutService {
             state.asked.push(PutCall { at: self.start.elapsed(), entries: entries.clone() });
             (state.plan)(k, &entries)
         };
+        let line = lock(&self.state).line.clone();
+        if let Some(line) = line
+            && !line.carry(entries.iter().map(|entry| entry.data.len()).sum()).await
+        {
+            return Err(failure(FailureKind::Unreachable));
+        }
         sleep(self.round_trip).await;
         let fails = match &outcome {
             Outcome::Refused(kind) => return Err(failure(*kind)),
