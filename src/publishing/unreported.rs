@@ -4,7 +4,7 @@
 //! next, since its own handle may never be used again.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     mem,
 };
 
@@ -14,6 +14,14 @@ use super::error::PublishError;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HandleId(pub(super) u64);
 
+/// Whether a claim shows that its handle still waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Claim {
+    EndsWithFlush,
+    /// The trait `Sink` does not tell of a flush that was cancelled.
+    MayBeStale,
+}
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Unreported {
@@ -21,7 +29,7 @@ pub(super) struct Unreported {
     queues: BTreeMap<HandleId, VecDeque<(u64, PublishError)>>,
     /// The handles that have failures and no claim, by the number of their first failure.
     unclaimed: BTreeMap<u64, HandleId>,
-    claims: BTreeSet<HandleId>,
+    claims: BTreeMap<HandleId, Claim>,
     next_number: u64,
     /// A failure was reported, and the program has submitted no record since.
     pub(super) has_just_reported: bool,
@@ -58,8 +66,8 @@ impl Unreported {
     }
 
     /// Keeps the failures of this handle's records for it.
-    pub(super) fn claim(&mut self, handle: HandleId) {
-        self.claims.insert(handle);
+    pub(super) fn claim(&mut self, handle: HandleId, claim: Claim) {
+        self.claims.insert(handle, claim);
         if let Some(first) = self.first_of(handle) {
             self.unclaimed.remove(&first);
         }
@@ -70,13 +78,14 @@ impl Unreported {
         self.offer(handle);
     }
 
-    /// If all failures are claimed by other handles, one of these handles and the number of its first failure.
-    pub(super) fn withheld_from(&self, handle: HandleId) -> Option<(HandleId, u64)> {
+    /// If all failures are claimed by other handles, each of these handles with the number of its first failure. Only a
+    /// close, after which the program may end, counts the claims that cannot be stale.
+    pub(super) fn withheld_from(&self, handle: HandleId, is_close: bool) -> BTreeMap<HandleId, u64> {
         if self.queues.contains_key(&handle) || !self.unclaimed.is_empty() {
-            return None;
+            return BTreeMap::new();
         }
-        let owner = *self.queues.keys().next()?;
-        Some((owner, self.first_of(owner)?))
+        let owners = self.queues.keys().filter(|owner| is_close || self.claims.get(owner) == Some(&Claim::MayBeStale));
+        owners.filter_map(|owner| Some((*owner, self.first_of(*owner)?))).collect()
     }
 
     fn first_of(&self, handle: HandleId) -> Option<u64> {
@@ -85,7 +94,7 @@ impl Unreported {
 
     /// Lets any handle take the first failure of this one, unless that is claimed.
     fn offer(&mut self, owner: HandleId) {
-        if !self.claims.contains(&owner)
+        if !self.claims.contains_key(&owner)
             && let Some(first) = self.first_of(owner)
         {
             self.unclaimed.insert(first, owner);

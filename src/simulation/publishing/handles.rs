@@ -71,3 +71,33 @@ async fn a_close_returns_the_failure_of_a_cancelled_send() {
     assert!(cancels.send(Outgoing::new("cancelled", "bad")).now_or_never().is_none());
     sink.close().await.unwrap_err();
 }
+
+// P3
+#[tokio::test(start_paused = true)]
+async fn a_flush_returns_the_failure_of_a_cancelled_send() {
+    let mut sink = choosy();
+    let mut clones = [sink.clone(), sink.clone()];
+    for cancels in &mut clones {
+        assert!(cancels.send(Outgoing::new("cancelled", "bad")).now_or_never().is_none());
+    }
+    sink.send(Outgoing::new("own", "good")).await.unwrap();
+    sink.flush().await.unwrap_err();
+    SinkExt::<Outgoing>::flush(&mut sink).await.unwrap_err();
+    sink.flush().await.unwrap();
+}
+
+// P3
+#[tokio::test(start_paused = true)]
+async fn a_flush_leaves_a_failure_to_the_longer_flush_of_its_own_handle() {
+    let mut sink = choosy();
+    let mut slow = sink.clone();
+    slow.feed(Outgoing::new("slow", "bad")).await.unwrap();
+    let longer = async {
+        for _ in 0..200 {
+            slow.feed(Outgoing::new("slow", "good")).await.unwrap();
+        }
+        slow.flush().await
+    };
+    let (short, long) = futures::join!(sink.flush(), longer);
+    assert!(short.is_ok() && long.is_err(), "{short:?}, {long:?}");
+}
