@@ -45,10 +45,9 @@ pub(crate) use self::dynamodb::fuzz_row as fuzz_dynamodb_row;
 pub use self::embedded::EmbeddedLeaseStore;
 #[cfg(all(fuzzing, feature = "embedded"))]
 pub(crate) use self::embedded::fuzz_row as fuzz_embedded_row;
-pub(crate) use self::internal::Internal;
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresLeaseStore;
-pub(crate) use self::{endpoints::Endpoints, quiet_mark::marks, same_stream::is_same_stream};
+pub(crate) use self::{endpoints::Endpoints, memory::InMemory, quiet_mark::marks, same_stream::is_same_stream};
 pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark, renewal::Renewal};
 
 /// The consumer, stream and shard that a lease belongs to. Cheap to clone.
@@ -110,6 +109,7 @@ pub struct Lease {
     /// The throughput of the shard in bytes a second, smoothed, or 1 KiB a record if that is more. None unless its
     /// last owner balances by throughput. A take replaces it with [`Take::weight`].
     pub weight: Option<u64>,
+    pub(crate) in_memory: InMemory,
 }
 
 /// All rows of one consumer and stream, as [`LeaseStore::read_leases`] returns them.
@@ -360,6 +360,7 @@ impl Lease {
             ttl: None,
             quiet: None,
             weight: None,
+            in_memory: InMemory(false),
         }
     }
 
@@ -598,18 +599,6 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     /// Removes the row, because its shard no longer exists and no other row depends on it. Conditional on the row being
     /// as seen.
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write>;
-
-    /// Whether the rows end with the process. No other crate can call or implement this method.
-    #[doc(hidden)]
-    fn __is_in_memory(&self, _: Internal) -> bool {
-        false
-    }
-}
-
-mod internal {
-    /// An argument that no other crate can name.
-    #[derive(Clone, Copy, Debug)]
-    pub struct Internal;
 }
 
 impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
@@ -671,9 +660,5 @@ impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
         (**self).delete(key, seen)
-    }
-
-    fn __is_in_memory(&self, internal: Internal) -> bool {
-        (**self).__is_in_memory(internal)
     }
 }

@@ -219,6 +219,17 @@ impl<D: SinkDatabase> ProgressStore for Rows<D> {
             Ok(Elsewhere { began: state.and_then(|state| state.progress.began), ..Elsewhere::default() })
         })
     }
+
+    fn look_respelled<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Option<SinkClaim>> {
+        Box::pin(async {
+            match self.read(key).await {
+                Ok(state) => Ok(state.filter(|state| state.arn.is_some()).map(Into::into)),
+                // The row of a stream in another region or account cannot be read with this key.
+                Err(Failed { fault: Fault::Setup, .. }) => Ok(None),
+                Err(failed) => Err(for_resume(failed)),
+            }
+        })
+    }
 }
 
 /// The key of the row that concerns the whole stream.

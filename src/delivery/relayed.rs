@@ -8,7 +8,7 @@ pub(crate) use crate::delivery::part_stages::PartRank;
 use crate::{
     budget::CountedBytes,
     delivery::{acker::Acker, delivered_record::SplitRecord},
-    lease::{Internal, Lease},
+    lease::Lease,
     position::{Checkpoint, Origin},
     state::{context::SubscriptionContext, lifecycle::CloseCause, progress::tracker::Ticket, shard::Shard},
     types::id::{SequenceNumber, ShardId},
@@ -180,7 +180,7 @@ impl SourceLease {
         };
         let next_start = if context.settings.start_at.is_some() {
             NextStart::Forced
-        } else if context.store.__is_in_memory(Internal) {
+        } else if context.has_leases_in_memory() {
             NextStart::WithoutCheckpoint
         } else {
             NextStart::AtCheckpoint

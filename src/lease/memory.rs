@@ -18,6 +18,9 @@ use crate::{
 /// For tests, for tools that read a stream once, and for services that keep their positions elsewhere. Clones share one
 /// table, so several brokers of one process can share the shards of a stream.
 ///
+/// A store of your own that returns these rows counts as in memory too. If it persists them, return rows that you have
+/// built with [`Lease::new`].
+///
 /// ```
 /// use kinesis_stream::{LeaseStore, MemoryLeaseStore};
 ///
@@ -33,6 +36,17 @@ pub struct MemoryLeaseStore {
 }
 
 type LeaseMap = BTreeMap<LeaseKey, Lease>;
+
+/// Whether a row ends with the process. The row says that, because it passes through any wrapper of the store.
+#[derive(Clone, Copy, Debug, Eq)]
+pub(crate) struct InMemory(pub(crate) bool);
+
+/// Rows with the same content are equal, whichever store they come from.
+impl PartialEq for InMemory {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
 
 impl MemoryLeaseStore {
     /// An empty table.
@@ -75,10 +89,6 @@ impl MemoryLeaseStore {
 }
 
 impl LeaseStore for MemoryLeaseStore {
-    fn __is_in_memory(&self, _: super::Internal) -> bool {
-        true
-    }
-
     fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
         self.step(move |rows| {
             let belongs = |key: &LeaseKey| *key.consumer == *consumer && *key.stream == *stream;
@@ -105,6 +115,7 @@ impl LeaseStore for MemoryLeaseStore {
                 ttl: take.ttl,
                 quiet: row.and_then(|row| row.quiet.clone()).filter(|_| !take.forget_checkpoint),
                 weight: take.weight,
+                in_memory: InMemory(true),
             };
             rows.insert(take.key.clone(), taken.clone());
             Ok(Write::Applied(taken))

@@ -15,6 +15,9 @@
 //!
 //! The text may begin with a second front, `front/1 0.0 CHECKPOINT`: see [`Marks::empty_front`]. For 0.1.4 and 0.1.5,
 //! the `front/1` or `sink/1` that follows replaces it.
+//!
+//! A quiet mark with the epoch 0 may precede all: see [`Marks::stopped_at`]. No lease has that epoch, so releases up to
+//! 0.1.7 ignore that part alone.
 
 use std::fmt;
 
@@ -34,6 +37,9 @@ const FRONT: &str = "front/1";
 const BEGAN: &str = "began/1";
 const TENTATIVE: &str = "tentative/1";
 const SEPARATOR: &str = "; ";
+
+/// A store may rely on a text having fewer bytes than this.
+const TEXT_LIMIT: usize = 256;
 
 /// The text without parts. A renewal cannot remove a mark, only replace it.
 const NONE: &str = "none";
@@ -63,7 +69,8 @@ impl QuietMark {
         let has_room = marks.moved.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
         let has_written = front.is_some_and(|(needs, _)| needs > Order::NONE);
         let empty_front = marks.empty_front.as_ref().filter(|_| has_written && marks.moved.is_none());
-        let parts = [
+        let mut parts = [
+            marks.stopped_at.zip(checkpoint).map(|(time, checkpoint)| format!("{QUIET} 0 {time} {checkpoint}")),
             empty_front.map(|at| format!("{FRONT} {} {at}", Order::NONE)),
             quiet.map(|(until, checkpoint)| format!("{QUIET} {epoch} {until} {checkpoint}")),
             quiet.and(marks.front).map(|needs| format!("{SINK} {needs}")),
@@ -72,6 +79,9 @@ impl QuietMark {
             marks.began.filter(|_| has_room).map(|millis| format!("{BEGAN} {millis}")),
             checkpoint.filter(|_| has_room && marks.is_tentative).map(|at| format!("{TENTATIVE} {at}")),
         ];
+        if parts.iter().flatten().map(|part| part.len() + SEPARATOR.len()).sum::<usize>() >= TEXT_LIMIT {
+            parts[0] = None;
+        }
         let text = parts.into_iter().flatten().collect::<Vec<_>>().join(SEPARATOR);
         Self(if text.is_empty() { NONE.into() } else { text.into() })
     }
@@ -110,6 +120,10 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
             (QUIET, rest) => {
                 let (epoch, rest) = rest.split_once(' ')?;
                 let (millis, checkpoint) = rest.split_once(' ')?;
+                if epoch == "0" {
+                    marks.stopped_at = is_rows(checkpoint).then_some(millis.parse().ok()?);
+                    continue;
+                }
                 let counts = epoch.parse() == Ok(row.epoch) && Some(Checkpoint::parse(checkpoint)?) == row.checkpoint;
                 marks.quiet_until = counts.then_some(millis.parse().ok()?);
             }
@@ -221,5 +235,31 @@ mod tests {
         for unknown in ["move/2 2.5 at 8", "move/1 2 at 8", "move/1 2.5", "quiet/1 3 7 after 49:2; sink/2 3.41"] {
             assert_eq!(read(unknown), Marks::default(), "{unknown}");
         }
+    }
+
+    // H7
+    #[test]
+    fn the_mark_of_a_stop_counts_for_its_checkpoint_and_is_no_place_to_open() {
+        let checkpoint = Checkpoint::parse("after 49");
+        let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_checkpoint(checkpoint.clone());
+        let read = |text: &str| marks(&row.clone().with_quiet(Some(text.into())));
+        let front = Some(Order { epoch: 3, delivery: 41 });
+        let table = [
+            (None, None, "quiet/1 0 9 after 49"),
+            (None, front, "quiet/1 0 9 after 49; front/1 3.41 after 49"),
+            (Some(7), front, "quiet/1 0 9 after 49; quiet/1 3 7 after 49; sink/1 3.41"),
+        ];
+        for (quiet_until, front, text) in table {
+            let marks = Marks { stopped_at: Some(9), quiet_until, front, ..Marks::default() };
+            assert_eq!(QuietMark::new(3, checkpoint.as_ref(), &marks).as_str(), text);
+            assert_eq!(read(text), marks);
+        }
+        assert_eq!(read("quiet/1 0 9 after 48"), Marks::default());
+
+        let long = Checkpoint::parse(&format!("after {}", "4".repeat(56)));
+        let time = Some(1_767_225_600_000);
+        let full = Marks { front, empty_front: long.clone(), began: time, ..Marks::default() };
+        let stopped = Marks { stopped_at: time, ..full.clone() };
+        assert_eq!(QuietMark::new(3, long.as_ref(), &stopped), QuietMark::new(3, long.as_ref(), &full));
     }
 }

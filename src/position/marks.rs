@@ -30,6 +30,8 @@ impl Move {
 pub(crate) struct Marks {
     /// No record followed the checkpoint until this time, in Unix milliseconds.
     pub(crate) quiet_until: Option<i64>,
+    /// A bounded read has left nothing unread before this time. It has no safety margin, so no reader opens there (H7).
+    pub(crate) stopped_at: Option<i64>,
     /// A sink whose position has this stamp lacks nothing up to the checkpoint: the later records had no rows.
     pub(crate) front: Option<Order>,
     /// An earlier checkpoint up to which a sink without a position lacks nothing. It is kept until the sink is seen to

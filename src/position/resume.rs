@@ -128,6 +128,11 @@ pub(crate) trait ProgressStore: Send + Sync {
     fn elsewhere<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, Elsewhere> {
         futures::future::ok(Elsewhere::default()).boxed()
     }
+
+    /// Reads a row whose key spells the stream in another way. None unless the row is of the key's very ARN (S2).
+    fn look_respelled<'a>(&'a self, _: &'a SinkKey) -> SinkFuture<'a, Option<SinkClaim>> {
+        futures::future::ok(None).boxed()
+    }
 }
 
 /// The function of `resume_from`.

@@ -8,9 +8,16 @@
 //! - **The shard had traffic at the end of the retention:** its oldest record is nearly that old. A quiet shard loses
 //!   nothing but the record of its checkpoint.
 //!
+//! An expired position alone proves no loss, and gets a warning. The time at which the last bounded read has stopped
+//! can refute a loss, but never shows one.
+//!
 //! All times are Unix milliseconds of the service.
 
-use crate::{kinesis::Records, position::Origin, types::id::SequenceNumber};
+use crate::{
+    kinesis::Records,
+    position::{Origin, stop::StopPoint},
+    types::id::SequenceNumber,
+};
 
 /// The oldest record is nearly a retention old if it lacks no more than this part of it: two hours of a day.
 const NEARLY: i64 = 12;
@@ -21,7 +28,7 @@ const TOLERANCE: i64 = 2_000;
 /// A record that expires within this time is at the edge of the retention.
 const EDGE: i64 = 600_000;
 
-/// What matters of a page that has records.
+/// What matters of a page.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageTimes<'a> {
     pub(crate) records: &'a Records,
@@ -36,6 +43,8 @@ pub(crate) enum Continuity {
     /// A read at this record has to show whether it is still kept.
     InDoubt(SequenceNumber),
     Lost,
+    /// The position has expired, and nothing shows whether records followed it.
+    Unknown,
 }
 
 /// See the module.
@@ -48,6 +57,8 @@ pub(crate) struct ExpiredPosition {
     began: Option<(i64, i64)>,
     /// The record for which the shard was opened again.
     doubted: Option<SequenceNumber>,
+    /// The reader is owed no record from before this time, because an earlier bounded read has had those.
+    owed_from: Option<i64>,
 }
 
 impl ExpiredPosition {
@@ -55,6 +66,12 @@ impl ExpiredPosition {
     pub(crate) fn at_tip(&mut self, time: i64) {
         self.read_until = self.read_until.max(Some(time));
         self.began = Some((time, 0));
+    }
+
+    /// Notes when an earlier bounded read has stopped. If it has reached the `stop` of this one, nothing is owed.
+    pub(crate) fn follow_stop(&mut self, stopped_at: Option<i64>, stop: Option<&StopPoint>) {
+        let is_finished = matches!(stop, Some(StopPoint::Time(end)) if Some(*end) <= stopped_at);
+        self.owed_from = if is_finished { Some(i64::MAX) } else { stopped_at };
     }
 
     /// Notes a page that is delivered.
@@ -73,7 +90,26 @@ impl ExpiredPosition {
 
     /// Judges the page that has followed `resume`.
     pub(crate) fn judge(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
-        let Some((first, Some(arrived_at))) = page.records.positions().next() else { return Continuity::NoSignOfLoss };
+        let continuity = self.judge_page(resume, page, retention);
+        let Some(owed_from) = self.owed_from else { return continuity };
+        let horizon = page.now.saturating_sub(retention);
+        let missed = horizon.saturating_sub(owed_from);
+        if missed <= 0 {
+            return Continuity::NoSignOfLoss;
+        }
+        // A job that is a little late has probably missed no record if they come further apart than that.
+        if continuity == Continuity::NoSignOfLoss || missed >= mean_gap(page, horizon).min(EDGE) {
+            return continuity;
+        }
+        if missed <= TOLERANCE { Continuity::NoSignOfLoss } else { Continuity::Unknown }
+    }
+
+    fn judge_page(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
+        let (first, arrived_at) = match page.records.positions().next() {
+            Some((first, Some(arrived_at))) => (Some(first), arrived_at),
+            None if page.is_at_tip => (None, page.now),
+            _ => return Continuity::NoSignOfLoss,
+        };
         let horizon = page.now.saturating_sub(retention);
         let margin = retention / NEARLY;
         let may_have_expired = match self.read_until {
@@ -86,15 +122,16 @@ impl ExpiredPosition {
             None => resume.record().is_some(),
         };
         let from_horizon = arrived_at.saturating_sub(horizon);
-        if !may_have_expired || from_horizon > margin {
+        if !may_have_expired || resume.record().is_some_and(|record| Some(record.as_str()) == first) {
             return Continuity::NoSignOfLoss;
         }
         // A checkpoint has no time, so the consumer may have been away for less than the retention, as a daily job is.
-        if self.read_until.is_none() && from_horizon > usual_pause(page).max(EDGE) {
-            return Continuity::NoSignOfLoss;
+        if from_horizon > margin || self.read_until.is_none() && from_horizon > usual_pause(page).max(EDGE) {
+            // A read after a record does not show whether that record is kept.
+            let is_expired = self.read_until.is_some() || matches!(resume, Origin::At(_));
+            return if is_expired { Continuity::Unknown } else { Continuity::NoSignOfLoss };
         }
         match (resume.record(), resume) {
-            (Some(record), _) if record.as_str() == first => Continuity::NoSignOfLoss,
             (Some(record), _) if self.doubted.as_ref() != Some(record) => Continuity::InDoubt(record.clone()),
             // The second read has found the record, alone on its page.
             (_, Origin::After(_)) => Continuity::NoSignOfLoss,
@@ -103,6 +140,12 @@ impl ExpiredPosition {
             _ => Continuity::Lost,
         }
     }
+}
+
+/// The time per record from the end of the retention to the last record of this page.
+fn mean_gap(page: PageTimes<'_>, horizon: i64) -> i64 {
+    let last = page.records.positions().next_back().and_then(|(_, arrived_at)| arrived_at).unwrap_or(page.now);
+    last.saturating_sub(horizon) / i64::try_from(page.records.len().max(1)).unwrap_or(i64::MAX)
 }
 
 /// The longest time without a record that would be no pause in the traffic of this page.
@@ -119,12 +162,48 @@ fn usual_pause(page: PageTimes<'_>) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::{
-        Continuity::{InDoubt, Lost, NoSignOfLoss},
+        Continuity::{InDoubt, Lost, NoSignOfLoss, Unknown},
         *,
     };
     use crate::kinesis::RawRecord;
 
     const HOUR: i64 = 3_600_000;
+
+    /// The records from "7" on, with these times of arrival.
+    fn records(times: impl Iterator<Item = i64>) -> Records {
+        let record = |(number, time): (i32, i64)| RawRecord {
+            data: "x".into(),
+            partition_key: None,
+            sequence_number: number.to_string(),
+            arrived_at: Some(time),
+        };
+        Records::sharing_data(&(7..).zip(times).map(record).collect::<Vec<_>>()).unwrap()
+    }
+
+    // H7
+    #[test]
+    fn the_stop_of_the_last_job_refutes_a_loss_unless_a_record_was_due_in_the_time_that_has_expired() {
+        // How late the job is, the time between two records, the job's own stop, and the verdict.
+        let table = [
+            (0, 10, StopPoint::Tip, NoSignOfLoss),
+            (1_000, 10, StopPoint::Tip, Lost),
+            (1_000, HOUR, StopPoint::Tip, NoSignOfLoss),
+            (120_000, 60_000, StopPoint::Tip, Lost),
+            (120_000, HOUR, StopPoint::Tip, Unknown),
+            (600_000, HOUR, StopPoint::Tip, Lost),
+            (HOUR, 10, StopPoint::Time(-HOUR), NoSignOfLoss),
+            (HOUR, 10, StopPoint::Time(1 - HOUR), Lost),
+        ];
+        for (late, gap, stop, verdict) in table {
+            let mut position = ExpiredPosition::default();
+            position.doubt("2".into());
+            position.follow_stop(Some(-late), Some(&stop));
+            let records = records((1..=5).map(|number| number * gap));
+            let page = PageTimes { records: &records, is_at_tip: true, now: 24 * HOUR };
+            let resume = Origin::At(SequenceNumber::from("2").into());
+            assert_eq!(position.judge(&resume, page, 24 * HOUR), verdict, "{late} {gap} {stop:?}");
+        }
+    }
 
     // H7
     #[test]
@@ -135,12 +214,15 @@ mod tests {
         let table = [
             (at("1"), None, &[24][..], InDoubt("1".into())),
             (at("2"), None, &[23, 22], Lost),
-            (at("2"), None, &[23], NoSignOfLoss),
-            (at("2"), None, &[23, 23], NoSignOfLoss),
+            (at("2"), None, &[23], Unknown),
+            (at("2"), None, &[], Unknown),
+            (at("2"), Some(23), &[], NoSignOfLoss),
+            (Origin::After("2".into()), None, &[], NoSignOfLoss),
+            (at("2"), None, &[23, 23], Unknown),
             (at("2"), Some(30), &[23, 23], Lost),
             (at("7"), None, &[24], NoSignOfLoss),
-            (at("2"), None, &[19, 18], NoSignOfLoss),
-            (at("2"), None, &[13, 1], NoSignOfLoss),
+            (at("2"), None, &[19, 18], Unknown),
+            (at("2"), None, &[13, 1], Unknown),
             (at("2"), Some(24), &[23], NoSignOfLoss),
             (Origin::After("1".into()), Some(30), &[23], InDoubt("1".into())),
             (Origin::After("2".into()), Some(30), &[23], NoSignOfLoss),
@@ -154,13 +236,7 @@ mod tests {
             if let Some(age) = tip {
                 position.at_tip(-age * HOUR);
             }
-            let record = |(number, age): (i32, &i64)| RawRecord {
-                data: "x".into(),
-                partition_key: None,
-                sequence_number: number.to_string(),
-                arrived_at: Some(-age * HOUR),
-            };
-            let records = Records::sharing_data(&(7..).zip(ages).map(record).collect::<Vec<_>>()).unwrap();
+            let records = records(ages.iter().map(|age: &i64| -age * HOUR));
             let judged = position.judge(&resume, PageTimes { records: &records, is_at_tip: true, now: 0 }, 24 * HOUR);
             assert_eq!(judged, verdict, "{resume:?} {tip:?} {ages:?}");
         }

@@ -77,6 +77,15 @@ impl PageFacts {
         self.is_at_tip() && is_open && !may_have_more
     }
 
+    /// Before which time nothing is unread, if a bounded read stops with this page.
+    pub(crate) fn stops_at(&self, stop: Option<&StopPoint>) -> Option<i64> {
+        match stop {
+            Some(StopPoint::Time(end)) => Some(*end),
+            _ if self.fill == Fill::Cut => None,
+            _ => self.shows,
+        }
+    }
+
     /// What [`has_ended`](Self::has_ended) is for the next page.
     pub(crate) fn has_ended_now(&self) -> bool {
         self.link == Link::Missing && self.is_closed || self.is_after_the_end()

@@ -85,8 +85,8 @@ enum Cursor {
     /// Nowhere: a new place has to be opened.
     Lost,
     At(Place),
-    /// The tip is reached, and reading stops there.
-    Tip,
+    /// The tip is reached, and reading stops there. Nothing before this time is unread.
+    Tip(Option<i64>),
     /// The shard has no more records. Its children, if the service names them.
     End(Vec<ListedShard>),
 }
@@ -95,7 +95,7 @@ enum Cursor {
 #[derive(Debug)]
 enum CheckpointLoss {
     None,
-    /// The error waits until the lease row has the new place.
+    /// The error waits until a later start would not repeat it.
     Unreported(Box<KinesisError>),
     Reported,
 }
@@ -221,6 +221,11 @@ impl Reader {
         self.quiet = QuietStretch::marked(until);
     }
 
+    /// Notes when an earlier bounded read has stopped at this reader's origin (H7).
+    pub(crate) fn follows_stop(&mut self, stopped_at: Option<i64>) {
+        self.expired_position.follow_stop(stopped_at, self.context.stop.get());
+    }
+
     /// Notes that an earlier start has stored the origin, and no reset. If that start was at the tip, the consumer is
     /// owed every record since. Another initial position may have been older than the retention from the first (H7).
     pub(crate) fn resumes_earlier_start(&mut self) {
@@ -303,8 +308,8 @@ impl Reader {
                     self.shard.at_end(self.opening.generation, mem::take(children));
                     return None;
                 }
-                Cursor::Tip => {
-                    self.shard.at_tip(self.opening.generation);
+                Cursor::Tip(time) => {
+                    self.shard.at_tip(self.opening.generation, *time);
                     return None;
                 }
                 Cursor::At(_) | Cursor::Lost => {}

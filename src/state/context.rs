@@ -105,6 +105,8 @@ pub(crate) struct SubscriptionContext {
     pub(crate) sink: SinkWatch,
     /// See [`Answers::has_outlived_leases`](crate::position::sink::family::Answers::has_outlived_leases).
     pub(crate) sink_outlived_leases: OnceCell<bool>,
+    /// Whether the sink has progress in any shard under this spelling of the stream (S2).
+    pub(crate) sink_has_begun: OnceCell<bool>,
     pub(crate) pauses: Pauses,
     pub(crate) watchdog: SubscriptionWatch,
     /// How many leases were taken so far.
@@ -147,6 +149,10 @@ pub(crate) struct Gauges {
     pub(crate) saturation: Stopwatch,
     /// How many holders of records keep a bounded read open.
     pub(crate) pending_work: AtomicUsize,
+    /// The last lease that was taken ends with the process.
+    pub(crate) leases_in_memory: AtomicBool,
+    /// A bounded read has just yielded its loss, at which the program may drop what it has collected (H7).
+    pub(crate) is_at_last_error: AtomicBool,
     /// The pipeline ends in `handle`.
     pub(crate) is_handled: AtomicBool,
     pub(crate) abandonment: Abandonment,
@@ -190,6 +196,7 @@ impl SubscriptionContext {
         Arc::new(Self {
             meter: Meter::new(&stream, &consumer),
             sink: SinkWatch::new(&settings, &owner, &stream),
+            sink_has_begun: OnceCell::new(),
             sink_outlived_leases: OnceCell::new(),
             pauses: Pauses::default(),
             watchdog: SubscriptionWatch::default(),
@@ -329,6 +336,11 @@ impl SubscriptionContext {
         lock(&self.failures).count(error);
     }
 
+    /// Shows a loss in the statistics and in the health, before it is yielded.
+    pub(crate) fn note_loss(&self, lost: &KinesisError) {
+        lock(&self.failures).failed(lost.clone(), Instant::now());
+    }
+
     /// Notes the error about a shard that its lease row holds back. None if there is no such shard.
     pub(crate) fn held_back(&self, error: Option<KinesisError>) {
         lock(&self.failures).held_back(error, Instant::now());
@@ -436,9 +448,14 @@ impl SubscriptionContext {
         self.settings.position_sink != PositionSink::None || self.gauges.is_handled.load(Ordering::Relaxed)
     }
 
+    /// Whether no lease row outlives the process. False before the first lease is taken.
+    pub(crate) fn has_leases_in_memory(&self) -> bool {
+        self.gauges.leases_in_memory.load(Ordering::Relaxed)
+    }
+
     /// Whether dropping a delivery acknowledges it now (A2).
     pub(crate) fn acks_on_drop(&self) -> bool {
-        if self.settings.on_drop != OnDrop::Ack {
+        if self.settings.on_drop != OnDrop::Ack || self.gauges.is_at_last_error.load(Ordering::Relaxed) {
             return false;
         }
         if self.lifecycle.is_running() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use crate::{
-    config::timing::SINK_ANSWER_LIMIT,
+    config::{stream_arn::StreamArn, timing::SINK_ANSWER_LIMIT},
     lease::is_same_stream,
     position::{
         resume::{Elsewhere, ProgressStore, SinkClaim, SinkError, SinkFuture, SinkKey},
@@ -80,6 +80,38 @@ impl SinkCalls {
             self.context.sink_outlived_leases.get_or_try_init(has_position).await?;
         }
         Ok(Answers { shards: [(self.key.shard.clone(), own)].into(), ..self.answers() })
+    }
+
+    /// The name of the stream instead of its ARN or the reverse, if only that has progress (S2). `answers` are those
+    /// about this shard and its ancestors.
+    pub(crate) async fn former_spelling(
+        &self,
+        family: &Family,
+        answers: &Answers,
+    ) -> Result<Option<Arc<str>>, SinkError> {
+        let name = StreamArn::parse(&self.key.stream).map(|arn| Arc::from(arn.name));
+        let Some(other) = name.or_else(|| self.key.arn.clone()) else { return Ok(None) };
+        if answers.shards.values().any(|own| own.progress.has_begun()) {
+            return Ok(None);
+        }
+        for shard in answers.shards.keys() {
+            let key = SinkKey { stream: Arc::clone(&other), shard: shard.clone(), ..self.key.clone() };
+            let found = in_time(self.store.look_respelled(&key)).await?;
+            if found.is_some_and(|found| of_this_stream(found, family).progress.has_begun()) {
+                let has_begun = self.context.sink_has_begun.get_or_try_init(|| self.has_begun_any(family)).await?;
+                return Ok(if *has_begun { None } else { Some(other) });
+            }
+        }
+        Ok(None)
+    }
+
+    async fn has_begun_any(&self, family: &Family) -> Result<bool, SinkError> {
+        for shard in family.members.keys() {
+            if self.look(family, shard).await?.progress.has_begun() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn look(&self, family: &Family, shard: &ShardId) -> Result<SinkClaim, SinkError> {

@@ -762,7 +762,8 @@ impl KinesisStream {
     }
 
     /// How often this instance renews its leases and reads those of others: 10 ms to 24 h, 3 s by default, so that two
-    /// renewals can fail before a lease expires. It is also the timeout of a single call on the lease store.
+    /// renewals can fail before a lease expires. It is also the timeout of a single call on the lease store. On
+    /// DynamoDB it must exceed two round trips, or one lost response can stop a shard.
     ///
     /// In each interval every idle shard costs one write on the lease store, 20 a minute by default, and every instance
     /// costs one read of all leases of the stream. With many shards this is most of what a store costs: see

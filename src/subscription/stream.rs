@@ -258,7 +258,9 @@ impl Subscription {
         let ending = unsettled.map(|unsettled| self.last_verdicts.next(unsettled, now));
         let look_at = match ending {
             Some(Ending::End) => {
-                self.context.close_because(&CloseCause::ReachedStop);
+                if !self.context.events.release_last_errors() {
+                    self.context.close_because(&CloseCause::ReachedStop);
+                }
                 return Poll::Ready(());
             }
             Some(Ending::Wait(until) | Ending::Flush(until)) => Some(until),
@@ -300,6 +302,8 @@ impl Subscription {
             }
             Poll::Ready(Some(Err(error))) => {
                 self.last_error = Some(error.class());
+                let is_last = matches!(error, KinesisError::CheckpointLost { .. }) && self.context.stop.get().is_some();
+                self.context.gauges.is_at_last_error.store(is_last, Ordering::Relaxed);
                 // The error may carry a record, which a later poll settles.
                 self.check_events_at = Some(Instant::now());
             }
@@ -325,6 +329,7 @@ impl Subscription {
         if self.check_events_at.is_none_or(|at| now < at) {
             return Poll::Pending;
         }
+        self.context.gauges.is_at_last_error.store(false, Ordering::Relaxed);
         self.merge.carried.settle_handled(&self.shards, now);
         let may_redeliver = admitted.redeliveries && !(self.has_redelivered && admitted.new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {

@@ -52,7 +52,8 @@ impl CloseReport {
     }
 
     /// Whether a [bounded read](crate::KinesisStream::stop_at) is done: it reached its stop, and the close is
-    /// [clean](Self::is_clean). This says nothing of the shards of other instances.
+    /// [clean](Self::is_clean). This says nothing of the shards of other instances, and ignores records that expired
+    /// unread: [`ErrorCounts::loss`](crate::ErrorCounts::loss) counts those losses.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.reached_stop && self.is_clean()

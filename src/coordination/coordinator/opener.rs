@@ -12,7 +12,10 @@
 //! all would stand idle for its time to live. The second take is either applied, or refused with the row that shows the
 //! first one. The instance releases the lease in both cases, and a write that is still on its way arrives too late.
 
-use std::{mem, sync::Arc};
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering},
+};
 
 use futures::{StreamExt, stream};
 use tokio::{
@@ -30,7 +33,7 @@ use crate::{
         work::Work,
     },
     lease::{Lease, Seen, Take, Write},
-    position::{Origin, start::tip_at},
+    position::{Checkpoint, Origin, start::tip_at},
     reading::{
         feed::SILENT,
         place,
@@ -111,6 +114,7 @@ impl Opener {
             }
         };
         self.context.succeeded(Work::WriteLeases);
+        self.context.gauges.leases_in_memory.store(lease.in_memory.0, Ordering::Relaxed);
         shard.begin(&lease, sent.with_suspension());
         // Somebody changed the checkpoint and not the counter. The next pass plans with the new one.
         if step.purpose == Purpose::Resume && lease.checkpoint.as_ref() != Some(&step.place.checkpoint) {
@@ -191,10 +195,16 @@ impl Opener {
         let must_ask = self.context.settings.sink_decides() && shard.view().sink_epoch() < opening.epoch;
         let mut reader = Reader::new(Arc::clone(shard), opening, origin);
         reader.quiet_until(plan.quiet_until);
+        reader.follows_stop(plan.stopped_at);
         if must_ask {
             reader = reader.after_sink(plan.sink);
         } else if *purpose == Purpose::Resume && moved.is_none() {
             reader.resumes_earlier_start();
+        } else if *purpose == Purpose::Begin
+            && place.checkpoint != Checkpoint::Since(0)
+            && !self.context.has_leases_in_memory()
+        {
+            self.context.warn_of_default_start(&shard.id);
         }
         if let Some(placed) = placed {
             reader = reader.at(placed.place);

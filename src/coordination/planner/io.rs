@@ -178,6 +178,8 @@ pub(crate) struct ReaderPlan {
     pub(crate) sink: SinkDecides,
     /// No record behind the place arrived before this time (R14).
     pub(crate) quiet_until: Option<i64>,
+    /// When a bounded read has stopped at the checkpoint (H7).
+    pub(crate) stopped_at: Option<i64>,
     /// `subscribe` has not returned, and waits for the first iterator until this time (L5).
     pub(crate) awaited_until: Option<Instant>,
 }

@@ -91,7 +91,8 @@ impl Takes {
             let may_read =
                 if view.is_held() { view.can_move() } else { !view.gave_up() && !leaves_to_others(scene, &id, pause) };
             let is_ready = matches!(verdicts.get(&id), Some(ShardVerdict::Ready(_))) && !place.checkpoint.is_end();
-            let reader = ReaderPlan { sink: SinkDecides::Nothing, quiet_until: None, awaited_until: None };
+            let reader =
+                ReaderPlan { sink: SinkDecides::Nothing, quiet_until: None, stopped_at: None, awaited_until: None };
             let step = Step {
                 shard: shard.clone(),
                 take: (!view.is_held()).then(|| scene.take(shard, Some(&place.checkpoint))),
@@ -153,11 +154,12 @@ fn ready(
     let Scene { stream, table, settings, .. } = scene;
     let (id, checkpoint) = (&shard.id, stream.checkpoint(table, &shard.id));
     let asks_sink = settings.sink_decides();
-    let Marks { quiet_until, moved, .. } = checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
+    let Marks { quiet_until, stopped_at, moved, .. } = checkpoint.and(table.row(id)).map(marks).unwrap_or_default();
     let place = checkpoint.map_or_else(|| stream.start.first_place(id, ancestry), |row| row.clone().into());
     let reader = ReaderPlan {
         sink: if asks_sink { SinkDecides::Beginning(Arc::clone(family), ancestry) } else { SinkDecides::Nothing },
         quiet_until: quiet_until.filter(|_| !asks_sink),
+        stopped_at,
         awaited_until: None,
     };
     let purpose = match checkpoint {

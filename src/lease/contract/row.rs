@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    lease::{Held, Lease, LeaseKey, LeaseStore, Seen, Take, Write},
+    lease::{Held, InMemory, Lease, LeaseKey, LeaseStore, Seen, Take, Write},
     position::Checkpoint,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
@@ -126,6 +126,7 @@ pub(super) fn first(key: &LeaseKey, owner: &str) -> Lease {
         wanted_by: None,
         is_foreign: false,
         quiet: None,
+        in_memory: InMemory(false),
         weight: None,
         ttl: Some(TTL),
     }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     error::service::{StoreError, StoreErrorKind},
-    lease::{Lease, LeaseKey},
+    lease::{InMemory, Lease, LeaseKey},
     position::Checkpoint,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
     util::cut::cut,
@@ -75,6 +75,7 @@ impl<'a> Row<'a> {
             // A mark only saves time, so a malformed one does not hold the shard back.
             quiet: self.text(QUIET_MARK).ok().flatten().map(Into::into),
             weight: self.weight(),
+            in_memory: InMemory(false),
         })
     }
 

@@ -191,6 +191,7 @@ mod tests {
                     ttl: numbers.3.map(Duration::from_millis),
     quiet: names.2.as_deref().map(Into::into),
     weight: None,
+    in_memory: crate::lease::InMemory(false),
                 };
                 prop_assert_eq!(decode(&key(), &encode(&lease)), Ok(lease));
             }

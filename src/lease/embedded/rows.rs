@@ -8,7 +8,7 @@ use super::{failure, row};
 use crate::{
     error::service::StoreError,
     lease::{
-        Held, Lease, LeaseKey, Leases, Seen, Take, Write,
+        Held, InMemory, Lease, LeaseKey, Leases, Seen, Take, Write,
         next_count::{full, next_count},
     },
 };
@@ -100,6 +100,7 @@ impl<'txn> Rows<'txn> {
             ttl: take.ttl,
             quiet,
             weight: None,
+            in_memory: InMemory(false),
         };
         self.put(&taken, SyncNeed::Now)?;
         Ok(Write::Applied(taken))

@@ -39,7 +39,15 @@ static UNKNOWN: Member = Member {
     row: None,
     tentative: None,
     epoch: 0,
-    marks: Marks { quiet_until: None, front: None, empty_front: None, moved: None, began: None, is_tentative: false },
+    marks: Marks {
+        quiet_until: None,
+        stopped_at: None,
+        front: None,
+        empty_front: None,
+        moved: None,
+        began: None,
+        is_tentative: false,
+    },
 };
 
 /// The shards of a stream as one pass over the lease rows saw them, before its takes.

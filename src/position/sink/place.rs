@@ -90,8 +90,7 @@ impl<'a> Records<'a> {
     pub(crate) fn has_begun(self) -> bool {
         match self.moved() {
             Some(moved) => !matches!(moved.place, Checkpoint::Since(..=0)),
-            None if self.sink.is_of_deleted_stream => false,
-            None => self.sink.position.is_some() || self.sink.began.is_some() || self.sink.has_end(),
+            None => self.sink.has_begun(),
         }
     }
 

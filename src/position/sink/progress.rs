@@ -76,6 +76,11 @@ impl Progress {
         self.position.as_ref().map_or(Order::NONE, SinkPosition::stamp)
     }
 
+    /// Whether the sink has begun with this shard of the present stream.
+    pub(crate) fn has_begun(&self) -> bool {
+        !self.is_of_deleted_stream && (self.position.is_some() || self.began.is_some() || self.has_end())
+    }
+
     pub(crate) fn has_end(&self) -> bool {
         self.end.is_some_and(|end| end.stamp == self.stamp())
     }

@@ -1,9 +1,6 @@
 //! How a reader handles failed calls and checkpoints that lead nowhere.
 
-use std::{
-    mem,
-    sync::{Arc, atomic::Ordering},
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use tokio::time::{Duration, Instant, timeout};
 
@@ -14,7 +11,6 @@ use crate::{
         chain::Chain,
         service::{Action, FailureKind, ServiceFailure},
     },
-    lease::Internal,
     position::{AskedPosition, Origin, Position},
     reading::{
         expired_position::{Continuity, ExpiredPosition, PageTimes},
@@ -159,31 +155,39 @@ impl Reader {
         let (stream, shard) = (Arc::clone(&self.context.stream), self.shard.id.clone());
         let lost = KinesisError::CheckpointLost { stream, shard, checkpoint, source };
         tracing::error!(error = %Chain(&lost), "a checkpoint is lost");
+        self.context.note_loss(&lost);
+        self.shard.count(|counts| counts.last_error = Some((lost.clone(), Instant::now())));
         self.loss = CheckpointLoss::Unreported(Box::new(lost));
         // It may be the checkpoint of a deleted stream of the same name.
         self.context.wakeups.check_stream_now();
     }
 
-    /// Yields the loss of the checkpoint once the lease row no longer has it, so that a program which ends at the error
-    /// gets on at its next start.
+    /// Yields the loss of the checkpoint once the lease row or the sink has another place, so that a program which ends
+    /// at the error gets on at its next start. A bounded read yields it last, because the records that it left would
+    /// expire before its next run.
     pub(super) async fn report_loss(&mut self) {
         let CheckpointLoss::Unreported(lost) = &self.loss else { return };
-        _ = timeout(self.context.settings.renew_interval, self.shard.restart_is_stored(self.opening.generation)).await;
-        self.shard.report(KinesisError::clone(lost));
-        self.loss = CheckpointLoss::Reported;
-    }
-
-    /// Yields the loss of the checkpoint once the sink has a later position. No lease row outlives this process.
-    fn report_loss_after_progress(&mut self) {
-        let CheckpointLoss::Unreported(lost) = mem::replace(&mut self.loss, CheckpointLoss::Reported) else { return };
+        let generation = self.opening.generation;
+        let is_bounded = self.context.stop.get().is_some();
+        let needs_record = self.context.settings.sink_decides() && self.context.has_leases_in_memory();
+        if !needs_record {
+            _ = timeout(self.context.settings.renew_interval, self.shard.restart_is_stored(generation)).await;
+        } else if is_bounded && !self.names_a_record() {
+            return;
+        }
+        let lost = KinesisError::clone(lost);
         let shard = Arc::clone(&self.shard);
-        let next = shard.next_ticket(self.opening.generation);
-        tokio::spawn(async move {
-            if let Some(next) = next {
+        if is_bounded {
+            self.context.events.keep_for_last(shard.id.clone(), lost);
+        } else if needs_record && let Some(next) = shard.next_ticket(generation) {
+            tokio::spawn(async move {
                 shard.passed(next).await;
-            }
-            shard.report(*lost);
-        });
+                shard.context.events.error(Some(shard.id.clone()), lost);
+            });
+        } else {
+            self.context.events.error(Some(shard.id.clone()), lost);
+        }
+        self.loss = CheckpointLoss::Reported;
     }
 
     /// Whether the reader stands at the record that `start_at` or `initial_position` names.
@@ -216,6 +220,13 @@ impl Reader {
                 self.expired_position.pass(page);
                 return true;
             }
+            Continuity::Unknown => {
+                let what =
+                    "the checkpoint has expired: unless the shard was idle after it, records have expired unread";
+                log_failure!(context.warnings.severity(Cause::of_consumer(what)), checkpoint = %self.resume, "{what}");
+                self.expired_position.pass(page);
+                return true;
+            }
             Continuity::InDoubt(record) => {
                 if let Origin::After(_) = self.resume {
                     self.resume = Origin::At(ExtendedSequenceNumber::new(record.clone(), u64::MAX));
@@ -231,12 +242,7 @@ impl Reader {
                 self.expired_position.pass(page);
                 return true;
             }
-            Continuity::Lost => {
-                self.lose_checkpoint(None);
-                if context.settings.sink_decides() && context.store.__is_in_memory(Internal) {
-                    self.report_loss_after_progress();
-                }
-            }
+            Continuity::Lost => self.lose_checkpoint(None),
         }
         false
     }

@@ -53,7 +53,8 @@ impl Arrival {
 impl Reader {
     /// Takes up what arrived. The grant is for its records.
     pub(super) async fn received(&mut self, arrival: Arrival, grant: Option<Grant>) -> ReadStep {
-        if !arrival.records.is_empty() && !self.check_continuity(&arrival).await {
+        let may_show_expiry = !arrival.records.is_empty() || !self.read_since_placed;
+        if may_show_expiry && !self.check_continuity(&arrival).await {
             self.shard.count(ShardCounts::end_silence);
             self.last_subscription.began = arrival.limit.is_none().then_some(arrival.asked_at);
             let lag = Some(arrival.behind.unwrap_or_default());
@@ -66,7 +67,7 @@ impl Reader {
         self.has_ended = facts.has_ended_now();
         self.cursor = match facts.next(stop) {
             Next::Continue | Next::End => next,
-            Next::Stop => Cursor::Tip,
+            Next::Stop => Cursor::Tip(facts.stops_at(stop)),
             Next::Reopen if facts.link == Link::Place => {
                 self.last_subscription.began = Some(asked_at);
                 Cursor::Lost
@@ -130,7 +131,7 @@ impl Reader {
             return;
         }
         // After the end of a shard, the records of that time are in its children.
-        if let Some(time) = facts.shows.filter(|_| matches!(self.cursor, Cursor::At(_) | Cursor::Tip)) {
+        if let Some(time) = facts.shows.filter(|_| matches!(self.cursor, Cursor::At(_) | Cursor::Tip(_))) {
             self.shard.idle_at(self.opening.generation, time);
             self.expired_position.at_tip(time);
         }
@@ -164,7 +165,7 @@ impl Reader {
         let link = match next {
             Cursor::End(children) if children.is_empty() => Link::Missing,
             Cursor::End(_) => Link::Children,
-            Cursor::At(_) | Cursor::Lost | Cursor::Tip => Link::Place,
+            Cursor::At(_) | Cursor::Lost | Cursor::Tip(_) => Link::Place,
         };
         let clock = &self.context.service_clock;
         let (shows, now) = (clock.at_least(*asked_at), clock.at_least(Instant::now()));

@@ -145,6 +145,10 @@ impl Reader {
             answers.shards.insert(id.clone(), claim);
             ancestors = calls.gather(family, &mut answers, |answers| family.ancestors(&id, answers)).await?;
             setup.line = ancestors.line;
+            if let Some(former) = calls.former_spelling(family, &answers).await? {
+                self.context.fail(respelled(&former, &self.context.stream));
+                return pending().await;
+            }
             if is_forgotten && records.moved().is_none() {
                 is_finished =
                     calls.gather(family, &mut answers, |answers| family.has_begun_below(&id, answers)).await?;
@@ -210,7 +214,9 @@ impl Reader {
         match (basis, records.row) {
             _ if place.is_end() => self.cursor = Cursor::End(Vec::new()),
             // The origin of a new consumer may be more exact than a checkpoint.
-            (Basis::Initial, None) if setup.kind == InitialKind::Relative => {}
+            (Basis::Initial, None) if setup.kind == InitialKind::Relative => {
+                self.context.warn_of_default_start(&self.shard.id)
+            }
             (Basis::Initial, _) => self.resume = initial.clone(),
             _ => (self.resume, self.forecast) = (place.origin(), Forecast::Unknown),
         }
@@ -219,7 +225,10 @@ impl Reader {
         if *basis != Basis::Initial && records.marks.moved.is_none() {
             self.resumes_earlier_start();
         }
-        self.quiet_until(records.marks.quiet_until.filter(|_| records.row == Some(place)));
+        if records.row == Some(place) {
+            self.quiet_until(records.marks.quiet_until);
+            self.follows_stop(records.marks.stopped_at);
+        }
         let (origin, position) = (self.resume.clone(), records.sink.position.clone());
         self.opening_line = Some(OpeningLine { origin, decided_by: Some(basis.text()), position });
     }
@@ -239,6 +248,14 @@ impl Reader {
         }
         is_refused
     }
+}
+
+fn respelled(former: &str, given: &str) -> KinesisError {
+    let problem = format!(
+        "the sink has this consumer's progress under {former:?}, so rows would be skipped or written twice. Give the \
+         stream in that way, or use another consumer name; given: {given:?}"
+    );
+    KinesisError::invalid("stream", problem)
 }
 
 fn lost_rows(shard: &ShardId) -> KinesisError {

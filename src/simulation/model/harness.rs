@@ -14,6 +14,7 @@ use super::{
     script::{Fault, Rule},
     scripted_service::ScriptedService,
     scripted_table::ScriptedTable,
+    spoilable_table::SpoilableTable,
 };
 use crate::{
     delivery::Delivery,
@@ -171,9 +172,9 @@ impl Instance {
 
     /// Subscribes with leases that the library knows to be in memory. It takes the scripted table for a durable one.
     pub(crate) async fn subscribe_in_memory(&self, stream: KinesisStream, store: &MemoryLeaseStore) -> Subscription {
-        // A program that chooses its store at run time passes it like this.
-        let chosen: Arc<dyn LeaseStore> = Arc::new(store.clone());
-        start::start(self.context_on(stream, Arc::new(chosen))).await.unwrap()
+        // The library has to see through a wrapper, such as one that counts calls.
+        let wrapped = SpoilableTable::new(store.clone());
+        start::start(self.context_on(stream, Arc::new(wrapped))).await.unwrap()
     }
 
     pub(crate) fn context(&self, stream: KinesisStream) -> Arc<SubscriptionContext> {

@@ -19,7 +19,7 @@ use kinesis_stream_seeds::Rng;
 use super::{
     clock::Clock,
     script::{Fault, Script},
-    scripted_table::TableOp,
+    scripted_table::{TableOp, durable},
     spoilable_table::SpoilableTable,
     stale_reads::StaleReads,
 };
@@ -263,7 +263,8 @@ impl<R: Rows> LeaseStore for NetworkedTable<R> {
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
         let (sent, sending) = (Instant::now(), take.clone());
-        let call = self.call(TableOp::Take, Some(&take.key.shard), move |rows| at_once(rows.take(&sending)));
+        let call =
+            self.call(TableOp::Take, Some(&take.key.shard), move |rows| at_once(rows.take(&sending)).map(durable));
         async move {
             let answer = call.await?;
             if let Write::Applied(lease) = &answer {

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
+    lease::{Held, InMemory, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     types::id::ShardId,
     util::mutex::lock,
@@ -34,6 +34,14 @@ pub(crate) enum TableOp {
     Want,
     Withdraw,
     Delete,
+}
+
+/// The answer to a take as a durable store gives it. The tables of the model outlive their instances.
+pub(super) fn durable(mut taken: Write<Lease>) -> Write<Lease> {
+    if let Write::Applied(lease) = &mut taken {
+        lease.in_memory = InMemory(false);
+    }
+    taken
 }
 
 /// The lease table behind a script of faults.
@@ -121,7 +129,8 @@ impl LeaseStore for ScriptedTable {
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
-        self.call((TableOp::Take, Some(&take.key.shard), take.owner.to_string()), self.rows.take(take))
+        let taken = self.rows.take(take).map(|taken| taken.map(durable)).boxed();
+        self.call((TableOp::Take, Some(&take.key.shard), take.owner.to_string()), taken)
     }
 
     fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

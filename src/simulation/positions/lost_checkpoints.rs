@@ -18,7 +18,9 @@ use crate::{
 };
 
 mod expiry;
+mod jobs;
 mod retention;
+mod warnings;
 
 const DAY: Duration = Duration::from_hours(24);
 

@@ -222,6 +222,16 @@ async fn a_stopped_relay_keeps_sending_if_no_start_will_resume_at_its_checkpoint
 
 // P6
 #[tokio::test(start_paused = true)]
+async fn a_relay_on_wrapped_leases_in_memory_stores_everything_if_it_is_stopped_in_an_outage() {
+    let harness = live(4);
+    let target = target_down(2..60);
+    let subscription = in_memory(&harness, &MemoryLeaseStore::new(), "me").await;
+    relay(subscription.close_on(sleep(seconds(10))), 5, sink(&target, to())).await.unwrap();
+    Copies::of(&target).assert_complete(200, 0);
+}
+
+// P6
+#[tokio::test(start_paused = true)]
 async fn a_failed_relay_with_leases_in_memory_sends_every_record_that_has_not_failed() {
     let harness = backlog(100);
     let target = PutService::new(|k, _| if k == 3 { Outcome::Refused(FailureKind::Denied) } else { Outcome::Stored });

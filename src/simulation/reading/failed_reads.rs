@@ -351,7 +351,7 @@ async fn an_outage_of_many_shards_logs_one_line_and_then_counts() {
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::GetRecords).always(), FailureKind::Unreachable);
     me.table.fail(Rule::on(TableOp::Renew).always());
-    let mut subscription = me.subscribe(latest()).await.tolerant();
+    let mut subscription = me.subscribe(horizon()).await.tolerant();
     assert!(tokio::time::timeout(seconds(9), subscription.next()).await.is_err());
     let lines = |from| logged.with(from).len();
     let from = ["reading::reader", "state::context", "subscription::stream", "status::warnings"];

@@ -32,6 +32,7 @@ pub(super) struct GivenAdvice {
     dropped_parts: AtomicBool,
     cut_off: AtomicBool,
     overload: AtomicBool,
+    no_checkpoint: AtomicBool,
 }
 
 /// Whether this is the first time that this advice is due.
@@ -49,6 +50,17 @@ macro_rules! log_once {
 }
 
 impl SubscriptionContext {
+    /// Warns, once per subscription, that a shard opens at the present, unless the program has asked for that (R5).
+    pub(crate) fn warn_of_default_start(&self, shard: &ShardId) {
+        if self.settings.initial_position.is_none() && self.settings.start_at.is_none() {
+            log_once!(
+                self.no_checkpoint => warn, %shard,
+                "no checkpoint was found, so older records are skipped: unless the consumer is new, check its name, \
+                 its lease store, and whether it gave the stream by name or by ARN (logged once)"
+            );
+        }
+    }
+
     /// Warns, once per subscription, that a shard lags because its reads ask for few records (R7).
     pub(crate) fn warn_of_small_reads(&self, shard: &ShardId, behind: Duration) {
         log_once!(

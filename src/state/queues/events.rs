@@ -102,6 +102,8 @@ pub(crate) struct Events {
 struct EventQueue {
     /// At most one error per shard and rank, and one for the whole stream (no shard).
     errors: BTreeMap<(Option<ShardId>, Rank), KinesisError>,
+    /// The errors that a bounded read yields after its records (H7).
+    last_errors: BTreeMap<(Option<ShardId>, Rank), KinesisError>,
     /// Ordered by due time, then by arrival.
     waiting: ShardQueue<(Instant, u64), Redelivery>,
     arrivals: u64,
@@ -155,6 +157,21 @@ impl Events {
                 entry => drop(entry.insert_entry(error)),
             }
         });
+    }
+
+    /// Keeps an error for the end of a bounded read.
+    pub(crate) fn keep_for_last(&self, shard: ShardId, error: KinesisError) {
+        lock(&self.contents).last_errors.entry((Some(shard), Rank::of(&error))).or_insert(error);
+    }
+
+    /// Adds the errors that were kept for the end. Returns whether there were any.
+    pub(crate) fn release_last_errors(&self) -> bool {
+        let mut last = mem::take(&mut lock(&self.contents).last_errors);
+        if last.is_empty() {
+            return false;
+        }
+        self.change(|contents| contents.errors.append(&mut last));
+        true
     }
 
     /// Sets the last error: the subscription ends after it. The first one counts.

@@ -47,6 +47,8 @@ pub(super) struct Checkpointer {
     /// A commit waits until every record below this offset is covered.
     wanted: u64,
     quiet: Option<IdleStretch>,
+    /// The stretch up to the stop of a bounded read (H7).
+    stop: Option<IdleStretch>,
     moved: Option<Move>,
     mark_debt: MarkDebt,
 }
@@ -183,6 +185,23 @@ impl Checkpointer {
     pub(super) fn set_quiet(&mut self, until: Option<i64>) {
         let was_sent = self.quiet.is_some_and(|quiet| quiet.was_sent);
         self.quiet = until.map(|until| IdleStretch { until, was_sent });
+    }
+
+    /// Notes when a bounded read has stopped after the last record that was read. None: some were not delivered.
+    pub(super) fn set_stop(&mut self, time: Option<i64>) {
+        self.stop = time.map(|until| IdleStretch { until, was_sent: false });
+    }
+
+    /// Whether the row covers all `read` records, and the time of the stop was not sent.
+    pub(super) fn owes_stop(&self, read: u64) -> bool {
+        self.stop.is_some_and(|stop| !stop.was_sent) && self.row().is_some_and(|(_, upto)| upto == read)
+    }
+
+    /// The time of the stop, for a write whose checkpoint covers all that was read.
+    pub(super) fn send_stop(&mut self) -> Option<i64> {
+        let stop = self.stop.as_mut()?;
+        stop.was_sent = true;
+        Some(stop.until)
     }
 
     /// The checkpoint of the row and until when no record follows it, if it covers all `read` records.

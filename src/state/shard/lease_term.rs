@@ -103,7 +103,7 @@ impl LeaseTerm {
             checkpointer: Checkpointer::new(row.checkpoint.clone()),
             sink: SinkLedger::of_row(&marks),
             created: row.stream_created,
-            had_marks: Marks { quiet_until: None, ..marks } != Marks::default(),
+            had_marks: Marks { quiet_until: None, stopped_at: None, ..marks } != Marks::default(),
             saved_at: sent_at,
             commits: WriteRate::default(),
             throughput: None,
@@ -173,9 +173,10 @@ impl LeaseTerm {
         }
     }
 
-    /// Notes that reading stops at the tip.
-    pub(crate) fn at_tip(&mut self) {
+    /// Notes that reading stops at the tip, with nothing unread before this time.
+    pub(crate) fn at_tip(&mut self, time: Option<i64>) {
         if self.leave_at.is_none() {
+            self.checkpointer.set_stop(time);
             self.reading = Reading::AtTip;
         }
     }
@@ -295,6 +296,7 @@ impl LeaseTerm {
         if mem::take(&mut self.unread) > 0 {
             // Neither the end nor a quiet stretch follows the records that were delivered.
             self.checkpointer.set_quiet(None);
+            self.checkpointer.set_stop(None);
             if self.reading == Reading::AtEnd {
                 self.reading = Reading::Running;
             }
@@ -352,8 +354,8 @@ impl LeaseTerm {
         {
             return Some(StoreOp::Save(checkpoint, upto));
         }
-        let quiet = self.checkpointer.quiet(self.read(tracker));
-        if leaves && !(quiet.is_some() && self.checkpointer.owes_quiet()) {
+        let owes_quiet = self.checkpointer.quiet(self.read(tracker)).is_some() && self.checkpointer.owes_quiet();
+        if leaves && !owes_quiet && !self.checkpointer.owes_stop(self.read(tracker)) {
             return Some(StoreOp::Release);
         }
         (leaves || soon >= self.renew_at).then_some(StoreOp::Renew)
@@ -390,15 +392,20 @@ impl LeaseTerm {
             self.checkpointer.sent();
         }
         let quiet_until = self.checkpointer.quiet(self.read(tracker)).map(|(_, until)| until);
+        let covered = match store_op {
+            StoreOp::Save(_, upto) => Some(*upto),
+            _ => self.checkpointer.row().map(|(_, upto)| upto),
+        };
+        let stopped_at = if covered == Some(self.read(tracker)) { self.checkpointer.send_stop() } else { None };
         let row = if let StoreOp::Save(to, upto) = store_op { Some((to, *upto)) } else { self.checkpointer.row() };
         let next = |upto| self.order(Ticket::of(tracker.generation(), upto));
         let front = row.and_then(|(checkpoint, upto)| self.sink.front(checkpoint, next(upto), upto == 0));
         let (moved, SinkLedger { began, is_tentative, .. }) = (self.checkpointer.moved().cloned(), &self.sink);
         let marks = if settings.sink_decides() {
             let empty_front = self.sink.empty_front.clone().filter(|_| self.sink.holds() == Order::NONE);
-            Marks { quiet_until, front, empty_front, moved, began: *began, is_tentative: *is_tentative }
+            Marks { quiet_until, stopped_at, front, empty_front, moved, began: *began, is_tentative: *is_tentative }
         } else {
-            Marks { quiet_until, ..Marks::default() }
+            Marks { quiet_until, stopped_at, ..Marks::default() }
         };
         self.had_marks |= marks.is_tentative;
         let mark = (self.had_marks || marks != Marks::default())

@@ -67,11 +67,11 @@ impl Shard {
         });
     }
 
-    /// Notes that the shard was read up to its tip and reading stops there.
-    pub(crate) fn at_tip(&self, generation: u64) {
+    /// Notes that the shard was read up to its tip and reading stops there, with nothing unread before this time.
+    pub(crate) fn at_tip(&self, generation: u64, time: Option<i64>) {
         self.write(|inner| {
             if let Some(term) = inner.current(generation) {
-                term.at_tip();
+                term.at_tip(time);
             }
         });
         self.context.wakeups.pass_now();

@@ -25,11 +25,18 @@ pub(super) enum LeftOut {
     Transaction,
 }
 
+/// The stream as the subscription gives it, and the shard.
+type RowKey = (Arc<str>, ShardId);
+
+fn row_key(key: &SinkKey) -> RowKey {
+    (Arc::clone(&key.stream), key.shard.clone())
+}
+
 #[derive(Clone, Debug, Default)]
 struct Tables {
     shards: BTreeMap<ShardId, (u64, Option<SinkPosition>)>,
     /// What a `DatabaseSink` stores instead.
-    states: BTreeMap<ShardId, String>,
+    states: BTreeMap<RowKey, String>,
     rows: Vec<String>,
     claims: Vec<String>,
     /// Claims, transactions and notes.
@@ -158,7 +165,7 @@ impl Sink {
 #[derive(Default)]
 pub(crate) struct Pending {
     pub(crate) rows: Vec<String>,
-    pub(crate) state: Option<(ShardId, String)>,
+    pub(crate) state: Option<(RowKey, String)>,
     /// How many rows it has locked.
     locks: u32,
     stores: u32,
@@ -171,7 +178,7 @@ impl SinkDatabase for Sink {
     type Error = Failed;
 
     async fn create(&self, key: &SinkKey) -> Result<(), Failed> {
-        lock(&self.tables).states.entry(key.shard.clone()).or_default();
+        lock(&self.tables).states.entry(row_key(key)).or_default();
         Ok(())
     }
 
@@ -195,7 +202,7 @@ impl SinkDatabase for Sink {
                 }
             }
         }
-        Ok(lock(&self.tables).states.get(&key.shard).cloned())
+        Ok(lock(&self.tables).states.get(&row_key(key)).cloned())
     }
 
     async fn store(&self, pending: &mut Pending, key: &SinkKey, state: &str) -> Result<(), Failed> {
@@ -203,7 +210,7 @@ impl SinkDatabase for Sink {
         if self.second_lock == SecondLock::IsSlowOnce && pending.stores > pending.locks {
             return Err(Fault::Conflict.because("the row has changed since it was read"));
         }
-        pending.state = Some((key.shard.clone(), state.into()));
+        pending.state = Some((row_key(key), state.into()));
         Ok(())
     }
 

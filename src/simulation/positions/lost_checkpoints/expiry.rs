@@ -15,27 +15,27 @@ use crate::{
 };
 
 /// A shard whose records expire by their age.
-struct Expiring {
-    harness: Harness,
+pub(super) struct Expiring {
+    pub(super) harness: Harness,
     retention: Duration,
     arrivals: Vec<i64>,
 }
 
 impl Expiring {
-    fn new(hours: u64) -> Self {
+    pub(super) fn new(hours: u64) -> Self {
         let harness = Harness::new(&["a"]);
         let retention = Duration::from_hours(hours);
         harness.kinesis.keeps(retention, OnTrimmed::Land);
         Self { harness, retention, arrivals: Vec::new() }
     }
 
-    fn put(&mut self) {
+    pub(super) fn put(&mut self) {
         self.harness.kinesis.put("a", 1);
         self.arrivals.push(self.harness.kinesis.millis());
     }
 
     /// Moves the clock of the service, and puts a record after each of these intervals. Returns how many are kept.
-    fn pass(&mut self, intervals: usize, minutes: i64) -> usize {
+    pub(super) fn pass(&mut self, intervals: usize, minutes: i64) -> usize {
         for _ in 0..intervals {
             self.harness.kinesis.set_time(self.harness.kinesis.millis() + minutes * 60_000);
             self.put();
@@ -45,12 +45,18 @@ impl Expiring {
         self.arrivals.len() - self.harness.kinesis.trim_upto("a", expired)
     }
 
-    async fn subscribe(&self, stream: KinesisStream) -> Subscription {
+    /// Moves the clock of the service while no record arrives. Returns how many are kept.
+    pub(super) fn idle(&mut self, minutes: i64) -> usize {
+        self.harness.kinesis.set_time(self.harness.kinesis.millis() + minutes * 60_000);
+        self.pass(0, 0)
+    }
+
+    pub(super) async fn subscribe(&self, stream: KinesisStream) -> Subscription {
         self.harness.instance("me").subscribe(stream).await
     }
 
     /// Runs a consumer for this time. Returns how many records and how many lost checkpoints it has got.
-    async fn run(&self, stream: KinesisStream, time: u64) -> (usize, usize) {
+    pub(super) async fn run(&self, stream: KinesisStream, time: u64) -> (usize, usize) {
         let mut subscription = self.subscribe(stream).await;
         let counts = read(&mut subscription, time).await;
         subscription.close().await;
@@ -78,7 +84,7 @@ fn resuming(position: Option<SinkPosition>) -> KinesisStream {
     horizon().resume_from(move |_, _| ready(Ok::<_, std::io::Error>(position.clone())))
 }
 
-fn modes() -> [KinesisStream; 3] {
+pub(super) fn modes() -> [KinesisStream; 3] {
     [horizon(), horizon().read_limit(1), horizon().fan_out(FanOut::registered("expiry"))]
 }
 
@@ -194,7 +200,7 @@ async fn a_quiet_shard_raises_no_alarm() {
                 shard.pass(1, hours * 60);
             }
             assert_eq!(shard.run(stream.clone(), 20).await, (hours.len(), 0), "{hours:?}");
-            assert_eq!(logs.with("checkpoint"), [""; 0]);
+            assert_eq!(logs.with("ERROR"), [""; 0]);
         }
     }
 }
