@@ -7,8 +7,10 @@ mod accepted;
 mod case;
 mod database;
 mod draw;
+mod expiring;
 mod fixed;
 mod functions;
+mod jobs;
 mod outcome;
 mod play;
 mod target;
@@ -19,6 +21,7 @@ use kinesis_stream_support::seeds;
 
 use crate::{
     case::Case,
+    jobs::JobOutcomes,
     outcome::{Outcome, differences},
 };
 
@@ -37,7 +40,7 @@ fn file_of(library: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("outcomes-{library}.json"))
 }
 
-fn recorded(library: &str) -> Outcomes {
+fn recorded(library: &str) -> (Outcomes, JobOutcomes) {
     serde_json::from_slice(&fs::read(file_of(library)).expect("`.ci/run released` records the outcomes")).unwrap()
 }
 
@@ -58,13 +61,13 @@ fn record() {
             });
         }
     });
-    fs::write(file_of(&library), serde_json::to_vec(&outcomes).unwrap()).unwrap();
+    fs::write(file_of(&library), serde_json::to_vec(&(outcomes, jobs::play_all())).unwrap()).unwrap();
 }
 
 #[test]
 #[ignore = "a part of `.ci/run released`"]
 fn compare() {
-    let today = recorded("today");
+    let (today, jobs_today) = recorded("today");
     let mut failures = Vec::new();
     for (name, _, is_right) in fixed::cases() {
         if !is_right(&today[name]) {
@@ -74,7 +77,8 @@ fn compare() {
     for (name, case) in cases().filter(|(name, _)| today[name].lost > 0) {
         failures.push(format!("{name}: records are lost\n  {case:?}\n  today: {:?}", today[&name]));
     }
-    let release = recorded(RELEASE);
+    let (release, released_jobs) = recorded(RELEASE);
+    failures.extend(jobs::failures(&released_jobs, &jobs_today));
     for (name, case) in cases() {
         let release = &release[&name];
         let today = &today[&name];

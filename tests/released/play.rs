@@ -21,9 +21,25 @@ use crate::{
 
 type Items<T = ItemId> = BoxStream<'static, Result<Delivery<T>, KinesisError>>;
 
+pub(crate) fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap()
+}
+
+pub(crate) fn broker(client: SharedHttpClient, leases: MemoryLeaseStore) -> KinesisBroker {
+    let config = SdkConfig::builder()
+        .behavior_version(aws_config::BehaviorVersion::latest())
+        .region(aws_config::Region::new("us-east-1"))
+        // The HTTP client answers in this process, and opens no socket.
+        .endpoint_url("http://127.0.0.1")
+        .credentials_provider(SharedCredentialsProvider::new(Credentials::new("test", "test", None, None, "test")))
+        .http_client(client)
+        .build();
+    // The owner's name seeds the jitter, so a fixed one makes each run the same.
+    KinesisBroker::from_config(config).owner_id("test").lease_store(leases)
+}
+
 pub(crate) fn play(case: &Case) -> Outcome {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(async {
+    runtime().block_on(async {
         let world =
             World { stream: case.stream.start(), leases: MemoryLeaseStore::new(), database: MemoryDatabase::default() };
         for program in &case.earlier {
@@ -55,16 +71,7 @@ struct World {
 async fn watch(world: &World, program: &Program) -> (Arc<Functions>, Outcome) {
     let functions = Arc::new(Functions::new(program.clone()));
     let target = Target::new(Arc::clone(&functions));
-    let config = SdkConfig::builder()
-        .behavior_version(aws_config::BehaviorVersion::latest())
-        .region(aws_config::Region::new("us-east-1"))
-        // The HTTP client answers in this process, and opens no socket.
-        .endpoint_url("http://127.0.0.1")
-        .credentials_provider(SharedCredentialsProvider::new(Credentials::new("test", "test", None, None, "test")))
-        .http_client(target.client(world.stream.clone()))
-        .build();
-    // The owner's name seeds the jitter, so a fixed one makes each run the same.
-    let broker = KinesisBroker::from_config(config).owner_id("test").lease_store(world.leases.clone());
+    let broker = broker(target.client(world.stream.clone()), world.leases.clone());
     let mut tasks = JoinSet::new();
     let run = Box::pin(run(broker, world.database.clone(), &functions, &mut tasks));
     let end = match timeout(Duration::from_secs(program.watched_seconds), run).await {
