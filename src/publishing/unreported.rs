@@ -16,7 +16,7 @@ pub(super) struct HandleId(pub(super) u64);
 
 /// Whether a claim shows that its handle still waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Claim {
+pub(super) enum ClaimKind {
     EndsWithFlush,
     /// The trait `Sink` does not tell of a flush that was cancelled.
     MayBeStale,
@@ -29,7 +29,9 @@ pub(super) struct Unreported {
     queues: BTreeMap<HandleId, VecDeque<(u64, PublishError)>>,
     /// The handles that have failures and no claim, by the number of their first failure.
     unclaimed: BTreeMap<u64, HandleId>,
-    claims: BTreeMap<HandleId, Claim>,
+    claims: BTreeMap<HandleId, ClaimKind>,
+    /// A failure for each claim that was broken, in case its handle was only not polled.
+    copies: BTreeMap<HandleId, PublishError>,
     next_number: u64,
     /// A failure was reported, and the program has submitted no record since.
     pub(super) has_just_reported: bool,
@@ -48,6 +50,11 @@ impl Unreported {
 
     /// The next failure for this handle. Its own come first.
     pub(super) fn take(&mut self, handle: HandleId) -> Option<PublishError> {
+        if !self.queues.contains_key(&handle)
+            && let Some(copy) = self.copies.remove(&handle)
+        {
+            return Some(copy);
+        }
         let owner = if self.queues.contains_key(&handle) { handle } else { *self.unclaimed.values().next()? };
         let queue = self.queues.get_mut(&owner)?;
         let (number, failure) = queue.pop_front()?;
@@ -66,7 +73,7 @@ impl Unreported {
     }
 
     /// Keeps the failures of this handle's records for it.
-    pub(super) fn claim(&mut self, handle: HandleId, claim: Claim) {
+    pub(super) fn claim(&mut self, handle: HandleId, claim: ClaimKind) {
         self.claims.insert(handle, claim);
         if let Some(first) = self.first_of(handle) {
             self.unclaimed.remove(&first);
@@ -75,7 +82,15 @@ impl Unreported {
 
     pub(super) fn release(&mut self, handle: HandleId) {
         self.claims.remove(&handle);
+        self.copies.remove(&handle);
         self.offer(handle);
+    }
+
+    pub(super) fn break_claim(&mut self, handle: HandleId) {
+        self.release(handle);
+        if let Some((_, failure)) = self.queues.get(&handle).and_then(VecDeque::front) {
+            self.copies.insert(handle, failure.clone());
+        }
     }
 
     /// If all failures are claimed by other handles, each of these handles with the number of its first failure. Only a
@@ -84,7 +99,8 @@ impl Unreported {
         if self.queues.contains_key(&handle) || !self.unclaimed.is_empty() {
             return BTreeMap::new();
         }
-        let owners = self.queues.keys().filter(|owner| is_close || self.claims.get(owner) == Some(&Claim::MayBeStale));
+        let owners =
+            self.queues.keys().filter(|owner| is_close || self.claims.get(owner) == Some(&ClaimKind::MayBeStale));
         owners.filter_map(|owner| Some((*owner, self.first_of(*owner)?))).collect()
     }
 

@@ -114,7 +114,7 @@ impl<T> QueuedEntry<T> {
         }
     }
 
-    /// Keeps the wait for a request up to this time from using up the delivery timeout. Attempts and their pauses count.
+    /// Keeps the wait for a request up to this time from using up the delivery timeout. Attempts and pauses count.
     #[inline]
     pub(super) fn excuse_wait_until(&mut self, until: Instant) {
         if self.attempts == 0 {

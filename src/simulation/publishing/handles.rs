@@ -101,3 +101,15 @@ async fn a_flush_leaves_a_failure_to_the_longer_flush_of_its_own_handle() {
     let (short, long) = futures::join!(sink.flush(), longer);
     assert!(short.is_ok() && long.is_err(), "{short:?}, {long:?}");
 }
+
+// P3
+#[tokio::test(start_paused = true)]
+async fn a_send_that_was_only_not_polled_still_returns_its_failure() {
+    let mut sink = choosy();
+    let mut clone = sink.clone();
+    let mut send = clone.send(Outgoing::new("frozen", "bad"));
+    assert!((&mut send).now_or_never().is_none());
+    sink.flush().await.unwrap_err();
+    send.await.unwrap_err();
+    sink.close().await.unwrap();
+}

@@ -22,7 +22,9 @@ async fn forward(service: &Arc<PutService>, to: PublishTo, count: usize, bytes: 
 // P4
 #[tokio::test(start_paused = true)]
 async fn a_slow_line_stores_a_backlog_in_about_twice_its_time() {
-    for (count, bytes, kbit) in [(4_000, 10_000, 10_000), (5_000, 1_000, 1_000), (4_000, 10_000, 1_000)] {
+    for (count, bytes, kbit) in
+        [(4_000, 10_000, 10_000), (5_000, 1_000, 1_000), (4_000, 10_000, 1_000), (2_000, 10_000, 128)]
+    {
         let service = PutService::kind();
         service.limit_line(kbit);
         forward(&service, to(), count, bytes).await.unwrap();
@@ -66,4 +68,20 @@ async fn a_shortened_timeout_also_limits_the_wait_in_a_queue_that_moves() {
     service.limit_line(1_000);
     let result = forward(&service, to().max_requests(1).delivery_timeout(seconds(10)), 5_000, 1_000).await;
     assert_eq!((cause(&result.unwrap_err()), service.millis()), ("gave up", 10_000));
+}
+
+// P4
+#[tokio::test(start_paused = true)]
+async fn slow_responses_after_a_timeout_keep_half_the_rate_of_small_records() {
+    for round_trip in [6, 12] {
+        let service = PutService::with_shards(|_| "shard".into(), seconds(round_trip), |_, _| Outcome::Stored);
+        service.limit_line(0);
+        let heals = async {
+            sleep(seconds(31)).await;
+            service.limit_line(1_000_000);
+        };
+        join(forward(&service, to(), 20_000, 100), heals).await.0.unwrap();
+        // Eight requests at a time would need five round trips.
+        assert!(service.millis() < seconds(35 + 11 * round_trip).as_millis(), "{} ms", service.millis());
+    }
 }
