@@ -89,9 +89,10 @@ fn goes_on_as_text(line: &[u8]) -> bool {
     }
     let (json, rest) = line.split_at(values.byte_offset());
     let rest = rest.trim_ascii_end();
-    let joins_again = rest.windows(3).any(|bytes| matches!(bytes, b"}{\"" | b"}{}"));
-    let has_two_objects = after_object(json).and_then(after_object).is_some();
-    !(joins_again || has_two_objects && json.ends_with(b"}") && rest.ends_with(b"}"))
+    let has_more_json = rest.starts_with(b"{\"") || rest.windows(3).any(|bytes| matches!(bytes, b"}{\"" | b"}{}"));
+    let follows_two_objects = after_object(json).and_then(after_object).is_some() && json.ends_with(b"}");
+    let is_debris = follows_two_objects && (rest.ends_with(b"}") || !rest.contains(&b' '));
+    !has_more_json && !is_debris
 }
 
 /// What follows the object with which the text begins.
@@ -167,6 +168,8 @@ mod tests {
             ("{\"h\":1}{main} got {\"a\":1}\n", Ok(Layout::Lines)),
             ("{\"h\":1}{\"t\":2} started\n", Ok(Layout::Lines)),
             ("{\"h\":1} {\"t\":2} {main} started\n", Ok(Layout::Lines)),
+            ("{\"a\":1}{\"a\":2,oops}", Ok(Layout::Json)),
+            ("{}{}\0\0", Ok(Layout::Json)),
             ("{}{}hello{}", Ok(Layout::Json)),
             ("{}{oops}{}", Ok(Layout::Json)),
             ("[1][2]\n", Ok(Layout::Lines)),
