@@ -9,7 +9,7 @@
 //!   nothing but the record of its checkpoint.
 //!
 //! An expired position alone proves no loss, and gets a warning. The time at which the last bounded read has stopped
-//! can refute a loss, but never shows one.
+//! can refute a loss, but never causes an error.
 //!
 //! All times are Unix milliseconds of the service.
 
@@ -91,17 +91,24 @@ impl ExpiredPosition {
     /// Judges the page that has followed `resume`.
     pub(crate) fn judge(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
         let continuity = self.judge_page(resume, page, retention);
-        let Some(owed_from) = self.owed_from else { return continuity };
         let horizon = page.now.saturating_sub(retention);
-        let missed = horizon.saturating_sub(owed_from);
-        if missed <= 0 {
+        let Some(missed) = self.owed_from.map(|from| horizon.saturating_sub(from)) else { return continuity };
+        // A job that is a little late has probably missed no record if they come further apart than that.
+        let is_in_gap = missed < mean_gap(page, horizon).min(EDGE);
+        if missed <= 0 || is_in_gap && missed <= TOLERANCE {
             return Continuity::NoSignOfLoss;
         }
-        // A job that is a little late has probably missed no record if they come further apart than that.
-        if continuity == Continuity::NoSignOfLoss || missed >= mean_gap(page, horizon).min(EDGE) {
-            return continuity;
+        match continuity {
+            Continuity::InDoubt(_) | Continuity::Lost if is_in_gap => Continuity::Unknown,
+            // The shard had no record by the last job, so no position can expire.
+            Continuity::NoSignOfLoss if self.read_until.is_none() && resume.record().is_none() => Continuity::Unknown,
+            other => other,
         }
-        if missed <= TOLERANCE { Continuity::NoSignOfLoss } else { Continuity::Unknown }
+    }
+
+    /// Whether the last bounded read has had all records that have expired by this time.
+    pub(crate) fn has_missed_nothing(&self, now: i64, retention: i64) -> bool {
+        self.owed_from >= Some(now.saturating_sub(retention).saturating_sub(TOLERANCE))
     }
 
     fn judge_page(&self, resume: &Origin, page: PageTimes<'_>, retention: i64) -> Continuity {
@@ -140,6 +147,13 @@ impl ExpiredPosition {
             _ => Continuity::Lost,
         }
     }
+}
+
+/// Whether a job that cannot know of its last run would get this page without any loss: because its range has expired
+/// since, or because the last of its rare records has.
+pub(crate) fn is_usual_for_job(page: PageTimes<'_>, stop: &StopPoint, retention: i64) -> bool {
+    let horizon = page.now.saturating_sub(retention);
+    matches!(stop, StopPoint::Time(end) if *end < horizon) || mean_gap(page, horizon) > EDGE
 }
 
 /// The time per record from the end of the retention to the last record of this page.

@@ -151,8 +151,6 @@ pub(crate) struct Gauges {
     pub(crate) pending_work: AtomicUsize,
     /// The last lease that was taken ends with the process.
     pub(crate) leases_in_memory: AtomicBool,
-    /// A bounded read has just yielded its loss, at which the program may drop what it has collected (H7).
-    pub(crate) is_at_last_error: AtomicBool,
     /// The pipeline ends in `handle`.
     pub(crate) is_handled: AtomicBool,
     pub(crate) abandonment: Abandonment,
@@ -455,7 +453,7 @@ impl SubscriptionContext {
 
     /// Whether dropping a delivery acknowledges it now (A2).
     pub(crate) fn acks_on_drop(&self) -> bool {
-        if self.settings.on_drop != OnDrop::Ack || self.gauges.is_at_last_error.load(Ordering::Relaxed) {
+        if self.settings.on_drop != OnDrop::Ack {
             return false;
         }
         if self.lifecycle.is_running() {

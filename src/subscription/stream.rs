@@ -258,7 +258,9 @@ impl Subscription {
         let ending = unsettled.map(|unsettled| self.last_verdicts.next(unsettled, now));
         let look_at = match ending {
             Some(Ending::End) => {
-                if !self.context.events.release_last_errors() {
+                // At an error, a job would drop the records that it holds. They would expire, and cause the next loss.
+                let holds_records = unsettled.is_some_and(|unsettled| unsettled.records > 0);
+                if holds_records || !self.context.events.release_last_errors() {
                     self.context.close_because(&CloseCause::ReachedStop);
                 }
                 return Poll::Ready(());
@@ -302,8 +304,6 @@ impl Subscription {
             }
             Poll::Ready(Some(Err(error))) => {
                 self.last_error = Some(error.class());
-                let is_last = matches!(error, KinesisError::CheckpointLost { .. }) && self.context.stop.get().is_some();
-                self.context.gauges.is_at_last_error.store(is_last, Ordering::Relaxed);
                 // The error may carry a record, which a later poll settles.
                 self.check_events_at = Some(Instant::now());
             }
@@ -329,7 +329,6 @@ impl Subscription {
         if self.check_events_at.is_none_or(|at| now < at) {
             return Poll::Pending;
         }
-        self.context.gauges.is_at_last_error.store(false, Ordering::Relaxed);
         self.merge.carried.settle_handled(&self.shards, now);
         let may_redeliver = admitted.redeliveries && !(self.has_redelivered && admitted.new && self.merge.has_page());
         while let Some(event) = self.context.events.take(now, may_redeliver) {

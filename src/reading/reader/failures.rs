@@ -13,7 +13,7 @@ use crate::{
     },
     position::{AskedPosition, Origin, Position},
     reading::{
-        expired_position::{Continuity, ExpiredPosition, PageTimes},
+        expired_position::{Continuity, ExpiredPosition, PageTimes, is_usual_for_job},
         giving_up::{AfterFailure, Surroundings},
         pacing::ReadOutcome,
         quiet::QuietStretch,
@@ -33,6 +33,10 @@ const EXPIRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_sec
 /// Kinesis keeps records for at least a day.
 const SHORTEST_RETENTION: Duration = Duration::from_hours(24);
 
+fn millis(time: Duration) -> i64 {
+    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
+}
+
 impl Reader {
     /// Handles a failed call. The pace decides how long to pause.
     pub(super) fn handle_failure(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
@@ -50,7 +54,7 @@ impl Reader {
                     // checkpoint.
                     return self.failed(failure, sent_at, true);
                 }
-                self.lose_checkpoint(Some(failure));
+                self.leave_dead_end(Some(failure));
                 ReadOutcome::Void
             }
             _ => return self.failed(failure, sent_at, false),
@@ -143,14 +147,25 @@ impl Reader {
         }
     }
 
+    /// Continues at the oldest record, because the position leads nowhere. That is no loss for a job that is in time.
+    fn leave_dead_end(&mut self, source: Option<ServiceFailure>) {
+        let now = self.context.service_clock.at_least(Instant::now());
+        let retention = self.context.retention.at_start.get().copied().flatten().unwrap_or(SHORTEST_RETENTION);
+        if self.has_read || !now.is_some_and(|now| self.expired_position.has_missed_nothing(now, millis(retention))) {
+            return self.lose_checkpoint(source);
+        }
+        self.warn_of_expiry();
+        self.resume = Origin::Horizon;
+        self.forget_place();
+    }
+
     /// Continues at the oldest available record, and reports that the checkpoint is lost.
     pub(super) fn lose_checkpoint(&mut self, source: Option<ServiceFailure>) {
         let time = || self.resume.as_checkpoint().to_string().into();
         let checkpoint = self.resume.record().cloned().unwrap_or_else(time);
         self.expired_position = ExpiredPosition::default();
-        self.cursor = Cursor::Lost;
-        (self.resume, self.quiet) = (Origin::Horizon, QuietStretch::default());
-        self.last_subscription.continuation = None;
+        self.resume = Origin::Horizon;
+        self.forget_place();
         self.shard.restart(self.opening.generation);
         let (stream, shard) = (Arc::clone(&self.context.stream), self.shard.id.clone());
         let lost = KinesisError::CheckpointLost { stream, shard, checkpoint, source };
@@ -169,7 +184,7 @@ impl Reader {
         let CheckpointLoss::Unreported(lost) = &self.loss else { return };
         let generation = self.opening.generation;
         let is_bounded = self.context.stop.get().is_some();
-        let needs_record = self.context.settings.sink_decides() && self.context.has_leases_in_memory();
+        let needs_record = self.has_only_sink();
         if !needs_record {
             _ = timeout(self.context.settings.renew_interval, self.shard.restart_is_stored(generation)).await;
         } else if is_bounded && !self.names_a_record() {
@@ -206,8 +221,16 @@ impl Reader {
         let now = context.service_clock.at_least(Instant::now());
         let (Some(now), Some(&Some(at_start))) = (now, context.retention.at_start.get()) else { return true };
         let page = PageTimes { records: &arrival.records, is_at_tip: arrival.behind == Some(Duration::ZERO), now };
-        let judge = |retention: Duration| {
-            self.expired_position.judge(&self.resume, page, i64::try_from(retention.as_millis()).unwrap_or(i64::MAX))
+        let judge = |retention| match (
+            self.expired_position.judge(&self.resume, page, millis(retention)),
+            context.stop.get(),
+        ) {
+            (Continuity::Lost, Some(stop))
+                if self.has_only_sink() && is_usual_for_job(page, stop, millis(retention)) =>
+            {
+                Continuity::Unknown
+            }
+            (continuity, _) => continuity,
         };
         // The retention may have changed since the start. It is read only if the shortest one would show a loss.
         let mut continuity = judge(at_start.min(SHORTEST_RETENTION));
@@ -216,35 +239,44 @@ impl Reader {
             continuity = judge(retention.ok().flatten().unwrap_or(at_start));
         }
         match continuity {
-            Continuity::NoSignOfLoss => {
-                self.expired_position.pass(page);
-                return true;
-            }
-            Continuity::Unknown => {
-                let what =
-                    "the checkpoint has expired: unless the shard was idle after it, records have expired unread";
-                log_failure!(context.warnings.severity(Cause::of_consumer(what)), checkpoint = %self.resume, "{what}");
-                self.expired_position.pass(page);
-                return true;
-            }
+            Continuity::NoSignOfLoss => {}
+            Continuity::Unknown => self.warn_of_expiry(),
             Continuity::InDoubt(record) => {
                 if let Origin::After(_) = self.resume {
                     self.resume = Origin::At(ExtendedSequenceNumber::new(record.clone(), u64::MAX));
                 }
                 self.expired_position.doubt(record);
-                self.cursor = Cursor::Lost;
-                self.quiet = QuietStretch::default();
-                self.last_subscription.continuation = None;
+                self.forget_place();
+                return false;
             }
             // Every start would end at the error. A time that is too old gets this warning, too (R6).
             Continuity::Lost if self.is_at_configured_record() => {
                 tracing::warn!("the start is older than the retention: its first records have expired");
-                self.expired_position.pass(page);
-                return true;
             }
-            Continuity::Lost => self.lose_checkpoint(None),
+            Continuity::Lost => {
+                self.lose_checkpoint(None);
+                return false;
+            }
         }
-        false
+        self.expired_position.pass(page);
+        true
+    }
+
+    fn warn_of_expiry(&self) {
+        let what = "the checkpoint has expired: unless the shard was idle after it, records have expired unread";
+        log_failure!(self.context.warnings.severity(Cause::of_consumer(what)), checkpoint = %self.resume, "{what}");
+    }
+
+    /// Has the shard opened again exactly at `resume`.
+    fn forget_place(&mut self) {
+        self.cursor = Cursor::Lost;
+        self.quiet = QuietStretch::default();
+        self.last_subscription.continuation = None;
+    }
+
+    /// Whether nothing but the position of a sink outlives this process.
+    fn has_only_sink(&self) -> bool {
+        self.context.settings.sink_decides() && self.context.has_leases_in_memory()
     }
 
     /// Checks after an empty response whether the position leads nowhere (R8). Every position is suspect until a record
@@ -256,7 +288,7 @@ impl Reader {
         }
         let context = Arc::clone(&self.context);
         match context.retention.read(&*context.service, &context.stream).await {
-            Ok(retention) if self.stuck_iterator.is_stuck(retention, Instant::now()) => self.lose_checkpoint(None),
+            Ok(retention) if self.stuck_iterator.is_stuck(retention, Instant::now()) => self.leave_dead_end(None),
             Ok(_) => {}
             Err(Unavailable) => self.stuck_iterator.postpone(Instant::now()),
         }

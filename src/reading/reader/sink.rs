@@ -145,10 +145,7 @@ impl Reader {
             answers.shards.insert(id.clone(), claim);
             ancestors = calls.gather(family, &mut answers, |answers| family.ancestors(&id, answers)).await?;
             setup.line = ancestors.line;
-            if let Some(former) = calls.former_spelling(family, &answers).await? {
-                self.context.fail(respelled(&former, &self.context.stream));
-                return pending().await;
-            }
+            self.check_spelling(calls, family, &answers).await?;
             if is_forgotten && records.moved().is_none() {
                 is_finished =
                     calls.gather(family, &mut answers, |answers| family.has_begun_below(&id, answers)).await?;
@@ -179,15 +176,28 @@ impl Reader {
             let stored = calls.note(&note).await?.ok_or("the sink no longer holds the claim of this instance")?;
             self.shard.claimed_in_sink(epoch, &stored);
         }
-        for shard in ancestors.lost {
-            let error = KinesisError::ShardGone { stream: Arc::clone(&self.context.stream), shard };
-            tracing::error!(error = %Chain(&error), "a shard is gone");
-            self.shard.report(error);
-        }
+        ancestors.lost.into_iter().for_each(|shard| self.report_gone(shard));
         warn_of_nothing_to_adopt(&opening, family);
         warn_of_repeats(&opening, &elsewhere);
         self.begin_at(&opening, &family.start.first_place(&id, *ancestry).origin);
         Ok(Asked::Answered)
+    }
+
+    fn report_gone(&self, shard: ShardId) {
+        let error = KinesisError::ShardGone { stream: Arc::clone(&self.context.stream), shard };
+        tracing::error!(error = %Chain(&error), "a shard is gone");
+        self.shard.report(error);
+    }
+
+    /// Ends the subscription if the consumer has switched between the name and the ARN of its stream (S2).
+    async fn check_spelling(&self, calls: &SinkCalls, family: &Family, answers: &Answers) -> Result<(), SinkError> {
+        let Some(former) = calls.former_spelling(family, answers).await? else { return Ok(()) };
+        let problem = format!(
+            "the sink has this consumer's progress under {former:?}, so rows would be skipped or written twice. Give \
+             the stream in that way, or use another consumer name"
+        );
+        self.context.fail(KinesisError::invalid("stream", problem));
+        pending().await
     }
 
     /// Whether a sink of the user's knows this shard, which has no lease row and would begin at the present start.
@@ -215,7 +225,7 @@ impl Reader {
             _ if place.is_end() => self.cursor = Cursor::End(Vec::new()),
             // The origin of a new consumer may be more exact than a checkpoint.
             (Basis::Initial, None) if setup.kind == InitialKind::Relative => {
-                self.context.warn_of_default_start(&self.shard.id)
+                self.context.warn_of_default_start(&self.shard.id);
             }
             (Basis::Initial, _) => self.resume = initial.clone(),
             _ => (self.resume, self.forecast) = (place.origin(), Forecast::Unknown),
@@ -248,14 +258,6 @@ impl Reader {
         }
         is_refused
     }
-}
-
-fn respelled(former: &str, given: &str) -> KinesisError {
-    let problem = format!(
-        "the sink has this consumer's progress under {former:?}, so rows would be skipped or written twice. Give the \
-         stream in that way, or use another consumer name; given: {given:?}"
-    );
-    KinesisError::invalid("stream", problem)
 }
 
 fn lost_rows(shard: &ShardId) -> KinesisError {

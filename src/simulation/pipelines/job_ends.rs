@@ -1,6 +1,10 @@
 //! Programs that decide themselves when they have had enough: by a count, an idle timeout or a frame (A7, B2, B12).
 
-use std::{cell::Cell, convert::Infallible, future::ready};
+use std::{
+    convert::Infallible,
+    future::ready,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 use futures::{FutureExt, StreamExt, stream::unfold};
 use tokio::time::{advance, sleep, timeout};
@@ -15,18 +19,18 @@ async fn parts_written(outage: std::ops::Range<u128>, size: usize, call: u64) ->
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 200);
     let records = items(harness.instance("me").subscribe(horizon()).await).take(100).boxed();
-    let written = Cell::new(0);
+    let written = AtomicUsize::new(0);
     let run = split(records, 10).batches(size).unwrap().process(4, |batch| {
         let answer = if outage.contains(&harness.millis()) {
             BatchFailures::unavailable("down")
         } else {
-            written.set(written.get() + batch.len());
+            written.fetch_add(batch.len(), Relaxed);
             BatchFailures::default()
         };
         sleep(millis(call)).then(|()| ready(Ok::<_, Infallible>(answer)))
     });
     to_end(run).await.unwrap();
-    written.get()
+    written.into_inner()
 }
 
 // B2, A9

@@ -120,19 +120,57 @@ async fn a_job_that_is_stopped_early_has_logged_and_counted_its_loss() {
     assert_eq!((subscription.stats().errors.loss, logs.with("a checkpoint is lost").len()), (1, 1));
 }
 
-// H7, A2
+// H7, B6
 #[tokio::test(start_paused = true)]
-async fn records_that_a_job_drops_at_its_last_error_are_not_acknowledged() {
-    for (goes_on, left) in [(false, 1_440), (true, 0)] {
-        let shard = late(OnTrimmed::Land).await;
-        let mut subscription = shard.subscribe(horizon().stop_at_tip().ack_on_drop()).await;
-        if goes_on {
-            assert_eq!(subscription.by_ref().collect::<Vec<_>>().await.len(), 1_441);
-        } else {
-            subscription.by_ref().try_collect::<Vec<_>>().await.unwrap_err();
+async fn a_loss_does_not_cost_a_job_the_records_that_it_still_holds() {
+    let shard = late(OnTrimmed::Land).await;
+    let mut subscription = shard.subscribe(horizon().stop_at_tip().ack_on_drop()).await;
+    let chunks: Vec<_> = subscription.by_ref().try_chunks(500).map_ok(|chunk| chunk.len()).try_collect().await.unwrap();
+    assert_eq!((chunks, subscription.stats().errors.loss), (vec![500, 500, 440], 1));
+}
+
+// H7
+#[tokio::test(start_paused = true)]
+async fn a_punctual_job_gets_no_error_if_kinesis_refuses_its_checkpoint() {
+    let mut shard = Expiring::new(24);
+    shard.harness.kinesis.keeps(DAY, OnTrimmed::Reject);
+    for records in [5, 5, 0, 5] {
+        shard.pass(records, 1);
+        shard.idle(1_430);
+        assert_eq!(job(&shard, horizon().stop_at_tip()).await, (records, false));
+    }
+}
+
+// H7
+#[tokio::test(start_paused = true)]
+async fn a_late_job_warns_also_if_its_shard_was_empty_before() {
+    let logs = CapturedLogs::new();
+    let mut shard = Expiring::new(24);
+    job(&shard, horizon().stop_at_tip()).await;
+    let kept = shard.pass(96, 30);
+    assert_eq!(job(&shard, horizon().stop_at_tip()).await, (kept, false));
+    assert_eq!(logs.with("the checkpoint has expired").len(), 1);
+}
+
+// H7, Z1
+#[tokio::test(start_paused = true)]
+async fn a_job_with_leases_in_memory_raises_an_alarm_only_if_it_is_owed_frequent_records() {
+    // The records between two runs, the minutes between two records, whether the stop is fixed, and the alarms.
+    for (records, minutes, is_backfill, alarms) in [(24, 60, false, 0), (1_800, 1, true, 0), (1_442, 1, false, 1)] {
+        let mut shard = Expiring::new(24);
+        let table = Transactions::default();
+        shard.pass(5, 1);
+        let now = KinesisPosition::timestamp(shard.harness.kinesis.millis());
+        let stream = table.resumes(if is_backfill { horizon().stop_at(now) } else { horizon().stop_at_tip() });
+        for alarms in [0, alarms] {
+            shard.idle(1);
+            let instance = shard.harness.instance("me");
+            let subscription = instance.subscribe_in_memory(stream.clone(), &MemoryLeaseStore::new()).await;
+            let stats = subscription.stats_handle();
+            table.write(items(subscription), |_| Ok(())).await.unwrap();
+            assert_eq!(stats.snapshot().errors.loss, alarms, "{records}");
+            shard.pass(records, minutes);
         }
-        subscription.close().await;
-        assert_eq!(job(&shard, horizon().stop_at_tip()).await, (left, false));
     }
 }
 
