@@ -369,7 +369,8 @@ pub enum KinesisError {
 
     /// The service no longer accepts the position of a checkpoint: the record is older than the retention period, or
     /// belongs to another shard. Reading restarts at the oldest available record. The records in between are gone.
-    /// A [bounded read](crate::KinesisStream::stop_at) yields this error last, and only if all its records are settled.
+    /// A [bounded read](crate::KinesisStream::stop_at) without `start_at` yields this error last, and only if all its
+    /// records are settled.
     #[error(
         "stream {stream}, shard {shard}: the checkpoint {checkpoint} no longer points to an available record; reading \
          restarts at the oldest one"

@@ -18,7 +18,7 @@ pub(crate) fn start(level: &str) {
     log.with_env_filter(asked.unwrap_or_else(|| EnvFilter::new(level))).init();
 }
 
-/// The program stops reading on purpose, so the library's warning of an incomplete read does not apply.
+/// The program stops reading on purpose, so the library's warnings of unread records do not apply.
 pub(crate) fn end_early() {
     ENDS_EARLY.store(true, Ordering::Release);
 }
@@ -29,7 +29,9 @@ struct Log;
 impl Write for Log {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
-        if !(ENDS_EARLY.load(Ordering::Acquire) && text.contains("the bounded read is incomplete")) {
+        let is_of_unread =
+            text.contains("the bounded read is incomplete") || text.contains("the checkpoint has expired");
+        if !(ENDS_EARLY.load(Ordering::Acquire) && is_of_unread) {
             output::note(&hints::for_operator(text.trim_end()));
         }
         Ok(event.len())

@@ -260,7 +260,9 @@ impl Subscription {
             Some(Ending::End) => {
                 // At an error, a job would drop the records that it holds. They would expire, and cause the next loss.
                 let holds_records = unsettled.is_some_and(|unsettled| unsettled.records > 0);
-                if holds_records || !self.context.events.release_last_errors() {
+                if !holds_records && let Some((shard, lost)) = self.context.events.take_kept() {
+                    self.context.events.error(Some(shard), lost);
+                } else {
                     self.context.close_because(&CloseCause::ReachedStop);
                 }
                 return Poll::Ready(());
@@ -343,6 +345,10 @@ impl Subscription {
                     }
                 }
                 Event::End => {
+                    // The function of `tolerant_with` also hears of a loss that is not yielded.
+                    while let Some((_, lost)) = self.context.events.take_kept() {
+                        hides(&lost);
+                    }
                     self.merge.clear();
                     return Poll::Ready(None);
                 }

@@ -183,16 +183,17 @@ impl Reader {
     pub(super) async fn report_loss(&mut self) {
         let CheckpointLoss::Unreported(lost) = &self.loss else { return };
         let generation = self.opening.generation;
-        let is_bounded = self.context.stop.get().is_some();
+        // A replay from a mistyped record must be able to end before it gets the whole shard.
+        let is_job = self.context.stop.get().is_some() && self.context.settings.start_at.is_none();
         let needs_record = self.has_only_sink();
         if !needs_record {
             _ = timeout(self.context.settings.renew_interval, self.shard.restart_is_stored(generation)).await;
-        } else if is_bounded && !self.names_a_record() {
+        } else if is_job && !self.names_a_record() {
             return;
         }
         let lost = KinesisError::clone(lost);
         let shard = Arc::clone(&self.shard);
-        if is_bounded {
+        if is_job {
             self.context.events.keep_for_last(shard.id.clone(), lost);
         } else if needs_record && let Some(next) = shard.next_ticket(generation) {
             tokio::spawn(async move {
@@ -240,6 +241,8 @@ impl Reader {
         }
         match continuity {
             Continuity::NoSignOfLoss => {}
+            // A record that the program has named is no checkpoint.
+            Continuity::Unknown if self.is_at_configured_record() => {}
             Continuity::Unknown => self.warn_of_expiry(),
             Continuity::InDoubt(record) => {
                 if let Origin::After(_) = self.resume {

@@ -103,7 +103,7 @@ struct EventQueue {
     /// At most one error per shard and rank, and one for the whole stream (no shard).
     errors: BTreeMap<(Option<ShardId>, Rank), KinesisError>,
     /// The errors that a bounded read yields after its records (H7).
-    last_errors: BTreeMap<(Option<ShardId>, Rank), KinesisError>,
+    last_errors: BTreeMap<ShardId, KinesisError>,
     /// Ordered by due time, then by arrival.
     waiting: ShardQueue<(Instant, u64), Redelivery>,
     arrivals: u64,
@@ -161,17 +161,12 @@ impl Events {
 
     /// Keeps an error for the end of a bounded read.
     pub(crate) fn keep_for_last(&self, shard: ShardId, error: KinesisError) {
-        lock(&self.contents).last_errors.entry((Some(shard), Rank::of(&error))).or_insert(error);
+        lock(&self.contents).last_errors.entry(shard).or_insert(error);
     }
 
-    /// Adds the errors that were kept for the end. Returns whether there were any.
-    pub(crate) fn release_last_errors(&self) -> bool {
-        let mut last = mem::take(&mut lock(&self.contents).last_errors);
-        if last.is_empty() {
-            return false;
-        }
-        self.change(|contents| contents.errors.append(&mut last));
-        true
+    /// Takes an error that was kept for the end.
+    pub(crate) fn take_kept(&self) -> Option<(ShardId, KinesisError)> {
+        lock(&self.contents).last_errors.pop_first()
     }
 
     /// Sets the last error: the subscription ends after it. The first one counts.

@@ -174,6 +174,23 @@ async fn a_job_with_leases_in_memory_raises_an_alarm_only_if_it_is_owed_frequent
     }
 }
 
+// H7, X2
+#[tokio::test(start_paused = true)]
+async fn tolerant_with_hears_of_the_loss_of_a_job_that_holds_its_records() {
+    let subscription = late(OnTrimmed::Land).await.subscribe(horizon().stop_at_tip()).await;
+    let mut losses = 0;
+    let records: Vec<_> = subscription.tolerant_with(|_| losses += 1).try_collect().await.unwrap();
+    assert_eq!((records.len(), losses), (1_440, 1));
+}
+
+// H7, R6
+#[tokio::test(start_paused = true)]
+async fn a_replay_from_a_refused_record_gets_the_error_first() {
+    let mut shard = Expiring::new(24);
+    shard.pass(5, 1);
+    assert_eq!(job(&shard, latest().start_at(KinesisPosition::after("a", "a99")).stop_at_tip()).await, (0, true));
+}
+
 // H7, Z3
 #[tokio::test(start_paused = true)]
 async fn a_finished_backfill_has_nothing_to_lose() {
