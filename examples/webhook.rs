@@ -1,6 +1,6 @@
 //! Posts each record of `quakes` to the HTTP service at `WEBHOOK_URL`, as fast as its rate limit allows, until Ctrl-C
 //! or SIGTERM. The program needs a DynamoDB table `leases` with the string key `leaseKey`. Records that the service
-//! rejects or keeps failing go to the stream `quakes-dead`. After a restart, the service can get a record twice.
+//! rejects or keeps failing go to the stream `quakes-dead`. After a crash, the service can get a record twice.
 //!
 //! ```toml
 //! anyhow = "1"
@@ -55,6 +55,6 @@ async fn main() -> anyhow::Result<()> {
     let leases = kinesis_stream::DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("webhook").lease_store(leases).close_on_signals().connect().await?;
     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-    let quakes = quakes.max_attempts(5).dead_letter("quakes-dead").pause_on_outage();
+    let quakes = quakes.max_attempts(5).dead_letter("quakes-dead").pause_on_outage().remember_acks();
     post_all(broker.subscribe(quakes).await?, url).await
 }

@@ -117,6 +117,16 @@ pub fn dynamodb_row(attributes: &[u8]) {
     crate::lease::fuzz_dynamodb_row(attributes);
 }
 
+/// A17: a mark of acks either cannot be read, or lists the same records after it was passed on. The bytes are its
+/// groups; the checksum is added.
+///
+/// # Panics
+///
+/// If it lists others.
+pub fn ack_mark(groups: &[u8]) {
+    crate::state::progress::ack_mark::fuzz::check(&String::from_utf8_lossy(groups));
+}
+
 /// Z6: the state of a sink either cannot be read, or survives being written and read again.
 ///
 /// # Panics

@@ -42,6 +42,7 @@ pub(crate) enum NewSink {
 
 /// The settings of a subscription. The setters of [`KinesisStream`](crate::KinesisStream) document each.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::struct_excessive_bools, reason = "the settings are independent of each other")]
 pub(crate) struct Settings {
     /// `start_at`
     pub(crate) start_at: Option<KinesisPosition>,
@@ -63,6 +64,7 @@ pub(crate) struct Settings {
     pub(crate) max_in_flight: usize,
     pub(crate) max_buffered_bytes: usize,
     pub(crate) checkpoint_interval: Duration,
+    pub(crate) remember_acks: bool,
     pub(crate) min_commit_interval: Duration,
     pub(crate) drain_timeout: Duration,
     pub(crate) lease_ttl: Duration,
@@ -91,6 +93,11 @@ impl Settings {
     /// Whether that sink is one of the library's, and also stores the progress that has no rows (Z1).
     pub(crate) fn sink_takes_notes(&self) -> bool {
         self.sink_decides() && matches!(self.position_sink, PositionSink::Own(_))
+    }
+
+    /// Whether the lease row lists the settled records after its checkpoint (A17).
+    pub(crate) fn remembers_acks(&self) -> bool {
+        self.remember_acks && !self.sink_decides()
     }
 
     /// About how much of the past a weight remembers (E8).
@@ -125,6 +132,7 @@ impl Default for Settings {
             max_in_flight: 10_000,
             max_buffered_bytes: 64 << 20,
             checkpoint_interval: Duration::from_secs(1),
+            remember_acks: false,
             min_commit_interval: Duration::ZERO,
             drain_timeout: DEFAULT_DRAIN,
             lease_ttl: Duration::from_secs(10),

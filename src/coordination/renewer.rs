@@ -282,6 +282,7 @@ impl LeaseRenewer {
         }
         if op.store_op == StoreOp::Release {
             shard.warn_if_undrained();
+            shard.warn_if_acks_are_cut();
             shard.check_for_rival(op.held.epoch);
             self.close(shard);
             if shard.view().sink_epoch() > op.held.epoch {

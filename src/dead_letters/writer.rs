@@ -96,7 +96,9 @@ impl DeadLetterWriter {
                 }
                 Some((Permit::Granted(..), shard)) => self.write(shard, spent, now),
                 Some((Permit::NotNow, _)) => in_doubt.push(spent),
-                Some((Permit::Stale, _)) | None => self.context.dead_letter_done(),
+                Some((Permit::Stale | Permit::PassedOver | Permit::Mismatch, _)) | None => {
+                    self.context.dead_letter_done()
+                }
             }
         }
         let doubt = (!in_doubt.is_empty()).then(|| now + DOUBT_PAUSE);

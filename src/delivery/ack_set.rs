@@ -118,6 +118,7 @@ impl ShardRange {
                 function: Function::Program(Stage::SINK),
                 symptom: Symptom::Error,
                 records: records as u64,
+                is_leftover: false,
                 of_sibling: None,
                 is_last: false,
                 pause: Duration::ZERO,

@@ -331,8 +331,10 @@ impl DeliveredRecord {
             let is_in_doubt = settings.pause_on_outage || matches!(nack, Nack::Unavailable | Nack::TimedOut);
             return is_in_doubt.then_some(pause);
         }
+        let is_leftover = shard.is_leftover(*ticket);
+        let is_last = !decided.is_retry();
         let mut attempt =
-            FailedAttempt { function, symptom, records: 1, of_sibling: None, is_last: !decided.is_retry(), pause };
+            FailedAttempt { function, symptom, records: 1, is_leftover, of_sibling: None, is_last, pause };
         // The parts of a record count as one. In a step, a part that failed earlier makes no other one suspect.
         let excuse = match record {
             RecordHolder::Whole(_) => context.sink.failed(attempt, history, reason),

@@ -540,6 +540,11 @@ impl<T> Delivery<T> {
         self.acker.delivered.is_redelivery
     }
 
+    /// Whether this is the first delivery of a record that an earlier owner has left among settled ones (A17).
+    pub(crate) fn is_new_leftover(&self) -> bool {
+        !self.is_redelivery() && self.handle().state.is_leftover(self.handle().ticket)
+    }
+
     /// Whether the record is probably poison.
     pub(crate) fn is_suspect(&self) -> bool {
         self.acker.delivered.history.is_some_and(|history| self.handle().state.context.sink.suspects(history))

@@ -18,6 +18,8 @@
 //!
 //! A quiet mark with the epoch 0 may precede all: see [`Marks::stopped_at`]. No lease has that epoch, so releases up to
 //! 0.1.7 ignore that part alone.
+//!
+//! Under `remember_acks`, the mark `acks/1` of `state/progress/ack_mark.rs` may take the place of the whole text.
 
 use std::fmt;
 
@@ -46,7 +48,8 @@ const NONE: &str = "none";
 
 /// Says that no record followed the checkpoint of a row until some time, so that the next reader of an idle shard need
 /// not walk the empty stretch again. Under [`resume_from`](crate::KinesisStream::resume_from) it also records what the
-/// sink cannot know, such as a seek or a reset.
+/// sink cannot know, such as a seek or a reset. Under [`remember_acks`](crate::KinesisStream::remember_acks) it lists
+/// the settled records after the checkpoint.
 ///
 /// A store keeps its text: see [`LeaseStore::renew_with`](crate::LeaseStore::renew_with). The text names the epochs
 /// and the checkpoint for which it counts, so a store never has to remove it.
@@ -86,7 +89,9 @@ impl QuietMark {
         Self(if text.is_empty() { NONE.into() } else { text.into() })
     }
 
-    /// The text to store: a single line of less than 256 bytes for the sequence numbers of Kinesis.
+    /// The text to store: a single line of less than 256 bytes for the sequence numbers of Kinesis. Under
+    /// [`remember_acks`](crate::KinesisStream::remember_acks) it has up to 400 bytes, and up to 3,400 in the last write
+    /// before a release. A store that truncates such a text causes repeats, and one that refuses it fails the write.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

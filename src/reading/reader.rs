@@ -269,7 +269,10 @@ impl Reader {
     pub(crate) fn log_opening(&mut self) {
         if let Some(OpeningLine { origin, decided_by, position }) = self.opening_line.take() {
             let (shard, epoch, position) = (&self.shard.id, self.opening.epoch, position.map(tracing::field::display));
-            tracing::info!(%shard, epoch, origin = origin.to_string(), decided_by, position, "opened the shard");
+            let (passes_over, repeats) = self.shard.inherited_acks().unzip();
+            let repeats = repeats.filter(|repeats| *repeats > 0);
+            let origin = origin.to_string();
+            tracing::info!(%shard, epoch, origin, decided_by, position, passes_over, repeats, "opened the shard");
         }
     }
 

@@ -5,6 +5,7 @@
 mod archive;
 mod backlog;
 mod database;
+mod deploys;
 mod drops;
 mod ending_errors;
 mod evidence;

@@ -8,3 +8,4 @@ mod dropped_deliveries;
 mod max_age;
 mod redelivery;
 mod rejects;
+mod remembered_acks;

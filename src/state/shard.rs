@@ -14,6 +14,7 @@
 //! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
 //! - `set_side`: the steps of sets; `set_retries`: what is remembered of those that failed,
+//! - `ack_side`: the steps of `remember_acks`; `remembered_acks`: what was inherited, and which mark is owed,
 //! - `sink_side`: the claims and notes of a sink; `sink_ledger`: which note it is owed,
 //! - `denial` and `rivalry`: the failures of a sink that need a person,
 //! - `write_rate`: whether commits cost many writes,
@@ -28,6 +29,7 @@
 //! **A ticket is a record's position within a generation,** which is one opening of the shard. A call that arrives with
 //! a ticket of an earlier generation is stale and changes nothing.
 
+mod ack_side;
 mod checkpointer;
 mod consumer_side;
 mod counts;
@@ -39,6 +41,7 @@ mod nacked;
 mod order_side;
 mod reader_side;
 mod reading_state;
+mod remembered_acks;
 mod rivalry;
 mod set_retries;
 mod set_side;

@@ -48,6 +48,7 @@ const LONGEST_POLL_INTERVAL: Duration = Duration::from_mins(4);
 /// - Memory: [`max_in_flight`](Self::max_in_flight), [`max_buffered_bytes`](Self::max_buffered_bytes).
 /// - Leases: [`checkpoint_interval`](Self::checkpoint_interval), [`renew_interval`](Self::renew_interval),
 ///   [`lease_ttl`](Self::lease_ttl), [`list_interval`](Self::list_interval), [`max_leases`](Self::max_leases).
+/// - Fewer repeats after a deploy: [`remember_acks`](Self::remember_acks).
 /// - Failures that only a person can end: [`patience`](Self::patience).
 ///
 /// ```
@@ -713,14 +714,40 @@ impl KinesisStream {
     }
 
     /// The longest time until the checkpoint of an acknowledged record is stored: 1 ms to 24 h, 1 s by default. After a
-    /// crash, records that were acknowledged within that time are redelivered, and those behind an unsettled one.
-    /// [`commit`](crate::Delivery::commit) does not wait for it.
+    /// crash, records that were acknowledged within that time are redelivered, and those behind an unsettled one unless you
+    /// [`remember_acks`](Self::remember_acks). [`commit`](crate::Delivery::commit) does not wait for it.
     ///
     /// A busy shard costs one write on the lease store in each interval: 60 a minute by default, and no renewals on
     /// top. An interval twice as long costs half as many writes. If it is longer than
     /// [`renew_interval`](Self::renew_interval), renewals come in between.
     pub fn checkpoint_interval(mut self, interval: Duration) -> Self {
         self.settings.checkpoint_interval = interval;
+        self
+    }
+
+    /// Stores which records after the checkpoint are settled, so that the next reader of the shard does not deliver
+    /// them again. Off by default: one record that waits for a retry then makes a deploy repeat all records after it.
+    ///
+    /// With it, a close or a hand-over repeats no settled record, and a crash repeats those of about one
+    /// [`checkpoint_interval`](Self::checkpoint_interval). This is not exactly once. Settled records also repeat:
+    ///
+    /// - if they do not fit into the lease row: behind about 900 gaps of unsettled records, or 90 after a crash;
+    /// - behind the first record of an open [`AckSet`](crate::AckSet) or fold;
+    /// - after a seek, a reset, an expiry, a change of [`deaggregate`](Self::deaggregate), or an owner without this
+    ///   setting.
+    ///
+    /// Leave it off if you hold one delivery so that the later ones come again. It has no effect under
+    /// [`resume_from`](Self::resume_from) and the built-in sinks. A shard whose checkpoint stands still while acks go
+    /// on costs as many writes as a busy one. A lease store of your own must keep a longer
+    /// [`QuietMark`](crate::QuietMark::as_str).
+    ///
+    /// ```
+    /// # use kinesis_stream::KinesisStream;
+    /// let quakes = KinesisStream::new("quakes").remember_acks();
+    /// # let _ = quakes;
+    /// ```
+    pub fn remember_acks(mut self) -> Self {
+        self.settings.remember_acks = true;
         self
     }
 

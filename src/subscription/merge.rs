@@ -168,11 +168,7 @@ impl Merge {
             .as_ref()
             .map_or(Permit::Stale, |position| shard.deliver(page.generation(), position, page.arrived_at(), reading));
         let Permit::Granted(ticket, epoch) = permit else {
-            if permit == Permit::NotNow {
-                self.set_aside();
-            } else {
-                self.end_turn();
-            }
+            self.withhold(permit);
             return Poll::Pending;
         };
         let Some(entry) = position.and_then(|position| page.take(position)) else { return Poll::Pending };
@@ -220,6 +216,25 @@ impl Merge {
                 shard.context.count_error(&error);
                 Poll::Ready(Some(Err(error)))
             }
+        }
+    }
+
+    /// Goes on without delivering the next record.
+    #[cold]
+    fn withhold(&mut self, permit: Permit) {
+        let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return };
+        match permit {
+            Permit::NotNow => self.set_aside(),
+            Permit::Mismatch => {
+                shard.discard_acks(page.generation(), "the shard has other records, as after an expiry")
+            }
+            Permit::PassedOver => {
+                drop(page.peek().and_then(|position| page.take(position)));
+                if page.is_empty() {
+                    self.end_turn();
+                }
+            }
+            Permit::Stale | Permit::Granted(..) => self.end_turn(),
         }
     }
 

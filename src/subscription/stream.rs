@@ -309,7 +309,8 @@ impl Subscription {
                 // The error may carry a record, which a later poll settles.
                 self.check_events_at = Some(Instant::now());
             }
-            Poll::Ready(Some(Ok(_))) if admitted.next_probe.is_some() => {
+            // Leftovers are likely to fail again, so a probe goes on to the first record behind them.
+            Poll::Ready(Some(Ok(delivery))) if admitted.next_probe.is_some() && !delivery.is_new_leftover() => {
                 self.context.sink.probed();
                 // The shards take turns in a probe.
                 self.merge.set_aside();
@@ -382,7 +383,7 @@ impl Subscription {
                 shard.keep_for_later(redelivery, now);
                 None
             }
-            (Permit::Stale, _) => None,
+            (Permit::Stale | Permit::PassedOver | Permit::Mismatch, _) => None,
         }
     }
 

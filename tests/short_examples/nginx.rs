@@ -110,6 +110,19 @@ impl Scene {
         eventually(&format!("{quakes} earthquakes are stored"), async || self.stored().len() >= quakes).await;
     }
 
+    /// Starts and stops three instances, one after another, and checks that remembered acks were used (A17).
+    async fn stop_three_times(&self, signal: Signal) {
+        let mut lines = Vec::new();
+        for log in ["first.err", "second.err", "third.err"] {
+            let instance = self.start(log);
+            self.until_stored(self.stored().len() + 200).await;
+            assert_eq!(stop(instance, signal).await.success(), signal == Signal::TERM);
+            lines.extend(self.pager.folder.lines(log));
+        }
+        assert!(self.stored().len() < QUAKES);
+        assert!(lines.iter().any(|line| line.contains("passes_over=") && !line.contains("passes_over=0")), "{lines:?}");
+    }
+
     /// Waits for all earthquakes, stops the instances, and returns the keys of the dead letters.
     async fn finish(&self, instances: Vec<Child>) -> Vec<String> {
         self.until_stored(QUAKES / 2).await;
@@ -137,13 +150,22 @@ async fn all_earthquakes_are_stored() {
 
 #[tokio::test]
 #[ignore = "needs nginx, and `.ci/build-copied-example webhook`"]
-async fn all_earthquakes_are_stored_over_a_sigterm() {
+async fn each_earthquake_is_stored_once_over_three_sigterms_and_a_second_instance() {
     let scene = Scene::new().await;
-    let first = scene.start("first.err");
-    scene.until_stored(600).await;
-    assert!(stop(first, Signal::TERM).await.success());
-    assert!(scene.stored().len() < QUAKES);
-    assert!(scene.finish(vec![scene.start("second.err")]).await.is_empty());
+    scene.stop_three_times(Signal::TERM).await;
+    let fourth = scene.start("fourth.err");
+    scene.pager.folder.line("fourth.err", "the sink is overloaded").await;
+    assert!(scene.finish(vec![fourth, scene.start("beside.err")]).await.is_empty());
+    scene.pager.folder.line("beside.err", "opened the shard").await;
+    assert_eq!(scene.service.stored.lock().unwrap().len(), QUAKES);
+}
+
+#[tokio::test]
+#[ignore = "needs nginx, and `.ci/build-copied-example webhook`"]
+async fn no_earthquake_is_lost_over_three_kills() {
+    let scene = Scene::new().await;
+    scene.stop_three_times(Signal::KILL).await;
+    assert!(scene.finish(vec![scene.start("fourth.err")]).await.is_empty());
 }
 
 #[tokio::test]

@@ -64,6 +64,10 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// [`max_attempts`](crate::KinesisStream::max_attempts). [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key)
     /// has the details.
     ///
+    /// After a lost lease, a call that still runs can overwrite what the new owner has written for its key, even a call
+    /// of a few seconds. To prevent that, fence it by its [`epoch`](crate::Delivery::epoch), as in
+    /// `docs/cookbook.md#long-work-and-fencing`.
+    ///
     /// ```
     /// use kinesis_stream::prelude::*;
     /// # async fn book(booking: &Delivery) -> std::io::Result<()> { Ok(()) }
@@ -75,6 +79,25 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     pub fn in_key_order(mut self) -> Self {
         if let Some(pipeline) = &mut self.pipeline {
             pipeline.calls.work.keys.queue_by = QueueBy::PartitionKey;
+        }
+        self
+    }
+
+    /// How many items may wait for their key under [`in_key_order`](Self::in_key_order): 1,000 by default; 0 counts as
+    /// one. A longer burst of one key delays the other keys of its shard, so raise it above your longest burst.
+    /// [`BufferBy::max_waiting`](crate::BufferBy::max_waiting) has the details.
+    ///
+    /// ```
+    /// use kinesis_stream::prelude::*;
+    /// # async fn book(booking: &Delivery) -> std::io::Result<()> { Ok(()) }
+    ///
+    /// async fn book_all(bookings: Subscription) -> Result<(), KinesisError> {
+    ///     bookings.handle(32, book).in_key_order().max_waiting(10_000).await
+    /// }
+    /// ```
+    pub fn max_waiting(mut self, max: usize) -> Self {
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.calls.work.keys.max_waiting = max.max(1);
         }
         self
     }

@@ -53,7 +53,7 @@ pub(super) enum Parts {
 /// The deliveries that wait for their key, and the records that their queues wait for.
 pub(in crate::adapters) struct KeyOrder<T> {
     pub(in crate::adapters) queue_by: QueueBy<T>,
-    pub(super) max_waiting: usize,
+    pub(in crate::adapters) max_waiting: usize,
     /// Used with [`QueueBy::Shard`]: only the order of a whole shard lets a sink store positions.
     pub(super) resequencer: Resequencer<T>,
     pub(super) queues: KeyQueues<Queued<T>>,

@@ -32,7 +32,7 @@ use crate::{
         service::{Action, FailureKind, ServiceFailure, StoreError},
         work::Work,
     },
-    lease::{Lease, Seen, Take, Write},
+    lease::{Lease, QuietMark, Seen, Take, Write},
     position::{Checkpoint, Origin, start::tip_at},
     reading::{
         feed::SILENT,
@@ -56,8 +56,8 @@ pub(super) struct Opener {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     opened: mpsc::UnboundedSender<Pages>,
-    /// Takes without a response since the leases were read last.
-    unconfirmed: Vec<Take>,
+    /// Takes without a response since the leases were read last, each with the acks that it inherits.
+    unconfirmed: Vec<(Take, Option<QuietMark>)>,
 }
 
 impl Opener {
@@ -79,7 +79,7 @@ impl Opener {
         let outcomes: Vec<_> = outcomes.buffer_unordered(CALLS_AT_ONCE).collect().await;
         let outcomes: Vec<_> = outcomes.into_iter().flatten().collect();
         let unconfirmed = outcomes.iter().filter(|(_, outcome)| matches!(outcome, StepOutcome::Unconfirmed(_)));
-        self.unconfirmed.extend(unconfirmed.filter_map(|(step, _)| step.take.clone()));
+        self.unconfirmed.extend(unconfirmed.filter_map(|(step, _)| Some((step.take.clone()?, step.acks.clone()))));
         outcomes
     }
 
@@ -115,7 +115,7 @@ impl Opener {
         };
         self.context.succeeded(Work::WriteLeases);
         self.context.gauges.leases_in_memory.store(lease.in_memory.0, Ordering::Relaxed);
-        shard.begin(&lease, sent.with_suspension());
+        shard.begin(&lease, step.acks.as_ref(), sent.with_suspension());
         // Somebody changed the checkpoint and not the counter. The next pass plans with the new one.
         if step.purpose == Purpose::Resume && lease.checkpoint.as_ref() != Some(&step.place.checkpoint) {
             shard.leave(Exit::Drain { until: Instant::now() });
@@ -248,7 +248,7 @@ impl Opener {
         stream::iter(unconfirmed).for_each_concurrent(CALLS_AT_ONCE, |take| this.release(take)).await;
     }
 
-    async fn release(&self, take: Take) {
+    async fn release(&self, (take, acks): (Take, Option<QuietMark>)) {
         let sent = BothClocks::now();
         let lease = match self.context.answer("take", self.context.store.take(&take)).await {
             Ok(Write::Applied(lease)) => lease,
@@ -262,7 +262,7 @@ impl Opener {
             }
         };
         let shard = self.shards.get_or_open(&self.context, &take.key.shard);
-        shard.begin(&lease, sent.with_suspension());
+        shard.begin(&lease, acks.as_ref(), sent.with_suspension());
         shard.leave(Exit::Drain { until: Instant::now() });
     }
 }

@@ -14,7 +14,7 @@ use crate::{
         work::{Recovery, Work},
     },
     kinesis::ListedShard,
-    lease::{Consistency, Lease, Leases, Take},
+    lease::{Consistency, Lease, Leases, QuietMark, Take},
     position::{
         marks::Move,
         start::{OpeningPlace, Start},
@@ -152,6 +152,8 @@ pub(crate) struct Step {
     pub(crate) place: OpeningPlace,
     /// The move that the row records.
     pub(crate) moved: Option<Move>,
+    /// The settled records after the checkpoint, as the last owner has listed them (A17).
+    pub(crate) acks: Option<QuietMark>,
     pub(crate) purpose: Purpose,
     /// None if only the row is written, and the lease is released again.
     pub(crate) reader: Option<ReaderPlan>,

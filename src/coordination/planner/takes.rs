@@ -30,7 +30,7 @@ use crate::{
         start::{Ancestry, OpeningPlace},
     },
     reading::reader::SinkDecides,
-    state::shard::ShardView,
+    state::{progress::ack_mark, shard::ShardView},
     types::id::ShardId,
 };
 
@@ -98,6 +98,7 @@ impl Takes {
                 take: (!view.is_held()).then(|| scene.take(shard, Some(&place.checkpoint))),
                 place,
                 moved: None,
+                acks: None,
                 purpose: Purpose::Reset(until),
                 reader: (may_read && is_ready).then_some(reader),
             };
@@ -174,6 +175,7 @@ fn ready(
         take: Some(scene.take(shard, (purpose == Purpose::Begin).then_some(&place.checkpoint))),
         place,
         moved,
+        acks: checkpoint.and(table.row(id)).and_then(ack_mark::of_last_owner),
         purpose,
         reader: Some(reader),
     };

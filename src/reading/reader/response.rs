@@ -88,6 +88,9 @@ impl Reader {
         }
         let (Some(last), Some(mut grant)) = (last, grant) else {
             self.read_done(limit, behind.filter(|_| !is_at_tip).map_or(ReadOutcome::Empty, ReadOutcome::Gap));
+            if is_at_tip {
+                self.shard.check_end_of_acks(self.opening.generation);
+            }
             self.note_idle(&facts);
             self.suspect_position(behind).await;
             return ReadStep::Again;

@@ -54,6 +54,9 @@ impl Consumers {
             .max_buffered_bytes(*rng.pick(&[4 << 10, 64 << 20, 64 << 20]))
             .max_in_flight(*rng.pick(&[2, 12, 100]))
             .checkpoint_interval(*rng.pick(&[millis(100), seconds(1), seconds(20)]));
+        if !rng.one_in(5) {
+            stream = stream.remember_acks();
+        }
         if let Some(attempts) = self.max_attempts {
             stream = stream.max_attempts(attempts);
         }

@@ -2,7 +2,8 @@
 //! the invariants:
 //!
 //! - Every record is delivered. The first deliveries of a key's records follow the order in which they were put.
-//! - A shard is read once its parents are read and settled, and from its checkpoint on without a gap.
+//! - A shard is read once its parents are read and settled, and from its checkpoint on without a gap. Under
+//!   `remember_acks` it may leave out records that were settled when its lease was taken, and no others.
 //! - A record is delivered again only if it was given back, or under a new lease whose checkpoint does not cover it.
 //! - A checkpoint never moves back and never passes a record that is not settled. A released lease covers every record
 //!   that was settled. A record whose commit returned `Stored` is covered, under one epoch.
@@ -132,6 +133,9 @@ struct Term {
     handed_over: bool,
     /// The next record to be delivered.
     next: usize,
+    /// The records that it may pass over, and the first one that it did.
+    remembered: BTreeSet<usize>,
+    first_passed: Option<usize>,
     /// The deliveries that are not settled: how often each record was delivered, and whether it was given back.
     open: BTreeMap<usize, (u32, bool)>,
     /// Records that became dead letters, while the answer to that write is under way.
@@ -150,13 +154,20 @@ struct KeyModel {
 impl Term {
     /// The first record that is not settled under this epoch.
     fn settled_upto(&self) -> usize {
-        self.open.keys().next().copied().unwrap_or(self.next)
+        self.open.keys().next().copied().unwrap_or_else(|| self.next_owed())
+    }
+
+    /// The next record that it must not pass over.
+    fn next_owed(&self) -> usize {
+        (self.next..usize::MAX).find(|index| !self.remembered.contains(index)).unwrap()
     }
 
     /// The first record that the owner of the lease cannot know to be settled.
     fn known_to_be_settled_upto(&self) -> usize {
         let unanswered = self.unanswered.first().copied().unwrap_or(usize::MAX);
-        self.settled_upto().min(unanswered)
+        // The anchor that confirms what was passed over may be the last remembered record.
+        let unconfirmed = self.first_passed.filter(|_| self.remembered.last() >= Some(&self.next));
+        self.settled_upto().min(unconfirmed.unwrap_or(self.next)).min(unanswered)
     }
 }
 
@@ -283,8 +294,12 @@ impl Oracle {
         if attempt == 1 {
             self.counts.repeats += usize::from(!first_time);
             self.counts.handed_over_twice += usize::from(!first_time && current.handed_over);
-            if *index < current.next || *index > current.next && !may_skip || current.ended {
+            if *index < current.next || *index > current.next_owed() && !may_skip || current.ended {
                 self.violations.push(format!("{what}: {} is next, ended: {}", current.next, current.ended));
+            }
+            if *index > current.next && !may_skip {
+                self.counts.passed_over += index - current.next;
+                current.first_passed.get_or_insert(current.next);
             }
             current.next = index + 1;
         } else {

@@ -128,7 +128,7 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
         let context = harness.instance("me").context(latest());
         let shard = Shard::new(Arc::clone(&context), "a".into());
         let now = Instant::now();
-        shard.begin(&row, now);
+        shard.begin(&row, None, now);
         let generation =
             shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).unwrap().reading.unwrap().generation;
         let Permit::Granted(ticket, _) =

@@ -32,6 +32,8 @@ pub(crate) struct FailedAttempt {
     pub(crate) symptom: Symptom,
     /// How many records failed: one, or all records of an `AckSet`.
     pub(crate) records: u64,
+    /// The good records around this one were passed over (A17), so failures in a row are to be expected.
+    pub(crate) is_leftover: bool,
     /// When another part of the record last counted towards an outage.
     pub(crate) of_sibling: Option<FailureHistory>,
     /// The record is given up if this attempt counts.
@@ -131,7 +133,7 @@ impl Breaker {
         reason: &Reason,
         now: Instant,
     ) -> Option<Excuse> {
-        let FailedAttempt { function, symptom, records, of_sibling, is_last, pause } = attempt;
+        let FailedAttempt { function, symptom, records, is_leftover, of_sibling, is_last, pause } = attempt;
         let at = self.remember(function);
         let log = &mut self.functions[at];
         // A record that fails in one function after another would otherwise wait for new evidence each time.
@@ -153,7 +155,10 @@ impl Breaker {
         history
             .get_or_insert(FailureHistory { function, first: tick, last: tick, is_explained: false, is_passed: false })
             .last = tick;
-        streak.add(symptom, if is_counted { 0 } else { records }, reason, now);
+        streak.add(symptom, if is_counted || is_leftover { 0 } else { records }, reason, now);
+        if is_leftover && !is_counted {
+            streak.restart_grace(now);
+        }
         streak.open_if_due(self.infers, tick, now);
         let mut until_probe = Duration::ZERO;
         if streak.is_open() {
@@ -291,6 +296,7 @@ mod tests {
         function: Function::Program(Stage::DELIVERED),
         symptom: Symptom::Error,
         records: 1,
+        is_leftover: false,
         of_sibling: None,
         is_last: false,
         pause: Duration::from_secs(1),

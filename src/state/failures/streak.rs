@@ -90,6 +90,11 @@ impl Streak {
         }
     }
 
+    /// Notes the first failure of a record that does not count. It may still be that of an outage.
+    pub(super) fn restart_grace(&mut self, now: Instant) {
+        self.grew_at = now;
+    }
+
     /// Opens the circuit breaker at this failure if the streak calls for that. `infers`: `pause_on_outage` is set.
     pub(super) fn open_if_due(&mut self, infers: bool, tick: Tick, now: Instant) {
         if self.symptom == Symptom::Declared || self.broken_at.is_some() || infers && self.is_long() {

@@ -9,13 +9,18 @@
 //!
 //! **An open record has a [`Stage`].** The first one that has not reached a stage is the *gap* of that stage: a
 //! resequencer passes what lies before it (A12).
+//!
+//! **The watermark also stays before a record that was passed over,** until its identity is confirmed (A17).
 
 use std::collections::{BTreeMap, VecDeque};
 
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    state::progress::stage::{SinkId, Stage},
+    state::progress::{
+        ack_mark::{Identity, Run},
+        stage::{SinkId, Stage},
+    },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
 };
 
@@ -148,6 +153,14 @@ pub(crate) struct Watermark {
     pub(crate) number: ExtendedSequenceNumber,
 }
 
+/// The first record that was passed over and is not confirmed.
+#[derive(Debug)]
+struct Unconfirmed {
+    offset: u64,
+    /// The highest watermark before it.
+    ceiling: Option<Watermark>,
+}
+
 /// Records that were read and are not delivered yet.
 #[derive(Debug)]
 struct UndeliveredPage {
@@ -171,6 +184,7 @@ pub(crate) struct Tracker {
     /// Every record that arrived before this time was read, in Unix milliseconds.
     read_until: Option<i64>,
     watermark: Option<Watermark>,
+    unconfirmed: Option<Unconfirmed>,
     open: usize,
     nacked: usize,
     settled_entries: usize,
@@ -196,6 +210,7 @@ impl Tracker {
             in_sets: 0,
             read_until: None,
             watermark: None,
+            unconfirmed: None,
             open: 0,
             nacked: 0,
             settled_entries: 0,
@@ -286,6 +301,51 @@ impl Tracker {
             self.merge();
         }
         true
+    }
+
+    /// Numbers the next record, and settles it subject to [`confirm`](Self::confirm).
+    pub(crate) fn pass_over(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) {
+        if self.unconfirmed.is_none() {
+            let last = self.entries.back().map(|entry| Watermark { upto: self.next, number: entry.number.clone() });
+            self.unconfirmed =
+                Some(Unconfirmed { offset: self.next, ceiling: last.or_else(|| self.watermark.clone()) });
+        }
+        let ticket = self.deliver(number, arrived_at, now);
+        self.settle(ticket);
+        // The rejections on both sides of the record are no run (A13).
+        self.written(ticket);
+    }
+
+    /// Lets the watermark cover the records that were passed over.
+    pub(crate) fn confirm(&mut self) {
+        self.unconfirmed = None;
+    }
+
+    pub(crate) fn has_unconfirmed(&self) -> bool {
+        self.unconfirmed.is_some()
+    }
+
+    /// The offset of the first pin, or else of the next record. A settled record after a pin may be in an open set.
+    pub(crate) fn end_before_sets(&self) -> u64 {
+        self.pins.first_key_value().map_or(self.next, |(offset, _)| *offset)
+    }
+
+    /// How many records before the first pin are settled.
+    pub(crate) fn settled_before_sets(&self) -> u64 {
+        let open = if self.has_sets() { self.runs().filter(|run| !run.is_settled).count() } else { self.open };
+        self.end_before_sets() - open as u64
+    }
+
+    /// The records before the first pin. From the first unconfirmed one on they have no identity, because an anchor
+    /// there would confirm it to the next reader.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = Run<'_>> {
+        let front = self.watermark.iter().map(|mark| (mark.upto, true, &mark.number));
+        let entries = self.entries.iter().take_while(|entry| !entry.is_pinned);
+        let later = entries.map(|entry| (entry.last + 1, entry.is_settled(), &entry.number));
+        front.chain(later).map(|(end, is_settled, number)| {
+            let is_confirmed = self.unconfirmed.as_ref().is_none_or(|first| end <= first.offset);
+            Run { end, is_settled, last: if is_confirmed { Identity::Number(number) } else { Identity::Unknown } }
+        })
     }
 
     /// Counts an open record as one of a set. If it is the first of the set, it takes the set's pin. False if the
@@ -575,7 +635,11 @@ impl Tracker {
 
     /// The end of the settled run. None until the first record of the generation is settled.
     pub(crate) fn watermark(&self) -> Option<&Watermark> {
-        self.watermark.as_ref()
+        let mark = self.watermark.as_ref()?;
+        match &self.unconfirmed {
+            Some(first) if mark.upto > first.offset => first.ceiling.as_ref(),
+            _ => Some(mark),
+        }
     }
 
     /// How many records were delivered in this generation.
@@ -585,7 +649,7 @@ impl Tracker {
 
     /// Whether the watermark covers this record.
     pub(crate) fn covers(&self, ticket: Ticket) -> bool {
-        ticket.generation == self.generation && self.watermark.as_ref().is_some_and(|mark| ticket.offset < mark.upto)
+        ticket.generation == self.generation && self.watermark().is_some_and(|mark| ticket.offset < mark.upto)
     }
 
     /// The number of unsettled records, including those that wait for a redelivery.

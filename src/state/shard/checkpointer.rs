@@ -148,10 +148,20 @@ impl Checkpointer {
 
     /// The checkpoint that the row is owed, and the offset below which it covers every record.
     pub(super) fn owed(&self, mark: Option<&Watermark>) -> Option<(Checkpoint, u64)> {
-        let upto = mark.map_or(0, |mark| mark.upto);
-        if self.has_begun() && upto <= self.stored {
+        if self.has_begun() && !self.has_unsaved(mark) {
             return None;
         }
+        self.at(mark)
+    }
+
+    /// Whether a reader that opens at the checkpoint for this offset would get the record at this offset first.
+    pub(super) fn resumes_at(&self, upto: u64) -> bool {
+        self.beginning.as_ref().is_none_or(|beginning| upto >= beginning.upto)
+    }
+
+    /// The checkpoint for this watermark, and the offset below which it covers every record.
+    pub(super) fn at(&self, mark: Option<&Watermark>) -> Option<(Checkpoint, u64)> {
+        let upto = mark.map_or(0, |mark| mark.upto);
         let checkpoint = match self.beginning.as_ref().filter(|beginning| upto <= beginning.upto) {
             Some(beginning) => beginning.checkpoint.clone(),
             None => Checkpoint::After(mark?.number.clone()),

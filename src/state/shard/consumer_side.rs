@@ -37,6 +37,10 @@ pub(crate) enum Permit {
     NotNow,
     /// Never: its generation is over.
     Stale,
+    /// No: an earlier owner has settled it, and now this one has (A17). Only for a new record.
+    PassedOver,
+    /// Not until the inherited acks are discarded, which expect another record here. Only for a new record.
+    Mismatch,
 }
 
 /// The time at which a record is delivered.
@@ -140,6 +144,11 @@ impl Shard {
             }
             if !self.has_room(tracker) || !term.is_in_time(now) {
                 return Permit::NotNow;
+            }
+            if term.acks.as_ref().is_some_and(|acks| tracker.delivered() < acks.inherited.end())
+                && let Some(permit) = self.admit_listed(term, tracker, (number, arrived_at), now)
+            {
+                return permit;
             }
             term.delivered();
             Permit::Granted(tracker.deliver(number.clone(), arrived_at, now), term.held.epoch)

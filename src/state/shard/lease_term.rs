@@ -22,12 +22,14 @@ use crate::{
     },
     state::{
         progress::{
+            ack_mark::{self, AckMark, Basis},
             assignment::Assignment,
-            tracker::{Ticket, Tracker, Watermark},
+            tracker::{Ticket, Tracker},
         },
         shard::{
             checkpointer::Checkpointer,
             reading_state::{Reading, TermView},
+            remembered_acks::RememberedAcks,
             sink_ledger::{Settled, SinkLedger},
             store_op::{StoreOp, StoredProgress},
             throughput::WeightMeter,
@@ -68,9 +70,11 @@ pub(crate) struct LeaseTerm {
     unread: usize,
     checkpointer: Checkpointer,
     pub(super) sink: SinkLedger,
+    /// None without `remember_acks`.
+    pub(super) acks: Option<Box<RememberedAcks>>,
     /// When the stream was created.
     created: Option<i64>,
-    /// The row may hold marks for a sink. Each write replaces those, so they are gone once they no longer hold.
+    /// The row may hold acks, or marks for a sink. Each write replaces those, so they are gone once they no longer hold.
     had_marks: bool,
     saved_at: Instant,
     commits: WriteRate,
@@ -102,8 +106,10 @@ impl LeaseTerm {
             unread: 0,
             checkpointer: Checkpointer::new(row.checkpoint.clone()),
             sink: SinkLedger::of_row(&marks),
+            acks: settings.remembers_acks().then(Box::default),
             created: row.stream_created,
-            had_marks: Marks { quiet_until: None, stopped_at: None, ..marks } != Marks::default(),
+            had_marks: ack_mark::is_in(row)
+                || Marks { quiet_until: None, stopped_at: None, ..marks } != Marks::default(),
             saved_at: sent_at,
             commits: WriteRate::default(),
             throughput: None,
@@ -113,6 +119,28 @@ impl LeaseTerm {
             is_busy: false,
             suspended_in_call: false,
             clocks: BothClocks::now(),
+        }
+    }
+
+    /// Takes over the acks of the last owner, and owes them to the row under the new epoch. False if they are invalid.
+    pub(super) fn inherit(&mut self, mark: &QuietMark, row: &Lease, settings: &Settings) -> bool {
+        let (Some(acks), Some(checkpoint)) = (&mut self.acks, &row.checkpoint) else { return true };
+        let basis = Basis { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
+        let Some(inherited) = AckMark::decode(mark.as_str(), basis) else { return false };
+        acks.inherited = inherited;
+        self.had_marks = true;
+        self.checkpointer.begin_at(checkpoint.clone(), 0);
+        self.checkpointer.owe_marks();
+        true
+    }
+
+    /// Forgets the inherited acks, and owes the row their removal. Nothing is delivered after an unconfirmed record.
+    pub(super) fn discard_acks(&mut self, tracker: &Tracker) {
+        let Some(acks) = &mut self.acks else { return };
+        **acks = RememberedAcks::default();
+        self.checkpointer.owe_marks();
+        if tracker.has_unconfirmed() {
+            self.leave(self.deadline);
         }
     }
 
@@ -193,6 +221,9 @@ impl LeaseTerm {
             self.had_marks = true;
             // The positions that the sink has stored in this generation are lost, too.
             self.checkpointer.owe_move(Move { from: self.order(self.next_ticket(tracker)), place: place.clone() });
+        }
+        if self.read(tracker) == 0 {
+            self.discard_acks(tracker);
         }
         self.checkpointer.begin_at(place, self.read(tracker));
         self.progress.change(|progress| progress.has_begun = self.checkpointer.has_begun());
@@ -319,6 +350,10 @@ impl LeaseTerm {
             Some(moved) => self.checkpointer.owe_move(moved),
             None => {}
         }
+        // The checkpoint may be the same, but inherited acks need the new epoch, and a seek must remove all acks.
+        if self.acks.is_some() && self.had_marks {
+            self.checkpointer.owe_marks();
+        }
         mem::take(&mut self.stop).cancel();
         let progress = StoredProgress { has_begun: self.checkpointer.has_begun(), ..StoredProgress::default() };
         mem::replace(&mut self.progress, Watched::new(progress)).close();
@@ -349,10 +384,15 @@ impl LeaseTerm {
             return Some(StoreOp::Save(Checkpoint::ShardEnd, tracker.delivered()));
         }
         let (soon, mark) = (now + GRAIN, tracker.watermark());
-        if (leaves || !self.checkpointer.has_begun() || self.save_at(mark, settings, GRAIN).is_some_and(|at| now >= at))
-            && let Some((checkpoint, upto)) = self.checkpointer.owed(mark)
+        if leaves
+            || !self.checkpointer.has_begun()
+            || self.save_at(tracker, settings, GRAIN).is_some_and(|at| now >= at)
         {
-            return Some(StoreOp::Save(checkpoint, upto));
+            let owed =
+                if self.owes_acks(tracker, leaves) { self.checkpointer.at(mark) } else { self.checkpointer.owed(mark) };
+            if let Some((checkpoint, upto)) = owed {
+                return Some(StoreOp::Save(checkpoint, upto));
+            }
         }
         let owes_quiet = self.checkpointer.quiet(self.read(tracker)).is_some() && self.checkpointer.owes_quiet();
         if leaves && !owes_quiet && !self.checkpointer.owes_stop(self.read(tracker)) {
@@ -377,7 +417,7 @@ impl LeaseTerm {
         if self.is_busy {
             return None;
         }
-        let save_at = self.save_at(tracker.watermark(), settings, Duration::ZERO);
+        let save_at = self.save_at(tracker, settings, Duration::ZERO);
         let due = || [self.leave_at, save_at, Some(self.renew_at)];
         let is_ahead = |at: &Instant| now < *at;
         let retry = self.retry.as_ref().map(|retry| retry.at).filter(is_ahead);
@@ -385,7 +425,13 @@ impl LeaseTerm {
     }
 
     /// Notes that the call is sent: no other call is due until its result is known. Returns the mark that it carries.
-    pub(crate) fn send(&mut self, store_op: &StoreOp, tracker: &Tracker, settings: &Settings) -> Option<QuietMark> {
+    pub(crate) fn send(
+        &mut self,
+        store_op: &StoreOp,
+        tracker: &Tracker,
+        now: Instant,
+        settings: &Settings,
+    ) -> Option<QuietMark> {
         self.is_busy = true;
         self.suspended_in_call = false;
         if let StoreOp::Save(..) = store_op {
@@ -408,12 +454,34 @@ impl LeaseTerm {
             Marks { quiet_until, stopped_at, ..Marks::default() }
         };
         self.had_marks |= marks.is_tentative;
-        let mark = (self.had_marks || marks != Marks::default())
+        // Acks change only with their checkpoint, so a plain renewal leaves them in the row.
+        let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
+        let mark = (self.had_marks && !keeps_acks || marks != Marks::default())
             .then(|| QuietMark::new(self.held.epoch, row.map(|(checkpoint, _)| checkpoint), &marks));
         if quiet_until.is_some() {
             self.checkpointer.quiet_sent();
         }
-        mark
+        self.send_acks(store_op, tracker, now, settings).or(mark)
+    }
+
+    /// The mark that lists the settled records after the checkpoint of this call, if there are any.
+    fn send_acks(
+        &mut self,
+        store_op: &StoreOp,
+        tracker: &Tracker,
+        now: Instant,
+        settings: &Settings,
+    ) -> Option<QuietMark> {
+        let StoreOp::Save(checkpoint, upto) = store_op else { return None };
+        let is_last = self.is_due_to_leave(tracker, now);
+        let basis = Basis { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
+        let mark = self.acks.as_mut()?.send(basis, self.held.epoch, tracker, is_last)?;
+        self.had_marks = true;
+        self.checkpointer.resumes_at(*upto).then_some(mark)
+    }
+
+    fn owes_acks(&self, tracker: &Tracker, is_last: bool) -> bool {
+        self.acks.as_ref().is_some_and(|acks| acks.is_owed(tracker, is_last))
     }
 
     /// Notes that the call, sent at `sent_at`, was applied. It may belong to a generation that is over by now.
@@ -429,6 +497,9 @@ impl LeaseTerm {
         let StoreOp::Save(checkpoint, upto) = store_op else { return };
         self.saved_at = sent_at;
         self.checkpointer.saved(checkpoint, is_current.then_some(*upto));
+        if let Some(acks) = &mut self.acks {
+            acks.saved();
+        }
         if is_current && *checkpoint == Checkpoint::ShardEnd {
             self.reading = Reading::EndStored;
         }
@@ -486,10 +557,11 @@ impl LeaseTerm {
     }
 
     /// When the records that are settled and not covered are stored (A4). The `checkpoint_interval` may end `early`.
-    fn save_at(&self, mark: Option<&Watermark>, settings: &Settings, early: Duration) -> Option<Instant> {
+    fn save_at(&self, tracker: &Tracker, settings: &Settings, early: Duration) -> Option<Instant> {
+        let mark = tracker.watermark();
         let wait = if self.checkpointer.is_urgent(mark) { Duration::ZERO } else { settings.checkpoint_interval };
         let wait = wait.saturating_sub(early).max(settings.min_commit_interval);
-        self.checkpointer.has_unsaved(mark).then(|| self.saved_at + wait)
+        (self.checkpointer.has_unsaved(mark) || self.owes_acks(tracker, false)).then(|| self.saved_at + wait)
     }
 
     /// Counts a write for which a commit waits. Returns the writes a second if they keep being many.
@@ -535,7 +607,7 @@ mod tests {
         let row = Lease::new(held.key.clone(), Seen::new(1, 1)).with_checkpoint(Some(Checkpoint::Since(0)));
         let mut term = LeaseTerm::new(held, now, &row, &settings);
         let old = StoreOp::Save(Checkpoint::After(ExtendedSequenceNumber::new("a9", 0)), 10);
-        term.send(&old, &tracker, &settings);
+        term.send(&old, &tracker, now, &settings);
         assert!(term.open_at(Checkpoint::Since(0), None, true, now));
         term.leave(now);
         term.applied(&old, false, now, &settings);

@@ -59,6 +59,7 @@ impl Shard {
 
     /// Notes that the service has no more records of this shard, and its children.
     pub(crate) fn at_end(&self, generation: u64, children: Vec<ListedShard>) {
+        self.check_end_of_acks(generation);
         self.write_and_wake(|inner| {
             if let Some(term) = inner.current(generation) {
                 term.at_end();
@@ -69,6 +70,7 @@ impl Shard {
 
     /// Notes that the shard was read up to its tip and reading stops there, with nothing unread before this time.
     pub(crate) fn at_tip(&self, generation: u64, time: Option<i64>) {
+        self.check_end_of_acks(generation);
         self.write(|inner| {
             if let Some(term) = inner.current(generation) {
                 term.at_tip(time);

@@ -78,11 +78,14 @@ pub(crate) struct OpenedGeneration {
 }
 
 impl Shard {
-    /// Begins a lease term. The call that took this lease was sent at `sent_at`.
-    pub(crate) fn begin(&self, lease: &Lease, sent_at: Instant) {
+    /// Begins a lease term. The call that took this lease was sent at `sent_at`. `acks` are those of its last owner.
+    pub(crate) fn begin(&self, lease: &Lease, acks: Option<&QuietMark>, sent_at: Instant) {
         let context = &self.context;
         let held = Held::new(context.lease_key(&self.id), Arc::clone(&context.owner), lease.epoch);
         let mut term = LeaseTerm::new(held, sent_at, lease, &context.settings);
+        if acks.is_some_and(|acks| !term.inherit(acks, lease, &context.settings)) {
+            self.warn_of_discarded_acks("`deaggregate` or the checkpoint has changed, or the mark is malformed");
+        }
         term.renew_earlier(context.next_renewal_phase(), &context.settings);
         self.write(|inner| {
             let (memory, totals) = (context.settings.weight_memory(), (inner.counts.records, inner.counts.bytes));
@@ -113,6 +116,7 @@ impl Shard {
                     None
                 }
                 OpenCause::Reset => {
+                    term.discard_acks(&inner.tracker);
                     term.sink.moved_to(&checkpoint);
                     inner.seek = (!checkpoint.is_end()).then(|| term.move_to(checkpoint.clone(), generation));
                     inner.seek.clone()
@@ -215,7 +219,7 @@ impl Shard {
                 return NextOp::WaitsUntil(until);
             }
             rate = term.count_commit(&store_op, &inner.tracker, now);
-            let mark = term.send(&store_op, &inner.tracker, settings);
+            let mark = term.send(&store_op, &inner.tracker, now, settings);
             let generation = inner.tracker.generation();
             // A shard that drains reads nothing, so its row keeps the weight from before.
             let (totals, is_read) = ((inner.counts.records, inner.counts.bytes), !term.is_leaving());
@@ -254,8 +258,12 @@ impl Shard {
                     }
                     _ => {}
                 }
-                let before = inner.counts.checkpoint.replace((checkpoint.clone(), sent_at));
-                inner.counts.checkpoint_before = before.map(|(before, _)| before);
+                // A write for the acks alone must not hide the age of a checkpoint that stands still.
+                let stands_still = inner.counts.checkpoint.as_ref().is_some_and(|(before, _)| before == checkpoint);
+                if !(stands_still && self.context.settings.remembers_acks()) {
+                    let before = inner.counts.checkpoint.replace((checkpoint.clone(), sent_at));
+                    inner.counts.checkpoint_before = before.map(|(before, _)| before);
+                }
             }
             true
         });

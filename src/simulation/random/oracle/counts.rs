@@ -7,6 +7,8 @@ pub(crate) struct Counts {
     pub(crate) deliveries: usize,
     /// Deliveries under a new lease.
     pub(crate) repeats: usize,
+    /// Settled records that a new lease has left out.
+    pub(crate) passed_over: usize,
     /// Deliveries of records that were given back.
     pub(crate) redeliveries: usize,
     pub(crate) takes: usize,
@@ -34,6 +36,7 @@ impl std::ops::Add for Counts {
             records: self.records + other.records,
             deliveries: self.deliveries + other.deliveries,
             repeats: self.repeats + other.repeats,
+            passed_over: self.passed_over + other.passed_over,
             redeliveries: self.redeliveries + other.redeliveries,
             takes: self.takes + other.takes,
             takeovers: self.takeovers + other.takeovers,

@@ -32,11 +32,15 @@ impl Oracle {
         self.counts.hand_overs += usize::from(handed_over);
         (model.owner, model.wanted_by) = (Some(owner.to_owned()), None);
         (model.alive_at, model.ttl) = (now, ttl);
+        let acks = format!("acks/1 {} ", lease.epoch - 1);
+        let has_acks = lease.quiet.as_ref().is_some_and(|mark| mark.as_str().starts_with(&acks));
         let epoch = Term {
             owner: owner.to_owned(),
             taken_at: now,
             handed_over,
             next: model.covered,
+            remembered: model.settled.range(model.covered..).copied().filter(|_| has_acks).collect(),
+            first_passed: None,
             open: BTreeMap::new(),
             unanswered: BTreeSet::new(),
             ended: model.ended,

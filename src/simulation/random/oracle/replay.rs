@@ -17,6 +17,7 @@ impl Oracle {
             model.commits.clear();
             if let Some(mut term) = model.epochs.last_entry() {
                 term.get_mut().next = trimmed;
+                term.get_mut().remembered.clear();
             }
             let records = model.records.iter().enumerate().skip(trimmed);
             kept.extend(records.map(|(index, record)| ((record.key, record.place), (shard, index))));

@@ -57,6 +57,9 @@ pub(super) fn settings(
     if world.plan.starts.adopts && !world.reads_history.load(Ordering::Relaxed) {
         stream = stream.adopt_checkpoints();
     }
+    if world.below(5) > 0 {
+        stream = stream.remember_acks();
+    }
     for setting in &source.options {
         stream = match setting {
             Setting::FanOut => stream.fan_out(FanOut::registered("pipelines")),

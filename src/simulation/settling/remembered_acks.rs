@@ -1,0 +1,297 @@
+//! What the next reader gets under `remember_acks` (A17).
+
+use futures::TryStreamExt;
+use tokio::time::sleep;
+
+use crate::{
+    AckSet, Delivery, KinesisPosition, KinesisStream, Lease, MemoryLeaseStore, SinkClaim, Subscription,
+    simulation::model::{
+        harness::{CapturedLogs, Harness, error, horizon, millis, name, names, next, range, seconds, take, within},
+        kinesis::OnTrimmed,
+        script::{Fault, Rule},
+        scripted_table::TableOp,
+    },
+};
+
+fn remembering() -> KinesisStream {
+    horizon().remember_acks()
+}
+
+/// Takes so many records, and acknowledges them except for the gaps, which it returns.
+async fn ack_except(subscription: &mut Subscription, records: usize, is_gap: fn(usize) -> bool) -> Vec<Delivery> {
+    let mut gaps = Vec::new();
+    for index in 0..records {
+        let delivery = next(subscription).await;
+        if is_gap(index) { gaps.push(delivery) } else { delivery.ack() }
+    }
+    gaps
+}
+
+async fn leave_gaps(harness: &Harness, stream: KinesisStream, records: usize, is_gap: fn(usize) -> bool) {
+    let mut subscription = harness.instance("old").subscribe(stream).await;
+    drop(ack_except(&mut subscription, records, is_gap).await);
+    subscription.close().await;
+}
+
+/// Ten records, of which `a2` and `a6` are unsettled.
+async fn with_two_gaps() -> Harness {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.keeps(seconds(86_400), OnTrimmed::Land);
+    harness.kinesis.put("a", 10);
+    leave_gaps(&harness, remembering(), 10, |index| index == 2 || index == 6).await;
+    harness
+}
+
+/// What a new instance gets and acknowledges, until it ends or for a minute.
+async fn rest(harness: &Harness, stream: KinesisStream) -> Vec<String> {
+    let mut subscription = harness.instance("new").subscribe(stream).await;
+    let mut got = Vec::new();
+    let read = async {
+        while let Some(item) = subscription.try_next().await.transpose() {
+            if let Ok(delivery) = item {
+                got.push(delivery.extended_sequence_number().to_string());
+                delivery.ack();
+            }
+        }
+    };
+    _ = tokio::time::timeout(seconds(60), read).await;
+    subscription.close().await;
+    got
+}
+
+async fn mark(harness: &Harness) -> String {
+    harness.row("a").await.unwrap().quiet.map(|mark| mark.to_string()).unwrap_or_default()
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn the_next_reader_gets_only_the_gaps_and_then_the_children() {
+    for stream in [remembering(), remembering().read_limit(1).max_in_flight(1), remembering().stop_at_tip()] {
+        let harness = with_two_gaps().await;
+        harness.kinesis.split("a", ["b", "c"]);
+        harness.kinesis.put("b", 1);
+        let logs = CapturedLogs::at(tracing::Level::INFO);
+        assert_eq!(rest(&harness, stream).await, ["a2", "a6", "b0"]);
+        assert!(logs.with("opened the shard")[0].ends_with("passes_over=6"));
+        assert_eq!(logs.with("WARN"), [""; 0]);
+    }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn acks_are_written_once_in_each_interval_while_they_go_on_and_survive_a_crash() {
+    for (stream, writes, repeats) in [(horizon(), 0..=0, 100), (remembering(), 10..=11, 0)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 101);
+        let instance = harness.instance("old");
+        let mut subscription = instance.subscribe(stream).await;
+        let _held = next(&mut subscription).await;
+        for delivery in take(&mut subscription, 100).await {
+            delivery.ack();
+            sleep(millis(100)).await;
+        }
+        sleep(seconds(20)).await;
+        let written = instance.table.script.count(TableOp::Checkpoint, millis(50));
+        assert!(writes.contains(&written), "{written}");
+        assert!(subscription.stats().shards[0].checkpoint.as_ref().unwrap().1 >= seconds(30));
+        instance.die(subscription);
+        assert_eq!(mark(&harness).await.is_empty(), repeats > 0);
+        assert_eq!(rest(&harness, remembering()).await.len(), 1 + repeats);
+    }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn an_owner_that_leaves_early_passes_on_what_it_has_inherited_with_its_own_acks() {
+    for (acks, expected) in [(0, &["a2", "a6"][..]), (1, &["a6"]), (2, &[])] {
+        let harness = with_two_gaps().await;
+        leave_gaps(&harness, remembering(), acks, |_| false).await;
+        leave_gaps(&harness, remembering(), 0, |_| false).await;
+        assert_eq!(rest(&harness, remembering()).await, expected);
+        assert_eq!(harness.checkpoint("a").await, "after a9");
+        assert!(!mark(&harness).await.contains("acks"));
+    }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn an_owner_that_dies_at_its_first_record_has_passed_the_acks_on() {
+    let harness = with_two_gaps().await;
+    let instance = harness.instance("short");
+    instance.table.script.plan(Rule::on(TableOp::Checkpoint), Fault::Hang);
+    let mut subscription = instance.subscribe(remembering()).await;
+    error(&mut subscription).await;
+    let _first = next(&mut subscription).await;
+    instance.die(subscription);
+    assert_eq!(rest(&harness, remembering()).await, ["a2", "a6"]);
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn a_replay_from_the_same_checkpoint_gets_every_record() {
+    let from = || KinesisPosition::after("a", "a1");
+    assert_eq!(rest(&with_two_gaps().await, remembering().start_at(from())).await, range("a", 2..10));
+    for dies in [false, true] {
+        let harness = with_two_gaps().await;
+        let instance = harness.instance("seeker");
+        let mut subscription = instance.subscribe(remembering()).await;
+        let _gaps = take(&mut subscription, 2).await;
+        subscription.seeker().seek(from()).await.unwrap();
+        assert_eq!(mark(&harness).await, "none");
+        if dies {
+            instance.die(subscription);
+            assert_eq!(rest(&harness, remembering()).await, range("a", 2..10));
+        } else {
+            assert_eq!(names(&within(&mut subscription, seconds(5)).await), range("a", 2..10));
+        }
+    }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn an_owner_without_the_setting_ignores_the_acks_and_invalidates_them() {
+    let harness = with_two_gaps().await;
+    assert_eq!(rest(&harness, horizon().stop_at_tip()).await, range("a", 2..10));
+    assert!(!mark(&harness).await.contains("acks"));
+
+    let harness = with_two_gaps().await;
+    harness.steal("a", "an older release").await;
+    assert_eq!(rest(&harness, remembering()).await, range("a", 2..10));
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn a_sink_that_stores_positions_neither_reads_nor_writes_acks() {
+    let resumed = || remembering().resume_from(async |_, epoch| anyhow::Ok(SinkClaim::new(epoch, None)));
+    let harness = with_two_gaps().await;
+    leave_gaps(&harness, resumed(), 10, |index| index == 2).await;
+    assert!(!mark(&harness).await.contains("acks"));
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn user_records_are_remembered_until_deaggregate_changes() {
+    for (stream, expected) in
+        [(remembering().deaggregate(), &["a0", "a1:1", "a5"][..]), (remembering(), &["a0", "a4", "a5", "a6"])]
+    {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 1);
+        harness.kinesis.put_aggregate("a", 3);
+        harness.kinesis.put("a", 3);
+        leave_gaps(&harness, remembering().deaggregate(), 7, |index| [0, 2, 5].contains(&index)).await;
+        assert_eq!(rest(&harness, stream).await, expected);
+    }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn a_recreated_stream_and_a_truncated_mark_skip_nothing() {
+    let harness = with_two_gaps().await;
+    let copy = harness.with_table(MemoryLeaseStore::new());
+    let quiet = Some(mark(&harness).await[..30].into());
+    copy.restore(Lease { quiet, ..harness.row("a").await.unwrap() }).await;
+    let logs = CapturedLogs::new();
+    assert_eq!(rest(&copy, remembering()).await, range("a", 2..10));
+    assert_eq!(logs.with("the mark is malformed").len(), 1);
+
+    harness.kinesis.recreate(&["a"]);
+    harness.kinesis.put("a", 10);
+    assert_eq!(rest(&harness, remembering()).await, range("a'", 0..10));
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn records_that_expire_unnoticed_shift_no_ack_onto_an_unsettled_record() {
+    // The mark ends at a record, at the tip, at the stop, or at the end of the shard.
+    for (more, stream, is_closed) in [
+        (5, remembering(), false),
+        (0, remembering(), false),
+        (0, remembering().stop_at_tip(), false),
+        (0, remembering(), true),
+    ] {
+        // After one ack, the mark begins with settled records, so that no anchor precedes them.
+        for acks in [0, 1] {
+            let harness = with_two_gaps().await;
+            leave_gaps(&harness, remembering(), acks, |_| false).await;
+            harness.kinesis.put("a", more);
+            harness.kinesis.trim("a", 4);
+            if is_closed {
+                harness.kinesis.split("a", ["b", "c"]);
+            }
+            let logs = CapturedLogs::new();
+            let got = rest(&harness, stream.clone()).await;
+            assert!(got.ends_with(&range("a", 4..10 + more)), "{got:?}");
+            assert_eq!(logs.with("the remembered acks are discarded").len(), 1);
+        }
+    }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn a_lost_checkpoint_discards_the_acks() {
+    let harness = with_two_gaps().await;
+    leave_gaps(&harness, remembering(), 1, |_| false).await;
+    harness.kinesis.keeps(seconds(86_400), OnTrimmed::Reject);
+    harness.kinesis.trim("a", 4);
+    assert_eq!(rest(&harness, remembering()).await, range("a", 4..10));
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn an_owner_that_leaves_before_the_anchor_confirms_nothing() {
+    let harness = with_two_gaps().await;
+    leave_gaps(&harness, remembering(), 1, |_| false).await;
+    harness.kinesis.trim("a", 4);
+    // It passes over the unsettled `a6`, and acknowledges `a7` in its place.
+    leave_gaps(&harness, remembering(), 1, |_| false).await;
+    assert_eq!(harness.checkpoint("a").await, "after a2");
+    assert!(rest(&harness, remembering()).await.ends_with(&range("a", 4..10)));
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn a_record_in_an_open_set_or_with_an_open_part_is_unsettled_and_a_dead_letter_is_settled() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 6);
+    let instance = harness.instance("old");
+    let mut subscription = instance.subscribe(remembering().dead_letter("dead")).await;
+    let _held = next(&mut subscription).await;
+    next(&mut subscription).await.reject("malformed");
+    let mut parts = next(&mut subscription).await.split(|_| [1, 2]);
+    parts.pop().unwrap().ack();
+    AckSet::from_iter(take(&mut subscription, 1).await).ack();
+    let _open = AckSet::from_iter(take(&mut subscription, 2).await);
+    sleep(seconds(3)).await;
+    instance.die(subscription);
+
+    // A set that is nacked keeps what was inherited behind it.
+    let mut subscription = harness.instance("next").subscribe(remembering()).await;
+    for _ in 0..2 {
+        let deliveries = take(&mut subscription, 4).await;
+        assert_eq!(deliveries.iter().map(name).collect::<Vec<_>>(), ["a0", "a2", "a4", "a5"]);
+        AckSet::from_iter(deliveries).nack();
+    }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn what_does_not_fit_repeats_and_the_log_counts_it() {
+    for (dies, bytes) in [(true, 350..=400), (false, 3_350..=3_400)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 4_000);
+        let instance = harness.instance("old");
+        let logs = CapturedLogs::at(tracing::Level::INFO);
+        let mut subscription = instance.subscribe(remembering()).await;
+        drop(ack_except(&mut subscription, 4_000, |index| index % 2 == 0).await);
+        sleep(seconds(3)).await;
+        if dies {
+            instance.die(subscription);
+        } else {
+            subscription.close().await;
+        }
+        assert!(bytes.contains(&mark(&harness).await.len()));
+        let got = rest(&harness, remembering()).await;
+        assert!(range("a", 0..4_000).iter().step_by(2).all(|gap| got.contains(gap)));
+        assert_eq!(logs.with(&format!("repeats={}", got.len() - 2_000)).len(), if dies { 1 } else { 2 });
+    }
+}

@@ -1,0 +1,94 @@
+//! The steps of `remember_acks`: passing over the records that an earlier owner has settled (A17).
+
+use tokio::time::Instant;
+
+use crate::{
+    state::{
+        progress::tracker::{Ticket, Tracker},
+        shard::{
+            consumer_side::Permit,
+            inner::{Shard, ShardInner},
+            lease_term::LeaseTerm,
+            remembered_acks::{Inherited, RememberedAcks},
+        },
+    },
+    status::warnings::{Cause, log_failure},
+    types::extended_sequence_number::ExtendedSequenceNumber,
+};
+
+impl Shard {
+    /// Decides on a record that the inherited mark lists. None if the record is to be delivered.
+    #[cold]
+    pub(super) fn admit_listed(
+        &self,
+        term: &mut LeaseTerm,
+        tracker: &mut Tracker,
+        (number, arrived_at): (&ExtendedSequenceNumber, Option<i64>),
+        now: Instant,
+    ) -> Option<Permit> {
+        match term.acks.as_ref()?.admit(tracker, number, arrived_at, now) {
+            Inherited::Unsettled => None,
+            Inherited::Mismatch => Some(Permit::Mismatch),
+            Inherited::PassedOver => {
+                term.delivered();
+                if term.is_urgent(tracker) {
+                    self.context.wakeups.wake_renewer(&self.id);
+                }
+                Some(Permit::PassedOver)
+            }
+        }
+    }
+
+    /// Discards the inherited mark if it lists more records than were read. Call this where no more records follow.
+    pub(crate) fn check_end_of_acks(&self, generation: u64) {
+        let next = self.context.settings.remembers_acks().then(|| self.next_ticket(generation));
+        if next.flatten().is_some_and(|next| self.is_leftover(next)) {
+            self.discard_acks(generation, "reading has ended before their last record");
+        }
+    }
+
+    /// Discards the inherited mark. If records were passed over that no anchor confirms, the shard is read again.
+    #[cold]
+    pub(crate) fn discard_acks(&self, generation: u64, cause: &'static str) {
+        let must_rewind = self.write_and_wake(|inner| {
+            inner.delivering(generation)?;
+            let ShardInner { term, tracker, .. } = inner;
+            term.as_mut()?.discard_acks(tracker);
+            Some(tracker.has_unconfirmed())
+        });
+        let Some(must_rewind) = must_rewind else { return };
+        if must_rewind {
+            self.rewind(generation, None);
+        }
+        self.warn_of_discarded_acks(cause);
+    }
+
+    pub(super) fn warn_of_discarded_acks(&self, cause: &'static str) {
+        let what = "the remembered acks are discarded: the records after the checkpoint repeat";
+        log_failure!(self.context.warnings.severity(Cause::of_consumer(what)), shard = %self.id, cause, "{what}");
+    }
+
+    /// Warns if the lease was released with a mark that lacks settled records.
+    pub(crate) fn warn_if_acks_are_cut(&self) {
+        let cut = self.write(|inner| inner.term.as_ref()?.acks.as_deref().map(RememberedAcks::cut));
+        if let Some(repeats) = cut.filter(|cut| *cut > 0) {
+            tracing::warn!(
+                shard = %self.id, repeats,
+                "not all acks fit into the lease row: the next holder repeats the newest settled records, because too \
+                 many unsettled ones lie between them"
+            );
+        }
+    }
+
+    /// How many records the inherited mark lists as settled, and how many did not fit. None without `remember_acks`.
+    pub(crate) fn inherited_acks(&self) -> Option<(u64, u64)> {
+        self.write(|inner| inner.term.as_ref()?.acks.as_ref().map(|acks| (acks.inherited.settled, acks.inherited.cut)))
+    }
+
+    /// Whether an earlier owner has left this record unsettled, and has settled a later one.
+    pub(crate) fn is_leftover(&self, ticket: Ticket) -> bool {
+        let lists = |term: &mut LeaseTerm| term.acks.as_ref().is_some_and(|acks| acks.lists(ticket));
+        self.context.settings.remembers_acks()
+            && self.write(|inner| inner.current(ticket.generation()).is_some_and(lists))
+    }
+}

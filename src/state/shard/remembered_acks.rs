@@ -1,0 +1,96 @@
+//! What one generation has inherited under `remember_acks`, and which mark its row is owed (A17): pure.
+
+use tokio::time::Instant;
+
+use crate::{
+    lease::QuietMark,
+    state::progress::{
+        ack_mark::{AckMark, Basis, LAST_LIMIT, Match, USUAL_LIMIT, encode},
+        tracker::{Ticket, Tracker},
+    },
+    types::extended_sequence_number::ExtendedSequenceNumber,
+};
+
+/// The state from which a mark was written.
+#[derive(Clone, Copy, Debug, Default)]
+struct Snapshot {
+    /// See [`Tracker::settled_before_sets`].
+    settled: u64,
+    cut: u64,
+    /// The lease is released after this write.
+    is_last: bool,
+}
+
+/// What becomes of a record that the inherited mark lists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Inherited {
+    Unsettled,
+    /// The tracker has numbered and settled the record.
+    PassedOver,
+    Mismatch,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct RememberedAcks {
+    /// Empty if there was no mark, or it was discarded.
+    pub(super) inherited: AckMark,
+    sent: Snapshot,
+    stored: Snapshot,
+}
+
+impl RememberedAcks {
+    /// Matches the next record with the inherited mark.
+    pub(super) fn admit(
+        &self,
+        tracker: &mut Tracker,
+        number: &ExtendedSequenceNumber,
+        arrived_at: Option<i64>,
+        now: Instant,
+    ) -> Inherited {
+        let Match::Listed { is_settled, is_anchor } = self.inherited.compare(tracker.delivered(), number) else {
+            return Inherited::Mismatch;
+        };
+        if is_settled {
+            tracker.pass_over(number.clone(), arrived_at, now);
+        }
+        if is_anchor {
+            tracker.confirm();
+        }
+        if is_settled { Inherited::PassedOver } else { Inherited::Unsettled }
+    }
+
+    /// Whether the inherited mark lists this record of the current generation.
+    pub(super) fn lists(&self, ticket: Ticket) -> bool {
+        ticket < Ticket::of(ticket.generation(), self.inherited.end())
+    }
+
+    /// Whether the row lacks settled records. Acks that come after the last write do not delay the release.
+    pub(super) fn is_owed(&self, tracker: &Tracker, is_last: bool) -> bool {
+        let has_more_room = is_last && self.stored.cut > 0;
+        !self.stored.is_last && (has_more_room || tracker.settled_before_sets() != self.stored.settled)
+    }
+
+    /// The mark for a write whose checkpoint is at the watermark.
+    pub(super) fn send(&mut self, basis: Basis<'_>, epoch: u64, tracker: &Tracker, is_last: bool) -> Option<QuietMark> {
+        let inherited = self.inherited.runs_from(tracker.end_before_sets()).iter().copied();
+        let from = tracker.watermark().map_or(0, |mark| mark.upto);
+        let limit = if is_last { LAST_LIMIT } else { USUAL_LIMIT };
+        let encoded = encode(basis, epoch, from, tracker.runs().chain(inherited), limit);
+        // What was passed over by a discarded mark has no anchor, and so is left out, but not for lack of room.
+        let is_refuted = tracker.has_unconfirmed() && self.inherited.end() == 0;
+        let cut = if is_refuted { 0 } else { encoded.cut };
+        self.sent = Snapshot { settled: tracker.settled_before_sets(), cut, is_last };
+        encoded.mark.filter(|_| !is_refuted)
+    }
+
+    /// Notes that the row holds the mark that was sent last.
+    pub(super) fn saved(&mut self) {
+        self.stored = self.sent;
+    }
+
+    /// How many settled records did not fit into the mark of the row.
+    pub(super) fn cut(&self) -> u64 {
+        self.stored.cut
+    }
+}
