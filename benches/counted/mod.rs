@@ -234,6 +234,7 @@ fn in_order(mut reader: Shaped) -> Shaped {
 
 #[library_benchmark]
 #[bench::at_once(Shaped::plain(), false)]
+#[bench::remembering(Shaped::remembering(), false)]
 #[bench::pending_once(Shaped::plain(), true)]
 fn in_handle(mut reader: Shaped, calls_wait: bool) -> Shaped {
     reader.handle(RECORDS, calls_wait);

@@ -33,6 +33,10 @@ impl Shaped {
         Self::of(unpaced(), shards)
     }
 
+    pub(crate) fn remembering() -> Self {
+        Self::of(unpaced().remember_acks(), 4)
+    }
+
     /// With `resume_from`, so that the library checks the order.
     pub(crate) fn resumed() -> Self {
         Self::of(unpaced().resume_from(async |_, epoch| Ok::<_, Infallible>(SinkClaim::new(epoch, None))), 4)

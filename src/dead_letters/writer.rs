@@ -97,7 +97,7 @@ impl DeadLetterWriter {
                 Some((Permit::Granted(..), shard)) => self.write(shard, spent, now),
                 Some((Permit::NotNow, _)) => in_doubt.push(spent),
                 Some((Permit::Stale | Permit::PassedOver | Permit::Mismatch, _)) | None => {
-                    self.context.dead_letter_done()
+                    self.context.dead_letter_done();
                 }
             }
         }

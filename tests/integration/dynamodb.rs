@@ -3,7 +3,7 @@
 mod consumers;
 mod kcl;
 mod late;
-mod lease_table;
+pub(crate) mod lease_table;
 mod lossy;
 mod promises;
 mod tables;

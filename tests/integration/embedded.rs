@@ -490,3 +490,11 @@ async fn a_quiet_mark_is_in_the_file_after_the_release() {
     let rows = EmbeddedLeaseStore::open(copy).unwrap().leases("default", STREAM).await.unwrap();
     assert_eq!(rows[0].quiet, Some(mark));
 }
+
+// A17
+#[tokio::test]
+async fn remembered_acks_survive_a_restart() {
+    let folder = Folder::new();
+    let store = EmbeddedLeaseStore::open(folder.file()).unwrap();
+    crate::remembered_acks::survive_a_restart(&store, async |_| ()).await;
+}

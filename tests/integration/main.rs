@@ -29,6 +29,7 @@ mod recipes;
 mod recorded;
 mod refusals;
 mod releases;
+mod remembered_acks;
 mod resharding;
 mod rewind;
 mod storm;

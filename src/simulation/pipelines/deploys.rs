@@ -217,10 +217,10 @@ const LATE: Deploy =
 // A17, B3, A13
 #[tokio::test(start_paused = true)]
 async fn leftovers_that_fail_again_are_neither_an_outage_nor_a_run_of_rejections() {
-    let old = horizon().remember_acks();
+    let old = horizon().deaggregate().remember_acks();
     let new = as_in_the_readme().remember_acks();
-    LATE.play(old.clone(), new.clone(), 3).await;
-    LATE.play(old, horizon().remember_acks().max_attempts(1).dead_letter("dead").stop_after_rejections(20), 3).await;
+    LATE.play(old.clone(), new, 3).await;
+    LATE.play(old.clone(), old.max_attempts(1).dead_letter("dead").stop_after_rejections(20), 3).await;
 }
 
 // A17, A15

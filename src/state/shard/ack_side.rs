@@ -4,13 +4,11 @@ use tokio::time::Instant;
 
 use crate::{
     state::{
-        progress::tracker::{Ticket, Tracker},
-        shard::{
-            consumer_side::Permit,
-            inner::{Shard, ShardInner},
-            lease_term::LeaseTerm,
-            remembered_acks::{Inherited, RememberedAcks},
+        progress::{
+            ack_mark::Match,
+            tracker::{Ticket, Tracker},
         },
+        shard::{consumer_side::Permit, inner::Shard, lease_term::LeaseTerm, remembered_acks::RememberedAcks},
     },
     status::warnings::{Cause, log_failure},
     types::extended_sequence_number::ExtendedSequenceNumber,
@@ -26,17 +24,18 @@ impl Shard {
         (number, arrived_at): (&ExtendedSequenceNumber, Option<i64>),
         now: Instant,
     ) -> Option<Permit> {
-        match term.acks.as_ref()?.admit(tracker, number, arrived_at, now) {
-            Inherited::Unsettled => None,
-            Inherited::Mismatch => Some(Permit::Mismatch),
-            Inherited::PassedOver => {
-                term.delivered();
-                if term.is_urgent(tracker) {
-                    self.context.wakeups.wake_renewer(&self.id);
-                }
-                Some(Permit::PassedOver)
-            }
+        let found = term.acks.as_ref()?.inherited.compare(tracker.delivered(), number);
+        let Match::Listed { is_settled, is_anchor } = found else { return Some(Permit::Mismatch) };
+        if is_settled {
+            tracker.pass_over(number.clone(), arrived_at, now);
+            term.delivered();
         }
+        if is_anchor {
+            tracker.confirm();
+            // The record may be the last one of its shard.
+            self.context.wakeups.wake_renewer(&self.id);
+        }
+        is_settled.then_some(Permit::PassedOver)
     }
 
     /// Discards the inherited mark if it lists more records than were read. Call this where no more records follow.
@@ -52,9 +51,8 @@ impl Shard {
     pub(crate) fn discard_acks(&self, generation: u64, cause: &'static str) {
         let must_rewind = self.write_and_wake(|inner| {
             inner.delivering(generation)?;
-            let ShardInner { term, tracker, .. } = inner;
-            term.as_mut()?.discard_acks(tracker);
-            Some(tracker.has_unconfirmed())
+            inner.term.as_mut()?.discard_acks(&inner.tracker);
+            Some(inner.tracker.has_unconfirmed())
         });
         let Some(must_rewind) = must_rewind else { return };
         if must_rewind {

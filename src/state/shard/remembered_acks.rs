@@ -1,14 +1,11 @@
 //! What one generation has inherited under `remember_acks`, and which mark its row is owed (A17): pure.
 
-use tokio::time::Instant;
-
 use crate::{
     lease::QuietMark,
     state::progress::{
-        ack_mark::{AckMark, Basis, LAST_LIMIT, Match, USUAL_LIMIT, encode},
+        ack_mark::{AckMark, Basis, LAST_LIMIT, USUAL_LIMIT, encode},
         tracker::{Ticket, Tracker},
     },
-    types::extended_sequence_number::ExtendedSequenceNumber,
 };
 
 /// The state from which a mark was written.
@@ -21,15 +18,6 @@ struct Snapshot {
     is_last: bool,
 }
 
-/// What becomes of a record that the inherited mark lists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Inherited {
-    Unsettled,
-    /// The tracker has numbered and settled the record.
-    PassedOver,
-    Mismatch,
-}
-
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct RememberedAcks {
@@ -40,26 +28,6 @@ pub(super) struct RememberedAcks {
 }
 
 impl RememberedAcks {
-    /// Matches the next record with the inherited mark.
-    pub(super) fn admit(
-        &self,
-        tracker: &mut Tracker,
-        number: &ExtendedSequenceNumber,
-        arrived_at: Option<i64>,
-        now: Instant,
-    ) -> Inherited {
-        let Match::Listed { is_settled, is_anchor } = self.inherited.compare(tracker.delivered(), number) else {
-            return Inherited::Mismatch;
-        };
-        if is_settled {
-            tracker.pass_over(number.clone(), arrived_at, now);
-        }
-        if is_anchor {
-            tracker.confirm();
-        }
-        if is_settled { Inherited::PassedOver } else { Inherited::Unsettled }
-    }
-
     /// Whether the inherited mark lists this record of the current generation.
     pub(super) fn lists(&self, ticket: Ticket) -> bool {
         ticket < Ticket::of(ticket.generation(), self.inherited.end())

@@ -176,3 +176,10 @@ async fn a_consumer_survives_a_crash_of_the_server() {
     let row = store.leases("default", "stream").await.unwrap().remove(0);
     assert_eq!((row.owner, row.checkpoint), (None, Some(Checkpoint::After(ExtendedSequenceNumber::new(&*last, 0)))));
 }
+
+// A17
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn remembered_acks_survive_a_restart() {
+    crate::remembered_acks::survive_a_restart(&Site::new().await.store, async |_| ()).await;
+}
