@@ -13,7 +13,7 @@ use tokio::{join, time::sleep};
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
     simulation::model::{
-        harness::{Harness, horizon, millis, name},
+        harness::{CapturedLogs, Harness, horizon, millis, name},
         limit::{Limit, Limiter},
     },
     util::mutex::lock,
@@ -219,7 +219,9 @@ const LATE: Deploy =
 async fn leftovers_that_fail_again_are_neither_an_outage_nor_a_run_of_rejections() {
     let old = horizon().deaggregate().remember_acks();
     let new = as_in_the_readme().remember_acks();
+    let logs = CapturedLogs::new();
     LATE.play(old.clone(), new, 3).await;
+    assert_eq!(logs.with("paused"), [""; 0]);
     LATE.play(old.clone(), old.max_attempts(1).dead_letter("dead").stop_after_rejections(20), 3).await;
 }
 

@@ -239,13 +239,16 @@ async fn a_lost_checkpoint_discards_the_acks() {
 // A17
 #[tokio::test(start_paused = true)]
 async fn an_owner_that_leaves_before_the_anchor_confirms_nothing() {
-    let harness = with_two_gaps().await;
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.keeps(seconds(86_400), OnTrimmed::Land);
+    harness.kinesis.put("a", 300);
+    leave_gaps(&harness, remembering(), 300, |index| index == 2 || (6..290).contains(&index)).await;
     leave_gaps(&harness, remembering(), 1, |_| false).await;
     harness.kinesis.trim("a", 4);
-    // It passes over the unsettled `a6`, and acknowledges `a7` in its place.
-    leave_gaps(&harness, remembering(), 1, |_| false).await;
+    // This owner passes over the unsettled `a6`, and leaves so many gaps that an anchor of its own would be due.
+    leave_gaps(&harness, remembering(), 200, |index| index % 2 == 1).await;
     assert_eq!(harness.checkpoint("a").await, "after a2");
-    assert!(rest(&harness, remembering()).await.ends_with(&range("a", 4..10)));
+    assert!(rest(&harness, remembering()).await.ends_with(&range("a", 4..300)));
 }
 
 // A17
