@@ -24,13 +24,19 @@ impl Fleet {
     pub(super) fn until_all_is_done(&mut self) -> u64 {
         let begun = self.clock.millis();
         let (mut missing, mut since) = (Vec::new(), begun);
+        let mut empty_pages = 0;
         loop {
             let left = lock(&self.oracle).missing();
             if left.is_empty() {
                 break;
             }
             if left != missing {
-                (missing, since) = (left, self.clock.millis());
+                (missing, since) = (left, since.max(self.clock.millis()));
+            }
+            // A stretch of empty pages is progress, and makes an iterator that leads nowhere get a second minute (R8).
+            let pages = self.churn.kinesis.empty_pages();
+            if std::mem::replace(&mut empty_pages, pages) != pages {
+                since = self.clock.millis() + 60_000;
             }
             assert!(self.clock.millis() < since + STUCK_AFTER, "stuck: {missing:?}");
             self.make_room();

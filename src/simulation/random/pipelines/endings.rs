@@ -145,6 +145,10 @@ impl Fleet {
 
     /// Waits for the last retries, and checks that no alarm outlasts its cause. A chunk may rightly keep one on.
     fn until_healthy(&mut self) {
+        // The traffic before a repair has left a backlog, for which a slow relay needs more than the limit below.
+        if self.world.is_repaired.load(Ordering::Relaxed) {
+            self.until_all_has_arrived();
+        }
         let begun = self.world.clock.millis();
         self.until("health does not become ok", |fleet| {
             fleet.keep_one_running();
