@@ -348,6 +348,9 @@ impl DeliveredRecord {
             RecordHolder::Part(split, _) => context.sink.failed(attempt, &mut lock(&split.verdicts).history, reason),
         };
         context.warn_if_sink_fails();
+        if is_leftover {
+            shard.leftover_failed(ticket.generation());
+        }
         match excuse? {
             Excuse::Outage(pause) => Some(pause),
             Excuse::NoEvidence(pause) => {

@@ -736,7 +736,8 @@ impl KinesisStream {
     /// - after a seek, a reset, an expiry, a change of [`deaggregate`](Self::deaggregate), or an owner without this
     ///   setting.
     ///
-    /// Leave it off if you hold one delivery so that the later ones come again. It has no effect under
+    /// Leave it off if you rely on one unsettled delivery to make the later ones come again: every ack is final, also
+    /// that of a cancelled future under [`ack_on_drop`](Self::ack_on_drop). The setting has no effect under
     /// [`resume_from`](Self::resume_from) and the built-in sinks. A shard whose checkpoint stands still while acks go
     /// on costs as many writes as a busy one. A lease store of your own must keep a longer
     /// [`QuietMark`](crate::QuietMark::as_str).

@@ -226,7 +226,7 @@ impl Merge {
         match permit {
             Permit::NotNow => self.set_aside(),
             Permit::Mismatch => {
-                shard.discard_acks(page.generation(), "the shard has other records, as after an expiry");
+                shard.discard_acks(page.generation(), false, "the shard has other records, as after an expiry");
             }
             Permit::PassedOver => {
                 drop(page.peek().and_then(|position| page.take(position)));

@@ -13,6 +13,7 @@
 //! first one. The instance releases the lease in both cases, and a write that is still on its way arrives too late.
 
 use std::{
+    collections::BTreeMap,
     mem,
     sync::{Arc, atomic::Ordering},
 };
@@ -44,6 +45,7 @@ use crate::{
         context::SubscriptionContext,
         shard::{Exit, OpenCause, OpenedGeneration, Shard, ShardOpening, Shards},
     },
+    types::id::ShardId,
     util::clock::BothClocks,
 };
 
@@ -58,6 +60,8 @@ pub(super) struct Opener {
     opened: mpsc::UnboundedSender<Pages>,
     /// Takes without a response since the leases were read last, each with the acks that it inherits.
     unconfirmed: Vec<(Take, Option<QuietMark>)>,
+    /// The acks of the last such take of a shard, and the epoch that it left. The mark in that row seems to be outdated.
+    inherited: BTreeMap<ShardId, (u64, QuietMark)>,
 }
 
 impl Opener {
@@ -66,11 +70,17 @@ impl Opener {
         shards: Arc<Shards>,
         opened: mpsc::UnboundedSender<Pages>,
     ) -> Self {
-        Self { context, shards, opened, unconfirmed: Vec::new() }
+        Self { context, shards, opened, unconfirmed: Vec::new(), inherited: BTreeMap::new() }
     }
 
     /// Makes the steps. Those that have not begun when the subscription closes are left out.
-    pub(super) async fn open_all(&mut self, steps: Vec<Step>) -> Vec<(Step, StepOutcome)> {
+    pub(super) async fn open_all(&mut self, mut steps: Vec<Step>) -> Vec<(Step, StepOutcome)> {
+        for step in steps.iter_mut().filter(|step| step.purpose == Purpose::Resume && step.acks.is_none()) {
+            let seen = step.take.as_ref().and_then(|take| take.seen);
+            let kept =
+                seen.and_then(|seen| self.inherited.get(&step.shard.id).filter(|(epoch, _)| *epoch == seen.epoch));
+            step.acks = kept.map(|(_, acks)| acks.clone());
+        }
         let this = &*self;
         let outcomes = stream::iter(steps).map(|step| async move {
             let outcome = if this.context.lifecycle.is_running() { Some(this.open(&step).await) } else { None };
@@ -237,7 +247,14 @@ impl Opener {
         StepOutcome::Done
     }
 
-    pub(super) fn forget_unconfirmed(&mut self) {
+    /// Forgets the takes without a response, but keeps the acks of those that these rows show to be applied.
+    pub(super) fn forget_unconfirmed<'a>(&mut self, rows: impl Iterator<Item = &'a Lease>) {
+        for row in rows {
+            let applied = self.unconfirmed.iter().find(|(take, _)| take.key == row.key && was_left_by(take, row));
+            if let Some((_, Some(acks))) = applied {
+                self.inherited.insert(row.key.shard.clone(), (row.epoch, acks.clone()));
+            }
+        }
         self.unconfirmed.clear();
     }
 

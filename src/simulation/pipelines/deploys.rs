@@ -13,7 +13,7 @@ use tokio::{join, time::sleep};
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
     simulation::model::{
-        harness::{CapturedLogs, Harness, horizon, millis, name},
+        harness::{Harness, horizon, millis, name},
         limit::{Limit, Limiter},
     },
     util::mutex::lock,
@@ -216,13 +216,11 @@ const LATE: Deploy =
 
 // A17, B3, A13
 #[tokio::test(start_paused = true)]
-async fn leftovers_that_fail_again_are_neither_an_outage_nor_a_run_of_rejections() {
+async fn leftovers_that_fail_again_neither_delay_nor_stop_a_busy_shard() {
     let old = horizon().deaggregate().remember_acks();
     let new = as_in_the_readme().remember_acks();
-    let logs = CapturedLogs::new();
     LATE.play(old.clone(), new, 3).await;
-    assert_eq!(logs.with("paused"), [""; 0]);
-    LATE.play(old.clone(), old.max_attempts(1).dead_letter("dead").stop_after_rejections(20), 3).await;
+    LATE.play(old.clone(), old.max_attempts(5).dead_letter("dead").stop_after_rejections(20), 30).await;
 }
 
 // A17, A15

@@ -1,10 +1,13 @@
 //! What the next reader gets under `remember_acks` (A17).
 
+use std::sync::Arc;
+
 use futures::TryStreamExt;
 use tokio::time::sleep;
 
 use crate::{
-    AckSet, Delivery, KinesisPosition, KinesisStream, Lease, MemoryLeaseStore, SinkClaim, Subscription,
+    AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisPosition, KinesisStream, Lease,
+    MemoryLeaseStore, SinkClaim, StoreError, Subscription,
     simulation::model::{
         harness::{CapturedLogs, Harness, error, horizon, millis, name, names, next, range, seconds, take, within},
         kinesis::OnTrimmed,
@@ -296,5 +299,77 @@ async fn what_does_not_fit_repeats_and_the_log_counts_it() {
         let got = rest(&harness, remembering()).await;
         assert!(range("a", 0..4_000).iter().step_by(2).all(|gap| got.contains(gap)));
         assert_eq!(logs.with(&format!("repeats={}", got.len() - 2_000)).len(), if dies { 1 } else { 2 });
+    }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn takes_without_a_response_keep_the_acks() {
+    let harness = with_two_gaps().await;
+    let instance = harness.instance("new");
+    instance.table.script.plan(Rule::on(TableOp::Take).times(2), Fault::LoseAnswer(StoreError::new("lost")));
+    let records = instance.subscribe(remembering().stop_at_tip()).await.tolerant();
+    assert_eq!(names(&records.try_collect::<Vec<_>>().await.unwrap()), ["a2", "a6"]);
+}
+
+// A17, A5
+#[tokio::test(start_paused = true)]
+async fn a_long_run_that_is_passed_over_leaves_room_and_moves_the_checkpoint_before_its_end() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 100_001);
+    leave_gaps(&harness, remembering(), 100_000, |index| index == 0).await;
+    let mut subscription = harness.instance("chunks").subscribe(remembering()).await;
+    assert_eq!(names(&take(&mut subscription, 2).await), ["a0", "a100000"]);
+    subscription.close().await;
+
+    let mut subscription = harness.instance("short").subscribe(remembering().read_limit(100)).await;
+    next(&mut subscription).await.ack();
+    assert!(within(&mut subscription, seconds(10)).await.is_empty());
+    subscription.close().await;
+    assert_eq!(harness.checkpoint("a").await, "after a3071");
+    assert_eq!(rest(&harness, remembering()).await, ["a100000"]);
+}
+
+// A17, A13, B3
+#[tokio::test(start_paused = true)]
+async fn failing_leftovers_become_dead_letters_only_if_they_are_to_blame() {
+    let guarded = || remembering().max_attempts(5).dead_letter("dead").pause_on_outage().stop_after_rejections(20);
+    for (trouble, letters) in [("an outage", 0..=0), ("poison", 100..=100), ("a version that rejects all", 15..=30)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 1_000);
+        leave_gaps(&harness, remembering(), 1_000, |index| index % 10 == 0).await;
+        let call = async |delivery: &Delivery| {
+            sleep(millis(20)).await;
+            match trouble {
+                "an outage" => anyhow::ensure!(harness.millis() > 600_000, "down"),
+                "poison" => anyhow::ensure!(!name(delivery).ends_with('0'), "bad"),
+                _ => return Err(HandlerError::reject("another schema").into()),
+            }
+            Ok(())
+        };
+        let job = harness.instance("new").subscribe(guarded().stop_at_tip()).await.handle(4, call);
+        let result = tokio::time::timeout(seconds(900), job).await.expect(trouble);
+        assert_eq!(result.is_err(), trouble.contains("rejects"), "{trouble}");
+        assert!(letters.contains(&harness.kinesis.written().len()), "{trouble}");
+    }
+}
+
+// A17, B3
+#[tokio::test(start_paused = true)]
+async fn poison_leftovers_do_not_stall_an_ordered_sink() {
+    for records in [300, 2_000] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", records);
+        leave_gaps(&harness, remembering(), 300, |index| index % 10 == 0).await;
+        let write = async |batch: Arc<Batch>| {
+            let mut indices = batch.iter().map(|delivery| name(delivery)[1..].parse::<usize>().unwrap());
+            anyhow::ensure!(indices.all(|index| index >= 300 || index % 10 != 0), "bad");
+            Ok(BatchFailures::none())
+        };
+        let stream = remembering().max_attempts(5).dead_letter("dead").pause_on_outage();
+        let subscription = harness.instance("new").subscribe(stream).await.close_on(sleep(seconds(3_600)));
+        subscription.batches(500).unwrap().process(1, write).in_order().await.unwrap();
+        assert_eq!(harness.checkpoint("a").await, format!("after a{}", records - 1));
+        assert_eq!(harness.kinesis.written().len(), 30);
     }
 }

@@ -155,10 +155,10 @@ impl Breaker {
         history
             .get_or_insert(FailureHistory { function, first: tick, last: tick, is_explained: false, is_passed: false })
             .last = tick;
-        streak.add(symptom, if is_counted || is_leftover { 0 } else { records }, reason, now);
-        if is_leftover && !is_counted {
-            streak.restart_grace(now);
+        if is_leftover && !is_counted && symptom == Symptom::Panic {
+            streak.leftover_panics += records;
         }
+        streak.add(symptom, if is_counted { 0 } else { records }, reason, now);
         streak.open_if_due(self.infers, tick, now);
         let mut until_probe = Duration::ZERO;
         if streak.is_open() {

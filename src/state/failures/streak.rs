@@ -41,6 +41,8 @@ pub(super) struct Streak {
     /// How many of these have panicked, and when they became too many.
     panics: u64,
     broken_at: Option<Instant>,
+    /// How many of those are leftovers. They pause delivery, but must not end the process at each start.
+    pub(super) leftover_panics: u64,
     /// The last failure.
     failed_at: Instant,
     reason: Reason,
@@ -63,6 +65,7 @@ impl Streak {
             grace,
             panics: 0,
             broken_at: None,
+            leftover_panics: 0,
             failed_at: now,
             reason: Reason::Nacked,
             symptom: Symptom::Error,
@@ -85,19 +88,14 @@ impl Streak {
         if symptom == Symptom::Panic {
             self.panics += new_records;
         }
-        if self.panics >= OUTAGE_RECORDS {
+        if self.panics >= OUTAGE_RECORDS + self.leftover_panics {
             self.broken_at.get_or_insert(now);
         }
     }
 
-    /// Notes the first failure of a record that does not count. It may still be that of an outage.
-    pub(super) fn restart_grace(&mut self, now: Instant) {
-        self.grew_at = now;
-    }
-
     /// Opens the circuit breaker at this failure if the streak calls for that. `infers`: `pause_on_outage` is set.
     pub(super) fn open_if_due(&mut self, infers: bool, tick: Tick, now: Instant) {
-        if self.symptom == Symptom::Declared || self.broken_at.is_some() || infers && self.is_long() {
+        if self.symptom == Symptom::Declared || self.panics >= OUTAGE_RECORDS || infers && self.is_long() {
             self.opened.get_or_insert((tick, now));
         }
     }
@@ -125,7 +123,7 @@ impl Streak {
 
     /// Whether the last failure may be that of an outage rather than of its record.
     pub(super) fn is_in_doubt(&self, infers: bool) -> bool {
-        infers || self.broken_at.is_some() || matches!(self.symptom, Symptom::Declared | Symptom::Timeout)
+        infers || self.panics >= OUTAGE_RECORDS || matches!(self.symptom, Symptom::Declared | Symptom::Timeout)
     }
 
     /// Whether the process is broken. The calls that ran at the tenth panic, and some probes, have had their time.

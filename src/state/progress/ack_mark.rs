@@ -30,6 +30,10 @@ const TRAILER: usize = 13 + 21 + 13;
 /// The bytes of runs after which an anchor is due. An inherited mark can be cut only at its anchors.
 const GROUP: usize = 80;
 
+/// An anchor is also due after this many records divided by the limit of the mark: 2,900 in a last write. A reader that
+/// leaves amid a long run has then still moved the checkpoint.
+const GROUP_SPAN: u64 = 10_000_000;
+
 /// The last digit of a length is a letter.
 const LETTERS: u64 = 26;
 
@@ -116,6 +120,7 @@ pub(crate) fn encode<'a>(
     let mut runs = runs.skip_while(|run| run.end <= from).peekable();
     let mut text = format!("{VERSION}{epoch} ");
     let mut group_start = text.len();
+    let mut group_from = from;
     let mut start = from;
     // The length of the text after the last run at which it can end, and the identity of that run.
     let mut ending = None;
@@ -124,7 +129,9 @@ pub(crate) fn encode<'a>(
         // An anchor on the first record shows an expiry before anything is passed over.
         let is_first = run.end == from + 1 && !run.is_settled;
         let continues = runs.peek().is_some_and(|next| next.is_settled == run.is_settled);
-        if continues && !is_first && !matches!(run.last, Identity::Anchor(_)) {
+        let is_full = text.len() >= group_start + GROUP || run.end - group_from >= GROUP_SPAN / limit as u64;
+        let ends_group = is_first || run.is_settled && is_full;
+        if continues && !(ends_group && run.last != Identity::Unknown) {
             continue;
         }
         let records = run.end - start;
@@ -140,11 +147,10 @@ pub(crate) fn encode<'a>(
             ending = Some((text.len(), run.last));
             cut = 0;
         }
-        if (is_first || run.is_settled && text.len() >= group_start + GROUP)
-            && let Some(anchor) = run.last.anchor()
-        {
+        if ends_group && let Some(anchor) = run.last.anchor() {
             _ = write!(text, ":{anchor:012x},");
             group_start = text.len();
+            group_from = run.end;
         }
     }
     let body = ending.and_then(|(length, last)| Some(format!("{}:{:012x} {cut}", &text[..length], last.anchor()?)));

@@ -32,6 +32,9 @@ const MAX_SPAN: u64 = 100_000;
 /// ranges. Merging walks all entries, so it waits until it removes about as many entries as it walks.
 const LOOSE: usize = 64;
 
+/// The most records of a range, except behind a set. Only the last record of a range can become an anchor (A17).
+const RANGE: u64 = 1_024;
+
 /// Identifies a delivered record within its shard. Tickets have the order of the first deliveries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ticket {
@@ -185,6 +188,8 @@ pub(crate) struct Tracker {
     read_until: Option<i64>,
     watermark: Option<Watermark>,
     unconfirmed: Option<Unconfirmed>,
+    /// No record was passed over from this position on. The span begins here, or a chunk of leftovers might never fill.
+    passed_until: u64,
     open: usize,
     nacked: usize,
     settled_entries: usize,
@@ -211,6 +216,7 @@ impl Tracker {
             read_until: None,
             watermark: None,
             unconfirmed: None,
+            passed_until: 0,
             open: 0,
             nacked: 0,
             settled_entries: 0,
@@ -312,8 +318,7 @@ impl Tracker {
         }
         let ticket = self.deliver(number, arrived_at, now);
         self.settle(ticket);
-        // The rejections on both sides of the record are no run (A13).
-        self.written(ticket);
+        self.passed_until = self.next;
     }
 
     /// Lets the watermark cover the records that were passed over.
@@ -664,7 +669,7 @@ impl Tracker {
 
     /// Whether one more record may be delivered under this bound of unsettled records.
     pub(crate) fn has_room(&self, max_in_flight: usize) -> bool {
-        let span = self.entries.front().map_or(0, |front| self.next - front.last);
+        let span = self.entries.front().map_or(0, |front| self.next - front.last.max(self.passed_until));
         self.open < max_in_flight && (span < MAX_SPAN || span < max_in_flight as u64 || !self.pins.is_empty())
     }
 
@@ -759,8 +764,9 @@ impl Tracker {
     fn merge(&mut self) {
         let mut merged: VecDeque<TrackedRecord> = VecDeque::with_capacity(self.open * 2 + 1);
         for entry in self.entries.drain(..) {
+            let can_grow = |range: &TrackedRecord| !(range.last + 1).is_multiple_of(RANGE) || !self.pins.is_empty();
             match merged.back_mut() {
-                Some(back) if back.is_settled() && entry.is_settled() => *back = entry,
+                Some(back) if back.is_settled() && entry.is_settled() && can_grow(back) => *back = entry,
                 _ => merged.push_back(entry),
             }
         }

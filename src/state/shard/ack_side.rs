@@ -6,11 +6,15 @@ use crate::{
     state::{
         progress::{
             ack_mark::Match,
+            assignment::Assignment,
             tracker::{Ticket, Tracker},
         },
         shard::{consumer_side::Permit, inner::Shard, lease_term::LeaseTerm, remembered_acks::RememberedAcks},
     },
-    status::warnings::{Cause, log_failure},
+    status::{
+        stall::OutageKind,
+        warnings::{Cause, log_failure},
+    },
     types::extended_sequence_number::ExtendedSequenceNumber,
 };
 
@@ -42,17 +46,34 @@ impl Shard {
     pub(crate) fn check_end_of_acks(&self, generation: u64) {
         let next = self.context.settings.remembers_acks().then(|| self.next_ticket(generation));
         if next.flatten().is_some_and(|next| self.is_leftover(next)) {
-            self.discard_acks(generation, "reading has ended before their last record");
+            self.discard_acks(generation, false, "reading has ended before their last record");
         }
     }
 
-    /// Discards the inherited mark. If records were passed over that no anchor confirms, the shard is read again.
+    /// Reads the shard again if it has nothing but failing records to probe with (B3). Only those that were passed over
+    /// can then tell poison from an outage.
+    pub(crate) fn leftover_failed(&self, generation: u64) {
+        let Some((failure, _)) = self.context.sink.failure(true) else { return };
+        let patience = match failure.outage {
+            Some(OutageKind::Inferred) => self.context.settings.outage_grace(),
+            // An ordered sink gives up one leftover in each grace period, and would stall for good at the tenth.
+            None if self.context.settings.pause_on_outage => 2 * self.context.settings.outage_grace(),
+            _ => return,
+        };
+        let has_more =
+            self.write(|inner| inner.assignment(generation) == Assignment::Active && self.takes_more(&inner.tracker));
+        if failure.lasted >= patience && !(has_more && failure.is_paused) {
+            self.discard_acks(generation, true, "all other records fail, so only these can show that the sink works");
+        }
+    }
+
+    /// Discards the inherited mark. The shard also `rewinds` if records were passed over that no anchor confirms.
     #[cold]
-    pub(crate) fn discard_acks(&self, generation: u64, cause: &'static str) {
+    pub(crate) fn discard_acks(&self, generation: u64, rewinds: bool, cause: &'static str) {
         let must_rewind = self.write_and_wake(|inner| {
-            inner.delivering(generation)?;
-            inner.term.as_mut()?.discard_acks(&inner.tracker);
-            Some(inner.tracker.has_unconfirmed())
+            let must_rewind = rewinds || inner.tracker.has_unconfirmed();
+            inner.delivering(generation)?.discard_acks(must_rewind);
+            Some(must_rewind)
         });
         let Some(must_rewind) = must_rewind else { return };
         if must_rewind {

@@ -134,12 +134,13 @@ impl LeaseTerm {
         true
     }
 
-    /// Forgets the inherited acks, and owes the row their removal. Nothing is delivered after an unconfirmed record.
-    pub(super) fn discard_acks(&mut self, tracker: &Tracker) {
+    /// Forgets the inherited acks, and owes the row their removal. If the shard `rewinds`, delivery stops at once.
+    pub(super) fn discard_acks(&mut self, rewinds: bool) {
         let Some(acks) = &mut self.acks else { return };
         **acks = RememberedAcks::default();
+        acks.is_void = rewinds;
         self.checkpointer.owe_marks();
-        if tracker.has_unconfirmed() {
+        if rewinds {
             self.leave(self.deadline);
         }
     }
@@ -223,7 +224,7 @@ impl LeaseTerm {
             self.checkpointer.owe_move(Move { from: self.order(self.next_ticket(tracker)), place: place.clone() });
         }
         if self.read(tracker) == 0 {
-            self.discard_acks(tracker);
+            self.discard_acks(false);
         }
         self.checkpointer.begin_at(place, self.read(tracker));
         self.progress.change(|progress| progress.has_begun = self.checkpointer.has_begun());

@@ -3,7 +3,7 @@
 use crate::{
     lease::QuietMark,
     state::progress::{
-        ack_mark::{AckMark, Basis, LAST_LIMIT, USUAL_LIMIT, encode},
+        ack_mark::{AckMark, Basis, Encoded, LAST_LIMIT, USUAL_LIMIT, encode},
         tracker::{Ticket, Tracker},
     },
 };
@@ -23,6 +23,8 @@ struct Snapshot {
 pub(super) struct RememberedAcks {
     /// Empty if there was no mark, or it was discarded.
     pub(super) inherited: AckMark,
+    /// The shard is about to be read again from its checkpoint, so no ack is listed.
+    pub(super) is_void: bool,
     sent: Snapshot,
     stored: Snapshot,
 }
@@ -44,12 +46,10 @@ impl RememberedAcks {
         let inherited = self.inherited.runs_from(tracker.end_before_sets()).iter().copied();
         let from = tracker.watermark().map_or(0, |mark| mark.upto);
         let limit = if is_last { LAST_LIMIT } else { USUAL_LIMIT };
-        let encoded = encode(basis, epoch, from, tracker.runs().chain(inherited), limit);
-        // What was passed over by a discarded mark has no anchor, and so is left out, but not for lack of room.
-        let is_refuted = tracker.has_unconfirmed() && self.inherited.end() == 0;
-        let cut = if is_refuted { 0 } else { encoded.cut };
+        let runs = tracker.runs().chain(inherited).filter(|_| !self.is_void);
+        let Encoded { mark, cut } = encode(basis, epoch, from, runs, limit);
         self.sent = Snapshot { settled: tracker.settled_before_sets(), cut, is_last };
-        encoded.mark.filter(|_| !is_refuted)
+        mark
     }
 
     /// Notes that the row holds the mark that was sent last.

@@ -116,7 +116,7 @@ impl Shard {
                     None
                 }
                 OpenCause::Reset => {
-                    term.discard_acks(&inner.tracker);
+                    term.discard_acks(false);
                     term.sink.moved_to(&checkpoint);
                     inner.seek = (!checkpoint.is_end()).then(|| term.move_to(checkpoint.clone(), generation));
                     inner.seek.clone()
