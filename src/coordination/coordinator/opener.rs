@@ -60,7 +60,7 @@ pub(super) struct Opener {
     opened: mpsc::UnboundedSender<Pages>,
     /// Takes without a response since the leases were read last, each with the acks that it inherits.
     unconfirmed: Vec<(Take, Option<QuietMark>)>,
-    /// The acks of the last such take of a shard, and the epoch that it left. The mark in that row seems to be outdated.
+    /// The acks of the last such take of a shard, and the epoch that it left, which outdates the row's mark.
     inherited: BTreeMap<ShardId, (u64, QuietMark)>,
 }
 

@@ -134,7 +134,7 @@ impl LeaseTerm {
         true
     }
 
-    /// Forgets the inherited acks, and owes the row their removal. If the shard `rewinds`, delivery stops at once.
+    /// Forgets the inherited acks, and owes the row their removal. If the shard `rewinds`, delivery stops.
     pub(super) fn discard_acks(&mut self, rewinds: bool) {
         let Some(acks) = &mut self.acks else { return };
         **acks = RememberedAcks::default();

@@ -17,11 +17,6 @@ impl Kinesis {
         lock(&self.state).retention = Some(retention);
     }
 
-    /// How many empty pages are left in the gaps of all shards.
-    pub(crate) fn empty_pages(&self) -> usize {
-        lock(&self.state).shards.values().map(|shard| shard.gap.len()).sum()
-    }
-
     /// Ends all gaps.
     pub(crate) fn end_gaps(&self) {
         lock(&self.state).shards.values_mut().for_each(|shard| shard.gap.clear());

@@ -6,6 +6,10 @@ use crate::{simulation::random::oracle::Counts, types::close_report::CloseReport
 /// The timeout of a call on Kinesis, in milliseconds.
 const LONGEST_CALL: u64 = 30_000;
 
+/// How long it can take to leave an iterator that leads nowhere, in milliseconds (R8): after the empty pages of a gap
+/// it gets a second minute, on a clock that may be a tenth slower.
+const DEAD_END: u64 = 145_000;
+
 impl Fleet {
     /// Ends all faults; workers stop giving records back. Returns how long it takes until all work is done.
     pub(super) fn recover(&mut self) -> u64 {
@@ -24,21 +28,15 @@ impl Fleet {
     pub(super) fn until_all_is_done(&mut self) -> u64 {
         let begun = self.clock.millis();
         let (mut missing, mut since) = (Vec::new(), begun);
-        let mut empty_pages = 0;
         loop {
             let left = lock(&self.oracle).missing();
             if left.is_empty() {
                 break;
             }
             if left != missing {
-                (missing, since) = (left, since.max(self.clock.millis()));
+                (missing, since) = (left, self.clock.millis());
             }
-            // A stretch of empty pages is progress, and makes an iterator that leads nowhere get a second minute (R8).
-            let pages = self.churn.kinesis.empty_pages();
-            if std::mem::replace(&mut empty_pages, pages) != pages {
-                since = self.clock.millis() + 60_000;
-            }
-            assert!(self.clock.millis() < since + STUCK_AFTER, "stuck: {missing:?}");
+            assert!(self.clock.millis() < since + STUCK_AFTER.max(DEAD_END), "stuck: {missing:?}");
             self.make_room();
             self.pass(500);
         }
