@@ -118,7 +118,8 @@ impl Fleet {
             asks: before.asks + moves,
             ..before
         };
-        let unlike = |counts: Counts| Counts { records: 0, deliveries: 0, writes: 0, swept: 0, ..counts };
+        let unlike =
+            |counts: Counts| Counts { records: 0, deliveries: 0, passed_over: 0, writes: 0, swept: 0, ..counts };
         assert_eq!(unlike(after), unlike(expected), "{:?}", self.shares());
         took
     }

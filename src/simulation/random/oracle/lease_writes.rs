@@ -32,8 +32,8 @@ impl Oracle {
         self.counts.hand_overs += usize::from(handed_over);
         (model.owner, model.wanted_by) = (Some(owner.to_owned()), None);
         (model.alive_at, model.ttl) = (now, ttl);
-        let acks = format!("acks/1 {} ", lease.epoch - 1);
-        let has_acks = lease.quiet.as_ref().is_some_and(|mark| mark.as_str().starts_with(&acks));
+        // After a take without a response, the mark is more than one epoch old.
+        let has_acks = lease.quiet.as_ref().is_some_and(|mark| mark.as_str().starts_with("acks/1 "));
         let epoch = Term {
             owner: owner.to_owned(),
             taken_at: now,
