@@ -371,6 +371,11 @@ impl Oracle {
             .collect()
     }
 
+    /// Whether any row has an owner, also at the end of its shard.
+    pub(crate) fn has_owner(&self) -> bool {
+        self.models.values().any(|model| model.owner.is_some())
+    }
+
     /// Adds an entry to the log.
     pub(crate) fn note(&mut self, what: &str) {
         self.log.push(format!("{what} at {} ms", self.clock.millis()));

@@ -6,9 +6,14 @@ use crate::{position::KinesisPosition, util::mutex::lock};
 impl Fleet {
     /// Starts one instance at the oldest record, whatever the checkpoints say.
     pub(super) fn start_over(&mut self) {
+        let has_dead_owner = lock(&self.oracle).has_owner();
         self.begin_replay();
         self.start("forced".to_owned(), usize::MAX, Some(KinesisPosition::horizon()));
         self.until("the instance has begun", |fleet| fleet.nodes[0].has_subscribed());
+        if has_dead_owner {
+            // The start waits for that lease to expire, and leaves the rows that newcomers take meanwhile (R6).
+            self.pass(2 * self.consumers.longest_ttl());
+        }
         self.finish_replay();
     }
 
