@@ -714,8 +714,8 @@ impl KinesisStream {
     }
 
     /// The longest time until the checkpoint of an acknowledged record is stored: 1 ms to 24 h, 1 s by default. After a
-    /// crash, records that were acknowledged within that time are redelivered, and those behind an unsettled one unless you
-    /// [`remember_acks`](Self::remember_acks). [`commit`](crate::Delivery::commit) does not wait for it.
+    /// crash, records that were acknowledged within that time are redelivered, and those behind an unsettled one
+    /// unless you [`remember_acks`](Self::remember_acks). [`commit`](crate::Delivery::commit) does not wait for it.
     ///
     /// A busy shard costs one write on the lease store in each interval: 60 a minute by default, and no renewals on
     /// top. An interval twice as long costs half as many writes. If it is longer than

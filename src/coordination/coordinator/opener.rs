@@ -60,6 +60,8 @@ pub(super) struct Opener {
     opened: mpsc::UnboundedSender<Pages>,
     /// Takes without a response since the leases were read last, each with the acks that it inherits.
     unconfirmed: Vec<(Take, Option<QuietMark>)>,
+    /// When the last steps began. No such take is younger than those.
+    unconfirmed_at: Instant,
     /// The acks of the last such take of a shard, and the epoch that it left, which outdates the row's mark.
     inherited: BTreeMap<ShardId, (u64, QuietMark)>,
 }
@@ -70,7 +72,14 @@ impl Opener {
         shards: Arc<Shards>,
         opened: mpsc::UnboundedSender<Pages>,
     ) -> Self {
-        Self { context, shards, opened, unconfirmed: Vec::new(), inherited: BTreeMap::new() }
+        Self {
+            context,
+            shards,
+            opened,
+            unconfirmed: Vec::new(),
+            unconfirmed_at: Instant::now(),
+            inherited: BTreeMap::new(),
+        }
     }
 
     /// Makes the steps. Those that have not begun when the subscription closes are left out.
@@ -81,6 +90,7 @@ impl Opener {
                 seen.and_then(|seen| self.inherited.get(&step.shard.id).filter(|(epoch, _)| *epoch == seen.epoch));
             step.acks = kept.map(|(_, acks)| acks.clone());
         }
+        self.unconfirmed_at = Instant::now();
         let this = &*self;
         let outcomes = stream::iter(steps).map(|step| async move {
             let outcome = if this.context.lifecycle.is_running() { Some(this.open(&step).await) } else { None };
@@ -260,7 +270,11 @@ impl Opener {
 
     /// Repeats each take without a response once, which shows who has the lease, and releases it.
     pub(super) async fn release_unconfirmed(&mut self) {
-        let unconfirmed = mem::take(&mut self.unconfirmed);
+        let mut unconfirmed = mem::take(&mut self.unconfirmed);
+        if self.unconfirmed_at.elapsed() > self.context.settings.lease_ttl {
+            // Another instance may have ended the shard and deleted its row since. A first take would bring that back.
+            unconfirmed.retain(|(take, _)| take.seen.is_some());
+        }
         let this = &*self;
         stream::iter(unconfirmed).for_each_concurrent(CALLS_AT_ONCE, |take| this.release(take)).await;
     }

@@ -74,7 +74,7 @@ pub(crate) struct LeaseTerm {
     pub(super) acks: Option<Box<RememberedAcks>>,
     /// When the stream was created.
     created: Option<i64>,
-    /// The row may hold acks, or marks for a sink. Each write replaces those, so they are gone once they no longer hold.
+    /// The row may hold acks, or marks for a sink. Each write replaces those, so none outlives its cause.
     had_marks: bool,
     saved_at: Instant,
     commits: WriteRate,
