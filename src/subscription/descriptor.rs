@@ -734,7 +734,9 @@ impl KinesisStream {
     /// - if they do not fit into the lease row: behind about 900 gaps of unsettled records, or 90 after a crash;
     /// - behind the first record of an open [`AckSet`](crate::AckSet) or fold;
     /// - after a seek, a reset, an expiry, a change of [`deaggregate`](Self::deaggregate), or an owner without this
-    ///   setting.
+    ///   setting;
+    /// - if a [`stop_at`](Self::stop_at) lies among them, or if all other records fail for minutes under
+    ///   [`pause_on_outage`](Self::pause_on_outage).
     ///
     /// Leave it off if you rely on one unsettled delivery to make the later ones come again: every ack is final, also
     /// that of a cancelled future under [`ack_on_drop`](Self::ack_on_drop). The setting has no effect under

@@ -60,9 +60,9 @@ pub(super) struct Opener {
     opened: mpsc::UnboundedSender<Pages>,
     /// Takes without a response since the leases were read last, each with the acks that it inherits.
     unconfirmed: Vec<(Take, Option<QuietMark>)>,
-    /// When the last steps began. No such take is younger than those.
+    /// When `open_all` was last called, which has sent the newest unconfirmed takes.
     unconfirmed_at: Instant,
-    /// The acks of the last such take of a shard, and the epoch that it left, which outdates the row's mark.
+    /// By shard, the epoch that an applied take without a response has left, and the acks that it has inherited.
     inherited: BTreeMap<ShardId, (u64, QuietMark)>,
 }
 

@@ -41,7 +41,7 @@ pub(super) struct Streak {
     /// How many of these have panicked, and when they became too many.
     panics: u64,
     broken_at: Option<Instant>,
-    /// How many of those are leftovers. They pause delivery, but must not end the process at each start.
+    /// How many of the `panics` are of leftovers (A17), which pause delivery but must not end the process.
     pub(super) leftover_panics: u64,
     /// The last failure.
     failed_at: Instant,

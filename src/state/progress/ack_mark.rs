@@ -39,13 +39,13 @@ const LETTERS: u64 = 26;
 
 /// What a writer knows of the last record of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Identity<'a> {
+pub(crate) enum LastRecord<'a> {
     Unknown,
     Number(&'a ExtendedSequenceNumber),
     Anchor(u64),
 }
 
-impl Identity<'_> {
+impl LastRecord<'_> {
     fn anchor(self) -> Option<u64> {
         match self {
             Self::Unknown => None,
@@ -60,18 +60,18 @@ impl Identity<'_> {
 pub(crate) struct Run<'a> {
     pub(crate) end: u64,
     pub(crate) is_settled: bool,
-    pub(crate) last: Identity<'a>,
+    pub(crate) last: LastRecord<'a>,
 }
 
 /// What the counts of a mark depend on. The checksum covers it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Basis<'a> {
+pub(crate) struct MarkBasis<'a> {
     pub(crate) shard: &'a ShardId,
     pub(crate) checkpoint: &'a Checkpoint,
     pub(crate) aggregates: Aggregates,
 }
 
-impl Basis<'_> {
+impl MarkBasis<'_> {
     /// Appends the checksum.
     fn seal(&self, body: &str) -> String {
         let unit = match self.aggregates {
@@ -111,7 +111,7 @@ pub(crate) struct Encoded {
 
 /// The mark of at most `limit` bytes for these runs. The checkpoint covers every record below the offset `from`.
 pub(crate) fn encode<'a>(
-    basis: Basis<'_>,
+    basis: MarkBasis<'_>,
     epoch: u64,
     from: u64,
     runs: impl Iterator<Item = Run<'a>>,
@@ -131,7 +131,7 @@ pub(crate) fn encode<'a>(
         let continues = runs.peek().is_some_and(|next| next.is_settled == run.is_settled);
         let is_full = text.len() >= group_start + GROUP || run.end - group_from >= GROUP_SPAN / limit as u64;
         let ends_group = is_first || run.is_settled && is_full;
-        if continues && !(ends_group && run.last != Identity::Unknown) {
+        if continues && !(ends_group && run.last != LastRecord::Unknown) {
             continue;
         }
         let records = run.end - start;
@@ -143,7 +143,7 @@ pub(crate) fn encode<'a>(
             continue;
         }
         push_run(&mut text, records, run.is_settled);
-        if run.is_settled && run.last != Identity::Unknown && text.len() + TRAILER <= limit {
+        if run.is_settled && run.last != LastRecord::Unknown && text.len() + TRAILER <= limit {
             ending = Some((text.len(), run.last));
             cut = 0;
         }
@@ -197,7 +197,7 @@ pub(crate) struct AckMark {
 
 impl AckMark {
     /// None if the text is malformed, or was written on another basis.
-    pub(crate) fn decode(text: &str, basis: Basis<'_>) -> Option<Self> {
+    pub(crate) fn decode(text: &str, basis: MarkBasis<'_>) -> Option<Self> {
         let (body, _) = text.rsplit_once(' ')?;
         if text.len() > LAST_LIMIT || basis.seal(body) != text {
             return None;
@@ -208,12 +208,12 @@ impl AckMark {
             let (runs, anchor) = group.split_once(':').filter(|(runs, _)| !runs.is_empty())?;
             for run in runs.split_inclusive(|digit: char| !digit.is_ascii_digit()) {
                 let (records, is_settled) = parse_run(run)?;
-                mark.runs.push(Run { end: mark.end().checked_add(records)?, is_settled, last: Identity::Unknown });
+                mark.runs.push(Run { end: mark.end().checked_add(records)?, is_settled, last: LastRecord::Unknown });
                 if is_settled {
                     mark.settled += records;
                 }
             }
-            mark.runs.last_mut()?.last = Identity::Anchor(u64::from_str_radix(anchor, 16).ok()?);
+            mark.runs.last_mut()?.last = LastRecord::Anchor(u64::from_str_radix(anchor, 16).ok()?);
         }
         Some(mark)
     }
@@ -232,8 +232,8 @@ impl AckMark {
     /// Compares the mark with the record that was read at this offset, which is below its [`end`](Self::end).
     pub(crate) fn compare(&self, offset: u64, number: &ExtendedSequenceNumber) -> Match {
         let Some(run) = self.runs_from(offset).first() else { return Match::Mismatch };
-        let is_anchor = offset + 1 == run.end && run.last != Identity::Unknown;
-        if is_anchor && run.last.anchor() != Identity::Number(number).anchor() {
+        let is_anchor = offset + 1 == run.end && run.last != LastRecord::Unknown;
+        if is_anchor && run.last.anchor() != LastRecord::Number(number).anchor() {
             return Match::Mismatch;
         }
         Match::Listed { is_settled: run.is_settled, is_anchor }

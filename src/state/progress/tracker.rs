@@ -18,7 +18,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     state::progress::{
-        ack_mark::{Identity, Run},
+        ack_mark::{LastRecord, Run},
         stage::{SinkId, Stage},
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
@@ -349,7 +349,7 @@ impl Tracker {
         let later = entries.map(|entry| (entry.last + 1, entry.is_settled(), &entry.number));
         front.chain(later).map(|(end, is_settled, number)| {
             let is_confirmed = self.unconfirmed.as_ref().is_none_or(|first| end <= first.offset);
-            Run { end, is_settled, last: if is_confirmed { Identity::Number(number) } else { Identity::Unknown } }
+            Run { end, is_settled, last: if is_confirmed { LastRecord::Number(number) } else { LastRecord::Unknown } }
         })
     }
 

@@ -22,7 +22,7 @@ use crate::{
     },
     state::{
         progress::{
-            ack_mark::{self, AckMark, Basis},
+            ack_mark::{self, AckMark, MarkBasis},
             assignment::Assignment,
             tracker::{Ticket, Tracker},
         },
@@ -125,7 +125,7 @@ impl LeaseTerm {
     /// Takes over the acks of the last owner, and owes them to the row under the new epoch. False if they are invalid.
     pub(super) fn inherit(&mut self, mark: &QuietMark, row: &Lease, settings: &Settings) -> bool {
         let (Some(acks), Some(checkpoint)) = (&mut self.acks, &row.checkpoint) else { return true };
-        let basis = Basis { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
+        let basis = MarkBasis { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
         let Some(inherited) = AckMark::decode(mark.as_str(), basis) else { return false };
         acks.inherited = inherited;
         self.had_marks = true;
@@ -475,7 +475,7 @@ impl LeaseTerm {
     ) -> Option<QuietMark> {
         let StoreOp::Save(checkpoint, upto) = store_op else { return None };
         let is_last = self.is_due_to_leave(tracker, now);
-        let basis = Basis { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
+        let basis = MarkBasis { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
         let mark = self.acks.as_mut()?.send(basis, self.held.epoch, tracker, is_last)?;
         self.had_marks = true;
         self.checkpointer.resumes_at(*upto).then_some(mark)

@@ -3,7 +3,7 @@
 use crate::{
     lease::QuietMark,
     state::progress::{
-        ack_mark::{AckMark, Basis, Encoded, LAST_LIMIT, USUAL_LIMIT, encode},
+        ack_mark::{AckMark, Encoded, LAST_LIMIT, MarkBasis, USUAL_LIMIT, encode},
         tracker::{Ticket, Tracker},
     },
 };
@@ -42,7 +42,13 @@ impl RememberedAcks {
     }
 
     /// The mark for a write whose checkpoint is at the watermark.
-    pub(super) fn send(&mut self, basis: Basis<'_>, epoch: u64, tracker: &Tracker, is_last: bool) -> Option<QuietMark> {
+    pub(super) fn send(
+        &mut self,
+        basis: MarkBasis<'_>,
+        epoch: u64,
+        tracker: &Tracker,
+        is_last: bool,
+    ) -> Option<QuietMark> {
         let inherited = self.inherited.runs_from(tracker.end_before_sets()).iter().copied();
         let from = tracker.watermark().map_or(0, |mark| mark.upto);
         let limit = if is_last { LAST_LIMIT } else { USUAL_LIMIT };

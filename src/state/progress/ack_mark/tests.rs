@@ -11,8 +11,8 @@ const FIXTURE: &str = "acks/1 7 b:1216a1bca436,3VcB:05c7ac946880 0 6e4f214be616"
 static SHARD: LazyLock<ShardId> = LazyLock::new(|| "shardId-000000000000".into());
 static CHECKPOINT: LazyLock<Checkpoint> = LazyLock::new(|| Checkpoint::After("4959".into()));
 
-fn basis() -> Basis<'static> {
-    Basis { shard: &SHARD, checkpoint: &CHECKPOINT, aggregates: Aggregates::Report }
+fn basis() -> MarkBasis<'static> {
+    MarkBasis { shard: &SHARD, checkpoint: &CHECKPOINT, aggregates: Aggregates::Report }
 }
 
 fn number(offset: u64) -> ExtendedSequenceNumber {
@@ -21,7 +21,7 @@ fn number(offset: u64) -> ExtendedSequenceNumber {
 
 fn encoded(settled: &[bool], limit: usize) -> Encoded {
     let numbers: Vec<_> = (0..settled.len() as u64).map(number).collect();
-    let run = |at: usize| Run { end: at as u64 + 1, is_settled: settled[at], last: Identity::Number(&numbers[at]) };
+    let run = |at: usize| Run { end: at as u64 + 1, is_settled: settled[at], last: LastRecord::Number(&numbers[at]) };
     encode(basis(), 7, 0, (0..settled.len()).map(run), limit)
 }
 
@@ -90,9 +90,9 @@ fn a_text_that_is_truncated_or_changed_or_has_another_basis_is_not_read() {
         }
     }
     let others = [
-        Basis { shard: &"shardId-000000000001".into(), ..basis() },
-        Basis { checkpoint: &Checkpoint::At("4959".into()), ..basis() },
-        Basis { aggregates: Aggregates::Deliver, ..basis() },
+        MarkBasis { shard: &"shardId-000000000001".into(), ..basis() },
+        MarkBasis { checkpoint: &Checkpoint::At("4959".into()), ..basis() },
+        MarkBasis { aggregates: Aggregates::Deliver, ..basis() },
     ];
     assert!(others.iter().all(|other| AckMark::decode(FIXTURE, *other).is_none()));
     let overflows = ["999999999999999999B:1", "700000000000000000B700000000000000000B:1"];
