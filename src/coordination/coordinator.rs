@@ -53,6 +53,7 @@ mod opener;
 mod requests;
 mod seek;
 mod trial;
+mod unconfirmed_takes;
 
 /// How many calls on the lease store, or for first iterators, are in flight at once. The service limits both per shard
 /// or table, and this number reaches no limit per account.
@@ -223,7 +224,7 @@ impl Coordinator {
             }
             Action::Seen(ready) => {
                 // The rows show what became of earlier takes, and this pass makes those again that are still needed.
-                self.opener.forget_unconfirmed(ready.iter().filter_map(|(_, row)| row.as_ref()));
+                self.opener.unconfirmed.resolve(ready.iter().filter_map(|(_, row)| row.as_ref()));
                 let ids: BTreeSet<_> = ready.iter().map(|(listed, _)| &listed.id).collect();
                 self.shards.all().iter().filter(|shard| !ids.contains(&shard.id)).for_each(|shard| shard.not_ready());
                 for (listed, row) in ready {

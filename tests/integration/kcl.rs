@@ -24,6 +24,7 @@ use self::{
     site::{Site, text},
     worker::{Event, Kcl, Worker},
 };
+use crate::wire::records;
 
 /// The timeout of every wait. On an empty table, the KCL waits for up to 30 s before it begins.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -56,6 +57,7 @@ with_each_version! {
     both_at_once: kcl_3_and_this_library_at_once, kcl_2_and_this_library_at_once;
     aggregates_across_keys: kcl_3_reads_aggregates_across_keys, kcl_2_reads_aggregates_across_keys;
     by_fan_out: kcl_3_reads_by_fan_out, kcl_2_reads_by_fan_out;
+    between_remembered_acks: kcl_3_invalidates_remembered_acks, kcl_2_invalidates_remembered_acks;
 }
 
 // S4, R12, H1, H3: in the middle of an aggregated record, across a split and a merge, and after the end of a shard.
@@ -125,6 +127,32 @@ async fn to_the_kcl_and_back(kcl: Kcl) {
     site.take_over_from(worker).await;
     site.put(3).await;
     site.handle(site.progress.open()).await;
+}
+
+// A17: the KCL writes older records again, with and without moving the checkpoint.
+async fn between_remembered_acks(kcl: Kcl) {
+    for (checkpoint_every, first) in [("1", 4), ("100", 2)] {
+        let mut site = Site::new("acks", 1).await;
+        site.put(10).await;
+        let subscribe = || site.subscribe(|stream| stream.initial_position(KinesisPosition::horizon()).remember_acks());
+        let mut before = subscribe().await;
+        for delivery in records(&mut before, 10).await {
+            if !["r2", "r6"].contains(&text(&delivery).as_str()) {
+                delivery.ack();
+            }
+        }
+        before.close().await;
+
+        let options = [HORIZON, ("--stop-after", "2"), ("--checkpoint-every", checkpoint_every)];
+        let mut worker = Worker::start(kcl, &site, &options);
+        worker.handled(2).await;
+        worker.stop().await;
+
+        let mut after = subscribe().await;
+        let expected: Vec<_> = (first..10).map(|number| format!("r{number}")).collect();
+        assert_eq!(records(&mut after, expected.len()).await.iter().map(text).collect::<Vec<_>>(), expected);
+        after.close().await;
+    }
 }
 
 // S4, R5: rows at LATEST and at AT_TIMESTAMP. The KCL writes down no time, so the user gives it.

@@ -12,11 +12,7 @@
 //! all would stand idle for its time to live. The second take is either applied, or refused with the row that shows the
 //! first one. The instance releases the lease in both cases, and a write that is still on its way arrives too late.
 
-use std::{
-    collections::BTreeMap,
-    mem,
-    sync::{Arc, atomic::Ordering},
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use futures::{StreamExt, stream};
 use tokio::{
@@ -25,7 +21,10 @@ use tokio::{
     time::{Duration, Instant, sleep, timeout, timeout_at},
 };
 
-use super::CALLS_AT_ONCE;
+use super::{
+    CALLS_AT_ONCE,
+    unconfirmed_takes::{SentTake, UnconfirmedTakes, was_left_by},
+};
 use crate::{
     coordination::planner::{Purpose, ReaderPlan, Step, StepOutcome},
     error::{
@@ -33,7 +32,7 @@ use crate::{
         service::{Action, FailureKind, ServiceFailure, StoreError},
         work::Work,
     },
-    lease::{Lease, QuietMark, Seen, Take, Write},
+    lease::{Take, Write},
     position::{Checkpoint, Origin, start::tip_at},
     reading::{
         feed::SILENT,
@@ -45,7 +44,6 @@ use crate::{
         context::SubscriptionContext,
         shard::{Exit, OpenCause, OpenedGeneration, Shard, ShardOpening, Shards},
     },
-    types::id::ShardId,
     util::clock::BothClocks,
 };
 
@@ -58,12 +56,7 @@ pub(super) struct Opener {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     opened: mpsc::UnboundedSender<Pages>,
-    /// Takes without a response since the leases were read last, each with the acks that it inherits.
-    unconfirmed: Vec<(Take, Option<QuietMark>)>,
-    /// When `open_all` was last called, which has sent the newest unconfirmed takes.
-    unconfirmed_at: Instant,
-    /// By shard, the epoch that an applied take without a response has left, and the acks that it has inherited.
-    inherited: BTreeMap<ShardId, (u64, QuietMark)>,
+    pub(super) unconfirmed: UnconfirmedTakes,
 }
 
 impl Opener {
@@ -72,35 +65,27 @@ impl Opener {
         shards: Arc<Shards>,
         opened: mpsc::UnboundedSender<Pages>,
     ) -> Self {
-        Self {
-            context,
-            shards,
-            opened,
-            unconfirmed: Vec::new(),
-            unconfirmed_at: Instant::now(),
-            inherited: BTreeMap::new(),
-        }
+        Self { context, shards, opened, unconfirmed: UnconfirmedTakes::default() }
     }
 
     /// Makes the steps. Those that have not begun when the subscription closes are left out.
     pub(super) async fn open_all(&mut self, mut steps: Vec<Step>) -> Vec<(Step, StepOutcome)> {
         for step in steps.iter_mut().filter(|step| step.purpose == Purpose::Resume && step.acks.is_none()) {
-            let seen = step.take.as_ref().and_then(|take| take.seen);
-            let kept =
-                seen.and_then(|seen| self.inherited.get(&step.shard.id).filter(|(epoch, _)| *epoch == seen.epoch));
-            step.acks = kept.map(|(_, acks)| acks.clone());
+            step.acks = step.take.as_ref().and_then(|take| self.unconfirmed.acks_for(take));
         }
-        self.unconfirmed_at = Instant::now();
         let this = &*self;
         let outcomes = stream::iter(steps).map(|step| async move {
+            let sent_at = Instant::now();
             let outcome = if this.context.lifecycle.is_running() { Some(this.open(&step).await) } else { None };
-            outcome.map(|outcome| (step, outcome))
+            outcome.map(|outcome| (step, outcome, sent_at))
         });
         let outcomes: Vec<_> = outcomes.buffer_unordered(CALLS_AT_ONCE).collect().await;
-        let outcomes: Vec<_> = outcomes.into_iter().flatten().collect();
-        let unconfirmed = outcomes.iter().filter(|(_, outcome)| matches!(outcome, StepOutcome::Unconfirmed(_)));
-        self.unconfirmed.extend(unconfirmed.filter_map(|(step, _)| Some((step.take.clone()?, step.acks.clone()))));
-        outcomes
+        for (step, outcome, sent_at) in outcomes.iter().flatten() {
+            if let (Some(take), StepOutcome::Unconfirmed(_)) = (&step.take, outcome) {
+                self.unconfirmed.push(SentTake { take: take.clone(), acks: step.acks.clone(), sent_at: *sent_at });
+            }
+        }
+        outcomes.into_iter().flatten().map(|(step, outcome, _)| (step, outcome)).collect()
     }
 
     async fn open(&self, step: &Step) -> StepOutcome {
@@ -257,29 +242,14 @@ impl Opener {
         StepOutcome::Done
     }
 
-    /// Forgets the takes without a response, but keeps the acks of those that these rows show to be applied.
-    pub(super) fn forget_unconfirmed<'a>(&mut self, rows: impl Iterator<Item = &'a Lease>) {
-        for row in rows {
-            let applied = self.unconfirmed.iter().find(|(take, _)| take.key == row.key && was_left_by(take, row));
-            if let Some((_, Some(acks))) = applied {
-                self.inherited.insert(row.key.shard.clone(), (row.epoch, acks.clone()));
-            }
-        }
-        self.unconfirmed.clear();
-    }
-
     /// Repeats each take without a response once, which shows who has the lease, and releases it.
     pub(super) async fn release_unconfirmed(&mut self) {
-        let mut unconfirmed = mem::take(&mut self.unconfirmed);
-        if self.unconfirmed_at.elapsed() > self.context.settings.lease_ttl {
-            // Another instance may have ended the shard and deleted its row since. A first take would bring that back.
-            unconfirmed.retain(|(take, _)| take.seen.is_some());
-        }
+        let unconfirmed = self.unconfirmed.drain(Instant::now(), self.context.settings.lease_ttl);
         let this = &*self;
         stream::iter(unconfirmed).for_each_concurrent(CALLS_AT_ONCE, |take| this.release(take)).await;
     }
 
-    async fn release(&self, (take, acks): (Take, Option<QuietMark>)) {
+    async fn release(&self, SentTake { take, acks, .. }: SentTake) {
         let sent = BothClocks::now();
         let lease = match self.context.answer("take", self.context.store.take(&take)).await {
             Ok(Write::Applied(lease)) => lease,
@@ -296,15 +266,4 @@ impl Opener {
         shard.begin(&lease, acks.as_ref(), sent.with_suspension());
         shard.leave(Exit::Drain { until: Instant::now() });
     }
-}
-
-/// Whether the row is as this take leaves it, apart from a request of another instance. One with further writes may be
-/// renewed by another process with the same owner id (E4). Before that process's first write, the row cannot tell the
-/// two takes apart.
-fn was_left_by(take: &Take, row: &Lease) -> bool {
-    let before = take.seen.unwrap_or(Seen::new(0, 0));
-    let writes = 1 + u64::from(row.wanted_by.is_some());
-    row.owner.as_ref() == Some(&take.owner)
-        && take.epoch_before(before.epoch).checked_add(1) == Some(row.epoch)
-        && before.counter.checked_add(writes) == Some(row.counter)
 }

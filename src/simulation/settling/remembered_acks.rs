@@ -6,8 +6,8 @@ use futures::TryStreamExt;
 use tokio::time::sleep;
 
 use crate::{
-    AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisPosition, KinesisStream, Lease,
-    MemoryLeaseStore, SinkClaim, StoreError, Subscription,
+    AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, Held, KinesisPosition, KinesisStream,
+    Lease, MemoryLeaseStore, Renewal, SinkClaim, StoreError, Subscription,
     simulation::model::{
         harness::{CapturedLogs, Harness, error, horizon, millis, name, names, next, range, seconds, take, within},
         kinesis::OnTrimmed,
@@ -148,6 +148,18 @@ async fn a_replay_from_the_same_checkpoint_gets_every_record() {
             assert_eq!(names(&within(&mut subscription, seconds(5)).await), range("a", 2..10));
         }
     }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn a_reset_to_the_same_checkpoint_gets_every_record() {
+    let harness = with_two_gaps().await;
+    harness.steal("a", "tool").await;
+    let row = harness.row("a").await.unwrap();
+    let held = Held::new(row.key, "tool", row.epoch);
+    harness.table().renew_with(&held, &Renewal::moving_to(&held, row.checkpoint.unwrap())).await.unwrap();
+    harness.table().release(&held).await.unwrap();
+    assert_eq!(rest(&harness, remembering()).await, range("a", 2..10));
 }
 
 // A17

@@ -97,7 +97,7 @@ pub(crate) fn is_in(row: &Lease) -> bool {
 /// have written the older records of a key again. The KCL takes a row without raising its epoch.
 pub(crate) fn of_last_owner(row: &Lease) -> Option<QuietMark> {
     let (epoch, _) = row.quiet.as_ref()?.as_str().strip_prefix(VERSION)?.split_once(' ')?;
-    row.quiet.clone().filter(|_| epoch.parse() == Ok(row.epoch) && !row.is_foreign)
+    if epoch.parse() == Ok(row.epoch) && !row.is_foreign { row.quiet.clone() } else { None }
 }
 
 /// The result of [`encode`].

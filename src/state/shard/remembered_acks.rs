@@ -52,8 +52,9 @@ impl RememberedAcks {
         let inherited = self.inherited.runs_from(tracker.end_before_sets()).iter().copied();
         let from = tracker.watermark().map_or(0, |mark| mark.upto);
         let limit = if is_last { LAST_LIMIT } else { USUAL_LIMIT };
-        let runs = tracker.runs().chain(inherited).filter(|_| !self.is_void);
-        let Encoded { mark, cut } = encode(basis, epoch, from, runs, limit);
+        let runs = tracker.runs().chain(inherited);
+        let Encoded { mark, cut } =
+            if self.is_void { Encoded::default() } else { encode(basis, epoch, from, runs, limit) };
         self.sent = Snapshot { settled: tracker.settled_before_sets(), cut, is_last };
         mark
     }

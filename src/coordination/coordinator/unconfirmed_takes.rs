@@ -1,0 +1,117 @@
+//! Takes without a response: which of them a close repeats (L9), and which acks they have inherited (A17). Pure.
+
+use std::collections::BTreeMap;
+
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    lease::{Lease, QuietMark, Seen, Take},
+    types::id::ShardId,
+};
+
+/// A take, with the acks of the last owner.
+pub(super) struct SentTake {
+    pub(super) take: Take,
+    pub(super) acks: Option<QuietMark>,
+    pub(super) sent_at: Instant,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct UnconfirmedTakes {
+    /// The takes since the leases were read last.
+    sent: Vec<SentTake>,
+    /// The epoch that an applied take has left, and its acks. The mark in the row is invalid under that epoch.
+    inherited: BTreeMap<ShardId, (u64, QuietMark)>,
+}
+
+impl UnconfirmedTakes {
+    pub(super) fn push(&mut self, take: SentTake) {
+        self.sent.push(take);
+    }
+
+    /// Forgets the takes, but keeps the acks of those that these rows show to be applied, until the next owner comes.
+    pub(super) fn resolve<'a>(&mut self, rows: impl Iterator<Item = &'a Lease>) {
+        for row in rows {
+            let shard = &row.key.shard;
+            let applied = self.sent.iter().find(|sent| sent.take.key == row.key && was_left_by(&sent.take, row));
+            if let Some(acks) = applied.and_then(|sent| sent.acks.clone()) {
+                self.inherited.insert(shard.clone(), (row.epoch, acks));
+            } else if self.inherited.get(shard).is_some_and(|(epoch, _)| row.is_foreign || row.epoch > *epoch) {
+                self.inherited.remove(shard);
+            }
+        }
+        self.sent.clear();
+    }
+
+    /// The acks for a take that directly follows an applied one.
+    pub(super) fn acks_for(&self, take: &Take) -> Option<QuietMark> {
+        let (epoch, acks) = self.inherited.get(&take.key.shard)?;
+        (*epoch == take.seen?.epoch).then(|| acks.clone())
+    }
+
+    /// The takes that a close repeats. An expired take of a missing row is left out: another instance may have ended
+    /// the shard and deleted its row since, and the take would create it again.
+    pub(super) fn drain(&mut self, now: Instant, lease_ttl: Duration) -> Vec<SentTake> {
+        self.sent.drain(..).filter(|sent| sent.take.seen.is_some() || now - sent.sent_at <= lease_ttl).collect()
+    }
+}
+
+/// Whether the row is as this take leaves it, apart from a request of another instance. One with further writes may be
+/// renewed by another process with the same owner id (E4). Before that process's first write, the row cannot tell the
+/// two takes apart.
+pub(super) fn was_left_by(take: &Take, row: &Lease) -> bool {
+    let before = take.seen.unwrap_or(Seen::new(0, 0));
+    let writes = 1 + u64::from(row.wanted_by.is_some());
+    row.owner.as_ref() == Some(&take.owner)
+        && take.epoch_before(before.epoch).checked_add(1) == Some(row.epoch)
+        && before.counter.checked_add(writes) == Some(row.counter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lease::LeaseKey;
+
+    fn take(shard: &str, seen: Option<Seen>) -> Take {
+        Take::new(LeaseKey::new("c", "s", shard), "me").with_seen(seen)
+    }
+
+    fn row(owner: &str, epoch: u64) -> Lease {
+        let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(epoch, epoch));
+        Lease { owner: Some(owner.into()), is_foreign: owner == "kcl", ..row }
+    }
+
+    // A17
+    #[test]
+    fn an_applied_take_keeps_its_acks_until_the_next_owner() {
+        for (rows, keeps) in [
+            (vec![row("me", 2)], true),
+            (vec![row("me", 2), row("old", 1), row("me", 2)], true),
+            (vec![row("other", 2)], false),
+            (vec![row("me", 2), row("other", 3)], false),
+            (vec![row("me", 2), row("kcl", 2)], false),
+        ] {
+            let mut takes = UnconfirmedTakes::default();
+            let first = take("a", Some(row("old", 1).seen()));
+            takes.push(SentTake { take: first, acks: Some("acks".into()), sent_at: Instant::now() });
+            for read in rows.chunks(1) {
+                takes.resolve(read.iter());
+            }
+            assert_eq!(takes.acks_for(&take("a", rows.last().map(Lease::seen))).is_some(), keeps, "{rows:?}");
+            assert_eq!(takes.inherited.len(), usize::from(keeps), "{rows:?}");
+        }
+    }
+
+    // L9
+    #[test]
+    fn a_close_repeats_every_take_except_an_expired_one_of_a_missing_row() {
+        let start = Instant::now();
+        let mut takes = UnconfirmedTakes::default();
+        for (shard, seen, second) in [("a", None, 0), ("b", Some(Seen::new(1, 1)), 0), ("c", None, 10)] {
+            takes.push(SentTake { take: take(shard, seen), acks: None, sent_at: start + Duration::from_secs(second) });
+        }
+        let repeated = takes.drain(start + Duration::from_secs(20), Duration::from_secs(15));
+        assert_eq!(repeated.iter().map(|sent| sent.take.key.shard.as_str()).collect::<Vec<_>>(), ["b", "c"]);
+    }
+}
