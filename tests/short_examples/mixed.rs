@@ -1,13 +1,14 @@
-//! The example `postgres` beside that of the last release. `.ci/run mixed` builds that one, and runs this test.
+//! Today's programs beside examples of the last release. `.ci/run mixed` builds those, and runs these tests.
 
 use std::{collections::VecDeque, env};
 
-use kinesis_stream_testing::Emulator;
+use kinesis_stream::{DynamoDbLeaseStore, prelude::*};
+use kinesis_stream_testing::{DynamoDb, Emulator};
 use rustix::process::Signal;
 use serde_json::json;
-use tokio::time::{Duration, sleep};
+use tokio::time::{Duration, sleep, timeout};
 
-use crate::process::{Folder, eventually, stop};
+use crate::process::{Folder, ended, eventually, stop};
 
 const OLD: &str = "released-postgres";
 const NEW: &str = "postgres";
@@ -55,4 +56,52 @@ async fn a_rolling_deploy_and_its_rollback_keep_each_row_once() {
         assert!(stop(example, term).await.success());
     }
     assert_eq!(rows().await, ids.collect::<Vec<_>>());
+}
+
+// A17
+#[tokio::test]
+#[ignore = "needs the worker of the last release"]
+async fn the_last_release_and_a_reset_invalidate_remembered_acks() {
+    for (between, expected) in [("nobody", "13"), ("the last release", "12345"), ("a reset", "12345")] {
+        let kinesis = Emulator::start();
+        kinesis.create_stream("orders", 1).await;
+        kinesis.put_all("orders", (0..6).map(|id| (id.to_string(), id.to_string()))).await;
+        let table = DynamoDb::start();
+        table.create_table("leases", "leaseKey").await;
+        let leases = DynamoDbLeaseStore::new("leases").unwrap().endpoint(table.endpoint()).test_credentials();
+        let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().lease_store(leases);
+        let broker = broker.consumer("worker").connect().await.unwrap();
+        let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).remember_acks();
+
+        let mut before = broker.subscribe(orders.clone()).await.unwrap();
+        let all: Vec<Delivery> = before.by_ref().take(6).try_collect().await.unwrap();
+        let checkpoint = format!("after {}:{}", all[0].shard(), all[0].sequence_number());
+        all.into_iter().filter(|order| !matches!(order.payload()[0], b'1' | b'3')).for_each(Delivery::ack);
+        before.close().await;
+
+        // Neither program changes the checkpoint.
+        let folder = Folder::new();
+        let start = |program, arguments: &[&str]| {
+            let mut command = folder.command(program, &kinesis);
+            command.args(arguments).args(["--stream", "orders", "--table", "leases", "--consumer", "worker"]);
+            command.args(["--endpoint", &kinesis.endpoint(), "--dynamodb-endpoint", &table.endpoint()]);
+            command.spawn().unwrap()
+        };
+        if between == "the last release" {
+            let worker = start("released-worker", &["--journal", "--fail-on", "1"]);
+            folder.line("released-worker.out", "done").await;
+            stop(worker, Signal::TERM).await;
+        } else if between == "a reset" {
+            assert!(ended(start("../kinesis-stream", &["reset", "--apply", "--to", &checkpoint])).await.success());
+        }
+
+        let after = broker.subscribe(orders.stop_at_tip()).await.unwrap();
+        let ids = after.map_ok(|order| {
+            let id = char::from(order.payload()[0]);
+            order.ack();
+            id
+        });
+        let ids: String = timeout(Duration::from_mins(1), ids.try_collect()).await.unwrap().unwrap();
+        assert_eq!(ids, expected, "{between}");
+    }
 }
