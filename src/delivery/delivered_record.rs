@@ -332,6 +332,12 @@ impl DeliveredRecord {
             return is_in_doubt.then_some(pause);
         }
         let is_leftover = shard.is_leftover(*ticket);
+        // In order, a failing record blocks those that could close the breaker. So the breaker must not count leftovers
+        // back to back, nor a second time after a later rewind.
+        if is_leftover && place == RetryPlace::HolderInOrder && settings.pause_on_outage && nack != Nack::Unavailable {
+            shard.discard_acks(ticket.generation(), true, "an ordered sink needs them to tell poison from an outage");
+            return Some(pause);
+        }
         let is_last = !decided.is_retry();
         let mut attempt =
             FailedAttempt { function, symptom, records: 1, is_leftover, of_sibling: None, is_last, pause };

@@ -735,8 +735,8 @@ impl KinesisStream {
     /// - behind the first record of an open [`AckSet`](crate::AckSet) or fold;
     /// - after a seek, a reset, an expiry, a change of [`deaggregate`](Self::deaggregate), or an owner without this
     ///   setting;
-    /// - if a [`stop_at`](Self::stop_at) lies among them, or if all other records fail for minutes under
-    ///   [`pause_on_outage`](Self::pause_on_outage).
+    /// - if a [`stop_at`](Self::stop_at) lies among them, or if [`pause_on_outage`](Self::pause_on_outage) needs them
+    ///   to tell poison from an outage, as when all other records fail for minutes.
     ///
     /// Leave it off if you rely on one unsettled delivery to make the later ones come again: every ack is final, also
     /// that of a cancelled future under [`ack_on_drop`](Self::ack_on_drop). The setting has no effect under

@@ -1,6 +1,6 @@
 //! What the next reader gets under `remember_acks` (A17).
 
-use std::sync::Arc;
+use std::{cell::Cell, sync::Arc};
 
 use futures::TryStreamExt;
 use tokio::time::sleep;
@@ -342,46 +342,115 @@ async fn a_long_run_that_is_passed_over_leaves_room_and_moves_the_checkpoint_bef
     assert_eq!(rest(&harness, remembering()).await, ["a100000"]);
 }
 
-// A17, A13, B3
+fn guarded() -> KinesisStream {
+    remembering().max_attempts(5).dead_letter("dead").pause_on_outage().stop_after_rejections(20)
+}
+
+// A17, B3
 #[tokio::test(start_paused = true)]
 async fn failing_leftovers_become_dead_letters_only_if_they_are_to_blame() {
-    let guarded = || remembering().max_attempts(5).dead_letter("dead").pause_on_outage().stop_after_rejections(20);
-    for (trouble, letters) in [("an outage", 0..=0), ("poison", 100..=100), ("a version that rejects all", 15..=30)] {
+    for (trouble, records, letters) in [("an outage", 1_000, 0), ("poison", 1_000, 100), ("a 503, then poison", 10, 1)]
+    {
         let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", 1_000);
-        leave_gaps(&harness, remembering(), 1_000, |index| index % 10 == 0).await;
+        harness.kinesis.put("a", records);
+        leave_gaps(&harness, remembering(), records, |index| index % 10 == 0).await;
         let call = async |delivery: &Delivery| {
             sleep(millis(20)).await;
             match trouble {
                 "an outage" => anyhow::ensure!(harness.millis() > 600_000, "down"),
-                "poison" => anyhow::ensure!(!name(delivery).ends_with('0'), "bad"),
-                _ => return Err(HandlerError::reject("another schema").into()),
+                "a 503, then poison" if harness.millis() < 2_000 => return Err(HandlerError::unavailable("503").into()),
+                _ => anyhow::ensure!(!name(delivery).ends_with('0'), "bad"),
             }
             Ok(())
         };
         let job = harness.instance("new").subscribe(guarded().stop_at_tip()).await.handle(4, call);
-        let result = tokio::time::timeout(seconds(900), job).await.expect(trouble);
-        assert_eq!(result.is_err(), trouble.contains("rejects"), "{trouble}");
-        assert!(letters.contains(&harness.kinesis.written().len()), "{trouble}");
+        tokio::time::timeout(seconds(900), job).await.expect(trouble).unwrap();
+        assert_eq!(harness.kinesis.written().len(), letters, "{trouble}");
+    }
+}
+
+// A17, A13
+#[tokio::test(start_paused = true)]
+async fn rejected_leftovers_are_no_run_if_settled_records_lie_between_them() {
+    for (rejects_all, letters) in [(false, 200..=200), (true, 115..=130)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 2_000);
+        leave_gaps(&harness, remembering(), 1_000, |index| index % 10 == 0).await;
+        let call = async |delivery: &Delivery| {
+            sleep(millis(20)).await;
+            if rejects_all || name(delivery).ends_with('0') { Err(HandlerError::reject("malformed")) } else { Ok(()) }
+        };
+        let result = harness.instance("new").subscribe(guarded().stop_at_tip()).await.handle(4, call).await;
+        assert_eq!(result.is_err(), rejects_all);
+        assert!(letters.contains(&harness.kinesis.written().len()));
+    }
+}
+
+// A17, B3
+#[tokio::test(start_paused = true)]
+async fn poison_leftovers_do_not_stall_the_later_records_of_their_keys() {
+    let harness = Harness::new(&["a"]);
+    for key in 'a'..='l' {
+        harness.kinesis.put_keys("a", &format!("{key}zzzzzzzzz"));
+    }
+    leave_gaps(&harness, remembering(), 120, |index| index % 10 == 0).await;
+    harness.kinesis.put_keys("a", "abcdefghijkl");
+    let call = async |delivery: &Delivery| {
+        let index: usize = name(delivery)[1..].parse().unwrap();
+        if index < 120 && index.is_multiple_of(10) { Err("bad") } else { Ok(()) }
+    };
+    let subscription = harness.instance("new").subscribe(guarded()).await.close_on(sleep(seconds(300)));
+    subscription.handle(32, call).in_key_order().await.unwrap();
+    assert_eq!(harness.checkpoint("a").await, "after a131");
+    assert_eq!(harness.kinesis.written().len(), 12);
+}
+
+// A17, B2, B3
+#[tokio::test(start_paused = true)]
+async fn a_long_outage_repeats_nothing_if_it_is_declared_or_new_records_probe_it() {
+    for is_declared in [true, false] {
+        let harness = with_two_gaps().await;
+        let records = if is_declared { 0 } else { 5_000 };
+        harness.kinesis.put("a", records);
+        let written = Cell::new(0);
+        let call = async |_: &Delivery| {
+            if harness.millis() < 300_000 {
+                return Err(if is_declared { HandlerError::unavailable("503").into() } else { anyhow::anyhow!("500") });
+            }
+            written.update(|written| written + 1);
+            Ok(())
+        };
+        harness.instance("new").subscribe(guarded().stop_at_tip()).await.handle(32, call).await.unwrap();
+        assert_eq!(written.get(), 2 + records);
     }
 }
 
 // A17, B3
 #[tokio::test(start_paused = true)]
 async fn poison_leftovers_do_not_stall_an_ordered_sink() {
-    for records in [300, 2_000] {
-        let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", records);
-        leave_gaps(&harness, remembering(), 300, |index| index % 10 == 0).await;
-        let write = async |batch: Arc<Batch>| {
-            let mut indices = batch.iter().map(|delivery| name(delivery)[1..].parse::<usize>().unwrap());
-            anyhow::ensure!(indices.all(|index| index >= 300 || index % 10 != 0), "bad");
-            Ok(BatchFailures::none())
-        };
-        let stream = remembering().max_attempts(5).dead_letter("dead").pause_on_outage();
-        let subscription = harness.instance("new").subscribe(stream).await.close_on(sleep(seconds(3_600)));
-        subscription.batches(500).unwrap().process(1, write).in_order().await.unwrap();
-        assert_eq!(harness.checkpoint("a").await, format!("after a{}", records - 1));
-        assert_eq!(harness.kinesis.written().len(), 30);
+    let is_poison = |delivery: &Delivery| name(delivery).ends_with('0');
+    for (shards, is_by_key) in [(&["a"][..], true), (&["a"], false), (&["a", "b", "c", "d", "e", "f"], false)] {
+        let harness = Harness::new(shards);
+        for shard in shards {
+            harness.kinesis.put_keys(shard, &shard.repeat(300));
+        }
+        let mut old = harness.instance("old").subscribe(remembering()).await;
+        let all = take(&mut old, 300 * shards.len()).await;
+        all.into_iter().filter(|delivery| !is_poison(delivery)).for_each(Delivery::ack);
+        old.close().await;
+
+        let new = harness.instance("new").subscribe(guarded()).await.close_on(sleep(seconds(7_200)));
+        if is_by_key {
+            let write = async |delivery: &Delivery| if is_poison(delivery) { Err("bad") } else { Ok(()) };
+            new.handle(32, write).in_key_order().await.unwrap();
+        } else {
+            let write = async |batch: Arc<Batch>| {
+                anyhow::ensure!(!batch.iter().any(is_poison), "bad");
+                Ok(BatchFailures::none())
+            };
+            new.batches(500).unwrap().process(1, write).in_order().await.unwrap();
+        }
+        assert_eq!(harness.checkpoint("a").await, "after a299", "{shards:?}, {is_by_key}");
+        assert_eq!(harness.kinesis.written().len(), 30 * shards.len());
     }
 }

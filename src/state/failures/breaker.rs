@@ -259,6 +259,11 @@ impl Breaker {
         self.streaks().any(Streak::is_long)
     }
 
+    /// See [`Streak::needs_other_records`].
+    pub(super) fn needs_other_records(&self) -> bool {
+        self.streaks().any(|streak| streak.needs_other_records(self.infers))
+    }
+
     /// Whether a function panics for every record (A15).
     pub(super) fn is_broken(&self, now: Instant) -> bool {
         self.streaks().any(|streak| streak.is_broken(now))

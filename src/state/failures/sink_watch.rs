@@ -121,6 +121,10 @@ impl SinkWatch {
         lock(&self.breaker).fails_all()
     }
 
+    pub(crate) fn needs_other_records(&self) -> bool {
+        lock(&self.breaker).needs_other_records()
+    }
+
     pub(crate) fn is_broken(&self) -> bool {
         lock(&self.breaker).is_broken(Instant::now())
     }

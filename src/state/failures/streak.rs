@@ -126,6 +126,19 @@ impl Streak {
         infers || self.panics >= OUTAGE_RECORDS || matches!(self.symptom, Symptom::Declared | Symptom::Timeout)
     }
 
+    /// Whether it takes other records than those at hand to tell poison from an outage (A17).
+    pub(super) fn needs_other_records(&self, infers: bool) -> bool {
+        if self.symptom == Symptom::Declared || !self.is_in_doubt(infers) {
+            false
+        } else if self.is_open() {
+            // No probe finds a new record: the shards are quiet, ended or full, or all records wait for their keys.
+            self.failed_at - self.grew_at >= self.grace
+        } else {
+            // A queue gives up one record in each grace period, and would stall for good at the tenth.
+            infers && self.has_spared && self.failed_at - self.since >= 2 * self.grace
+        }
+    }
+
     /// Whether the process is broken. The calls that ran at the tenth panic, and some probes, have had their time.
     pub(super) fn is_broken(&self, now: Instant) -> bool {
         self.broken_at.is_some_and(|at| now - at >= BROKEN_AFTER)
@@ -200,6 +213,33 @@ mod tests {
         for (began, millis, ends) in [(4, 999, true), (4, 1_000, false), (5, 1_000, true)] {
             let now = start + Duration::from_millis(millis);
             assert_eq!(streak.is_ended_by(Tick(began), now), ends, "{began}, {millis}");
+        }
+    }
+
+    // A17
+    #[test]
+    fn other_records_are_needed_once_those_at_hand_have_failed_in_doubt_for_long() {
+        use Symptom::{Declared, Error, Panic};
+        let start = Instant::now();
+        // `pause_on_outage`, the first failure and its records, a later one with its new records and its second.
+        for row @ (infers, (first, records), (last, new_records, second), is_needed) in [
+            (true, (Error, 10), (Error, 0, 119), false),
+            (true, (Error, 10), (Error, 0, 120), true),
+            (true, (Error, 10), (Error, 1, 999), false),
+            (true, (Error, 10), (Declared, 0, 999), false),
+            (true, (Declared, 1), (Error, 0, 120), true),
+            (true, (Error, 1), (Error, 1, 239), false),
+            (true, (Error, 1), (Error, 1, 240), true),
+            (false, (Error, 10), (Error, 0, 999), false),
+            (false, (Declared, 1), (Error, 0, 999), false),
+            (false, (Panic, 10), (Panic, 0, 120), true),
+        ] {
+            let mut streak = Streak::new(Tick(1), Duration::from_mins(2), start);
+            streak.add(first, records, &Reason::Nacked, start);
+            streak.open_if_due(infers, Tick(1), start);
+            streak.spare(Duration::ZERO, start);
+            streak.add(last, new_records, &Reason::Nacked, start + Duration::from_secs(second));
+            assert_eq!(streak.needs_other_records(infers), is_needed, "{row:?}");
         }
     }
 

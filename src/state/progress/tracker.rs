@@ -553,9 +553,9 @@ impl Tracker {
     }
 
     /// How many records from `first` to `last` the sink has taken or may still take, at most, if so many of them are
-    /// given up. A settled record behind the last written one was filtered.
+    /// given up. A settled record behind the last one that was written or passed over was filtered.
     pub(crate) fn spared(&self, first: Ticket, last: Ticket, given_up: u64) -> u64 {
-        if self.written_until > first.offset {
+        if self.written_until.max(self.passed_until) > first.offset {
             return last.offset + 1 - first.offset - given_up;
         }
         let [from, to] = [first, last].map(|end| self.entries.partition_point(|entry| entry.last < end.offset));

@@ -6,15 +6,11 @@ use crate::{
     state::{
         progress::{
             ack_mark::Match,
-            assignment::Assignment,
             tracker::{Ticket, Tracker},
         },
         shard::{consumer_side::Permit, inner::Shard, lease_term::LeaseTerm, remembered_acks::RememberedAcks},
     },
-    status::{
-        stall::OutageKind,
-        warnings::{Cause, log_failure},
-    },
+    status::warnings::{Cause, log_failure},
     types::extended_sequence_number::ExtendedSequenceNumber,
 };
 
@@ -53,16 +49,7 @@ impl Shard {
     /// Reads the shard again if it has nothing but failing records to probe with (B3). Only those that were passed over
     /// can then tell poison from an outage.
     pub(crate) fn leftover_failed(&self, generation: u64) {
-        let Some((failure, _)) = self.context.sink.failure(true) else { return };
-        let patience = match failure.outage {
-            Some(OutageKind::Inferred) => self.context.settings.outage_grace(),
-            // An ordered sink gives up one leftover in each grace period, and would stall for good at the tenth.
-            None if self.context.settings.pause_on_outage => 2 * self.context.settings.outage_grace(),
-            _ => return,
-        };
-        let has_more =
-            self.write(|inner| inner.assignment(generation) == Assignment::Active && self.takes_more(&inner.tracker));
-        if failure.lasted >= patience && !(has_more && failure.is_paused) {
+        if self.context.sink.needs_other_records() {
             self.discard_acks(generation, true, "all other records fail, so only these can show that the sink works");
         }
     }
