@@ -428,8 +428,13 @@ async fn a_long_outage_repeats_nothing_if_it_is_declared_or_new_records_probe_it
 // A17, B3
 #[tokio::test(start_paused = true)]
 async fn poison_leftovers_do_not_stall_an_ordered_sink() {
-    let is_poison = |delivery: &Delivery| name(delivery).ends_with('0');
-    for (shards, is_by_key) in [(&["a"][..], true), (&["a"], false), (&["a", "b", "c", "d", "e", "f"], false)] {
+    let is_poison = |delivery: &Delivery| {
+        let index: usize = name(delivery)[1..].parse().unwrap();
+        index < 300 && index.is_multiple_of(10)
+    };
+    for (shards, later, is_by_key) in
+        [(&["a"][..], 0, true), (&["a"], 0, false), (&["a"], 1_700, false), (&["a", "b", "c", "d", "e", "f"], 0, false)]
+    {
         let harness = Harness::new(shards);
         for shard in shards {
             harness.kinesis.put_keys(shard, &shard.repeat(300));
@@ -438,8 +443,13 @@ async fn poison_leftovers_do_not_stall_an_ordered_sink() {
         let all = take(&mut old, 300 * shards.len()).await;
         all.into_iter().filter(|delivery| !is_poison(delivery)).for_each(Delivery::ack);
         old.close().await;
+        harness.kinesis.put("a", later);
 
-        let new = harness.instance("new").subscribe(guarded()).await.close_on(sleep(seconds(7_200)));
+        let new = harness.instance("new").subscribe(guarded()).await.close_on(sleep(seconds(if is_by_key {
+            7_200
+        } else {
+            3_600
+        })));
         if is_by_key {
             let write = async |delivery: &Delivery| if is_poison(delivery) { Err("bad") } else { Ok(()) };
             new.handle(32, write).in_key_order().await.unwrap();
@@ -450,7 +460,7 @@ async fn poison_leftovers_do_not_stall_an_ordered_sink() {
             };
             new.batches(500).unwrap().process(1, write).in_order().await.unwrap();
         }
-        assert_eq!(harness.checkpoint("a").await, "after a299", "{shards:?}, {is_by_key}");
+        assert_eq!(harness.checkpoint("a").await, format!("after a{}", 299 + later), "{shards:?}, {is_by_key}");
         assert_eq!(harness.kinesis.written().len(), 30 * shards.len());
     }
 }
