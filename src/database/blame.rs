@@ -3,7 +3,7 @@
 //! The code of an error often leaves open whether a record, the schema or the moment is at fault. So a [`Fault`] says
 //! only what the code shows, and [`remedy`] also weighs what halving, retries and trials have shown.
 
-use std::{error::Error, fmt::Display, iter};
+use std::{error::Error, fmt::Display, iter, time::Duration};
 
 use crate::{
     adapters::process::trials::Trial, config::redelivery::Reason, delivery::step::RecordKey,
@@ -39,6 +39,12 @@ pub(crate) enum Fault {
     RowOrSetup,
     /// The user's function failed, for a reason that may lie in a row.
     Unknown,
+    /// The user's function has answered with `HandlerError::reject`.
+    Rejected,
+    /// The user's function has answered with `HandlerError::unavailable`.
+    Unavailable,
+    /// The user's function has answered with `HandlerError::overloaded`, and asked for this pause.
+    Overloaded(Duration),
     /// The user's function has panicked (A15).
     Panicked,
     /// The server refuses the login, or all writes.
@@ -81,8 +87,8 @@ impl Fault {
 
     /// Whether a record may have caused it.
     pub(crate) fn may_be_of_row(self) -> bool {
-        use Fault::{Dangling, KeyTaken, KeyTwice, Panicked, Row, RowOrSetup, Unknown, Unplaced};
-        matches!(self, Row | KeyTwice | KeyTaken | Dangling | Unplaced | RowOrSetup | Unknown | Panicked)
+        use Fault::{Dangling, KeyTaken, KeyTwice, Panicked, Rejected, Row, RowOrSetup, Unknown, Unplaced};
+        matches!(self, Row | Rejected | KeyTwice | KeyTaken | Dangling | Unplaced | RowOrSetup | Unknown | Panicked)
     }
 }
 
@@ -134,11 +140,12 @@ pub(super) fn remedy(fault: Fault, signs: Signs) -> Remedy {
     match fault {
         Fault::Broken => Remedy::End,
         Fault::Stale => Remedy::Rewind,
+        Fault::Unavailable | Fault::Overloaded(_) => Remedy::Wait(None),
         // A batch beyond a limit of the server may look like anything. MySQL closes the connection.
         _ if !is_alone && (fault.may_be_of_row() || fault == Fault::TooLarge || keeps_failing) => Remedy::Halve,
         Fault::Conflict | Fault::KeyTaken if failures < TRIES => Remedy::Again,
         Fault::Outage | Fault::Conflict => Remedy::Wait(None),
-        Fault::Row | Fault::KeyTwice | Fault::KeyTaken => Remedy::Reject,
+        Fault::Row | Fault::Rejected | Fault::KeyTwice | Fault::KeyTaken => Remedy::Reject,
         Fault::Dangling if !has_max_attempts && failures >= TRIES_OF_DANGLING => Remedy::Reject,
         Fault::Dangling | Fault::Unknown | Fault::Panicked => Remedy::Halve,
         // Earlier records and other shards may still fit the last partition, so they prove nothing.

@@ -1,13 +1,22 @@
 //! What an error of a database means: pure.
 
+use std::fmt::Display;
+
 use crate::{
+    adapters::calls::handler_error::{Meaning, meaning_in},
+    config::redelivery::Reason,
     database::blame::{Failed, Fault},
+    delivery::step::Nack,
+    error::chain::Chain,
     position::resume::SinkError,
 };
 
 /// What an error of a [`SinkDatabase`](crate::SinkDatabase) means, and so what becomes of the batch.
 ///
 /// Whatever its fault, a batch is halved if it fails twice in a row while `begin` and `lock` work.
+///
+/// A [`HandlerError`](crate::HandlerError) takes precedence over `UNKNOWN`, `OUTAGE` and `SETUP`, since `fault` returns
+/// one of those for an error that it does not know.
 ///
 /// ```
 /// use std::io::{Error, ErrorKind};
@@ -83,6 +92,15 @@ impl DatabaseFault {
         Self { fault, ..self }
     }
 
+    /// The failure with an error that may hold a `HandlerError`.
+    pub(super) fn unless_answered(self, error: SinkError) -> Failed {
+        let may_be_default = self.fault == Fault::Unknown || self == Self::OUTAGE || self == Self::SETUP;
+        match answer_in(Chain(&*error)) {
+            (Some(fault), reason) if may_be_default => Self { fault, ..self }.with(reason.to_string().into()),
+            _ => self.with(error),
+        }
+    }
+
     /// The failure with this error. Its text gets the SQLSTATE, by which the log knows what quotes a payload (X3).
     pub(super) fn with(self, error: SinkError) -> Failed {
         let failed = Failed { fault: self.fault, error };
@@ -91,10 +109,21 @@ impl DatabaseFault {
     }
 }
 
+/// The fault that a `HandlerError` in this error states, and the text of the error.
+pub(crate) fn answer_in(error: impl Display) -> (Option<Fault>, Reason) {
+    match meaning_in(error) {
+        (Meaning::Nack(Nack::Reject), reason) => (Some(Fault::Rejected), reason),
+        (Meaning::Nack(Nack::Unavailable), reason) => (Some(Fault::Unavailable), reason),
+        (Meaning::Overloaded(retry_after), reason) => (Some(Fault::Overloaded(retry_after)), reason),
+        (Meaning::Nack(_), reason) => (None, reason),
+    }
+}
+
 /// The fault of the user's function if the rollback has failed too. The function may have kept only the text of an
 /// error of the connection.
 pub(crate) fn without_connection(fault: Fault) -> Fault {
-    if matches!(fault, Fault::Unknown | Fault::Panicked | Fault::Setup) { Fault::Outage } else { fault }
+    let is_doubtful = matches!(fault, Fault::Unknown | Fault::Rejected | Fault::Panicked | Fault::Setup);
+    if is_doubtful { Fault::Outage } else { fault }
 }
 
 /// Unlike the message of an error, the name of its routine is the same in each language.
@@ -183,5 +212,24 @@ mod tests {
             assert_eq!(of_code("42501", routine), Fault::Setup, "{routine}");
         }
         assert_eq!(of_code("42501", "ExecWithCheckOptions"), Fault::RowOrSetup);
+    }
+
+    // Z6
+    #[test]
+    fn an_answer_yields_to_a_fault_that_the_database_has_recognized() {
+        let table = [
+            (DatabaseFault::UNKNOWN, Fault::Rejected),
+            (DatabaseFault::OUTAGE, Fault::Rejected),
+            (DatabaseFault::SETUP, Fault::Rejected),
+            (DatabaseFault::of_postgres("XX000", None), Fault::Rejected),
+            (DatabaseFault::of_postgres("57P01", None), Fault::Outage),
+            (DatabaseFault::CONFLICT, Fault::Conflict),
+            (DatabaseFault::TOO_LARGE, Fault::TooLarge),
+        ];
+        for (reported, expected) in table {
+            assert_eq!(reported.unless_answered(crate::HandlerError::reject("empty").into()).fault, expected);
+            assert_eq!(reported.unless_answered("rejected".into()).fault, reported.fault);
+        }
+        assert_eq!(without_connection(Fault::Rejected), Fault::Outage);
     }
 }

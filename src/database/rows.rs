@@ -87,7 +87,7 @@ impl<D: SinkDatabase> Rows<D> {
     }
 
     pub(super) fn judge(&self, error: D::Error) -> Failed {
-        self.database.fault(&error).with(error.into())
+        self.database.fault(&error).unless_answered(error.into())
     }
 
     /// Judges the error of a call that writes no rows of the user's.

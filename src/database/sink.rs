@@ -119,7 +119,8 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// it is called for each transaction, and again with the same items if that fails. It may also get a later record
     /// in a transaction that is rolled back, to tell a poison record from an outage. So it should have no effect
     /// outside of the transaction, and must not commit it. It must return each error of the database, which may have
-    /// ended the transaction. [`DatabaseFault`](crate::DatabaseFault) says what follows an error.
+    /// ended the transaction. [`DatabaseFault`](crate::DatabaseFault) says what follows an error, and when a
+    /// [`HandlerError`](crate::HandlerError) decides instead.
     ///
     /// A transaction that outlasts the `drain_timeout` of a close is cancelled, with a warning. That is no error: the
     /// next owner of the shard resumes after the last committed transaction.

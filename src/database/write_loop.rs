@@ -18,6 +18,7 @@ use super::{
 use crate::{
     adapters::{
         batches::batch::Batch,
+        calls::handler_error::Meaning,
         delivery_stream_ext::DeliveryStreamExt,
         process::{
             batch_failures::{BatchFailures, CallAnswer},
@@ -30,7 +31,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{Assignment, ShardHandle},
+        step::{Assignment, Nack, ShardHandle},
     },
     error::KinesisError,
     position::resume::SinkKey,
@@ -185,6 +186,10 @@ impl Writes {
         FailedWrite { failed, reached }: FailedWrite,
     ) -> Result<CallAnswer, Reason> {
         let (mut fault, mut reason, begun) = (failed.fault, failed.reason(), self.begun);
+        // A refusal shows nothing, so it must not restart the count of the batch's failures.
+        if let Fault::Overloaded(retry_after) = fault {
+            return Ok(CallAnswer::Failed(Meaning::Overloaded(retry_after), reason));
+        }
         if fault == Fault::Conflict {
             self.throttle.conflicted(this.number, begun, Instant::now());
             *lock(&self.limits) = self.throttle.limits();
@@ -199,7 +204,9 @@ impl Writes {
             reason = Reason::because(format!("{LOSES_CONNECTION}: {reason}"));
         }
         let trial = match remedy(fault, Signs { is_alone, history, has_written, has_max_attempts }) {
-            Remedy::Halve if fault == Fault::Panicked => return Ok(CallAnswer::Panicked(reason)),
+            Remedy::Halve if fault == Fault::Panicked => {
+                return Ok(CallAnswer::Failed(Meaning::Nack(Nack::Panicked), reason));
+            }
             Remedy::Halve => return Err(reason),
             Remedy::Reject => {
                 shard.sink_works();

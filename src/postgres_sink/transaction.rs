@@ -91,7 +91,7 @@ impl OpenTransaction {
 
 /// Whether the connection is used again after this fault. The search for a bad row keeps its connection.
 pub(super) fn keeps_connection(fault: Fault) -> bool {
-    fault.may_be_of_row() || fault == Fault::Conflict
+    fault.may_be_of_row() || matches!(fault, Fault::Conflict | Fault::Overloaded(_))
 }
 
 /// Whether the transaction that has locked the row has ended. One that has failed has not.

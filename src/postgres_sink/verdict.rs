@@ -1,6 +1,6 @@
 //! What an error in a transaction means: pure.
 
-use std::{error::Error, iter};
+use std::{error::Error, fmt, iter};
 
 use tokio_postgres::{
     error::{DbError, Severity},
@@ -10,7 +10,7 @@ use tokio_postgres::{
 use crate::{
     database::{
         blame::{Failed, Fault},
-        fault::DatabaseFault,
+        fault::{DatabaseFault, answer_in},
     },
     error::service::{StoreError, StoreErrorKind},
 };
@@ -34,8 +34,10 @@ pub(super) fn of_rows(error: &(dyn Error + 'static)) -> Failed {
         Some(error) => format!("{} (SQLSTATE {})", error.message(), error.code().code()),
         None => error.to_string(),
     };
-    let reason: Vec<_> = chain().map(text).filter(|text| text != "db error").collect();
-    of_server.or_else(|| chain().find_map(of_client)).unwrap_or(Fault::Unknown).because(reason.join(": "))
+    let texts = || chain().map(text).filter(|text| text != "db error").collect::<Vec<_>>();
+    let (answer, reason) = answer_in(fmt::from_fn(|f| f.write_str(&texts().join(": "))));
+    let known = of_server.or_else(|| chain().find_map(of_client)).filter(|fault| *fault != Fault::Unknown);
+    known.or(answer).unwrap_or(Fault::Unknown).because(reason)
 }
 
 /// Judges the error of a commit. Unless the server has refused it, it may have taken effect.

@@ -1,18 +1,20 @@
-//! What the error of a user's function means for its record (A14, B9, B13): pure.
+//! What the error of a user's function means for its record (A8, A14, B9, B13, Z6).
+//!
+//! **A [`HandlerError`] is found by displaying the error around it.** The error of `process` and a context of `anyhow`
+//! offer only `Display`, so no downcast can reach it. Its `fmt` therefore leaves a note in a thread-local.
 
-use std::{error::Error, fmt, iter, time::Duration};
+use std::{cell::Cell, error::Error, fmt, time::Duration};
 
 use crate::{config::redelivery::Reason, delivery::step::Nack, error::chain::Chain};
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
-/// An error with which the function of [`handle`](crate::DeliveryStreamExt::handle) or
-/// [`map_retrying`](crate::DeliveryStreamExt::map_retrying) rejects its record, or reports an outage or overload.
-/// Every other error spends an attempt. The handler of [`process`](crate::Batches::process) has to answer with
-/// [`BatchFailures`](crate::BatchFailures) instead.
+/// An error with which your function rejects its record, or reports an outage or overload. Every other error spends an
+/// attempt. For a batch of [`process`](crate::Batches::process) or of a [database sink](crate::DatabaseSink::write), an
+/// outage or overload concerns the whole call, and a rejection halves the batch until the record stands alone.
 ///
-/// A `HandlerError` keeps its meaning inside of another error, such as that of `anyhow`, as long as it remains a
-/// [`source`](Error::source).
+/// A `HandlerError` keeps its meaning as a [`source`](Error::source) of another error, and as a context of `anyhow`.
+/// `process` can only display an error, so return an error type of your own from there inside of `anyhow::Error`.
 ///
 /// ```
 /// use std::io::ErrorKind::ConnectionRefused;
@@ -43,10 +45,23 @@ struct Marked {
 
 /// What follows from a call that has not succeeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Meaning {
+pub(crate) enum Meaning {
     Nack(Nack),
     /// The call is repeated, after this time at the earliest.
     Overloaded(Duration),
+}
+
+/// The first [`HandlerError`] that [`meaning_in`] has seen. One among the sources takes precedence over a context.
+enum Displayed {
+    Nothing,
+    /// Only its word is in the text, which lacks this reason.
+    Word(Meaning, Reason),
+    Source(Meaning),
+}
+
+thread_local! {
+    /// None outside of [`meaning_in`].
+    static DISPLAYED: Cell<Option<Displayed>> = const { Cell::new(None) };
 }
 
 impl HandlerError {
@@ -149,6 +164,10 @@ impl HandlerError {
 
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        note(|before| match before {
+            Displayed::Nothing => Displayed::Word(self.0.meaning, Reason::because(Chain(&self.0))),
+            earlier => earlier,
+        });
         f.write_str(match self.0.meaning {
             Meaning::Nack(Nack::Reject) => "rejected",
             Meaning::Nack(_) => "unavailable",
@@ -165,6 +184,7 @@ impl Error for HandlerError {
 
 impl fmt::Display for Marked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        note(|before| if let Displayed::Source(_) = before { before } else { Displayed::Source(self.meaning) });
         fmt::Display::fmt(&self.reason, f)
     }
 }
@@ -199,10 +219,25 @@ impl FunctionError<()> for Box<dyn Error> {
 
 /// What an error means, with its whole chain as the reason.
 pub(super) fn meaning_of(error: &(dyn Error + 'static)) -> (Meaning, Reason) {
-    let marked = iter::successors(Some(error), |error| (*error).source()).find_map(<dyn Error>::downcast_ref::<Marked>);
     // The word that a `HandlerError` adds says nothing new in a dead letter or in the log.
     let shown = error.source().filter(|source| source.is::<Marked>()).unwrap_or(error);
-    (marked.map_or(Meaning::Nack(Nack::Retry(None)), |marked| marked.meaning), Reason::because(Chain(shown)))
+    meaning_in(Chain(shown))
+}
+
+/// What an error means that can only be displayed, with its text as the reason.
+pub(crate) fn meaning_in(error: impl fmt::Display) -> (Meaning, Reason) {
+    let mut text = String::new();
+    DISPLAYED.set(Some(Displayed::Nothing));
+    _ = fmt::write(&mut text, format_args!("{error:#}"));
+    match DISPLAYED.take() {
+        Some(Displayed::Source(meaning)) => (meaning, Reason::because(text)),
+        Some(Displayed::Word(meaning, reason)) => (meaning, Reason::because(format_args!("{text}: {reason}"))),
+        Some(Displayed::Nothing) | None => (Meaning::Nack(Nack::Retry(None)), Reason::because(text)),
+    }
+}
+
+fn note(change: impl FnOnce(Displayed) -> Displayed) {
+    _ = DISPLAYED.try_with(|displayed| displayed.set(displayed.take().map(change)));
 }
 
 #[cfg(test)]
@@ -244,6 +279,28 @@ mod tests {
         ];
         for (found, nack, reason) in table {
             assert_eq!(found, (Meaning::Nack(nack), reason.to_owned()));
+        }
+    }
+
+    // A8, B9
+    #[test]
+    fn an_error_that_can_only_be_displayed_keeps_its_meaning_and_its_reason() {
+        let reject = || HandlerError::reject("empty");
+        let down = || HandlerError::unavailable("down");
+        let long = "x".repeat(100_000);
+        let table: [(&dyn fmt::Display, _, &str); 9] = [
+            (&reject(), Nack::Reject, "rejected: empty"),
+            (&AnyError::from(down()), Nack::Unavailable, "unavailable: down"),
+            (&Own::Handler(reject()), Nack::Reject, "rejected: empty"),
+            (&anyhow!(reject()).context("order 7"), Nack::Reject, "order 7: rejected: empty"),
+            (&anyhow!("refused").context(down()), Nack::Unavailable, "unavailable: refused: down"),
+            (&anyhow!(down()).context(reject()), Nack::Unavailable, "rejected: unavailable: down"),
+            (&HandlerError::unavailable(reject()), Nack::Unavailable, "unavailable: rejected: empty"),
+            (&anyhow!(down()).context(long.clone()), Nack::Unavailable, &format!("{long}: unavailable: down")),
+            (&format!("{:#}", reject()), Nack::Retry(None), "rejected"),
+        ];
+        for (error, nack, reason) in table {
+            assert_eq!(meaning_in(error), (Meaning::Nack(nack), Reason::because(reason)));
         }
     }
 

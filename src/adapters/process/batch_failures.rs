@@ -1,9 +1,13 @@
 //! What a handler says of a batch, and what follows from it: values and a pure decision.
 
-use std::{collections::BTreeMap, fmt::Display};
+use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
 use super::trials::{Trial, TrialEnd};
-use crate::{config::redelivery::Reason, delivery::step::Nack};
+use crate::{
+    adapters::calls::handler_error::{Meaning, meaning_in},
+    config::redelivery::Reason,
+    delivery::step::Nack,
+};
 
 /// The records of a batch that a handler could not process: the answer of the handler of
 /// [`Batches::process`](crate::Batches::process). It names records by their index in the batch; all others are done.
@@ -46,8 +50,8 @@ pub(crate) enum CallAnswer {
     Settle(BatchFailures, Option<Trial>),
     /// The same records get another call at once.
     Again,
-    /// The function has panicked for this reason, which halves the batch as an error does.
-    Panicked(Reason),
+    /// The whole call has failed, as with an error that has this meaning.
+    Failed(Meaning, Reason),
 }
 
 impl<R: Into<BatchFailures>> From<R> for CallAnswer {
@@ -64,7 +68,8 @@ const NACKED: RecordEnd = RecordEnd::Failed(Nack::Retry(None), Reason::Nacked);
 pub(super) enum RecordEnd {
     Done,
     Failed(Nack, Reason),
-    Overloaded(Reason),
+    /// The next call follows after this time at the earliest.
+    Overloaded(Reason, Duration),
 }
 
 impl RecordEnd {
@@ -101,7 +106,7 @@ impl AfterCall {
 
     /// Whether the sink has refused a record for overload.
     pub(super) fn is_overloaded(&self) -> bool {
-        matches!(self, Self::Settle(ends) if ends.iter().any(|end| matches!(end, RecordEnd::Overloaded(_))))
+        matches!(self, Self::Settle(ends) if ends.iter().any(|end| matches!(end, RecordEnd::Overloaded(..))))
     }
 
     /// Whether a record is not done.
@@ -162,7 +167,7 @@ impl BatchFailures {
     /// }
     /// ```
     pub fn overloaded(&mut self, index: usize, reason: impl Display) {
-        self.by_index.insert(index, RecordEnd::Overloaded(Reason::because(reason)));
+        self.by_index.insert(index, RecordEnd::Overloaded(Reason::because(reason), Duration::ZERO));
     }
 
     /// What becomes of each of this many records. An index outside of the batch makes every index doubtful, so then all
@@ -190,16 +195,19 @@ pub(super) fn after_call(
     answer: Result<CallAnswer, impl Display>,
     may_cut: impl Fn(usize) -> bool,
 ) -> AfterCall {
-    let (nack, reason) = match answer {
+    let (meaning, reason) = match answer {
         Ok(CallAnswer::Settle(failures, _)) => return AfterCall::Settle(failures.ends(len)),
         Ok(CallAnswer::Again) => return AfterCall::Again,
-        Ok(CallAnswer::Panicked(reason)) => (Nack::Panicked, reason),
-        Err(error) => (Nack::Retry(None), Reason::because(error)),
+        Ok(CallAnswer::Failed(meaning, reason)) => (meaning, reason),
+        Err(error) => meaning_in(error),
     };
     let cut = (1..len).filter(|at| may_cut(*at)).min_by_key(|at| at.abs_diff(len.div_ceil(2)));
-    match cut {
-        Some(first) => AfterCall::Halve(first, reason),
-        None => AfterCall::Settle(vec![RecordEnd::Failed(nack, reason); len]),
+    match (meaning, cut) {
+        (Meaning::Overloaded(retry_after), _) => {
+            AfterCall::Settle(vec![RecordEnd::Overloaded(reason, retry_after); len])
+        }
+        (Meaning::Nack(nack), Some(first)) if nack != Nack::Unavailable => AfterCall::Halve(first, reason),
+        (Meaning::Nack(nack), _) => AfterCall::Settle(vec![RecordEnd::Failed(nack, reason); len]),
     }
 }
 

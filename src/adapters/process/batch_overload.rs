@@ -23,6 +23,7 @@ pub(super) enum Acceptance {
         refused: usize,
         first: ShardHandle,
         reason: Reason,
+        retry_after: Duration,
     },
     /// The call has failed in another way.
     Unknown,
@@ -33,12 +34,13 @@ impl Acceptance {
     pub(super) fn of<T>(part: &Batch<T>, ends: &[RecordEnd]) -> Self {
         let sent = part.len();
         let mut refused = part.deliveries.iter().zip(ends).filter_map(|(delivery, end)| match end {
-            RecordEnd::Overloaded(reason) => Some((delivery.handle(), reason)),
+            RecordEnd::Overloaded(reason, retry_after) => Some((delivery.handle(), reason, *retry_after)),
             RecordEnd::Done | RecordEnd::Failed(..) => None,
         });
         match refused.next() {
-            Some((first, reason)) => {
-                Self::Limited { sent, refused: 1 + refused.count(), first: first.clone(), reason: reason.clone() }
+            Some((first, reason, retry_after)) => {
+                let refused = 1 + refused.count();
+                Self::Limited { sent, refused, first: first.clone(), reason: reason.clone(), retry_after }
             }
             None if ends.contains(&RecordEnd::Done) => Self::All { sent },
             None => Self::Unknown,
@@ -71,18 +73,20 @@ impl BatchOverload {
                 self.accepted(now);
                 self.size.accepted(sent, sent, known);
             }
-            Acceptance::Limited { sent, refused, first, reason } => {
+            Acceptance::Limited { sent, refused, first, reason, retry_after } => {
                 if refused < sent {
                     self.accepted(now);
                     self.size.accepted(sent - refused, sent, known);
-                } else {
+                } else if retry_after.is_zero() {
                     self.size.refused(sent, *known);
+                } else if self.overload.is_some() {
+                    self.size.refused_after_pause(sent, *known);
                 }
                 let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, FIRST_BATCH_PAUSE, now));
-                if self.size.follows_at_once() {
+                if retry_after.is_zero() && self.size.follows_at_once() {
                     return Some(OverloadPause { until: now, turn_at: now });
                 }
-                return Some(overload.pause(&first, reason, Duration::ZERO, now));
+                return Some(overload.pause(&first, reason, retry_after, now));
             }
         }
         None

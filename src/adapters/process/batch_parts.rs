@@ -22,7 +22,7 @@ use super::{
     trials::{Trial, TrialEnd, Trials},
 };
 use crate::{
-    adapters::batches::batch::Batch,
+    adapters::{batches::batch::Batch, calls::handler_error::Meaning},
     config::{
         redelivery::Reason,
         timing::{ASSIGNMENT_RECHECK, CLONE_LIMIT, CLONE_RECHECK, LATE_CLONE_RECHECK},
@@ -286,7 +286,7 @@ impl<T> BatchParts<T> {
         // A sink of the library catches the panics of the user's function itself: no record is to blame for others.
         let (Some(first), None) = (self.called.deliveries.first(), &self.trials) else { resume_unwind(panic) };
         let reason = reason_of_panic(first, self.called.deliveries.last(), panic);
-        self.called(Ok::<_, Infallible>(CallAnswer::Panicked(reason)));
+        self.called(Ok::<_, Infallible>(CallAnswer::Failed(Meaning::Nack(Nack::Panicked), reason)));
     }
 
     /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
@@ -364,7 +364,7 @@ impl<T> BatchParts<T> {
                     }
                     done.push(delivery);
                 }
-                RecordEnd::Overloaded(_) => kept.push((delivery, true)),
+                RecordEnd::Overloaded(..) => kept.push((delivery, true)),
                 RecordEnd::Failed(nack, reason) => {
                     if let Some((delivery, own)) = self.nack(delivery, nack, reason, is_poison) {
                         pause = pause.max(Some(own));

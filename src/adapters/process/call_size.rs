@@ -117,6 +117,15 @@ impl CallSize {
         };
     }
 
+    /// Notes a refusal with `Retry-After`, which makes a fallback wait too. The success of such a fallback would not
+    /// show that the size was the cause. So the large call gets the first pause, and a size that has fitted is kept.
+    pub(super) fn refused_after_pause(&mut self, sent: usize, known: KnownFit) {
+        self.refused(sent, known);
+        if self.follows_at_once() && known.0 >= Some(sent) {
+            self.refused(self.items(), known);
+        }
+    }
+
     fn after_large_call(self, large: usize, known: KnownFit) -> Fallback {
         let halves = self.refusals >= REFUSALS_BEFORE_HALVING;
         let items = match self.fallback {

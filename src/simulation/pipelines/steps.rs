@@ -135,7 +135,7 @@ pub(super) async fn into_table(items: Items, size: usize, sink: &Sink) -> Result
 /// A `DatabaseSink` on the model of a table.
 pub(crate) struct Transactions {
     pub(super) table: Sink,
-    pub(super) sink: DatabaseSink<Sink>,
+    pub(crate) sink: DatabaseSink<Sink>,
 }
 
 impl Default for Transactions {

@@ -1,8 +1,10 @@
 //! A sink at its limit (B13). This file has the service and the programs that call it.
 
+mod answers;
 mod interruptions;
 mod rates;
 mod reports;
+mod tenants;
 mod unreported;
 
 use std::sync::{Mutex, MutexGuard};

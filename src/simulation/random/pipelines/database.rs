@@ -10,7 +10,7 @@ use super::{
     world::{Failure, World},
 };
 use crate::{
-    DatabaseFault, DatabaseSink, KinesisError, SinkDatabase, SinkKey,
+    DatabaseFault, DatabaseSink, HandlerError, KinesisError, SinkDatabase, SinkKey,
     database::blame::{Failed, Fault},
     util::mutex::lock,
 };
@@ -53,6 +53,23 @@ fn judge(world: &World, failure: Failure, rows: &[Item]) -> Failed {
     }
     world.oracle().note(&format!("a transaction fails: {fault:?}"));
     fault.because(failure)
+}
+
+/// Draws the result of the user's function for these rows.
+fn admit(world: &World, rows: &[Item]) -> Result<(), Failed> {
+    let answer = |error: HandlerError| Err(Failed { fault: Fault::Unknown, error: error.into() });
+    let records = rows.chunk_by(|one, next| one.record == next.record).count();
+    if world.within_limit(records) < records {
+        return answer(world.overloaded());
+    }
+    match world.admit(&shards(rows)) {
+        Err(failure) if world.declares(failure) => answer(HandlerError::unavailable(failure)),
+        Err(Failure::Refused) if world.below(4) == 0 => {
+            world.oracle().blame(rows);
+            answer(HandlerError::reject(Failure::Refused))
+        }
+        admitted => admitted.map_err(|failure| judge(world, failure, rows)),
+    }
 }
 
 impl SinkDatabase for DrawnDatabase {
@@ -129,7 +146,7 @@ pub(super) async fn write(
             *changes = Changes::default();
             return Ok(());
         }
-        world.admit(&shards(&changes.rows)).map_err(|failure| judge(world, failure, &changes.rows))
+        admit(world, &changes.rows)
     });
     written.await
 }

@@ -44,13 +44,21 @@ pub(super) fn check_batch(world: &World, batch: &Batch<Payload>, limits: Batchin
 }
 
 /// One of the ways in which a handler can say that its whole batch has failed.
-pub(super) fn answer(world: &World, batch: &Batch<Payload>, failure: Failure) -> Result<BatchFailures, Failure> {
+pub(super) fn answer(world: &World, batch: &Batch<Payload>, failure: Failure) -> anyhow::Result<BatchFailures> {
     world.oracle().note(&format!("a batch fails: {failure}"));
     if world.declares(failure) {
-        return Ok(BatchFailures::unavailable(failure));
+        return match world.below(3) {
+            0 => Ok(BatchFailures::unavailable(failure)),
+            1 => Err(HandlerError::unavailable(failure).into()),
+            _ => Err(anyhow::anyhow!(failure).context(HandlerError::unavailable("no connection"))),
+        };
+    }
+    if failure == Failure::Refused && world.below(3) == 0 {
+        world.oracle().blame(&items(batch));
+        return Err(HandlerError::reject(failure).into());
     }
     world.blame(&items(batch), failure);
-    if world.below(2) == 0 { Ok(BatchFailures::all(failure)) } else { Err(failure) }
+    if world.below(2) == 0 { Ok(BatchFailures::all(failure)) } else { Err(failure.into()) }
 }
 
 pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(), KinesisError> {
@@ -137,14 +145,14 @@ async fn write_some(
     batch: Arc<Batch<Payload>>,
     batching: Batching,
     done: Arc<Mutex<BTreeSet<(u64, Item)>>>,
-) -> Result<BatchFailures, Failure> {
+) -> anyhow::Result<BatchFailures> {
     check_batch(&world, &batch, batching);
     world.may_panic(&items(&*batch));
     let (mut failures, mut taken) = (BatchFailures::none(), Vec::new());
     let admitted = world.within_limit(batch.len());
     (admitted..batch.len()).for_each(|at| failures.overloaded(at, TOO_MANY));
     if admitted == 0 {
-        return Ok(failures);
+        return if world.below(2) == 0 { Ok(failures) } else { Err(world.overloaded().into()) };
     }
     for (at, delivery) in batch.iter().enumerate().take(admitted) {
         // Most parts that were refused are refused again, so that they still wait when their shard leaves.

@@ -29,7 +29,7 @@ pub(super) struct Plan {
     pub(super) starts: Starts,
     /// One call in so many panics, of each function that the library calls with records.
     pub(super) panics: Option<u64>,
-    /// The limit of the service that `map_retrying`, `handle` and `process` call.
+    /// The limit of the service that `map_retrying`, `handle`, `process` and a database sink call.
     pub(super) limit: Option<Limit>,
     /// Whether the step with each index has `parallel()`, if it can. The last entry is that of the sink.
     pub(super) parallel: [bool; MOST_STEPS + 1],
@@ -338,7 +338,7 @@ impl Plan {
     }
 
     fn can_report_overload(&self) -> bool {
-        matches!(self.sink, Sink::Handle { .. } | Sink::Process { .. } | Sink::InOrder(..))
+        matches!(self.sink, Sink::Handle { .. } | Sink::Process { .. } | Sink::InOrder(..) | Sink::Transactions(_))
             || self.any(|step| matches!(step, Step::Retrying { .. }))
     }
 

@@ -34,7 +34,7 @@ pub(super) async fn in_order(
             if world.within_limit(records) < records {
                 let mut failures = BatchFailures::none();
                 (0..batch.len()).for_each(|at| failures.overloaded(at, TOO_MANY));
-                return Ok(failures);
+                return if world.below(2) == 0 { Ok(failures) } else { Err(world.overloaded().into()) };
             }
             match write_batch(world, &batch, recipe).await {
                 Ok(()) => Ok(BatchFailures::none()),

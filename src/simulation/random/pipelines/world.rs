@@ -203,13 +203,15 @@ impl World {
         admitted
     }
 
-    /// Fails if one more item exceeds the limit, now and then with a `Retry-After`.
+    /// Fails if one more item exceeds the limit.
     pub(super) fn check_limit(&self) -> Result<(), HandlerError> {
-        if self.within_limit(1) == 1 {
-            return Ok(());
-        }
+        if self.within_limit(1) == 1 { Ok(()) } else { Err(self.overloaded()) }
+    }
+
+    /// The answer to a refused call, now and then with a `Retry-After`.
+    pub(super) fn overloaded(&self) -> HandlerError {
         let asked = if self.fails(20) { self.below(30_000) } else { 0 };
-        Err(HandlerError::overloaded(TOO_MANY).retry_after(millis(asked)))
+        HandlerError::overloaded(TOO_MANY).retry_after(millis(asked))
     }
 
     /// Fails if the sink is down, and now and then by chance.

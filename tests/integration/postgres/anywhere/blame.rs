@@ -276,3 +276,56 @@ async fn a_missing_grant_on_a_sequence_that_only_some_records_need_is_a_wrong_se
     assert!(matches!(error, KinesisError::Invalid { .. }) && error.to_string().contains("for sequence"), "{error}");
     assert_eq!(job.letters(), []);
 }
+
+// B2, B13
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_function_that_answers_unavailable_or_overloaded_gets_its_whole_batch_again() {
+    let answers: [fn() -> anyhow::Error; 3] = [
+        || HandlerError::unavailable("the price list is down").into(),
+        || HandlerError::overloaded("too many requests").retry_after(Duration::from_millis(200)).into(),
+        || anyhow::anyhow!("status 429").context(HandlerError::overloaded("too many requests")),
+    ];
+    for answer in answers {
+        let job = Job::new(1, 0..2).await;
+        let calls = AtomicUsize::new(0);
+        let written = job.backfill(job.sink(), async |to, rows| {
+            insert(&job.table, to, rows).await?;
+            if calls.fetch_add(1, Relaxed) < 2 { Err(answer()) } else { Ok(()) }
+        });
+        written.await.unwrap();
+        assert_eq!((job.rows().await, job.letters(), calls.into_inner()), (vec![0, 1], vec![], 3));
+    }
+}
+
+// A7
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_record_that_the_function_rejects_gets_no_other_attempt() {
+    let job = Job::new(1, 0..100).await;
+    let sink = job.sink();
+    let records = job.subscribe(&sink, job.stream(STREAM).max_attempts(1_000).stop_at_tip()).await;
+    let written = sink.write(numbers(records), async |to, rows| {
+        anyhow::ensure!(rows.iter().all(|row| *row.payload() != 7), HandlerError::reject("no price"));
+        insert(&job.table, to, rows).await
+    });
+    timeout(PATIENCE, written).await.expect("the write ends").unwrap();
+    job.reaches((0..100).filter(|n| *n != 7)).await;
+    assert_eq!(job.letters(), [("7".into(), "rejected: no price".into())]);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn an_error_of_the_server_keeps_its_meaning_inside_of_an_answer() {
+    let job = Job::new(1, 0..2).await;
+    job.sql("ALTER TABLE {table} ADD CHECK (n <> 1)").await;
+    let calls = AtomicUsize::new(0);
+    let written = job.backfill(job.sink(), async |to, rows| {
+        if calls.fetch_add(1, Relaxed) < 2 {
+            to.batch_execute("DO $$ BEGIN RAISE deadlock_detected; END $$").await.map_err(HandlerError::reject)?;
+        }
+        Ok(insert(&job.table, to, rows).await.map_err(HandlerError::unavailable)?)
+    });
+    written.await.unwrap();
+    assert_eq!((job.rows().await, lettered(&job)), (vec![0], vec![1]));
+}
