@@ -10,6 +10,7 @@
 //! - **decode**: the work is in `decode_each` or `split_each`, and `handle(32)` drops the result.
 //! - **calls**: the work is in the calls of `handle(32)`.
 //! - **pardecode** and **parcalls**: those two with `parallel()`.
+//! - **spawned**: each call of `handle(32)` awaits a plain `tokio::spawn`, which neither a timeout nor a drop cancels.
 //!
 //! The last line is the peak memory of a log shipper on 100 shards that lag, in a process of its own (Linux only).
 
@@ -68,6 +69,7 @@ enum Way {
     ParDecode,
     Calls,
     ParCalls,
+    Spawned,
 }
 
 #[derive(Parser)]
@@ -152,7 +154,7 @@ async fn compare<U: Send + Sync + 'static>(
     let job = Arc::new(Job { compute, publisher: (work == Work::Sdk).then(|| client.clone()) });
     let ways = match options.way {
         Some(way) => vec![way],
-        None if work == Work::Sdk => vec![Way::Bare, Way::Calls, Way::ParCalls],
+        None if work == Work::Sdk => vec![Way::Bare, Way::Calls, Way::ParCalls, Way::Spawned],
         None => Way::value_variants().to_vec(),
     };
     let stream = KinesisStream::new(STREAM).start_at(KinesisPosition::horizon());
@@ -216,7 +218,13 @@ async fn pipeline<U: Send + Sync + 'static>(
     let records = subscription.take(count);
     let compute = job.compute;
     let decode = move |_: &_| compute();
-    let call = async move |record: &Delivery| job.run(record.payload()).await;
+    let shared = Arc::clone(&job);
+    let call = async move |record: &Delivery| shared.run(record.payload()).await;
+    let spawn = async |record: &Delivery| {
+        let job = Arc::clone(&job);
+        let data = record.payload().clone();
+        tokio::spawn(async move { job.run(&data).await }).await?
+    };
     match kind {
         (Work::Logs, Way::Decode) => records.split_each(decode).handle(CALLS, look).await?,
         (Work::Logs, Way::ParDecode) => records.split_each(decode).parallel().handle(CALLS, look).await?,
@@ -224,6 +232,7 @@ async fn pipeline<U: Send + Sync + 'static>(
         (_, Way::ParDecode) => records.decode_each(decode).parallel().handle(CALLS, look).await?,
         (_, Way::Bare | Way::Calls) => records.handle(CALLS, call).await?,
         (_, Way::ParCalls) => records.handle(CALLS, call).parallel().await?,
+        (_, Way::Spawned) => records.handle(CALLS, spawn).await?,
     }
     Ok(usize::try_from(stats.snapshot().shards.iter().map(|shard| shard.acked).sum::<u64>())?)
 }

@@ -21,6 +21,7 @@ use std::{
     future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::{Pin, pin},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -157,12 +158,13 @@ impl<T, F: Clone, Fut> Caller<T, F, Fut> {
         earlier: Option<Box<EarlierCalls>>,
         limit: Option<Duration>,
     ) -> RunningCall<Fut> {
-        let timeout = self.timeouts.take(limit);
+        let mut timeout = self.timeouts.take(limit);
         let Some(spawner) = &mut self.spawner else {
             return RunningCall::Inline((self.call)(self.f.clone(), delivery, earlier, self.id, timeout));
         };
         let shard = delivery.handle().clone();
-        spawner.spawn((self.call)(self.f.clone(), delivery, earlier, self.id, timeout), shard)
+        let queued = timeout.as_mut().map(|timeout| Arc::clone(timeout.queued.get_or_insert_default()));
+        spawner.spawn((self.call)(self.f.clone(), delivery, earlier, self.id, timeout), shard, queued)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use tokio::time::{Duration, Instant};
+use tokio_util::task::TaskTracker;
 
 use crate::{
     budget::ShardCount,
@@ -246,6 +247,11 @@ impl ShardHandle {
         !lifecycle.is_running()
             && !lifecycle.can_settle()
             && lifecycle.request().is_some_and(|request| request.until <= Instant::now())
+    }
+
+    /// A close keeps the shard's lease while this has a token (B14).
+    pub(crate) fn parallel_polls(&self) -> &TaskTracker {
+        &self.state.parallel_polls
     }
 
     /// Whether the subscription has not been polled since its last item.

@@ -16,7 +16,7 @@ use pin_project::pin_project;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 
-use super::{Called, long_polls::LongPolls};
+use super::{Called, call_timeout::QueueTime, long_polls::LongPolls};
 use crate::delivery::step::ShardHandle;
 
 /// A call as its step polls it. Dropping it cancels the call.
@@ -62,7 +62,7 @@ impl<Fut: Future<Output: Send>> CallTask<Fut> for TaskHandle<Fut> {
 
 /// Spawns the calls of one step. Its function has the bounds that only `parallel()` demands.
 pub(super) struct CallSpawner<Fut> {
-    spawn: fn(Fut, ShardHandle, Arc<LongPolls>) -> RunningCall<Fut>,
+    spawn: fn(Fut, ShardHandle, Option<QueueTime>, Arc<LongPolls>) -> RunningCall<Fut>,
     /// None before the first call, because the step may be built outside of its runtime.
     polls: Option<Arc<LongPolls>>,
 }
@@ -75,13 +75,13 @@ impl<Fut> CallSpawner<Fut> {
         Self { spawn, polls: None }
     }
 
-    pub(super) fn spawn(&mut self, call: Fut, shard: ShardHandle) -> RunningCall<Fut> {
-        let polls = self.polls.get_or_insert_with(|| Arc::new(LongPolls::of_current_runtime()));
-        (self.spawn)(call, shard, Arc::clone(polls))
+    pub(super) fn spawn(&mut self, call: Fut, shard: ShardHandle, queued: Option<QueueTime>) -> RunningCall<Fut> {
+        let polls = self.polls.get_or_insert_with(LongPolls::of_current_runtime);
+        (self.spawn)(call, shard, queued, Arc::clone(polls))
     }
 }
 
-fn spawn<Fut>(call: Fut, shard: ShardHandle, polls: Arc<LongPolls>) -> RunningCall<Fut>
+fn spawn<Fut>(call: Fut, shard: ShardHandle, queued: Option<QueueTime>, polls: Arc<LongPolls>) -> RunningCall<Fut>
 where
     Fut: Future<Output: Send> + Send + 'static,
 {
@@ -95,7 +95,7 @@ where
             }
             call.poll_unpin(cx).map(Some)
         }));
-        polls.run(until_drained).await
+        polls.run(until_drained, shard.parallel_polls(), queued.as_ref()).await
     };
     let handle = AbortOnDropHandle::new(tokio::spawn(task.in_current_span()));
     RunningCall::Spawned(Box::new(TaskHandle::<Fut>(handle)))

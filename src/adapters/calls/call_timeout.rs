@@ -5,6 +5,7 @@
 
 use std::{
     pin::{Pin, pin},
+    sync::{Arc, Mutex},
     task::{Context, Poll},
 };
 
@@ -13,7 +14,7 @@ use tokio::{
     time::{Duration, Instant},
 };
 
-use crate::util::timer::Timer;
+use crate::util::{mutex::lock, timer::Timer};
 
 /// The timeouts that no running call uses. A step has no more of them than slots.
 #[derive(Debug, Default)]
@@ -37,6 +38,9 @@ impl SpareTimeouts {
     }
 }
 
+/// How long a parallel call has waited for a thread. That time does not count towards its timeout (B14).
+pub(super) type QueueTime = Arc<Mutex<Duration>>;
+
 /// Limits one call at a time.
 #[derive(Debug, Default)]
 pub(super) struct CallTimeout {
@@ -44,12 +48,16 @@ pub(super) struct CallTimeout {
     /// None if the limit is too long for the clock.
     deadline: Option<Instant>,
     timer: Timer,
+    pub(super) queued: Option<QueueTime>,
 }
 
 impl CallTimeout {
     /// Notes that a call begins now.
     pub(super) fn start(&mut self) {
         self.deadline = Instant::now().checked_add(self.limit);
+        if let Some(queued) = &self.queued {
+            *lock(queued) = Duration::ZERO;
+        }
     }
 
     /// Polls the call first and then the timer, as `tokio::time::timeout` does. The error is the exceeded limit.
@@ -67,7 +75,10 @@ impl CallTimeout {
     }
 
     fn poll_deadline(&mut self, had_budget: bool, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(deadline) = self.deadline else { return Poll::Pending };
+        let Some(mut deadline) = self.deadline else { return Poll::Pending };
+        if let Some(queued) = &self.queued {
+            deadline = deadline.checked_add(*lock(queued)).unwrap_or(deadline);
+        }
         let sleep = self.timer.set(deadline);
         // A call that uses up the budget of its task in each poll must still time out. One that had no budget could
         // not take its result, so the timer has to yield as well.

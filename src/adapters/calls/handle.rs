@@ -143,13 +143,16 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// ```
     ///
     /// The limit of `n` calls, the order of keys, timeouts, panics and the drain work as before. A call runs in the
-    /// current span, but sees no task-local value. Leases are renewed on time even if all calls compute for seconds,
-    /// except on a runtime of one thread, where this method gains nothing.
+    /// current span, but sees no task-local value. Leases are renewed even if all calls compute for seconds. On a
+    /// runtime of one thread, that happens only between their polls, and this method gains nothing.
+    ///
+    /// If calls turn long on all workers at once after many quick ones, the first of them can lose a lease. A call that
+    /// waits synchronously, as for a lock or a channel, can deadlock the step: move that wait to `spawn_blocking`.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future aborts the tasks. A call that is computing ends at its next `await` that is pending, and its
-    /// item is nacked then. If the runtime shuts down first, tokio prints a panic at the call's next timer.
+    /// item is nacked then. The close of the subscription, and so `shutdown`, waits up to 3.5 s for that.
     pub fn parallel(mut self) -> Self
     where
         Fut: Future<Output: Send> + Send + 'static,

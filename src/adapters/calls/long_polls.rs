@@ -2,21 +2,33 @@
 //!
 //! A busy worker of tokio serves timers and sockets only after 61 polls. If each poll computes for 100 ms, every stage
 //! of a lease renewal waits for 6 s. So while polls are long, they run in `block_in_place`, which hands the other
-//! duties of the worker to a spare thread. That costs some ten microseconds, which short polls are spared.
+//! duties of the worker to a spare thread. That costs some ten microseconds, which short polls are spared. A
+//! runtime of one thread has no spare one, so there the timers and sockets get a turn before each long poll.
 
 use std::{
     future::poll_fn,
     pin::Pin,
-    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     task::Poll,
+    thread,
 };
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
-    sync::Semaphore,
+    sync::{Semaphore, SemaphorePermit},
     task::{block_in_place, yield_now},
     time::{Duration, Instant},
 };
+use tokio_util::task::TaskTracker;
+
+use super::call_timeout::QueueTime;
+use crate::util::mutex::lock;
+
+/// How often an idle worker is woken.
+const WAKE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The first polls count as long, since nothing is known of them yet.
 const FIRST_CREDIT: u32 = 256;
@@ -29,27 +41,45 @@ const MOST_CREDIT: u32 = 100_000;
 pub(super) struct LongPolls {
     /// How many more polls count as long.
     credit: AtomicU32,
-    /// A permit for each worker. With more threads, each poll would only take longer, while its timeout runs. None on
-    /// a runtime of one thread, which has no spare ones.
-    threads: Option<Semaphore>,
+    /// A permit for each worker. With more threads, each poll would only take longer, while its timeout runs.
+    threads: Semaphore,
+    /// Only one new call at a time queues for a thread, so that the calls that have begun do not wait behind all.
+    entrance: Semaphore,
+    has_workers: bool,
 }
 
 impl LongPolls {
-    pub(super) fn of_current_runtime() -> Self {
+    pub(super) fn of_current_runtime() -> Arc<Self> {
         let runtime = Handle::current();
         let has_workers = runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
-        let threads = has_workers.then(|| Semaphore::new(runtime.metrics().num_workers()));
-        Self { credit: AtomicU32::new(FIRST_CREDIT), threads }
+        let threads = Semaphore::new(runtime.metrics().num_workers());
+        let polls = Arc::new(Self { credit: FIRST_CREDIT.into(), threads, entrance: Semaphore::new(1), has_workers });
+        if has_workers {
+            let step = Arc::downgrade(&polls);
+            // If the system refuses the thread, the calls still work.
+            _ = thread::Builder::new().name("kinesis-waker".into()).spawn(move || wake_idle_workers(&runtime, &step));
+        }
+        polls
     }
 
-    /// Polls a call to its end.
-    pub(super) async fn run<F: Future<Output: Send> + Send>(&self, mut call: Pin<&mut F>) -> F::Output {
-        let Some(threads) = &self.threads else { return call.await };
+    /// Polls a call to its end. Counts each poll in `polls`, and adds the waits for a thread to `queued`.
+    pub(super) async fn run<F>(
+        &self,
+        mut call: Pin<&mut F>,
+        polls: &TaskTracker,
+        queued: Option<&QueueTime>,
+    ) -> F::Output
+    where
+        F: Future<Output: Send> + Send,
+    {
+        let mut entrance = if self.credit.load(Relaxed) > 0 { self.entrance.acquire().await.ok() } else { None };
         loop {
-            let thread = if self.credit.load(Relaxed) > 0 { threads.acquire().await.ok() } else { None };
+            let thread = if self.credit.load(Relaxed) > 0 { self.wait_for_thread(queued).await } else { None };
+            drop(entrance.take());
             let polled = poll_fn(|cx| {
+                let _under_way = polls.token();
                 let mut poll = || self.timed(|| call.as_mut().poll(cx));
-                if thread.is_none() {
+                if thread.is_none() || !self.has_workers {
                     return Poll::Ready(poll());
                 }
                 // `block_in_place` lifts tokio's budget, and `block_on` sets a new one. Without a budget, a call whose
@@ -57,7 +87,7 @@ impl LongPolls {
                 Poll::Ready(block_in_place(|| Handle::current().block_on(async { poll() })))
             });
             if let Poll::Ready(output) = polled.await {
-                if thread.is_none() {
+                if thread.is_none() && self.has_workers {
                     // The calls that are queued on this worker then end together, which wakes their step less often.
                     yield_now().await;
                 }
@@ -68,6 +98,18 @@ impl LongPolls {
         }
     }
 
+    async fn wait_for_thread(&self, queued: Option<&QueueTime>) -> Option<SemaphorePermit<'_>> {
+        let began = Instant::now();
+        let thread = self.threads.acquire().await.ok();
+        if !self.has_workers {
+            yield_now().await;
+        }
+        if let Some(queued) = queued {
+            *lock(queued) += began.elapsed();
+        }
+        thread
+    }
+
     fn timed<R>(&self, poll: impl FnOnce() -> R) -> R {
         let began = Instant::now();
         let polled = poll();
@@ -76,6 +118,16 @@ impl LongPolls {
         let change = |credit| Some(credit_after(credit, took)).filter(|after| *after != credit);
         _ = self.credit.fetch_update(Relaxed, Relaxed, change);
         polled
+    }
+}
+
+/// If a long poll takes the worker that has served timers and sockets last, the idle workers sleep on. A new task wakes
+/// one, which then takes over that duty.
+#[expect(clippy::disallowed_methods, reason = "the timers of tokio are what stands still")]
+fn wake_idle_workers(runtime: &Handle, step: &Weak<LongPolls>) {
+    while step.strong_count() > 0 {
+        runtime.spawn(async {});
+        thread::sleep(WAKE_INTERVAL);
     }
 }
 

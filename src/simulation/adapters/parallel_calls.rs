@@ -1,6 +1,7 @@
 //! `parallel()` on `handle` and `map_retrying` (B14). The random pipelines check the rules that stay.
 
 use std::{
+    collections::BTreeSet,
     future::pending,
     io,
     panic::AssertUnwindSafe,
@@ -12,9 +13,11 @@ use std::{
 
 use futures::{FutureExt, StreamExt};
 use tokio::{
+    runtime::Builder,
     select,
+    sync::watch,
     task::coop::consume_budget,
-    time::{sleep, timeout},
+    time::{Duration, sleep, timeout},
 };
 use tracing::{Instrument, Span};
 
@@ -26,6 +29,11 @@ use crate::{
     },
     util::mutex::lock,
 };
+
+/// The counter of the lease, which each renewal raises.
+fn lease_counter(harness: &Harness) -> u64 {
+    harness.row("a").now_or_never().flatten().unwrap().counter
+}
 
 // B14
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
@@ -45,15 +53,125 @@ async fn leases_are_renewed_while_calls_compute_on_every_worker() {
     };
     let handled = tokio::spawn(records.take(32).handle(32, compute).parallel());
     block_until(|| begun.load(SeqCst) >= 3);
-    let counter = || harness.row("a").now_or_never().flatten().unwrap().counter;
     for _ in 0..3 {
-        let before = counter();
-        block_until(|| counter() > before);
+        let before = lease_counter(&harness);
+        block_until(|| lease_counter(&harness) > before);
         assert_eq!(begun.load(SeqCst), 3, "one call computes for each worker");
         renewals.fetch_add(1, SeqCst);
     }
     handled.await.unwrap().unwrap();
     assert_eq!(harness.checkpoint("a").await, "after a31");
+}
+
+// B14
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn leases_are_renewed_during_a_long_call_after_many_quick_ones() {
+    let harness = Arc::new(Harness::new(&["a"]));
+    harness.kinesis.put("a", 5_000);
+    let records = harness.instance("i").subscribe(horizon().renew_interval(millis(200))).await;
+    let shared = Arc::clone(&harness);
+    let call = async move |record: &Delivery| {
+        if name(record) == "a4999" {
+            // The worker that serves the timers resumes the call, while all others sleep.
+            sleep(millis(330)).await;
+            let before = lease_counter(&shared);
+            block_until(|| lease_counter(&shared) > before + 2);
+        }
+        io::Result::Ok(())
+    };
+    records.take(5_000).handle(32, call).parallel().await.unwrap();
+    assert_eq!(harness.checkpoint("a").await, "after a4999");
+}
+
+// B14
+#[tokio::test]
+async fn leases_are_renewed_between_the_calls_on_a_runtime_of_one_thread() {
+    let harness = Arc::new(Harness::new(&["a"]));
+    harness.kinesis.put("a", 24);
+    let records = harness.instance("i").subscribe(horizon().renew_interval(millis(200))).await;
+    let seen = Arc::new(Mutex::new(BTreeSet::new()));
+    let counters = Arc::clone(&seen);
+    let compute = async move |_: &Delivery| {
+        lock(&counters).insert(lease_counter(&harness));
+        compute_for(100);
+        io::Result::Ok(())
+    };
+    records.take(24).handle(32, compute).parallel().await.unwrap();
+    assert!(lock(&seen).len() >= 4, "{seen:?}");
+}
+
+/// Makes `n` calls at once, each of which waits, computes and waits again. Returns how many have timed out.
+async fn timeouts(n: usize, first_wait: Duration, computes: u64) -> u64 {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", n);
+    let records = harness.instance("i").subscribe(horizon()).await;
+    let stats = records.stats_handle();
+    let call = async move |_: &Delivery| {
+        if !first_wait.is_zero() {
+            sleep(first_wait).await;
+        }
+        compute_for(computes);
+        sleep(millis(1)).await;
+        sleep(millis(1)).await;
+        io::Result::Ok(())
+    };
+    records.take(n).handle(n, call).parallel().timeout(seconds(2)).await.unwrap();
+    n as u64 - stats.snapshot().shards[0].acked
+}
+
+// B14
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_wait_for_a_thread_does_not_time_a_call_out() {
+    let both = tokio::join!(timeouts(32, Duration::ZERO, 200), timeouts(32, millis(50), 200));
+    assert_eq!(both, (0, 0));
+}
+
+// B14
+#[test]
+fn a_thousand_calls_need_few_threads() {
+    let threads = || {
+        let threads = Arc::new(AtomicUsize::new(0));
+        let started = Arc::clone(&threads);
+        let mut runtime = Builder::new_multi_thread();
+        runtime.worker_threads(2).enable_time().on_thread_start(move || _ = started.fetch_add(1, SeqCst));
+        runtime.build().unwrap().block_on(timeouts(1_000, Duration::ZERO, 5));
+        threads.load(SeqCst)
+    };
+    // On a busy machine, tokio starts a few more threads while the spare ones wait for the CPU.
+    assert!((0..3).any(|_| threads() < 20));
+}
+
+// B14, L9
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_close_keeps_the_lease_for_a_call_that_computes_but_not_beyond_its_deadline() {
+    let case = async |is_dropped: bool, ends_in_time: bool| {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 2);
+        let records = harness.instance("i").subscribe(horizon().drain_timeout(millis(1))).await;
+        let closer = records.closer();
+        let (began, has_begun) = watch::channel(false);
+        let (finish, may_finish) = watch::channel(false);
+        let call = async move |record: &Delivery| {
+            if name(record) == "a1" {
+                began.send_replace(true);
+                block_until(|| *may_finish.borrow());
+            }
+            io::Result::Ok(())
+        };
+        let step = tokio::spawn(records.handle(1, call).parallel());
+        has_begun.clone().changed().await.unwrap();
+        if is_dropped {
+            step.abort();
+            step.await.unwrap_err();
+        }
+        assert!(timeout(millis(300), closer.close()).await.is_err(), "the close has not waited");
+        assert_eq!(harness.owner("a").await, "i");
+        finish.send_replace(ends_in_time);
+        assert!(closer.close().await.unsaved.is_empty());
+        assert_eq!(harness.owner("a").await, "");
+        finish.send_replace(true);
+    };
+    tokio::join!(case(true, true), case(false, true), case(true, false));
 }
 
 // B14
