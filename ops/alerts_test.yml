@@ -162,6 +162,7 @@ tests:
       - { series: 'kinesis_consumer_store_call_seconds{stream="s", consumer="no-buckets", call="renew", quantile="0.9"}', values: '2x30' }
       - { series: 'kinesis_consumer_store_call_seconds{stream="s", consumer="quick", call="renew", quantile="0.9"}', values: '0.1x30' }
       - { series: 'kinesis_consumer_store_call_seconds{stream="s", consumer="quick", call="renew", quantile="0.99"}', values: '2x30' }
+      - { series: 'kinesis_consumer_store_call_seconds{stream="s", consumer="quick", call="renew", outcome="error", quantile="0.9"}', values: '3x30' }
     promql_expr_test:
       - expr: count by (alertname, consumer) (ALERTS{alertstate="firing"})
         eval_time: 20m

@@ -10,7 +10,11 @@ pub(crate) struct Chain<'a>(pub(crate) &'a (dyn Error + 'static));
 
 impl fmt::Display for Chain<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self.0, f)?;
+        if cause(self.0).is_none() {
+            return fmt::Display::fmt(self.0, f);
+        }
+        // With the caller's flag `#`, an error may print its causes itself.
+        write!(f, "{}", self.0)?;
         causes(self.0).try_for_each(|cause| write!(f, ": {cause}"))
     }
 }

@@ -354,6 +354,7 @@ impl SubscriptionContext {
     #[cold]
     pub(crate) fn sink_succeeded(&self, success: Success) {
         if let Some(lasted) = self.sink.succeeded(success) {
+            self.warnings.drop_repeats("the sink is unavailable");
             tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
             self.events.nudge();
         }

@@ -147,6 +147,15 @@ impl Warnings {
         }
     }
 
+    /// Drops the counts of the lines that begin with these words, because a summary would no longer be true.
+    pub(crate) fn drop_repeats(&self, words: &str) {
+        for (_, causes) in lock(&self.0).0.iter_mut().filter(|(line, _)| line.what.starts_with(words)) {
+            for repeats in causes {
+                repeats.count = 0;
+            }
+        }
+    }
+
     /// Logs how often each cause came after its first warning.
     pub(crate) fn log_repeats(&self, stream: Option<&str>) {
         let stream = stream.map(tracing::field::display);

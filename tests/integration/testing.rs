@@ -349,3 +349,13 @@ async fn a_test_subscription_can_seek_and_close() {
 async fn a_setting_outside_its_limits_is_refused() {
     drop(testing::subscription(["a"]).stream(KinesisStream::new("orders").max_attempts(0)).await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_subscription_ends_soon_after_its_last_verdict() {
+    for work in [0, 1, 50, 700, 3_000].map(Duration::from_millis) {
+        let began = Instant::now();
+        let (orders, _) = testing::subscription(["one book", "two pens"]).await;
+        orders.handle(2, async |_| tokio::time::sleep(work).map(anyhow::Ok).await).await.unwrap();
+        assert!(began.elapsed() < work + Duration::from_secs(1), "{work:?}: {:?}", began.elapsed());
+    }
+}

@@ -11,6 +11,7 @@ mod process;
 mod quickstart;
 mod recipes;
 mod runs;
+mod spawned_recipes;
 mod stops;
 mod storms;
 mod text;

@@ -117,6 +117,28 @@ async fn the_pipeline_ends_at_its_first_error_and_the_next_start_writes_exactly_
     );
 }
 
+async fn writes_a_backlog_despite(trouble: &str) {
+    let program = Quickstart::new(TROUBLED).await;
+    program.put("alice", 0..1_000).await;
+    program.begin("alice-pools");
+    program.begin(trouble);
+    let example = program.start();
+    program.written(0..1_000).await;
+    assert!(stop(example, Signal::TERM).await.success());
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn a_write_of_six_seconds_times_no_lookup_out() {
+    writes_a_backlog_despite("write-lags").await;
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn lookups_and_writes_can_share_a_pool() {
+    writes_a_backlog_despite("write-pools").await;
+}
+
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn the_pipeline_ends_under_head() {

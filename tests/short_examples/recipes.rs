@@ -1,24 +1,29 @@
 //! Recipes of the manual, run on their printed text. Each file in `recipes/` is one code block of a page.
 
-#![expect(clippy::future_not_send, reason = "a recipe is `Send` if the function that it gets is")]
+#![expect(clippy::future_not_send, reason = "a recipe is `Send` if the client that it gets is")]
+
+use std::fs;
+
+/// The text of each file in this folder of the repository.
+fn texts(folder: &str) -> Vec<String> {
+    let files = fs::read_dir(format!("{}/../{folder}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap_or_default()).collect()
+}
 
 #[test]
-fn the_cookbook_prints_the_recipes_that_these_tests_run() {
-    let cookbook = include_str!("../../docs/cookbook.md");
-    for recipe in
-        [include_str!("recipes/by_drop.rs"), include_str!("recipes/chunks.rs"), include_str!("recipes/own_sink.rs")]
-    {
-        assert!(cookbook.contains(&format!("```rust\n{recipe}```")), "the cookbook lacks\n{recipe}");
+fn the_manual_prints_the_recipes_that_these_tests_run() {
+    let manual = texts("docs").concat();
+    let (_head, webhook) = include_str!("../../examples/webhook.rs").split_once("\n\n").unwrap();
+    let (webhook, _main) = webhook.split_once("\n#[tokio::main]").unwrap();
+    for recipe in texts("tests/short_examples/recipes").iter().map(String::as_str).chain([webhook]) {
+        assert!(manual.contains(&format!("\n{recipe}```")), "the manual lacks\n{recipe}");
     }
 }
 
 #[test]
-fn the_page_on_backpressure_prints_the_recipes_that_these_tests_run() {
-    let (_head, webhook) = include_str!("../../examples/webhook.rs").split_once("\n\n").unwrap();
-    let (webhook, _main) = webhook.split_once("\n#[tokio::main]").unwrap();
-    for recipe in [webhook, include_str!("recipes/bulk.rs"), include_str!("recipes/with_backon.rs")] {
-        let page = include_str!("../../docs/backpressure.md");
-        assert!(page.contains(&format!("\n{recipe}```")), "the page lacks\n{recipe}");
+fn no_recipe_takes_an_async_closure_which_could_not_borrow_under_spawn() {
+    for page in texts("docs") {
+        assert_eq!(page.split("```").skip(1).step_by(2).find(|code| code.contains("AsyncFn")), None);
     }
 }
 
@@ -29,6 +34,12 @@ mod bulk {
 
     include!("recipes/bulk.rs");
 
+    impl<F: AsyncFn(&Batch) -> io::Result<Response>> Index for F {
+        async fn send(&self, input: &Batch) -> io::Result<Response> {
+            self(input).await
+        }
+    }
+
     // B13
     #[tokio::test(start_paused = true)]
     async fn only_a_malformed_item_becomes_a_dead_letter() {
@@ -36,12 +47,16 @@ mod bulk {
         let (quakes, _) = testing::subscription(["a", "b", "c"]).stream(stream).await;
         let stats = quakes.stats_handle();
         let answers = [(429, vec![]), (200, vec![400, 201, 429]), (503, vec![]), (200, vec![201])];
+        let retry_after = Duration::from_secs(9);
+        let began = tokio::time::Instant::now();
         let sizes = RefCell::new(Vec::new());
         let send = async |batch: &Batch| {
             sizes.borrow_mut().push(batch.len());
-            Ok(answers[sizes.borrow().len() - 1].clone())
+            let (status, item_statuses) = answers[sizes.borrow().len() - 1].clone();
+            assert!(status == 429 || began.elapsed() >= retry_after);
+            Ok(Response { status, retry_after, item_statuses })
         };
-        index_all(quakes, send).await.unwrap();
+        index_all(quakes, &send).await.unwrap();
         assert_eq!(*sizes.borrow(), [3, 3, 1, 1]);
         let shard = &stats.snapshot().shards[0];
         assert_eq!((shard.acked, shard.dead_letters, shard.overloaded), (2, 1, 4));
@@ -54,6 +69,12 @@ mod with_backon {
     use tokio::time::{Instant, timeout};
 
     include!("recipes/with_backon.rs");
+
+    impl<F: AsyncFn(&[u8]) -> io::Result<()>> Service for F {
+        async fn send(&self, input: &[u8]) -> io::Result<()> {
+            self(input).await
+        }
+    }
 
     // B13
     #[tokio::test(start_paused = true)]
@@ -86,6 +107,12 @@ mod by_drop {
 
     include!("recipes/by_drop.rs");
 
+    impl<F: AsyncFn(&[u8]) -> io::Result<()>> Pager for F {
+        async fn alert(&self, input: &[u8]) -> io::Result<()> {
+            self(input).await
+        }
+    }
+
     // A2
     #[tokio::test(start_paused = true)]
     async fn filtered_and_handled_records_are_acknowledged_and_a_failed_one_is_retried() {
@@ -95,7 +122,7 @@ mod by_drop {
             calls.set(calls.get() + 1);
             if calls.get() == 1 { Err(io::Error::other("busy")) } else { Ok(()) }
         };
-        alert_all(quakes, alert).await.unwrap();
+        alert_all(quakes, &alert).await.unwrap();
         assert_eq!(calls.get(), 3);
         assert_eq!(verdicts.all(), [Verdict::Acked, Verdict::Acked, Verdict::Acked]);
         assert_eq!(verdicts.attempts(0)[0], Verdict::Nacked { reason: Some("busy".into()), after: None });
@@ -135,7 +162,9 @@ mod by_drop {
     #[tokio::test(start_paused = true)]
     async fn cancelling_the_whole_recipe_acknowledges_no_unfinished_record() {
         let (quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
-        timeout(Duration::from_secs(5), alert_all(quakes, async |_| future::pending().await)).await.unwrap_err();
+        timeout(Duration::from_secs(5), alert_all(quakes, &async |_: &[u8]| future::pending().await))
+            .await
+            .unwrap_err();
         assert_eq!(verdicts.all(), [Verdict::Dropped]);
     }
 
@@ -153,7 +182,9 @@ mod by_drop {
     async fn cancelling_the_recipe_during_a_close_acknowledges_no_unfinished_record() {
         let (quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
         let quakes = quakes.close_on(tokio::time::sleep(Duration::from_secs(1)));
-        timeout(Duration::from_secs(5), alert_all(quakes, async |_| future::pending().await)).await.unwrap_err();
+        timeout(Duration::from_secs(5), alert_all(quakes, &async |_: &[u8]| future::pending().await))
+            .await
+            .unwrap_err();
         assert_eq!(verdicts.all(), [Verdict::Dropped]);
     }
 }
@@ -170,6 +201,12 @@ mod chunks {
 
     include!("recipes/chunks.rs");
 
+    impl<F: AsyncFn(&[Delivery]) -> io::Result<()>> Table for F {
+        async fn insert(&self, input: &[Delivery]) -> io::Result<()> {
+            self(input).await
+        }
+    }
+
     // A2, A7
     #[tokio::test(start_paused = true)]
     async fn a_failed_write_ends_the_loop_and_acknowledges_only_the_chunks_before_it() {
@@ -179,7 +216,7 @@ mod chunks {
             let is_first = Cell::new(true);
             let insert =
                 async |_: &[Delivery]| if is_first.replace(false) { Ok(()) } else { Err(io::Error::other("refused")) };
-            let error = timeout(Duration::from_mins(1), archive(quakes, insert)).await.unwrap().unwrap_err();
+            let error = timeout(Duration::from_mins(1), archive(quakes, &insert)).await.unwrap().unwrap_err();
             assert_eq!(error.to_string(), "refused");
             let nacked = Verdict::Nacked { reason: Some("refused".into()), after: None };
             assert_eq!(verdicts.all(), [vec![Verdict::Acked; 500], vec![nacked; 2]].concat());

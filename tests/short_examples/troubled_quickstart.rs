@@ -22,7 +22,9 @@ async fn main() -> anyhow::Result<()> {
             let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;
             anyhow::Ok(quake.map(|_| row))
         })
+        .map(tokio::spawn) // Keeps the lookups running during a write.
         .buffer_unordered(64)
+        .map(|joined| joined?)
         .try_chunks_timeout(500, Duration::from_millis(50))
         .try_for_each(async |chunk| {
             let rows = Batch::from_iter(chunk);

@@ -1,5 +1,7 @@
 //! Each limit of `docs/behind.md` shows in the figure of its row, and in none of an earlier row.
 
+mod remedies;
+
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -22,21 +24,32 @@ use crate::{
 const GUIDE: &str = include_str!("../../../docs/behind.md");
 const SHARDS: [&str; 4] = ["a", "b", "c", "d"];
 
-/// The first row of the guide whose figure a subscription shows, which has run for this time.
-fn first_row(stats: &SubscriptionStats, time: Duration) -> &'static str {
+/// What an operator knows besides the statistics.
+#[derive(Clone, Copy, Default)]
+struct Facts {
+    are_all_cores_busy: bool,
+    has_slot_for_each_shard: bool,
+}
+
+/// The name and the text of the first row of the guide that fits a subscription, which has run for this time.
+fn first_row(stats: &SubscriptionStats, time: Duration, facts: Facts) -> (&'static str, &'static str) {
     let any = |shows: &dyn Fn(&ShardStats) -> bool| stats.shards.iter().any(shows);
     let lagging = stats.shards.iter().filter(|shard| shard.work_lag > Some(time / 2)).count();
     assert!(lagging > 0, "the consumer is not behind");
     let mut rows = GUIDE.lines().filter_map(|line| line.strip_prefix("| **")?.split_once("** | `"));
     let shows = |figure: &str| match figure.split('`').next().unwrap() {
+        "overloaded" if figure.contains("1 %") => any(&|shard| 100 * shard.overloaded > shard.acked),
         "overloaded" => any(&|shard| shard.overloaded > 0),
+        "top" => facts.are_all_cores_busy,
         "busy_time" => stats.busy_time > time / 2,
+        "saturated_time" if facts.has_slot_for_each_shard && figure.contains("more shards than") => false,
         "saturated_time" => stats.saturated_time > time / 2,
         "bytes" => any(&|shard| shard.throttles > 0 || shard.bytes > 1_500_000 * time.as_secs()),
+        "work_lag" if figure.contains("in most shards") => lagging > 1,
         "work_lag" => lagging == 1,
         other => panic!("the guide names the unknown figure {other}"),
     };
-    rows.find(|(_, figure)| shows(figure)).expect("some row fits").0
+    rows.find(|(_, figure)| shows(figure)).expect("some row fits")
 }
 
 /// The last step.
@@ -75,7 +88,7 @@ async fn diagnose(
     let began = Instant::now();
     let look = async {
         sleep(time).await;
-        first_row(&stats.snapshot(), began.elapsed())
+        first_row(&stats.snapshot(), began.elapsed(), Facts::default()).0
     };
     select! {
         biased;

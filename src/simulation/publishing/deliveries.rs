@@ -121,6 +121,7 @@ async fn a_record_that_can_never_be_published_becomes_one_dead_letter_and_the_re
         assert_eq!((failed_runs, letters.len(), &*stored.join(" ")), (0, 1, "a0 a2 a3 a4"));
         let letter = DeadLetter::parse("k", letters.remove(0).data).unwrap();
         assert!(letter.record().payload() == "a1" && letter.reason().contains(reason), "{letter:?}");
+        assert_eq!(letter.reason().matches(reason).count(), 1, "{}", letter.reason());
         assert_eq!(harness.checkpoint("a").await, "after a4");
     }
 }

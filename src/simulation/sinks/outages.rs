@@ -239,3 +239,20 @@ async fn a_partly_failed_batch_and_deferred_records_are_no_outage() {
     harness.until(30_000).await;
     assert_eq!((subscription.stats().health().as_str(), logs.with("WARN").len()), ("ok", 0));
 }
+
+// B2
+#[tokio::test(start_paused = true)]
+async fn no_summary_says_that_delivery_is_paused_after_it_has_resumed() {
+    for declares in [true, false] {
+        let logs = CapturedLogs::at(tracing::Level::INFO);
+        let harness = Harness::new(&["a"]);
+        let database = Database { down: 1_000..55_000, declares, ..Database::taking(5) };
+        let subscription = harness.instance("me").subscribe(horizon().pause_on_outage()).await;
+        let traffic = produce(&harness, "a", 1_500, seconds(1));
+        during(database.fill(&harness, subscription, Shape::Concurrent, 1), traffic).await;
+        harness.until(151_000).await;
+        let lines = logs.with("the sink is ");
+        assert!(lines.iter().any(|line| line.contains(" more)")), "{lines:?}");
+        assert!(lines.last().unwrap().contains("available again"), "{lines:?}");
+    }
+}

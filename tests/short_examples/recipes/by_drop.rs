@@ -4,15 +4,16 @@ fn quakes() -> KinesisStream {
     KinesisStream::new("quakes").ack_on_drop()
 }
 
-async fn alert_all(
-    quakes: Subscription,
-    alert: impl AsyncFn(&[u8]) -> std::io::Result<()>,
-) -> Result<(), KinesisError> {
+trait Pager {
+    async fn alert(&self, quake: &[u8]) -> std::io::Result<()>;
+}
+
+async fn alert_all(quakes: Subscription, pager: &impl Pager) -> Result<(), KinesisError> {
     quakes
         .tolerant()
         .try_filter(|quake| future::ready(quake.payload().starts_with(b"strong")))
         .map_ok(async |quake| {
-            if let Err(error) = alert(quake.payload()).await {
+            if let Err(error) = pager.alert(quake.payload()).await {
                 quake.nack_because(error);
             }
             Ok(())

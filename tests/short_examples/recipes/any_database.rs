@@ -1,0 +1,17 @@
+use kinesis_stream::{DatabaseSink, SinkDatabase, prelude::*};
+
+trait Table<D: SinkDatabase>: Sync {
+    async fn insert(&self, transaction: &mut D::Transaction, rows: &[Delivery]) -> Result<(), D::Error>;
+}
+
+async fn write_orders<D: SinkDatabase>(
+    broker: &ConnectedKinesisBroker,
+    database: D,
+    table: &impl Table<D>,
+) -> Result<(), KinesisError> {
+    let sink = DatabaseSink::new(database);
+    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon());
+    let orders = orders.dead_letter("orders-dead").stop_after_rejections(100);
+    let orders = broker.subscribe(sink.resume(orders)).await?.tolerant();
+    sink.write(orders, async |transaction, rows| table.insert(transaction, rows).await).await
+}

@@ -1,0 +1,9 @@
+use kinesis_stream::prelude::*;
+
+trait Table {
+    async fn insert(&self, rows: &Batch) -> std::io::Result<()>;
+}
+
+async fn insert_all(quakes: Subscription, table: &impl Table) -> Result<(), KinesisError> {
+    quakes.tolerant().batches(500)?.process(8, async |batch| table.insert(&batch).await).await
+}
