@@ -52,9 +52,9 @@ mod bulk {
         let sizes = RefCell::new(Vec::new());
         let send = async |batch: &Batch| {
             sizes.borrow_mut().push(batch.len());
-            let (status, item_statuses) = answers[sizes.borrow().len() - 1].clone();
-            assert!(status == 429 || began.elapsed() >= retry_after);
-            Ok(Response { status, retry_after, item_statuses })
+            let (code, item_statuses) = answers[sizes.borrow().len() - 1].clone();
+            assert!(code == 429 || began.elapsed() >= retry_after);
+            Ok(Response { status: code, retry_after, item_statuses })
         };
         index_all(quakes, &send).await.unwrap();
         assert_eq!(*sizes.borrow(), [3, 3, 1, 1]);
