@@ -159,9 +159,6 @@ pub(crate) const CLOSE_MARGIN: Duration = Duration::from_millis(4_500);
 /// From this long after the drain on, the last writes of all shards go out at once.
 pub(crate) const LAST_WRITES_AFTER: Duration = Duration::from_secs(2);
 
-/// How long after its drain a close waits for a parallel call that computes. The release has the rest of the margin.
-pub(crate) const COMPUTING_CALL_WAIT: Duration = Duration::from_millis(3_500);
-
 // The end of a bounded read (B6)
 
 /// After this time without a verdict, unfinished chunks are asked to go out.

@@ -37,12 +37,12 @@ use futures::{
 use tokio::{
     select,
     task::JoinHandle,
-    time::{Instant, MissedTickBehavior, interval, timeout, timeout_at},
+    time::{Instant, MissedTickBehavior, interval, timeout},
 };
 use tracing::{Instrument, Span};
 
 use crate::{
-    config::timing::{CLOSE_MARGIN, COMPUTING_CALL_WAIT, LAST_WRITES_AFTER},
+    config::timing::{CLOSE_MARGIN, LAST_WRITES_AFTER},
     coordination::due_queue::DueQueue,
     error::{
         KinesisError,
@@ -155,6 +155,9 @@ impl LeaseRenewer {
         }
         self.leave(until);
         self.work_until(|shards| !shards.all().iter().any(|shard| shard.view().is_held())).await;
+        // A cancelled call that still computes would write after those of the program's next subscription (B14).
+        self.context.gauges.parallel_polls.close();
+        self.context.gauges.parallel_polls.wait().await;
     }
 
     /// Stops reading every shard. Open deliveries may be settled until then.
@@ -232,12 +235,6 @@ impl LeaseRenewer {
         let (context, shard) = (Arc::clone(&self.context), Arc::clone(shard));
         self.in_flight.push(
             async move {
-                if op.store_op == StoreOp::Release && !context.lifecycle.is_running() {
-                    // A cancelled call that still computes would write after the next owner of its key (B14).
-                    let until = context.lifecycle.closing().await.min(now) + COMPUTING_CALL_WAIT;
-                    shard.parallel_polls.close();
-                    _ = timeout_at(until, shard.parallel_polls.wait()).await;
-                }
                 let span = match op.store_op {
                     StoreOp::Save(..) => traces::settle(&shard, op.held.epoch),
                     StoreOp::Renew | StoreOp::Release => Span::none(),

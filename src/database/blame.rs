@@ -41,8 +41,6 @@ pub(crate) enum Fault {
     Unknown,
     /// The user's function has answered with `HandlerError::reject`.
     Rejected,
-    /// The user's function has answered with `HandlerError::unavailable`.
-    Unavailable,
     /// The user's function has answered with `HandlerError::overloaded`, and asked for this pause.
     Overloaded(Duration),
     /// The user's function has panicked (A15).
@@ -140,11 +138,10 @@ pub(super) fn remedy(fault: Fault, signs: Signs) -> Remedy {
     match fault {
         Fault::Broken => Remedy::End,
         Fault::Stale => Remedy::Rewind,
-        Fault::Unavailable | Fault::Overloaded(_) => Remedy::Wait(None),
         // A batch beyond a limit of the server may look like anything. MySQL closes the connection.
         _ if !is_alone && (fault.may_be_of_row() || fault == Fault::TooLarge || keeps_failing) => Remedy::Halve,
         Fault::Conflict | Fault::KeyTaken if failures < TRIES => Remedy::Again,
-        Fault::Outage | Fault::Conflict => Remedy::Wait(None),
+        Fault::Outage | Fault::Conflict | Fault::Overloaded(_) => Remedy::Wait(None),
         Fault::Row | Fault::Rejected | Fault::KeyTwice | Fault::KeyTaken => Remedy::Reject,
         Fault::Dangling if !has_max_attempts && failures >= TRIES_OF_DANGLING => Remedy::Reject,
         Fault::Dangling | Fault::Unknown | Fault::Panicked => Remedy::Halve,

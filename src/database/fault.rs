@@ -1,13 +1,11 @@
 //! What an error of a database means: pure.
 
-use std::fmt::Display;
+use std::error::Error;
 
 use crate::{
-    adapters::calls::handler_error::{Meaning, meaning_in},
-    config::redelivery::Reason,
+    adapters::calls::handler_error::{Meaning, meaning_of},
     database::blame::{Failed, Fault},
     delivery::step::Nack,
-    error::chain::Chain,
     position::resume::SinkError,
 };
 
@@ -15,8 +13,8 @@ use crate::{
 ///
 /// Whatever its fault, a batch is halved if it fails twice in a row while `begin` and `lock` work.
 ///
-/// A [`HandlerError`](crate::HandlerError) takes precedence over `UNKNOWN`, `OUTAGE` and `SETUP`, since `fault` returns
-/// one of those for an error that it does not know.
+/// Return `UNKNOWN` for an error that is not of the driver, so that a [`HandlerError`](crate::HandlerError) in it
+/// decides. `unavailable` and `overloaded` also take precedence over `OUTAGE` and `SETUP`.
 ///
 /// ```
 /// use std::io::{Error, ErrorKind};
@@ -92,13 +90,17 @@ impl DatabaseFault {
         Self { fault, ..self }
     }
 
-    /// The failure with an error that may hold a `HandlerError`.
-    pub(super) fn unless_answered(self, error: SinkError) -> Failed {
+    /// This fault, or the one that a `HandlerError` in the error states.
+    pub(crate) fn unless_answered(self, error: &(dyn Error + 'static)) -> Self {
         let may_be_default = self.fault == Fault::Unknown || self == Self::OUTAGE || self == Self::SETUP;
-        match answer_in(Chain(&*error)) {
-            (Some(fault), reason) if may_be_default => Self { fault, ..self }.with(reason.to_string().into()),
-            _ => self.with(error),
-        }
+        let fault = match meaning_of(error).0 {
+            // A function may reject at every error of its driver, and a real outage must cost no record.
+            Meaning::Nack(Nack::Reject) if self.fault == Fault::Unknown => Fault::Rejected,
+            Meaning::Nack(Nack::Unavailable) if may_be_default => Fault::Outage,
+            Meaning::Overloaded(retry_after) if may_be_default => Fault::Overloaded(retry_after),
+            _ => self.fault,
+        };
+        Self { fault, ..self }
     }
 
     /// The failure with this error. Its text gets the SQLSTATE, by which the log knows what quotes a payload (X3).
@@ -106,16 +108,6 @@ impl DatabaseFault {
         let failed = Failed { fault: self.fault, error };
         let Some(code) = self.sqlstate else { return failed };
         self.fault.because(format_args!("{} (SQLSTATE {})", failed.reason(), code.escape_ascii()))
-    }
-}
-
-/// The fault that a `HandlerError` in this error states, and the text of the error.
-pub(crate) fn answer_in(error: impl Display) -> (Option<Fault>, Reason) {
-    match meaning_in(error) {
-        (Meaning::Nack(Nack::Reject), reason) => (Some(Fault::Rejected), reason),
-        (Meaning::Nack(Nack::Unavailable), reason) => (Some(Fault::Unavailable), reason),
-        (Meaning::Overloaded(retry_after), reason) => (Some(Fault::Overloaded(retry_after)), reason),
-        (Meaning::Nack(_), reason) => (None, reason),
     }
 }
 
@@ -216,19 +208,19 @@ mod tests {
 
     // Z6
     #[test]
-    fn an_answer_yields_to_a_fault_that_the_database_has_recognized() {
+    fn a_rejection_yields_to_a_fault_that_the_database_has_recognized() {
         let table = [
             (DatabaseFault::UNKNOWN, Fault::Rejected),
-            (DatabaseFault::OUTAGE, Fault::Rejected),
-            (DatabaseFault::SETUP, Fault::Rejected),
+            (DatabaseFault::OUTAGE, Fault::Outage),
+            (DatabaseFault::SETUP, Fault::Setup),
             (DatabaseFault::of_postgres("XX000", None), Fault::Rejected),
             (DatabaseFault::of_postgres("57P01", None), Fault::Outage),
             (DatabaseFault::CONFLICT, Fault::Conflict),
             (DatabaseFault::TOO_LARGE, Fault::TooLarge),
         ];
         for (reported, expected) in table {
-            assert_eq!(reported.unless_answered(crate::HandlerError::reject("empty").into()).fault, expected);
-            assert_eq!(reported.unless_answered("rejected".into()).fault, reported.fault);
+            assert_eq!(reported.unless_answered(&crate::HandlerError::reject("empty")).fault, expected);
+            assert_eq!(reported.unless_answered(&std::io::Error::other("rejected")).fault, reported.fault);
         }
         assert_eq!(without_connection(Fault::Rejected), Fault::Outage);
     }

@@ -87,7 +87,9 @@ impl<D: SinkDatabase> Rows<D> {
     }
 
     pub(super) fn judge(&self, error: D::Error) -> Failed {
-        self.database.fault(&error).unless_answered(error.into())
+        let fault = self.database.fault(&error);
+        let error = error.into();
+        fault.unless_answered(&*error).with(error)
     }
 
     /// Judges the error of a call that writes no rows of the user's.

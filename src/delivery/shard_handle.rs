@@ -249,9 +249,9 @@ impl ShardHandle {
             && lifecycle.request().is_some_and(|request| request.until <= Instant::now())
     }
 
-    /// A close keeps the shard's lease while this has a token (B14).
+    /// A close waits while this has a token (B14).
     pub(crate) fn parallel_polls(&self) -> &TaskTracker {
-        &self.state.parallel_polls
+        &self.state.context.gauges.parallel_polls
     }
 
     /// Whether the subscription has not been polled since its last item.

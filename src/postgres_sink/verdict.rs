@@ -1,6 +1,6 @@
 //! What an error in a transaction means: pure.
 
-use std::{error::Error, fmt, iter};
+use std::{error::Error, iter};
 
 use tokio_postgres::{
     error::{DbError, Severity},
@@ -10,7 +10,7 @@ use tokio_postgres::{
 use crate::{
     database::{
         blame::{Failed, Fault},
-        fault::{DatabaseFault, answer_in},
+        fault::DatabaseFault,
     },
     error::service::{StoreError, StoreErrorKind},
 };
@@ -28,16 +28,15 @@ fn of_client(error: &(dyn Error + 'static)) -> Option<Fault> {
 pub(super) fn of_rows(error: &(dyn Error + 'static)) -> Failed {
     let chain = || iter::successors(Some(error), |error| (*error).source());
     let of_server = chain().find_map(|error| error.downcast_ref::<DbError>());
-    let of_server = of_server.map(|error| DatabaseFault::of_postgres(error.code().code(), error.routine()).fault);
+    let of_server = of_server.map(|error| DatabaseFault::of_postgres(error.code().code(), error.routine()));
     let text = |error: &(dyn Error + 'static)| match error.downcast_ref::<DbError>() {
         // Its detail quotes the row (X3).
         Some(error) => format!("{} (SQLSTATE {})", error.message(), error.code().code()),
         None => error.to_string(),
     };
-    let texts = || chain().map(text).filter(|text| text != "db error").collect::<Vec<_>>();
-    let (answer, reason) = answer_in(fmt::from_fn(|f| f.write_str(&texts().join(": "))));
-    let known = of_server.or_else(|| chain().find_map(of_client)).filter(|fault| *fault != Fault::Unknown);
-    known.or(answer).unwrap_or(Fault::Unknown).because(reason)
+    let reason: Vec<_> = chain().map(text).filter(|text| text != "db error").collect();
+    let fault = of_server.unwrap_or_else(|| DatabaseFault::of(chain().find_map(of_client).unwrap_or(Fault::Unknown)));
+    fault.unless_answered(error).fault.because(reason.join(": "))
 }
 
 /// Judges the error of a commit. Unless the server has refused it, it may have taken effect.

@@ -12,6 +12,7 @@ use std::{
 
 use futures::FutureExt;
 use tokio::{sync::OnceCell, time::Instant};
+use tokio_util::task::TaskTracker;
 
 use crate::{
     budget::{Budget, CatchUpTurns, ReturnedBytes, ShardCount},
@@ -147,6 +148,8 @@ pub(crate) struct Gauges {
     pub(crate) busy_nanos: AtomicU64,
     /// Runs while some step lacks a slot.
     pub(crate) saturation: Stopwatch,
+    /// The polls of parallel calls that are under way, which nothing can cancel.
+    pub(crate) parallel_polls: TaskTracker,
     /// How many holders of records keep a bounded read open.
     pub(crate) pending_work: AtomicUsize,
     /// The last lease that was taken ends with the process.

@@ -152,7 +152,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// # Cancel safety
     ///
     /// Dropping the future aborts the tasks. A call that is computing ends at its next `await` that is pending, and its
-    /// item is nacked then. The close of the subscription, and so `shutdown`, waits up to 3.5 s for that.
+    /// item is nacked then. The close of the subscription, and so `shutdown`, waits for that for at most 5 s.
     pub fn parallel(mut self) -> Self
     where
         Fut: Future<Output: Send> + Send + 'static,

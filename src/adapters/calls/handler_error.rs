@@ -1,9 +1,9 @@
 //! What the error of a user's function means for its record (A8, A14, B9, B13, Z6).
 //!
-//! **A [`HandlerError`] is found by displaying the error around it.** The error of `process` and a context of `anyhow`
-//! offer only `Display`, so no downcast can reach it. Its `fmt` therefore leaves a note in a thread-local.
+//! **The error of `process` and a context of `anyhow` offer only `Display`,** so no downcast can reach a
+//! [`HandlerError`] in them. Its `fmt` therefore leaves a note in a thread-local.
 
-use std::{cell::Cell, error::Error, fmt, time::Duration};
+use std::{cell::Cell, error::Error, fmt, iter, time::Duration};
 
 use crate::{config::redelivery::Reason, delivery::step::Nack, error::chain::Chain};
 
@@ -14,7 +14,8 @@ type AnyError = Box<dyn Error + Send + Sync>;
 /// outage or overload concerns the whole call, and a rejection halves the batch until the record stands alone.
 ///
 /// A `HandlerError` keeps its meaning as a [`source`](Error::source) of another error, and as a context of `anyhow`.
-/// `process` can only display an error, so return an error type of your own from there inside of `anyhow::Error`.
+/// `process` can only display an error. So return a wrapped `HandlerError` from there as an `anyhow::Error`, which
+/// displays its sources, and not as a `Box<dyn Error>` or a type of your own.
 ///
 /// ```
 /// use std::io::ErrorKind::ConnectionRefused;
@@ -218,10 +219,17 @@ impl FunctionError<()> for Box<dyn Error> {
 }
 
 /// What an error means, with its whole chain as the reason.
-pub(super) fn meaning_of(error: &(dyn Error + 'static)) -> (Meaning, Reason) {
+pub(crate) fn meaning_of(error: &(dyn Error + 'static)) -> (Meaning, Reason) {
+    let chain = || iter::successors(Some(error), |error| (*error).source());
+    let marked = chain().find_map(<dyn Error>::downcast_ref::<Marked>);
+    // A context displays only the word. An error that merely quotes a `HandlerError` does not take its meaning.
+    let is_context = |link| matches!(&*Reason::because(link).to_string(), "rejected" | "unavailable" | "overloaded");
+    if marked.is_none() && chain().any(is_context) {
+        return meaning_in(Chain(error));
+    }
     // The word that a `HandlerError` adds says nothing new in a dead letter or in the log.
     let shown = error.source().filter(|source| source.is::<Marked>()).unwrap_or(error);
-    meaning_in(Chain(shown))
+    (marked.map_or(Meaning::Nack(Nack::Retry(None)), |marked| marked.meaning), Reason::because(Chain(shown)))
 }
 
 /// What an error means that can only be displayed, with its text as the reason.
@@ -254,6 +262,8 @@ mod tests {
         Lookup(#[source] io::Error),
         #[error(transparent)]
         Handler(HandlerError),
+        #[error("the fallback failed after: {0}")]
+        Fallback(HandlerError),
     }
 
     fn of<Kind>(error: impl FunctionError<Kind>) -> (Meaning, String) {
@@ -267,6 +277,9 @@ mod tests {
         let (retry, lookup) = (Nack::Retry(None), || Own::Lookup(io::Error::other("refused")));
         let table = [
             (of("busy"), retry, "busy"),
+            (of("rejected"), retry, "rejected"),
+            (of(Own::Fallback(HandlerError::reject("empty"))), retry, "the fallback failed after: rejected"),
+            (of(anyhow!("no digit").context(HandlerError::reject("price"))), Nack::Reject, "rejected: no digit: price"),
             (of(lookup()), retry, "the lookup failed: refused"),
             (of(Box::<dyn Error>::from(lookup())), retry, "the lookup failed: refused"),
             (of(AnyError::from(lookup())), retry, "the lookup failed: refused"),

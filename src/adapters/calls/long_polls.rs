@@ -3,13 +3,13 @@
 //! A busy worker of tokio serves timers and sockets only after 61 polls. If each poll computes for 100 ms, every stage
 //! of a lease renewal waits for 6 s. So while polls are long, they run in `block_in_place`, which hands the other
 //! duties of the worker to a spare thread. That costs some ten microseconds, which short polls are spared. A
-//! runtime of one thread has no spare one, so there the timers and sockets get a turn before each long poll.
+//! runtime of one thread has no spare one, so there the timers and sockets get a turn between the long polls.
 
 use std::{
     future::poll_fn,
     pin::Pin,
     sync::{
-        Arc, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
     task::Poll,
@@ -30,6 +30,9 @@ use crate::util::mutex::lock;
 /// How often an idle worker is woken.
 const WAKE_INTERVAL: Duration = Duration::from_millis(250);
 
+/// How long the calls keep a runtime of one thread. If each poll yielded, a busy neighbour would take most of the time.
+const YIELD_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The first polls count as long, since nothing is known of them yet.
 const FIRST_CREDIT: u32 = 256;
 
@@ -41,11 +44,12 @@ const MOST_CREDIT: u32 = 100_000;
 pub(super) struct LongPolls {
     /// How many more polls count as long.
     credit: AtomicU32,
-    /// A permit for each worker. With more threads, each poll would only take longer, while its timeout runs.
+    /// A permit for each worker. With more threads, each poll would only take longer.
     threads: Semaphore,
     /// Only one new call at a time queues for a thread, so that the calls that have begun do not wait behind all.
     entrance: Semaphore,
     has_workers: bool,
+    yielded_at: Mutex<Instant>,
 }
 
 impl LongPolls {
@@ -53,7 +57,9 @@ impl LongPolls {
         let runtime = Handle::current();
         let has_workers = runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
         let threads = Semaphore::new(runtime.metrics().num_workers());
-        let polls = Arc::new(Self { credit: FIRST_CREDIT.into(), threads, entrance: Semaphore::new(1), has_workers });
+        let entrance = Semaphore::new(1);
+        let yielded_at = Mutex::new(Instant::now());
+        let polls = Arc::new(Self { credit: FIRST_CREDIT.into(), threads, entrance, has_workers, yielded_at });
         if has_workers {
             let step = Arc::downgrade(&polls);
             // If the system refuses the thread, the calls still work.
@@ -63,14 +69,9 @@ impl LongPolls {
     }
 
     /// Polls a call to its end. Counts each poll in `polls`, and adds the waits for a thread to `queued`.
-    pub(super) async fn run<F>(
-        &self,
-        mut call: Pin<&mut F>,
-        polls: &TaskTracker,
-        queued: Option<&QueueTime>,
-    ) -> F::Output
+    pub(super) async fn run<F>(&self, mut call: F, polls: &TaskTracker, queued: Option<&QueueTime>) -> F::Output
     where
-        F: Future<Output: Send> + Send,
+        F: Future<Output: Send> + Send + Unpin,
     {
         let mut entrance = if self.credit.load(Relaxed) > 0 { self.entrance.acquire().await.ok() } else { None };
         loop {
@@ -78,7 +79,7 @@ impl LongPolls {
             drop(entrance.take());
             let polled = poll_fn(|cx| {
                 let _under_way = polls.token();
-                let mut poll = || self.timed(|| call.as_mut().poll(cx));
+                let mut poll = || self.timed(|| Pin::new(&mut call).poll(cx));
                 if thread.is_none() || !self.has_workers {
                     return Poll::Ready(poll());
                 }
@@ -101,8 +102,9 @@ impl LongPolls {
     async fn wait_for_thread(&self, queued: Option<&QueueTime>) -> Option<SemaphorePermit<'_>> {
         let began = Instant::now();
         let thread = self.threads.acquire().await.ok();
-        if !self.has_workers {
+        if !self.has_workers && lock(&self.yielded_at).elapsed() >= YIELD_INTERVAL {
             yield_now().await;
+            *lock(&self.yielded_at) = Instant::now();
         }
         if let Some(queued) = queued {
             *lock(queued) += began.elapsed();

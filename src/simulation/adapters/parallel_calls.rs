@@ -100,6 +100,23 @@ async fn leases_are_renewed_between_the_calls_on_a_runtime_of_one_thread() {
     assert!(lock(&seen).len() >= 4, "{seen:?}");
 }
 
+// B14
+#[tokio::test(start_paused = true)]
+async fn short_calls_on_one_thread_do_not_each_wait_for_a_busy_neighbour() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 128);
+    let records = harness.instance("i").subscribe(horizon()).await;
+    sleep(seconds(1)).await;
+    let handled = tokio::spawn(records.take(128).handle(32, async |_| io::Result::Ok(())).parallel());
+    let mut turns = 0;
+    while !handled.is_finished() {
+        tokio::task::yield_now().await;
+        turns += 1;
+        assert!(turns < 64);
+    }
+    assert_eq!(harness.checkpoint("a").await, "after a127");
+}
+
 /// Makes `n` calls at once, each of which waits, computes and waits again. Returns how many have timed out.
 async fn timeouts(n: usize, first_wait: Duration, computes: u64) -> u64 {
     let harness = Harness::new(&["a"]);
@@ -143,7 +160,7 @@ fn a_thousand_calls_need_few_threads() {
 
 // B14, L9
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_close_keeps_the_lease_for_a_call_that_computes_but_not_beyond_its_deadline() {
+async fn a_close_waits_for_a_call_that_computes_but_not_beyond_its_deadline() {
     let case = async |is_dropped: bool, ends_in_time: bool| {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 2);
@@ -165,7 +182,6 @@ async fn a_close_keeps_the_lease_for_a_call_that_computes_but_not_beyond_its_dea
             step.await.unwrap_err();
         }
         assert!(timeout(millis(300), closer.close()).await.is_err(), "the close has not waited");
-        assert_eq!(harness.owner("a").await, "i");
         finish.send_replace(ends_in_time);
         assert!(closer.close().await.unsaved.is_empty());
         assert_eq!(harness.owner("a").await, "");

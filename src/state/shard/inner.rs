@@ -7,7 +7,6 @@ use std::sync::{
 
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::{
     budget::ShardReturnedBytes,
@@ -57,8 +56,6 @@ pub(crate) struct Shard {
     /// How many adapters hold the shard's new records back.
     pub(crate) backpressure: AtomicUsize,
     pub(crate) calls: CallCounts,
-    /// The polls of parallel calls that are under way, which nothing can cancel.
-    pub(crate) parallel_polls: TaskTracker,
     /// How many of the parts of the shard's records were nacked.
     pub(super) failed_parts: AtomicUsize,
     inner: Mutex<ShardInner>,
@@ -181,7 +178,6 @@ impl Shard {
             last_before_error: Mutex::new(None),
             backpressure: AtomicUsize::new(0),
             calls: CallCounts::default(),
-            parallel_polls: TaskTracker::new(),
             failed_parts: AtomicUsize::new(0),
             inner: Mutex::new(inner),
             room,

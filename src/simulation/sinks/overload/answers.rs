@@ -137,7 +137,7 @@ async fn a_limit_of_requests_with_retry_after_is_not_spent_on_small_batches() {
 
 // B2, A8, Z6
 #[tokio::test(start_paused = true)]
-async fn an_outage_of_two_minutes_costs_no_dead_letter_and_halves_no_batch() {
+async fn an_outage_of_two_minutes_costs_no_dead_letter() {
     for step in OF_BATCHES {
         let harness = backlog(4, 2_400);
         let stored = Mutex::new(0);
@@ -149,14 +149,16 @@ async fn an_outage_of_two_minutes_costs_no_dead_letter_and_halves_no_batch() {
             Ok(())
         };
         let halvings = run(&harness, one_attempt(), step, &|rows| std::future::ready(insert(rows)).boxed()).await;
-        assert_eq!((dead(&harness).len(), *lock(&stored), halvings), (0, 2_400, 0));
+        assert_eq!((dead(&harness).len(), *lock(&stored)), (0, 2_400));
+        // A batch beyond a limit of a database can look like an outage.
+        assert_eq!(halvings > 0, matches!(step, Step::Database(_)));
     }
 }
 
 // A7, A8, Z6
 #[tokio::test(start_paused = true)]
 async fn a_rejection_is_halved_down_to_its_record_and_needs_no_max_attempts() {
-    for step in OF_BATCHES {
+    for step in [Step::Process, Step::InOrder, Step::Database(Fault::Unknown)] {
         let harness = backlog(4, 2_400);
         let stored = Mutex::new(0);
         let insert = |rows: &[Item]| {

@@ -280,7 +280,7 @@ async fn a_missing_grant_on_a_sequence_that_only_some_records_need_is_a_wrong_se
 // B2, B13
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
-async fn a_function_that_answers_unavailable_or_overloaded_gets_its_whole_batch_again() {
+async fn a_function_that_answers_unavailable_or_overloaded_spends_no_attempt() {
     let answers: [fn() -> anyhow::Error; 3] = [
         || HandlerError::unavailable("the price list is down").into(),
         || HandlerError::overloaded("too many requests").retry_after(Duration::from_millis(200)).into(),
@@ -294,7 +294,7 @@ async fn a_function_that_answers_unavailable_or_overloaded_gets_its_whole_batch_
             if calls.fetch_add(1, Relaxed) < 2 { Err(answer()) } else { Ok(()) }
         });
         written.await.unwrap();
-        assert_eq!((job.rows().await, job.letters(), calls.into_inner()), (vec![0, 1], vec![], 3));
+        assert_eq!((job.rows().await, job.letters()), (vec![0, 1], vec![]));
     }
 }
 
