@@ -30,8 +30,8 @@ const REPAIR_AFTER: u64 = 30_000;
 /// The longest `checkpoint_interval` that is drawn, and a read of the leases.
 const CHECKPOINTS_WITHIN: u64 = 26_000;
 
-/// More than the records of any run.
-const MOST_CHECKPOINTS: usize = 100_000;
+/// More than the checkpoints and the writes of any run.
+const MOST_STEPS: usize = 10_000_000;
 
 impl Fleet {
     pub(super) fn finish(&mut self) {
@@ -66,10 +66,12 @@ impl Fleet {
 
     /// Lets time pass until each bounded read is complete. A relay that needs more than 4 s for a record ends the read
     /// early (B6), and can take many starts to repeat what it could not acknowledge. Its checkpoints must advance.
+    /// After an early end it still sends its backlog (P6), so each item counts as progress once for each checkpoint.
     fn until_complete(&mut self) {
         let is_relay = matches!(self.world.plan.sink, Sink::Relay(_));
         let leases = Arc::clone(&self.leases);
         let mut checkpoints = BTreeSet::new();
+        let mut writes = BTreeSet::new();
         self.until_none_is_left(|world| {
             let left = world.streams.len() - lock(&world.complete).len();
             if left == 0 || !is_relay {
@@ -79,7 +81,9 @@ impl Fleet {
             {
                 checkpoints.insert((row.key, row.checkpoint.map(|checkpoint| checkpoint.to_string())));
             }
-            (MOST_CHECKPOINTS - checkpoints.len(), "checkpoints at most, of an incomplete bounded read".to_owned())
+            writes.extend(world.oracle().last_arrived().map(|item| (checkpoints.len(), item)));
+            let steps = checkpoints.len() + writes.len();
+            (MOST_STEPS - steps, "checkpoints and writes at most, of an incomplete bounded read".to_owned())
         });
     }
 

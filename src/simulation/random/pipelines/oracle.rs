@@ -185,6 +185,10 @@ impl Oracle {
         self.written_at.range(RecordId { index: 0, ..record }..record).map(|(_, at)| *at).max()
     }
 
+    pub(super) fn last_arrived(&self) -> Option<Item> {
+        self.arrived.last().map(|(item, _)| *item)
+    }
+
     pub(super) fn last_given_up(&self, shard: u64) -> Option<u64> {
         self.given_up_at.get(&shard).copied()
     }
