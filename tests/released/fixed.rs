@@ -22,7 +22,7 @@ pub(crate) type Fixed = (&'static str, Case, fn(&Outcome) -> bool);
 const IDLE: ShardLoad = ShardLoad { backlog: 0, per_second: 0 };
 
 pub(crate) fn cases() -> Vec<Fixed> {
-    [reads(), ends_of_the_input(), long_calls(), timeouts(), parts(), starts(), relays()].concat()
+    [reads(), ends_of_the_input(), long_calls(), timeouts(), parts(), starts(), relays(), rejections()].concat()
 }
 
 fn ends_with(seen: &Outcome, items: usize) -> bool {
@@ -203,4 +203,17 @@ fn starts() -> Vec<Fixed> {
     case.stream.shards[0].per_second = 10;
     case.earlier = vec![live(Handle(4)).program, case.program.clone()];
     vec![("the second start of a sink at latest without rows", case, |seen| seen.end == End::Ok && seen.handled > 90)]
+}
+
+/// Without dead letters, a rejection would end `process`, and each start would skip a record.
+fn rejections() -> Vec<Fixed> {
+    let case = |ending| {
+        Case::new(100, &[], ending, 1).with(&[CloseAfter(25_000)]).with_trouble(Trouble::Every(170, Fault::Rejects))
+    };
+    vec![
+        ("process keeps a rejected record", case(Process(4, 10)), |seen| ends_with(seen, 99) && seen.repeated == 100),
+        ("process in order keeps a rejected record", case(InOrder(4, 10)), |seen| {
+            ends_with(seen, 0) && seen.repeated == 1
+        }),
+    ]
 }

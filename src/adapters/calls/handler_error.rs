@@ -67,6 +67,7 @@ thread_local! {
 
 impl HandlerError {
     /// No attempt can help the record, so it is given up at once, as by [`Delivery::reject`](crate::Delivery::reject).
+    /// `process` only nacks the record if you have set neither dead letters nor `max_attempts`.
     pub fn reject(reason: impl Into<AnyError>) -> Self {
         Self(Marked { meaning: Meaning::Nack(Nack::Reject), reason: reason.into() })
     }

@@ -189,10 +189,11 @@ impl BatchFailures {
 }
 
 /// What follows from the answer to a batch of this many records (A8). `may_cut` says whether a half may begin at an
-/// index.
+/// index, and `may_give_up` whether the subscription has `max_attempts` or dead letters.
 pub(super) fn after_call(
     len: usize,
     answer: Result<CallAnswer, impl Display>,
+    may_give_up: bool,
     may_cut: impl Fn(usize) -> bool,
 ) -> AfterCall {
     let (meaning, reason) = match answer {
@@ -207,6 +208,10 @@ pub(super) fn after_call(
             AfterCall::Settle(vec![RecordEnd::Overloaded(reason, retry_after); len])
         }
         (Meaning::Nack(nack), Some(first)) if nack != Nack::Unavailable => AfterCall::Halve(first, reason),
+        // A rejection would skip the record without a copy, whereas `handle` leaves it to the next start (Z7).
+        (Meaning::Nack(Nack::Reject), _) if !may_give_up => {
+            AfterCall::Settle(vec![RecordEnd::Failed(Nack::Retry(None), reason); len])
+        }
         (Meaning::Nack(nack), _) => AfterCall::Settle(vec![RecordEnd::Failed(nack, reason); len]),
     }
 }
@@ -270,13 +275,21 @@ mod tests {
             (0, Err("poison"), settled(Vec::new())),
         ];
         for (len, answer, expected) in table {
-            assert_eq!(after_call(len, answer.clone().map(CallAnswer::from), |_| true), expected, "{len}, {answer:?}");
+            assert_eq!(
+                after_call(len, answer.clone().map(CallAnswer::from), true, |_| true),
+                expected,
+                "{len}, {answer:?}"
+            );
         }
         assert_eq!(
-            after_call(9, Err("poison"), |at| at == 1 || at == 7),
+            after_call(9, Err("poison"), true, |at| at == 1 || at == 7),
             AfterCall::Halve(7, Reason::because("poison"))
         );
-        assert_eq!(after_call(2, Err("poison"), |_| false), settled(vec![retry("poison"); 2]));
+        assert_eq!(after_call(2, Err("poison"), true, |_| false), settled(vec![retry("poison"); 2]));
+        for (may_give_up, nack) in [(true, Nack::Reject), (false, Nack::Retry(None))] {
+            let then = after_call(1, Err(crate::HandlerError::reject("poison")), may_give_up, |_| true);
+            assert_eq!(then, settled(vec![RecordEnd::Failed(nack, Reason::because("rejected: poison"))]));
+        }
     }
 
     /// Which ranges of a batch a handler is called with, if it fails whenever one of the poison records is in it, and
@@ -286,7 +299,7 @@ mod tests {
         while let Some(range) = left.pop() {
             calls.push(range.clone());
             let answer = if poison.range(range.clone()).next().is_some() { Err("poison") } else { Ok(().into()) };
-            match after_call(range.len(), answer, |_| true) {
+            match after_call(range.len(), answer, true, |_| true) {
                 AfterCall::Halve(first, _) => {
                     left.extend([range.start + first..range.end, range.start..range.start + first]);
                 }

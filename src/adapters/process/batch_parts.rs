@@ -277,7 +277,9 @@ impl<T> BatchParts<T> {
         if let Some(trials) = self.trials.as_mut().filter(|_| !self.called.is_trial) {
             trials.ask(if let Ok(CallAnswer::Settle(_, trial)) = &answer { *trial } else { None });
         }
-        let then = after_call(deliveries.len(), answer, may_cut);
+        let retries = deliveries.first().map(|first| &first.handle().settings().retries);
+        let may_give_up = retries.is_some_and(|retries| retries.has_dead_letters() || retries.max_attempts.is_some());
+        let then = after_call(deliveries.len(), answer, may_give_up, may_cut);
         self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
     }
 
