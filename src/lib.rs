@@ -65,6 +65,12 @@
 //! # }
 //! ```
 //!
+//! If your sink refuses a call at its rate limit, return [`HandlerError::overloaded`]. The consumer then slows down,
+//! and the record uses no attempt.
+//!
+//! A pipeline runs in one task, and so on one core. If your function computes, add [`parallel`](Handle::parallel) to
+//! use every core. `map_retrying`, `decode_each` and `split_each` have that method too.
+//!
 //! # Pages
 //!
 //! The package and the repository have a manual, whose pages the README lists. Begin with these:
