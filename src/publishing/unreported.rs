@@ -8,6 +8,8 @@ use std::{
     mem,
 };
 
+use tokio::time::Instant;
+
 use super::error::PublishError;
 
 /// Identifies a clone of a sink.
@@ -25,8 +27,8 @@ pub(super) enum ClaimKind {
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Unreported {
-    /// The failures of each handle's records, with numbers that grow. No queue is empty.
-    queues: BTreeMap<HandleId, VecDeque<(u64, PublishError)>>,
+    /// The failures of each handle's records, with numbers that grow and their times. No queue is empty.
+    queues: BTreeMap<HandleId, VecDeque<(u64, Instant, PublishError)>>,
     /// The handles that have failures and no claim, by the number of their first failure.
     unclaimed: BTreeMap<u64, HandleId>,
     claims: BTreeMap<HandleId, ClaimKind>,
@@ -42,8 +44,8 @@ impl Unreported {
         self.queues.is_empty()
     }
 
-    pub(super) fn push(&mut self, owner: HandleId, failure: PublishError) {
-        self.queues.entry(owner).or_default().push_back((self.next_number, failure));
+    pub(super) fn push(&mut self, owner: HandleId, failure: PublishError, now: Instant) {
+        self.queues.entry(owner).or_default().push_back((self.next_number, now, failure));
         self.next_number += 1;
         self.offer(owner);
     }
@@ -57,7 +59,7 @@ impl Unreported {
         }
         let owner = if self.queues.contains_key(&handle) { handle } else { *self.unclaimed.values().next()? };
         let queue = self.queues.get_mut(&owner)?;
-        let (number, failure) = queue.pop_front()?;
+        let (number, _, failure) = queue.pop_front()?;
         if queue.is_empty() {
             self.queues.remove(&owner);
         }
@@ -69,7 +71,7 @@ impl Unreported {
 
     pub(super) fn take_all(&mut self) -> Vec<PublishError> {
         self.unclaimed.clear();
-        mem::take(&mut self.queues).into_values().flatten().map(|(_, failure)| failure).collect()
+        mem::take(&mut self.queues).into_values().flatten().map(|(.., failure)| failure).collect()
     }
 
     /// Keeps the failures of this handle's records for it.
@@ -88,7 +90,7 @@ impl Unreported {
 
     pub(super) fn break_claim(&mut self, handle: HandleId) {
         self.release(handle);
-        if let Some((_, failure)) = self.queues.get(&handle).and_then(VecDeque::front) {
+        if let Some((.., failure)) = self.queues.get(&handle).and_then(VecDeque::front) {
             self.copies.insert(handle, failure.clone());
         }
     }
@@ -102,6 +104,11 @@ impl Unreported {
         let owners =
             self.queues.keys().filter(|owner| is_close || self.claims.get(owner) == Some(&ClaimKind::MayBeStale));
         owners.filter_map(|owner| Some((*owner, self.first_of(*owner)?))).collect()
+    }
+
+    /// When the first failure of this handle has happened.
+    pub(super) fn failed_at(&self, handle: HandleId) -> Option<Instant> {
+        Some(self.queues.get(&handle)?.front()?.1)
     }
 
     fn first_of(&self, handle: HandleId) -> Option<u64> {

@@ -135,7 +135,7 @@ impl SinkShared {
         // An idle sink keeps none. They are freed after the lock is released.
         let _unused = state.accumulator.is_empty().then(|| mem::take(&mut state.spares));
         for (handle, failure) in failures {
-            state.failures.push(handle, failure);
+            state.failures.push(handle, failure, Instant::now());
         }
         let unheard = if state.is_closed { state.failures.take_all() } else { Vec::new() };
         let upto = state.accumulator.open_from();

@@ -1,0 +1,122 @@
+//! How many bytes the line to Kinesis may carry at once (P4). On a slow line, more of them would make all requests time
+//! out. Pure.
+
+use std::time::Duration;
+
+/// A call that fails after this long has probably timed out.
+const SLOW: Duration = Duration::from_secs(5);
+
+/// What even 64 kbit/s carry within the default timeout of a call.
+const SMALL: usize = 200 << 10;
+
+/// What an answered request shows of the line.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Upload {
+    pub(super) bytes: usize,
+    /// The bytes of other requests that were both sent and answered while this one was under way.
+    pub(super) beside: usize,
+    /// The bytes of later requests that are still under way.
+    pub(super) later: usize,
+    pub(super) took: Duration,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Line {
+    window: usize,
+    /// How long a full window may take: half the time of the last call that timed out.
+    target: Duration,
+    /// No response has widened the window since the last timeout.
+    is_narrowed: bool,
+}
+
+impl Line {
+    pub(super) fn new() -> Self {
+        Self { window: usize::MAX, target: SLOW, is_narrowed: false }
+    }
+
+    /// The most bytes that may be under way.
+    pub(super) fn window(&self) -> usize {
+        self.window
+    }
+
+    /// Whether another request may join these bytes. Tiny requests in the rest of a nearly full window would each take
+    /// as much of a slow line as the large one beside them.
+    pub(super) fn has_room(&self, bytes: usize) -> bool {
+        bytes < self.window - self.window / 8
+    }
+
+    /// Notes a call without a response, with these bytes under way. One timeout may be stray, and halves the window.
+    /// A record has the time for only four, so the next ones shrink a large window faster.
+    pub(super) fn unanswered(&mut self, under_way: usize, took: Duration) {
+        if took < SLOW {
+            return;
+        }
+        let half = under_way.div_ceil(2);
+        self.window = if self.is_narrowed { SMALL.clamp(under_way.div_ceil(16), half) } else { half };
+        self.target = SLOW.max(took / 2);
+        self.is_narrowed = true;
+    }
+
+    /// Notes a response, while `demand` bytes are under way or wait for a request.
+    ///
+    /// A small request is quick on any line. So amid a backlog it proves only its own rate, or room for one more of its
+    /// size. Without a backlog nothing can prove a rate, and each quick response doubles the window.
+    pub(super) fn answered(&mut self, Upload { bytes, beside, later, took }: Upload, demand: usize) {
+        let at_its_rate = (bytes + beside) as u128 * self.target.as_millis() / took.as_millis().max(1);
+        let mut proven = usize::try_from(at_its_rate).unwrap_or(usize::MAX);
+        if took < SLOW {
+            proven = proven.max(later + 2 * bytes);
+            if self.has_room(demand) {
+                proven = proven.max(self.window.saturating_mul(2));
+            }
+        }
+        if proven > self.window {
+            self.window = proven;
+            self.is_narrowed = false;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(30);
+
+    // P4
+    #[test]
+    fn only_timeouts_in_a_row_more_than_halve_the_window() {
+        let mut line = Line::new();
+        line.unanswered(1, Duration::from_secs(1));
+        assert_eq!(line.window(), usize::MAX);
+        // KiB: under way, and the window afterwards.
+        for (under_way, window) in [(32_000, 16_000), (16_000, 1_000), (1_000, 200), (200, 100)] {
+            line.unanswered(under_way << 10, TIMEOUT);
+            assert_eq!(line.window(), window << 10);
+        }
+        line.answered(Upload { bytes: 1, beside: 0, later: 0, took: Duration::ZERO }, 0);
+        line.unanswered(32_000 << 10, TIMEOUT);
+        assert_eq!(line.window(), 16_000 << 10);
+    }
+
+    // P4
+    #[test]
+    fn a_response_widens_the_window_by_what_it_proves() {
+        // The bytes of the request, beside it and after it, its seconds, the demand, and what a window of 1,000 becomes.
+        for (bytes, beside, later, seconds, demand, window) in [
+            (10, 0, 0, 1, 5_000, 1_000),
+            (10, 0, 990, 1, 5_000, 1_010),
+            (10, 0, 0, 1, 0, 2_000),
+            (10, 0, 0, 6, 0, 1_000),
+            (250, 750, 0, 6, 5_000, 2_500),
+            (1_000, 0, 0, 20, 5_000, 1_000),
+        ] {
+            let mut line = Line::new();
+            line.unanswered(2_000, TIMEOUT);
+            let upload = Upload { bytes, beside, later, took: Duration::from_secs(seconds) };
+            line.answered(upload, demand);
+            assert_eq!(line.window(), window, "{upload:?}");
+        }
+    }
+}
