@@ -89,10 +89,13 @@ fn goes_on_as_text(line: &[u8]) -> bool {
     }
     let (json, rest) = line.split_at(values.byte_offset());
     let rest = rest.trim_ascii_end();
-    let has_more_json = rest.starts_with(b"{\"") || rest.windows(3).any(|bytes| matches!(bytes, b"}{\"" | b"}{}"));
-    let follows_two_objects = after_object(json).and_then(after_object).is_some() && json.ends_with(b"}");
-    let is_debris = follows_two_objects && (rest.ends_with(b"}") || !rest.contains(&b' '));
-    !has_more_json && !is_debris
+    let compact: Vec<u8> = rest.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+    let has_more_json =
+        compact.starts_with(b"{\"") || compact.windows(3).any(|bytes| matches!(bytes, b"}{\"" | b"}{}"));
+    let after_two = after_object(json).and_then(after_object);
+    let follows_three_objects = after_two.and_then(after_object).is_some();
+    let is_debris = after_two.is_some() && json.ends_with(b"}") && (rest.ends_with(b"}") || !rest.contains(&b' '));
+    !has_more_json && !follows_three_objects && !is_debris
 }
 
 /// What follows the object with which the text begins.
@@ -170,6 +173,10 @@ mod tests {
             ("{\"h\":1} {\"t\":2} {main} started\n", Ok(Layout::Lines)),
             ("{\"a\":1}{\"a\":2,oops}", Ok(Layout::Json)),
             ("{}{}\0\0", Ok(Layout::Json)),
+            ("{}{}{}download failed: connection reset\n", Ok(Layout::Json)),
+            ("{\"a\":1} {\"a\":2} {\"a\":3} oops {\"a\":4}", Ok(Layout::Json)),
+            ("{ \"a\": 1 }{ \"a\": NaN }{ \"a\": 3 }", Ok(Layout::Json)),
+            ("{ \"a\": -1 }{ \"a\": -", Ok(Layout::Json)),
             ("{}{}hello{}", Ok(Layout::Json)),
             ("{}{oops}{}", Ok(Layout::Json)),
             ("[1][2]\n", Ok(Layout::Lines)),
