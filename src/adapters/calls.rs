@@ -120,7 +120,10 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         };
         let result = match answer {
             Ok(Ok(Ok(value))) => Some(Ok((value, call))),
-            Ok(Ok(Err(error))) => Some(Err(Box::new(meaning_of(&*error.into_error())))),
+            Ok(Ok(Err(error))) => attempt.delivery.as_ref().map(|delivery| {
+                let has_dead_letters = delivery.handle().settings().retries.has_dead_letters();
+                Err(Box::new(meaning_of(&*error.into_error(), has_dead_letters)))
+            }),
             Ok(Err(panic)) => attempt.delivery.as_ref().map(|delivery| Err(Box::new(panicked(delivery, panic)))),
             Err(limit) => Some(Err(Box::new(too_slow(limit)))),
         };

@@ -93,7 +93,8 @@ impl DatabaseFault {
     /// This fault, or the one that a `HandlerError` in the error states.
     pub(crate) fn unless_answered(self, error: &(dyn Error + 'static)) -> Self {
         let may_be_default = self.fault == Fault::Unknown || self == Self::OUTAGE || self == Self::SETUP;
-        let fault = match meaning_of(error).0 {
+        // The write loop knows whether there are dead letters, and takes the rejection back if there are none.
+        let fault = match meaning_of(error, true).0 {
             // A function may reject at every error of its driver, and a real outage must cost no record.
             Meaning::Nack(Nack::Reject) if self.fault == Fault::Unknown => Fault::Rejected,
             Meaning::Nack(Nack::Unavailable) if may_be_default => Fault::Outage,

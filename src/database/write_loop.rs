@@ -190,6 +190,9 @@ impl Writes {
         if let Fault::Overloaded(retry_after) = fault {
             return Ok(CallAnswer::Failed(Meaning::Overloaded(retry_after), reason));
         }
+        if fault == Fault::Rejected && !shard.settings().retries.has_dead_letters() {
+            fault = Fault::Unknown;
+        }
         if fault == Fault::Conflict {
             self.throttle.conflicted(this.number, begun, Instant::now());
             *lock(&self.limits) = self.throttle.limits();

@@ -52,6 +52,14 @@ pub(crate) enum Meaning {
     Overloaded(Duration),
 }
 
+impl Meaning {
+    /// Turns a rejection into a plain failure unless there are dead letters. Released programs rely on that for
+    /// batches and contexts, where a rejection would end them or skip the record without a copy.
+    pub(crate) fn unless_lossy(self, has_dead_letters: bool) -> Self {
+        if self == Self::Nack(Nack::Reject) && !has_dead_letters { Self::Nack(Nack::Retry(None)) } else { self }
+    }
+}
+
 /// The first [`HandlerError`] that [`meaning_in`] has seen. One among the sources takes precedence over a context.
 enum Displayed {
     Nothing,
@@ -67,7 +75,7 @@ thread_local! {
 
 impl HandlerError {
     /// No attempt can help the record, so it is given up at once, as by [`Delivery::reject`](crate::Delivery::reject).
-    /// `process` only nacks the record if you have set neither dead letters nor `max_attempts`.
+    /// Without dead letters, it counts as a plain error in `process`, in a database sink, and as a context of `anyhow`.
     pub fn reject(reason: impl Into<AnyError>) -> Self {
         Self(Marked { meaning: Meaning::Nack(Nack::Reject), reason: reason.into() })
     }
@@ -220,13 +228,14 @@ impl FunctionError<()> for Box<dyn Error> {
 }
 
 /// What an error means, with its whole chain as the reason.
-pub(crate) fn meaning_of(error: &(dyn Error + 'static)) -> (Meaning, Reason) {
+pub(crate) fn meaning_of(error: &(dyn Error + 'static), has_dead_letters: bool) -> (Meaning, Reason) {
     let chain = || iter::successors(Some(error), |error| (*error).source());
     let marked = chain().find_map(<dyn Error>::downcast_ref::<Marked>);
     // A context displays only the word. An error that merely quotes a `HandlerError` does not take its meaning.
     let is_context = |link| matches!(&*Reason::because(link).to_string(), "rejected" | "unavailable" | "overloaded");
     if marked.is_none() && chain().any(is_context) {
-        return meaning_in(Chain(error));
+        let (meaning, reason) = meaning_in(Chain(error));
+        return (meaning.unless_lossy(has_dead_letters), reason);
     }
     // The word that a `HandlerError` adds says nothing new in a dead letter or in the log.
     let shown = error.source().filter(|source| source.is::<Marked>()).unwrap_or(error);
@@ -268,7 +277,7 @@ mod tests {
     }
 
     fn of<Kind>(error: impl FunctionError<Kind>) -> (Meaning, String) {
-        let (meaning, reason) = meaning_of(&*error.into_error());
+        let (meaning, reason) = meaning_of(&*error.into_error(), true);
         (meaning, reason.to_string())
     }
 

@@ -49,7 +49,8 @@ pub(super) struct LongPolls {
     /// Only one new call at a time queues for a thread, so that the calls that have begun do not wait behind all.
     entrance: Semaphore,
     has_workers: bool,
-    yielded_at: Mutex<Instant>,
+    /// How long the polls have taken since the last yield on a runtime of one thread.
+    busy_for: Mutex<Duration>,
 }
 
 impl LongPolls {
@@ -58,8 +59,8 @@ impl LongPolls {
         let has_workers = runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
         let threads = Semaphore::new(runtime.metrics().num_workers());
         let entrance = Semaphore::new(1);
-        let yielded_at = Mutex::new(Instant::now());
-        let polls = Arc::new(Self { credit: FIRST_CREDIT.into(), threads, entrance, has_workers, yielded_at });
+        let busy_for = Mutex::default();
+        let polls = Arc::new(Self { credit: FIRST_CREDIT.into(), threads, entrance, has_workers, busy_for });
         if has_workers {
             let step = Arc::downgrade(&polls);
             // If the system refuses the thread, the calls still work.
@@ -102,9 +103,9 @@ impl LongPolls {
     async fn wait_for_thread(&self, queued: Option<&QueueTime>) -> Option<SemaphorePermit<'_>> {
         let began = Instant::now();
         let thread = self.threads.acquire().await.ok();
-        if !self.has_workers && lock(&self.yielded_at).elapsed() >= YIELD_INTERVAL {
+        if !self.has_workers && *lock(&self.busy_for) >= YIELD_INTERVAL {
             yield_now().await;
-            *lock(&self.yielded_at) = Instant::now();
+            *lock(&self.busy_for) = Duration::ZERO;
         }
         if let Some(queued) = queued {
             *lock(queued) += began.elapsed();
@@ -116,6 +117,9 @@ impl LongPolls {
         let began = Instant::now();
         let polled = poll();
         let took = began.elapsed();
+        if !self.has_workers {
+            *lock(&self.busy_for) += took;
+        }
         // A run of short polls writes nothing, so the workers do not contend for the credit.
         let change = |credit| Some(credit_after(credit, took)).filter(|after| *after != credit);
         _ = self.credit.fetch_update(Relaxed, Relaxed, change);

@@ -188,12 +188,19 @@ impl BatchFailures {
     }
 }
 
-/// What follows from the answer to a batch of this many records (A8). `may_cut` says whether a half may begin at an
-/// index, and `may_give_up` whether the subscription has `max_attempts` or dead letters.
+/// What is known of the records of a call.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CalledPart {
+    pub(super) len: usize,
+    pub(super) has_dead_letters: bool,
+    /// One of the records has failed before.
+    pub(super) is_retried: bool,
+}
+
+/// What follows from the answer to a call (A8). `may_cut` says whether a half may begin at an index.
 pub(super) fn after_call(
-    len: usize,
+    CalledPart { len, has_dead_letters, is_retried }: CalledPart,
     answer: Result<CallAnswer, impl Display>,
-    may_give_up: bool,
     may_cut: impl Fn(usize) -> bool,
 ) -> AfterCall {
     let (meaning, reason) = match answer {
@@ -203,14 +210,13 @@ pub(super) fn after_call(
         Err(error) => meaning_in(error),
     };
     let cut = (1..len).filter(|at| may_cut(*at)).min_by_key(|at| at.abs_diff(len.div_ceil(2)));
-    match (meaning, cut) {
+    match (meaning.unless_lossy(has_dead_letters), cut) {
         (Meaning::Overloaded(retry_after), _) => {
             AfterCall::Settle(vec![RecordEnd::Overloaded(reason, retry_after); len])
         }
-        (Meaning::Nack(nack), Some(first)) if nack != Nack::Unavailable => AfterCall::Halve(first, reason),
-        // A rejection would skip the record without a copy, whereas `handle` leaves it to the next start (Z7).
-        (Meaning::Nack(Nack::Reject), _) if !may_give_up => {
-            AfterCall::Settle(vec![RecordEnd::Failed(Nack::Retry(None), reason); len])
+        // A batch that is too large for the sink, or one of its records, can look like an outage for ever.
+        (Meaning::Nack(nack), Some(first)) if nack != Nack::Unavailable || is_retried => {
+            AfterCall::Halve(first, reason)
         }
         (Meaning::Nack(nack), _) => AfterCall::Settle(vec![RecordEnd::Failed(nack, reason); len]),
     }
@@ -276,20 +282,35 @@ mod tests {
         ];
         for (len, answer, expected) in table {
             assert_eq!(
-                after_call(len, answer.clone().map(CallAnswer::from), true, |_| true),
+                after_call(part(len), answer.clone().map(CallAnswer::from), |_| true),
                 expected,
                 "{len}, {answer:?}"
             );
         }
         assert_eq!(
-            after_call(9, Err("poison"), true, |at| at == 1 || at == 7),
+            after_call(part(9), Err("poison"), |at| at == 1 || at == 7),
             AfterCall::Halve(7, Reason::because("poison"))
         );
-        assert_eq!(after_call(2, Err("poison"), true, |_| false), settled(vec![retry("poison"); 2]));
-        for (may_give_up, nack) in [(true, Nack::Reject), (false, Nack::Retry(None))] {
-            let then = after_call(1, Err(crate::HandlerError::reject("poison")), may_give_up, |_| true);
+        assert_eq!(after_call(part(2), Err("poison"), |_| false), settled(vec![retry("poison"); 2]));
+        for (has_dead_letters, nack) in [(true, Nack::Reject), (false, Nack::Retry(None))] {
+            let then = after_call(
+                CalledPart { has_dead_letters, ..part(1) },
+                Err(crate::HandlerError::reject("poison")),
+                |_| true,
+            );
             assert_eq!(then, settled(vec![RecordEnd::Failed(nack, Reason::because("rejected: poison"))]));
         }
+        for is_retried in [false, true] {
+            let then =
+                after_call(CalledPart { is_retried, ..part(2) }, Err(crate::HandlerError::unavailable("down")), |_| {
+                    true
+                });
+            assert_eq!(matches!(then, AfterCall::Halve(..)), is_retried);
+        }
+    }
+
+    fn part(len: usize) -> CalledPart {
+        CalledPart { len, ..CalledPart::default() }
     }
 
     /// Which ranges of a batch a handler is called with, if it fails whenever one of the poison records is in it, and
@@ -299,7 +320,7 @@ mod tests {
         while let Some(range) = left.pop() {
             calls.push(range.clone());
             let answer = if poison.range(range.clone()).next().is_some() { Err("poison") } else { Ok(().into()) };
-            match after_call(range.len(), answer, true, |_| true) {
+            match after_call(part(range.len()), answer, |_| true) {
                 AfterCall::Halve(first, _) => {
                     left.extend([range.start + first..range.end, range.start..range.start + first]);
                 }

@@ -15,7 +15,7 @@ use std::{convert::Infallible, fmt::Display, mem, panic::resume_unwind, sync::Ar
 use tokio::time::Instant;
 
 use super::{
-    batch_failures::{AfterCall, CallAnswer, RecordEnd, after_call},
+    batch_failures::{AfterCall, CallAnswer, CalledPart, RecordEnd, after_call},
     batch_overload::{Acceptance, BatchOverload},
     call_size::KnownFit,
     halving::Evidence,
@@ -277,9 +277,14 @@ impl<T> BatchParts<T> {
         if let Some(trials) = self.trials.as_mut().filter(|_| !self.called.is_trial) {
             trials.ask(if let Ok(CallAnswer::Settle(_, trial)) = &answer { *trial } else { None });
         }
-        let retries = deliveries.first().map(|first| &first.handle().settings().retries);
-        let may_give_up = retries.is_some_and(|retries| retries.has_dead_letters() || retries.max_attempts.is_some());
-        let then = after_call(deliveries.len(), answer, may_give_up, may_cut);
+        let part = CalledPart {
+            len: deliveries.len(),
+            has_dead_letters: deliveries
+                .first()
+                .is_some_and(|first| first.handle().settings().retries.has_dead_letters()),
+            is_retried: answer.is_err() && deliveries.iter().any(Delivery::is_redelivery),
+        };
+        let then = after_call(part, answer, may_cut);
         self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
     }
 
