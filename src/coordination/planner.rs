@@ -305,7 +305,7 @@ impl Planner {
     }
 
     fn misses_children(&self, local: &Local, now: Instant) -> bool {
-        self.known.settings.expects_children && self.listings.is_eager(now) && self.known.stream.misses_children(local)
+        !self.known.settings.is_scripted && self.listings.is_eager(now) && self.known.stream.misses_children(local)
     }
 
     fn seek(&mut self, to: Start, local: &Local, now: Instant) {

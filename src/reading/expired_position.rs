@@ -74,6 +74,10 @@ impl ExpiredPosition {
         self.owed_from = if is_finished { Some(i64::MAX) } else { stopped_at };
     }
 
+    pub(crate) fn knows_last_stop(&self) -> bool {
+        self.owed_from.is_some()
+    }
+
     /// Notes a page that is delivered.
     pub(crate) fn pass(&mut self, PageTimes { records, now, .. }: PageTimes<'_>) {
         self.read_until = self.read_until.max(records.positions().next_back().and_then(|(_, arrived_at)| arrived_at));

@@ -5,6 +5,7 @@
 //! all of them before it returns pending.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     pin::Pin,
     sync::{Arc, atomic::Ordering},
@@ -42,6 +43,7 @@ use crate::{
         stats_handle::StatsHandle,
     },
     types::close_report::CloseReport,
+    types::id::ShardId,
     util::timer::Timer,
 };
 
@@ -89,6 +91,8 @@ pub struct Subscription {
     /// looks ahead, such as `buffer_unordered`, returns this error before it takes the next one. That one may carry a
     /// settled record, which a pipeline that ends at the first error would lose.
     last_error: Option<ErrorClass>,
+    /// The losses that a bounded read yields after its records, one for each shard (H7).
+    last_losses: BTreeMap<ShardId, KinesisError>,
     busy: BusyRun,
     /// When the last item was delivered, if that was a record of the current page.
     delivered_at: Option<Instant>,
@@ -115,6 +119,7 @@ impl Subscription {
             timer: Timer::default(),
             has_redelivered: false,
             last_error: None,
+            last_losses: BTreeMap::new(),
             busy: BusyRun::default(),
             delivered_at: None,
             last_verdicts: LastVerdicts::default(),
@@ -234,7 +239,11 @@ impl Subscription {
             if !self.merge.has_page() && self.merge.poll_page(now, cx).is_ready() {
                 continue;
             }
-            ready!(self.poll_idle(cx, admitted, now));
+            if let Some(lost) = ready!(self.poll_idle(cx, admitted, now)) {
+                let item = Poll::Ready(Some(Err(lost)));
+                self.note(&item, admitted);
+                return item;
+            }
         }
     }
 
@@ -245,14 +254,15 @@ impl Subscription {
         shared.map_or_else(|| ClockReading::New(Instant::now()), ClockReading::Shared)
     }
 
-    /// Waits until there may be something to yield, and ends a bounded read that is done.
-    fn poll_idle(&mut self, cx: &mut Context<'_>, admitted: Admitted, now: Instant) -> Poll<()> {
+    /// Waits until there may be something to yield, and ends a bounded read that is done. Before that end, it
+    /// returns each of the last losses.
+    fn poll_idle(&mut self, cx: &mut Context<'_>, admitted: Admitted, now: Instant) -> Poll<Option<KinesisError>> {
         let is_all_delivered = self.merge.is_empty() && self.context.is_finished();
         if is_all_delivered && self.shards.all().iter().filter(|shard| shard.take_rewind()).count() > 0 {
             // The coordinator may have decided just before the rewind, so it decides again.
             self.context.events.finish(false);
             self.context.wakeups.pass_now();
-            return Poll::Ready(());
+            return Poll::Ready(None);
         }
         let unsettled = is_all_delivered.then(|| self.unsettled());
         let ending = unsettled.map(|unsettled| self.last_verdicts.next(unsettled, now));
@@ -260,12 +270,11 @@ impl Subscription {
             Some(Ending::End) => {
                 // At an error, a job would drop the records that it holds. They would expire, and cause the next loss.
                 let holds_records = unsettled.is_some_and(|unsettled| unsettled.records > 0);
-                if !holds_records && let Some((shard, lost)) = self.context.events.take_kept() {
-                    self.context.events.error(Some(shard), lost);
-                } else {
-                    self.context.close_because(&CloseCause::ReachedStop);
+                if !holds_records && let Some((_, lost)) = self.last_losses.pop_first() {
+                    return Poll::Ready(Some(lost));
                 }
-                return Poll::Ready(());
+                self.context.close_because(&CloseCause::ReachedStop);
+                return Poll::Ready(None);
             }
             Some(Ending::Wait(until) | Ending::Flush(until)) => Some(until),
             None => None,
@@ -273,7 +282,7 @@ impl Subscription {
         self.context.events.register(cx.waker());
         // An outage that ended just now has woken nobody.
         if self.context.events.has_news() || admitted != self.context.sink.admitted(now) {
-            return Poll::Ready(());
+            return Poll::Ready(None);
         }
         self.busy = BusyRun::default();
         if self.declared_wait < poll_scope::total_linger() {
@@ -284,7 +293,7 @@ impl Subscription {
             poll_scope::request_flush(&self.context);
         }
         let times = [self.check_events_at.filter(|_| admitted.redeliveries), admitted.next_probe, look_at];
-        times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx))
+        times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx).map(|()| None))
     }
 
     fn unsettled(&self) -> Unsettled {
@@ -338,6 +347,11 @@ impl Subscription {
             match event {
                 // It was logged when it happened.
                 Event::Error(error) if hides(&error) => {}
+                Event::Error(ref lost @ KinesisError::CheckpointLost { ref shard, .. })
+                    if self.context.settings.yields_loss_last() =>
+                {
+                    self.last_losses.entry(shard.clone()).or_insert_with(|| lost.clone());
+                }
                 Event::Error(error) => return Poll::Ready(Some(Err(error))),
                 Event::Redelivery(redelivery) => {
                     if let Some(item) = self.redeliver(redelivery, now) {
@@ -346,10 +360,6 @@ impl Subscription {
                     }
                 }
                 Event::End => {
-                    // The function of `tolerant_with` also hears of a loss that is not yielded.
-                    while let Some((_, lost)) = self.context.events.take_kept() {
-                        hides(&lost);
-                    }
                     self.merge.clear();
                     return Poll::Ready(None);
                 }

@@ -48,7 +48,7 @@ impl TestSubscription {
         settings.initial_position = Some(KinesisPosition::horizon());
         settings.stop_at = Some(KinesisPosition::latest());
         settings.fan_out = None;
-        settings.expects_children = false;
+        settings.is_scripted = true;
         let (kinesis, places) = ScriptedKinesis::new(self.items);
         let (kinesis, store) = (Arc::new(kinesis), Arc::new(MemoryLeaseStore::new()));
         let context = SubscriptionContext::new(identity(&name), settings, Arc::clone(&kinesis) as _, store);

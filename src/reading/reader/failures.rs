@@ -1,6 +1,9 @@
 //! How a reader handles failed calls and checkpoints that lead nowhere.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering},
+};
 
 use tokio::time::{Duration, Instant, timeout};
 
@@ -155,8 +158,16 @@ impl Reader {
             return self.lose_checkpoint(source);
         }
         self.warn_of_expiry();
+        self.restart();
+    }
+
+    /// Continues at the oldest available record, and has the lease row note that.
+    fn restart(&mut self) {
         self.resume = Origin::Horizon;
         self.forget_place();
+        self.shard.restart(self.opening.generation);
+        // The checkpoint may be that of a deleted stream of the same name.
+        self.context.wakeups.check_stream_now();
     }
 
     /// Continues at the oldest available record, and reports that the checkpoint is lost.
@@ -164,46 +175,42 @@ impl Reader {
         let time = || self.resume.as_checkpoint().to_string().into();
         let checkpoint = self.resume.record().cloned().unwrap_or_else(time);
         self.expired_position = ExpiredPosition::default();
-        self.resume = Origin::Horizon;
-        self.forget_place();
-        self.shard.restart(self.opening.generation);
+        self.restart();
         let (stream, shard) = (Arc::clone(&self.context.stream), self.shard.id.clone());
         let lost = KinesisError::CheckpointLost { stream, shard, checkpoint, source };
         tracing::error!(error = %Chain(&lost), "a checkpoint is lost");
         self.context.note_loss(&lost);
         self.shard.count(|counts| counts.last_error = Some((lost.clone(), Instant::now())));
         self.loss = CheckpointLoss::Unreported(Box::new(lost));
-        // It may be the checkpoint of a deleted stream of the same name.
-        self.context.wakeups.check_stream_now();
     }
 
     /// Yields the loss of the checkpoint once the lease row or the sink has another place, so that a program which ends
-    /// at the error gets on at its next start. A bounded read yields it last, because the records that it left would
-    /// expire before its next run.
+    /// at the error gets on at its next start.
     pub(super) async fn report_loss(&mut self) {
         let CheckpointLoss::Unreported(lost) = &self.loss else { return };
-        let generation = self.opening.generation;
-        // A replay from a mistyped record must be able to end before it gets the whole shard.
-        let is_job = self.context.stop.get().is_some() && self.context.settings.start_at.is_none();
-        let needs_record = self.has_only_sink();
-        if !needs_record {
-            _ = timeout(self.context.settings.renew_interval, self.shard.restart_is_stored(generation)).await;
-        } else if is_job && !self.names_a_record() {
+        if !self.has_only_sink() {
+            let is_stored = self.shard.restart_is_stored(self.opening.generation);
+            _ = timeout(self.context.settings.renew_interval, is_stored).await;
+        } else if !self.context.settings.yields_loss_last() {
+            return self.report_loss_after_progress();
+        } else if !self.names_a_record() {
             return;
         }
-        let lost = KinesisError::clone(lost);
-        let shard = Arc::clone(&self.shard);
-        if is_job {
-            self.context.events.keep_for_last(shard.id.clone(), lost);
-        } else if needs_record && let Some(next) = shard.next_ticket(generation) {
-            tokio::spawn(async move {
-                shard.passed(next).await;
-                shard.context.events.error(Some(shard.id.clone()), lost);
-            });
-        } else {
-            self.context.events.error(Some(shard.id.clone()), lost);
-        }
+        self.context.events.error(Some(self.shard.id.clone()), KinesisError::clone(lost));
         self.loss = CheckpointLoss::Reported;
+    }
+
+    /// Yields the loss of the checkpoint once the sink has a later position, unless the subscription has ended by then.
+    fn report_loss_after_progress(&mut self) {
+        let CheckpointLoss::Unreported(lost) = mem::replace(&mut self.loss, CheckpointLoss::Reported) else { return };
+        let shard = Arc::clone(&self.shard);
+        let next = shard.next_ticket(self.opening.generation);
+        tokio::spawn(async move {
+            if let Some(next) = next {
+                shard.passed(next).await;
+            }
+            shard.context.events.error(Some(shard.id.clone()), *lost);
+        });
     }
 
     /// Whether the reader stands at the record that `start_at` or `initial_position` names.
@@ -222,13 +229,12 @@ impl Reader {
         let now = context.service_clock.at_least(Instant::now());
         let (Some(now), Some(&Some(at_start))) = (now, context.retention.at_start.get()) else { return true };
         let page = PageTimes { records: &arrival.records, is_at_tip: arrival.behind == Some(Duration::ZERO), now };
+        let has_no_history = self.has_only_sink() && !self.expired_position.knows_last_stop();
         let judge = |retention| match (
             self.expired_position.judge(&self.resume, page, millis(retention)),
             context.stop.get(),
         ) {
-            (Continuity::Lost, Some(stop))
-                if self.has_only_sink() && is_usual_for_job(page, stop, millis(retention)) =>
-            {
+            (Continuity::Lost, Some(stop)) if has_no_history && is_usual_for_job(page, stop, millis(retention)) => {
                 Continuity::Unknown
             }
             (continuity, _) => continuity,
@@ -258,6 +264,10 @@ impl Reader {
             }
             Continuity::Lost => {
                 self.lose_checkpoint(None);
+                // A punctual daily job gets here at every run, so its end must not wait for this error.
+                if has_no_history {
+                    self.report_loss_after_progress();
+                }
                 return false;
             }
         }

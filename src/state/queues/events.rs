@@ -102,8 +102,6 @@ pub(crate) struct Events {
 struct EventQueue {
     /// At most one error per shard and rank, and one for the whole stream (no shard).
     errors: BTreeMap<(Option<ShardId>, Rank), KinesisError>,
-    /// The errors that a bounded read yields after its records (H7).
-    last_errors: BTreeMap<ShardId, KinesisError>,
     /// Ordered by due time, then by arrival.
     waiting: ShardQueue<(Instant, u64), Redelivery>,
     arrivals: u64,
@@ -157,16 +155,6 @@ impl Events {
                 entry => drop(entry.insert_entry(error)),
             }
         });
-    }
-
-    /// Keeps an error for the end of a bounded read.
-    pub(crate) fn keep_for_last(&self, shard: ShardId, error: KinesisError) {
-        lock(&self.contents).last_errors.entry(shard).or_insert(error);
-    }
-
-    /// Takes an error that was kept for the end.
-    pub(crate) fn take_kept(&self) -> Option<(ShardId, KinesisError)> {
-        lock(&self.contents).last_errors.pop_first()
     }
 
     /// Sets the last error: the subscription ends after it. The first one counts.
