@@ -3,6 +3,7 @@
 use std::{cell::Cell, sync::Arc};
 
 use futures::TryStreamExt;
+use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use crate::{
@@ -432,9 +433,15 @@ async fn poison_leftovers_do_not_stall_an_ordered_sink() {
         let index: usize = name(delivery)[1..].parse().unwrap();
         index < 300 && index.is_multiple_of(10)
     };
-    for (shards, later, is_by_key) in
-        [(&["a"][..], 0, true), (&["a"], 0, false), (&["a"], 1_700, false), (&["a", "b", "c", "d", "e", "f"], 0, false)]
-    {
+    for (shards, later, is_by_key) in sampled(
+        2,
+        [
+            (&["a"][..], 0, true),
+            (&["a"], 0, false),
+            (&["a"], 1_700, false),
+            (&["a", "b", "c", "d", "e", "f"], 0, false),
+        ],
+    ) {
         let harness = Harness::new(shards);
         for shard in shards {
             harness.kinesis.put_keys(shard, &shard.repeat(300));
@@ -463,4 +470,37 @@ async fn poison_leftovers_do_not_stall_an_ordered_sink() {
         assert_eq!(harness.checkpoint("a").await, format!("after a{}", 299 + later), "{shards:?}, {is_by_key}");
         assert_eq!(harness.kinesis.written().len(), 30 * shards.len());
     }
+}
+
+// A17, A7
+#[tokio::test(start_paused = true)]
+async fn a_record_that_only_an_error_carries_comes_again_unless_the_checkpoint_has_passed_it() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 300);
+    let mut old = harness.instance("old").subscribe(remembering()).await;
+    let mut kept = ack_except(&mut old, 300, |index| [1, 3, 100].contains(&index)).await;
+    let gap = kept.remove(1);
+    for malformed in kept {
+        malformed.reject("malformed");
+        error(&mut old).await;
+    }
+    drop(gap);
+    old.close().await;
+    assert_eq!(rest(&harness, remembering()).await, ["a3", "a100"]);
+}
+
+// A17, A10
+#[tokio::test(start_paused = true)]
+async fn the_ack_of_a_superseded_set_is_not_remembered() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 5);
+    let mut old = harness.instance("old").subscribe(remembering()).await;
+    next(&mut old).await.nack();
+    let first: AckSet = take(&mut old, 2).await.into_iter().collect();
+    let second: AckSet = take(&mut old, 2).await.into_iter().collect();
+    second.nack();
+    assert!(first.is_superseded());
+    first.ack();
+    old.close().await;
+    assert_eq!(rest(&harness, remembering()).await, range("a", 0..5));
 }

@@ -51,6 +51,10 @@ impl Ticket {
         self.generation
     }
 
+    pub(crate) fn offset(self) -> u64 {
+        self.offset
+    }
+
     /// Grows with each record that the shard delivers in this process, for a [`SinkPosition`](crate::SinkPosition). One
     /// generation has room for a trillion records.
     pub(crate) fn ordinal(self) -> u64 {

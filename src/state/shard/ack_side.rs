@@ -38,6 +38,15 @@ impl Shard {
         is_settled.then_some(Permit::PassedOver)
     }
 
+    /// Keeps a record out of the mark that is about to be settled without an ack.
+    pub(super) fn leave_unlisted(&self, ticket: Ticket) {
+        self.write(|inner| {
+            if let Some(acks) = inner.current(ticket.generation()).and_then(|term| term.acks.as_mut()) {
+                acks.carried.insert(ticket.offset());
+            }
+        });
+    }
+
     /// Discards the inherited mark if it lists more records than were read. Call this where no more records follow.
     pub(crate) fn check_end_of_acks(&self, generation: u64) {
         let next = self.context.settings.remembers_acks().then(|| self.next_ticket(generation));

@@ -1,9 +1,11 @@
 //! What one generation has inherited under `remember_acks`, and which mark its row is owed (A17): pure.
 
+use std::collections::BTreeSet;
+
 use crate::{
     lease::QuietMark,
     state::progress::{
-        ack_mark::{AckMark, Encoded, LAST_LIMIT, MarkBasis, USUAL_LIMIT, encode},
+        ack_mark::{AckMark, Encoded, LAST_LIMIT, LastRecord, MarkBasis, Run, USUAL_LIMIT, encode},
         tracker::{Ticket, Tracker},
     },
 };
@@ -25,6 +27,8 @@ pub(super) struct RememberedAcks {
     pub(super) inherited: AckMark,
     /// The shard is about to be read again from its checkpoint, so no ack is listed.
     pub(super) is_void: bool,
+    /// The offsets of the records that only an error carries. The checkpoint may pass them, but nobody has acked them.
+    pub(super) carried: BTreeSet<u64>,
     sent: Snapshot,
     stored: Snapshot,
 }
@@ -52,7 +56,8 @@ impl RememberedAcks {
         let inherited = self.inherited.runs_from(tracker.end_before_sets()).iter().copied();
         let from = tracker.watermark().map_or(0, |mark| mark.upto);
         let limit = if is_last { LAST_LIMIT } else { USUAL_LIMIT };
-        let runs = tracker.runs().chain(inherited);
+        self.carried = self.carried.split_off(&from);
+        let runs = with_gaps(tracker.runs(), &self.carried).into_iter().chain(inherited);
         let Encoded { mark, cut } =
             if self.is_void { Encoded::default() } else { encode(basis, epoch, from, runs, limit) };
         self.sent = Snapshot { settled: tracker.settled_before_sets(), cut, is_last };
@@ -67,5 +72,45 @@ impl RememberedAcks {
     /// How many settled records did not fit into the mark of the row.
     pub(super) fn cut(&self) -> u64 {
         self.stored.cut
+    }
+}
+
+/// These runs, with the records at the offsets `gaps` as unsettled ones.
+fn with_gaps<'a>(runs: impl Iterator<Item = Run<'a>>, gaps: &BTreeSet<u64>) -> Vec<Run<'a>> {
+    let mut split = Vec::new();
+    let mut start = 0;
+    for run in runs {
+        for &gap in gaps.range(start..run.end) {
+            if start < gap {
+                split.push(Run { end: gap, is_settled: run.is_settled, last: LastRecord::Unknown });
+            }
+            start = gap + 1;
+            split.push(Run { end: start, is_settled: false, last: LastRecord::Unknown });
+        }
+        if start < run.end {
+            split.push(run);
+        }
+        start = run.end;
+    }
+    split
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // A17
+    #[test]
+    fn a_gap_splits_its_run_and_only_the_last_part_keeps_the_anchor() {
+        let run = |end, is_settled| Run { end, is_settled, last: LastRecord::Unknown };
+        let anchored = Run { last: LastRecord::Anchor(7), ..run(5, true) };
+        for (gaps, expected) in [
+            (&[5][..], vec![anchored]),
+            (&[0, 1], vec![run(1, false), run(2, false), anchored]),
+            (&[2], vec![run(2, true), run(3, false), anchored]),
+            (&[4], vec![run(4, true), run(5, false)]),
+        ] {
+            assert_eq!(with_gaps([anchored].into_iter(), &gaps.iter().copied().collect()), expected);
+        }
     }
 }
