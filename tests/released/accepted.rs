@@ -4,14 +4,14 @@
 //! cannot move its own bound.
 
 use crate::{
-    case::{Case, Ending, Fault, Program, Setting, Step, Trouble},
-    outcome::{End, Outcome},
+    case::{Case, Ending, Fault, Program, Step, Trouble},
+    outcome::Outcome,
 };
 
 /// Takes a case and its outcome on the release. Returns why today's library may do worse, and the worst outcome.
 type Exception = fn(&Case, &Outcome) -> Option<(&'static str, Outcome)>;
 
-const EXCEPTIONS: &[Exception] = &[of_rejected_row, of_unavailable_sink];
+const EXCEPTIONS: &[Exception] = &[of_unavailable_sink];
 
 /// The first exception that applies. None if today's library may not do worse than the `release` in this case.
 pub(crate) fn bound(case: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {
@@ -22,16 +22,6 @@ pub(crate) fn bound(case: &Case, release: &Outcome) -> Option<(&'static str, Out
 fn fails_in_batches(program: &Program) -> bool {
     matches!(program.ending, Ending::Process(..) | Ending::InOrder(..) | Ending::Database)
         && !program.has_step(|step| matches!(step, Step::MapRetrying(..)))
-}
-
-fn of_rejected_row(Case { program, .. }: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {
-    let rejects = fails_in_batches(program) && program.fault() == Some(Fault::Rejects);
-    let has_letters = program.has_setting(|setting| matches!(setting, Setting::Attempts(_)));
-    if program.ending != Ending::Database || !rejects || has_letters {
-        return None;
-    }
-    let bound = Outcome { end: End::Error(String::new()), ..release.clone() };
-    Some(("without dead letters, a rejected row ends a database sink, where it stalled its shard for ever", bound))
 }
 
 fn of_unavailable_sink(Case { program, .. }: &Case, release: &Outcome) -> Option<(&'static str, Outcome)> {

@@ -13,7 +13,24 @@ use tokio::time::{Duration, sleep};
 pub(crate) type States = HashMap<String, String>;
 
 #[derive(Clone, Default)]
-pub(crate) struct MemoryDatabase(Arc<Mutex<States>>);
+pub(crate) struct MemoryDatabase {
+    states: Arc<Mutex<States>>,
+    only_stream: Option<&'static str>,
+}
+
+impl MemoryDatabase {
+    /// A database that has a table for this stream alone.
+    pub(crate) fn only_for(stream: &'static str) -> Self {
+        Self { only_stream: Some(stream), ..Self::default() }
+    }
+
+    fn row_of(&self, key: &SinkKey) -> io::Result<String> {
+        if self.only_stream.is_some_and(|only| only != key.stream()) {
+            return Err(io::Error::other("no such table"));
+        }
+        Ok(format!("{}/{}", key.stream(), key.shard()))
+    }
+}
 
 const STATEMENT: Duration = Duration::from_millis(1);
 
@@ -24,7 +41,7 @@ impl SinkDatabase for MemoryDatabase {
 
     async fn create(&self, key: &SinkKey) -> io::Result<()> {
         sleep(STATEMENT).await;
-        self.0.lock().unwrap().entry(key.shard().to_string()).or_default();
+        self.states.lock().unwrap().entry(self.row_of(key)?).or_default();
         Ok(())
     }
 
@@ -35,20 +52,20 @@ impl SinkDatabase for MemoryDatabase {
 
     async fn lock(&self, stored: &mut States, key: &SinkKey) -> io::Result<Option<String>> {
         sleep(STATEMENT).await;
-        let shard = key.shard().to_string();
-        let committed = self.0.lock().unwrap();
-        Ok(stored.get(&shard).or(committed.get(&shard)).cloned())
+        let row = self.row_of(key)?;
+        let committed = self.states.lock().unwrap();
+        Ok(stored.get(&row).or(committed.get(&row)).cloned())
     }
 
     async fn store(&self, stored: &mut States, key: &SinkKey, state: &str) -> io::Result<()> {
         sleep(STATEMENT).await;
-        stored.insert(key.shard().to_string(), state.to_owned());
+        stored.insert(self.row_of(key)?, state.to_owned());
         Ok(())
     }
 
     async fn commit(&self, stored: States) -> io::Result<()> {
         sleep(STATEMENT).await;
-        self.0.lock().unwrap().extend(stored);
+        self.states.lock().unwrap().extend(stored);
         Ok(())
     }
 

@@ -5,16 +5,15 @@ use std::{
     sync::Mutex,
 };
 
-use kinesis_stream::{MemoryLeaseStore, prelude::*};
+use kinesis_stream::prelude::*;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Duration, Instant, sleep_until, timeout};
+use tokio::time::{Duration, timeout};
 
 use crate::{
-    expiring::{self, DAY, START},
     play,
+    retention::{DAY, HOUR, OnExpired, Shard, every},
+    service::START,
 };
-
-const HOUR: u64 = 3_600;
 
 /// When the first run begins.
 const FIRST_RUN: u64 = 7 * HOUR;
@@ -91,9 +90,7 @@ pub(crate) fn failures(release: &JobOutcomes, today: &JobOutcomes) -> Vec<String
 }
 
 async fn play(schedule: Schedule, pipeline: Pipeline) -> Totals {
-    let began = Instant::now();
-    let client = expiring::start(schedule.record_every);
-    let leases = MemoryLeaseStore::new();
+    let shard = Shard::new(OnExpired::Continues, every(schedule.record_every));
     let stream = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon());
     let stream = match schedule.stop {
         Some(stop) => stream.stop_at(KinesisPosition::timestamp(((START + stop) * 1_000).try_into().unwrap())),
@@ -103,8 +100,7 @@ async fn play(schedule: Schedule, pipeline: Pipeline) -> Totals {
     let write = |record: &Delivery| _ = written.lock().unwrap().insert(record.sequence_number().to_string());
     let mut totals = Totals::default();
     for number in 0..schedule.runs {
-        sleep_until(began + Duration::from_secs(FIRST_RUN + number * schedule.run_every)).await;
-        let broker = play::broker(client.clone(), leases.clone()).connect().await.unwrap();
+        let broker = shard.connect(FIRST_RUN + number * schedule.run_every, shard.leases.clone()).await;
         let records = broker.subscribe(stream.clone()).await.unwrap();
         let stats = records.stats_handle();
         let result = timeout(Duration::from_secs(600), Box::pin(run(records, pipeline, &write))).await;

@@ -4,15 +4,17 @@
 //! today's build then [compares](compare) the files.
 
 mod accepted;
+mod aimed;
 mod case;
 mod database;
 mod draw;
-mod expiring;
 mod fixed;
 mod functions;
 mod jobs;
 mod outcome;
 mod play;
+mod retention;
+mod service;
 mod target;
 
 use std::{collections::BTreeMap, env, fs, path::PathBuf, sync::Mutex, thread};

@@ -5,7 +5,7 @@ use std::{io, slice, sync::Arc};
 use aws_credential_types::{Credentials, provider::SharedCredentialsProvider};
 use aws_smithy_runtime_api::client::http::SharedHttpClient;
 use futures::{channel::mpsc, stream::BoxStream};
-use kinesis_stream::{Bytes, DatabaseSink, MemoryLeaseStore, SdkConfig, SinkPosition, prelude::*};
+use kinesis_stream::{Bytes, DatabaseSink, LeaseStore, MemoryLeaseStore, SdkConfig, SinkPosition, prelude::*};
 use tokio::{
     task::JoinSet,
     time::{Duration, timeout},
@@ -25,7 +25,7 @@ pub(crate) fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap()
 }
 
-pub(crate) fn broker(client: SharedHttpClient, leases: MemoryLeaseStore) -> KinesisBroker {
+pub(crate) fn broker(client: SharedHttpClient, leases: impl LeaseStore) -> KinesisBroker {
     let config = SdkConfig::builder()
         .behavior_version(aws_config::BehaviorVersion::latest())
         .region(aws_config::Region::new("us-east-1"))

@@ -1,0 +1,22 @@
+//! Programs that were aimed at a change of behaviour, and have found a difference. Each runs on both libraries, so
+//! these files may use only what the last release has.
+
+mod answers;
+mod losses;
+mod publishing;
+mod threads;
+
+use tokio::time::Duration;
+
+/// The expected value of a program that has relied on a wrong result of the release. `UPGRADING.md` names each.
+fn corrected<T>(release: T, today: T) -> T {
+    if std::env::var("KINESIS_STREAM_LIBRARY").is_ok_and(|library| library != "today") { release } else { today }
+}
+
+fn seconds(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
