@@ -43,7 +43,7 @@ jobs:
           - steps: peers
           - { steps: kinesis-mock, cache: tests }
           - { steps: moto template, cache: tests }
-          - { steps: postgres postgres-17, cache: tests }
+          - { steps: postgres pgbouncer postgres-17, cache: tests }
           - { steps: released mixed, cache: tests }
           - { steps: mysql copied nginx, cache: tests }
           - { steps: all-features seaweedfs readers, cache: tests }

@@ -36,9 +36,16 @@ pub(super) fn reasons(harness: &Harness) -> Vec<String> {
 #[derive(Clone, Default)]
 struct Lookups(Arc<Mutex<Vec<(u64, String)>>>);
 
+type Answer = dyn FnMut(&Item, u64) -> anyhow::Result<()> + Send;
+
 impl Lookups {
     /// Looks up 64 items at a time. `answer` gets each with the time of its call.
     fn of(&self, items: Items, answer: impl FnMut(&Item, u64) -> Result<(), anyhow::Error> + Send + 'static) -> Items {
+        self.of_boxed(items, Box::new(answer))
+    }
+
+    /// Not generic, so that the step is compiled once for all tests.
+    fn of_boxed(&self, items: Items, answer: Box<Answer>) -> Items {
         let (calls, answer, start) = (self.clone(), Arc::new(Mutex::new(answer)), tokio::time::Instant::now());
         let look_up = async move |item: &Item| {
             let now = u64::try_from(start.elapsed().as_millis()).unwrap();

@@ -63,10 +63,21 @@ enum Sink {
 /// Runs a consumer whose first shards have a backlog of one key, with records of so many bytes.
 #[expect(clippy::future_not_send, reason = "a simulation runs on one thread")]
 async fn diagnose(
-    (backlogs, bytes): (usize, usize),
+    load: (usize, usize),
     sink: Sink,
     time: Duration,
     call: impl AsyncFn() -> Result<(), HandlerError>,
+) -> &'static str {
+    diagnose_boxed(load, sink, time, &|| Box::pin(call())).await
+}
+
+/// Not generic, so that the steps are compiled once for all tests.
+#[expect(clippy::future_not_send, reason = "a simulation runs on one thread")]
+async fn diagnose_boxed<'a>(
+    (backlogs, bytes): (usize, usize),
+    sink: Sink,
+    time: Duration,
+    call: &dyn Fn() -> futures::future::LocalBoxFuture<'a, Result<(), HandlerError>>,
 ) -> &'static str {
     let harness = Harness::new(&SHARDS);
     let data = Bytes::from(vec![0; bytes]);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::TryStreamExt;
-use kinesis_stream_seeds::Rng;
+use kinesis_stream_seeds::{Rng, sampled, scaled};
 use tokio::{join, time::sleep};
 
 use crate::{
@@ -187,7 +187,7 @@ fn as_in_the_readme() -> KinesisStream {
 // A17
 #[tokio::test(start_paused = true)]
 async fn a_deploy_repeats_nothing_behind_records_that_wait_for_a_retry() {
-    for deploy in [
+    let deploys = [
         Deploy { trouble: Trouble::OneCallIn(100), ..USUAL },
         Deploy { trouble: Trouble::RateLimit, ..USUAL },
         USUAL,
@@ -195,7 +195,8 @@ async fn a_deploy_repeats_nothing_behind_records_that_wait_for_a_retry() {
         Deploy { program: Program::InKeyOrder, ..USUAL },
         Deploy { program: Program::Process, ..USUAL },
         Deploy { program: Program::Combinators, ..USUAL },
-    ] {
+    ];
+    for deploy in sampled(3, deploys) {
         deploy.repeats_only_without_the_setting(as_in_the_readme()).await;
     }
 }
@@ -203,9 +204,9 @@ async fn a_deploy_repeats_nothing_behind_records_that_wait_for_a_retry() {
 // A17
 #[tokio::test(start_paused = true)]
 async fn a_deploy_repeats_nothing_behind_records_that_fail_for_minutes() {
-    let tenant = Deploy { trouble: Trouble::OneRecordIn(100), starts: 62, stops: 60, ends: 65, ..USUAL };
-    let bug =
-        Deploy { trouble: Trouble::Bug, program: Program::InKeyOrder, shards: 1, starts: 602, stops: 600, ends: 605 };
+    let at = |stops| Deploy { starts: stops + 2, stops, ends: stops + 5, ..USUAL };
+    let tenant = Deploy { trouble: Trouble::OneRecordIn(100), ..at(scaled(10, 60)) };
+    let bug = Deploy { trouble: Trouble::Bug, program: Program::InKeyOrder, shards: 1, ..at(scaled(40, 600)) };
     for deploy in [tenant, bug] {
         deploy.repeats_only_without_the_setting(horizon()).await;
     }

@@ -60,6 +60,11 @@ pub(crate) fn split(items: Items, parts: usize) -> Items {
 
 /// Looks up `n` items at a time, and passes each on when it is done.
 pub(crate) fn look_up(items: Items, n: usize, takes: impl Fn(&Item) -> Duration + Send + 'static) -> Items {
+    look_up_with(items, n, Box::new(takes))
+}
+
+/// Not generic, so that the step is compiled once for all tests.
+fn look_up_with(items: Items, n: usize, takes: Box<dyn Fn(&Item) -> Duration + Send>) -> Items {
     let lookup = move |item| {
         let time = takes(&item);
         async move {
@@ -159,7 +164,15 @@ impl Transactions {
         items: Items,
         insert: impl Fn(&Item) -> Result<(), Failed> + Sync,
     ) -> Result<(), KinesisError> {
-        let insert = &insert;
+        self.write_with(items, &insert).await
+    }
+
+    /// Not generic, so that the sink is compiled once for all tests.
+    async fn write_with(
+        &self,
+        items: Items,
+        insert: &(dyn Fn(&Item) -> Result<(), Failed> + Sync),
+    ) -> Result<(), KinesisError> {
         let written = self.sink.write(items, async move |pending, rows| {
             pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
             rows.iter().try_for_each(insert)

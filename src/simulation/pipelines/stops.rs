@@ -16,6 +16,7 @@ use tokio::time::{Duration, Instant, sleep};
 use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, files, index, items, look_up, tally, to_end};
 use crate::{
     Delivery, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream,
+    archive::Archive,
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
@@ -157,15 +158,18 @@ impl Hung {
     ];
 
     async fn run(self, subscribe: impl AsyncFnOnce(KinesisStream) -> Items) -> Result<(), KinesisError> {
-        let hour = Duration::from_hours(1);
-        let looked_up = |items| look_up(items, 4, move |_| hour);
         let (table, archive) = (Transactions::default(), Bucket::default().archive());
         let stream = match self {
             Self::Transaction | Self::BeforeTransactions => table.resumes(horizon()),
             Self::BeforeArchive => archive.resume(horizon()),
             _ => horizon(),
         };
-        let items = subscribe(stream).await;
+        self.consume(subscribe(stream).await, table, archive).await
+    }
+
+    async fn consume(self, items: Items, table: Transactions, archive: Archive) -> Result<(), KinesisError> {
+        let hour = Duration::from_hours(1);
+        let looked_up = |items| look_up(items, 4, move |_| hour);
         match self {
             Self::Process => items.batches(5)?.process(1, async |batch| hang_in_batch(batch.deliveries()).await).await,
             Self::Transaction => {

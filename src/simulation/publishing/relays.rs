@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::{SinkExt, Stream, StreamExt, TryStreamExt, future};
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{LONG, sink, to};
@@ -107,10 +108,10 @@ async fn relay(
     deliveries.buffer_by_key(32, transform).forward(sink.sink_err_into()).await
 }
 
-/// Runs the relay of another instance for ten minutes.
+/// Runs the relay of another instance for several minutes.
 async fn succeed(harness: &Harness, keys: usize, target: &Arc<PutService>) {
     let subscription = harness.instance("successor").subscribe(horizon()).await;
-    timeout(seconds(600), relay(subscription, keys, sink(target, to()))).await.unwrap_err();
+    timeout(seconds(scaled(200, 600)), relay(subscription, keys, sink(target, to()))).await.unwrap_err();
 }
 
 // P6, L7
@@ -133,8 +134,9 @@ async fn a_relay_that_has_failed_sends_no_later_record_during_its_shutdown() {
 // P6, L9
 #[tokio::test(start_paused = true)]
 async fn a_stop_ends_a_relay_with_a_backlog_within_the_deadline_of_the_close() {
+    let records = scaled(3_000, 10_000);
     for outcome in [Outcome::Stored, Outcome::Refused(FailureKind::Throttled), Outcome::Hangs] {
-        let harness = backlog(10_000);
+        let harness = backlog(records);
         let target = target_with(outcome.clone(), 10..30);
         let subscription = harness.instance("me").subscribe(horizon()).await;
         let closer = subscription.closer();
@@ -147,17 +149,18 @@ async fn a_stop_ends_a_relay_with_a_backlog_within_the_deadline_of_the_close() {
         assert_eq!((stats.failed, stats.in_flight, stats.in_flight_bytes, stats.waiting), (0, 0, 0, 0));
         harness.until(30_000).await;
         succeed(&harness, 5, &target).await;
-        Copies::of(&target).assert_complete(10_000, 10);
+        Copies::of(&target).assert_complete(records, 10);
     }
 }
 
 // P6, E5
 #[tokio::test(start_paused = true)]
 async fn a_hand_over_ends_the_records_of_its_shard_alone() {
+    let records = scaled(2_000, 5_000);
     for to in [to(), to().max_in_flight_bytes(64 << 10)] {
         let harness = Harness::new(&["a", "b"]);
-        harness.kinesis.put("a", 5_000);
-        harness.kinesis.put("b", 5_000);
+        harness.kinesis.put("a", records);
+        harness.kinesis.put("b", records);
         let target = target_down(0..0);
         let subscription = harness.instance("me").subscribe(horizon()).await;
         let run = tokio::spawn(relay(subscription, 2, sink(&target, to)));
@@ -165,7 +168,7 @@ async fn a_hand_over_ends_the_records_of_its_shard_alone() {
         succeed(&harness, 2, &target).await;
         assert!(!run.is_finished());
         run.abort();
-        Copies::of(&target).assert_complete(10_000, 10);
+        Copies::of(&target).assert_complete(2 * records, 10);
     }
 }
 
@@ -245,11 +248,12 @@ async fn a_failed_relay_with_leases_in_memory_sends_every_record_that_has_not_fa
 // P6
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_relay_sends_until_another_instance_has_taken_its_lease() {
+    let records = scaled(3_000, 10_000);
     for is_in_memory in [true, false] {
-        let harness = backlog(10_000);
+        let harness = backlog(records);
         let target = target_down(0..0);
         let store = MemoryLeaseStore::new();
-        for (owner, time) in [("me", 5), ("successor", 600)] {
+        for (owner, time) in [("me", 5), ("successor", scaled(60, 600))] {
             let subscription = if is_in_memory {
                 in_memory(&harness, &store, owner).await
             } else {
@@ -259,7 +263,7 @@ async fn a_cancelled_relay_sends_until_another_instance_has_taken_its_lease() {
             sleep(millis(100)).await;
         }
         // The relay sends 100 records a second, and reads the leases every 3 s.
-        Copies::of(&target).assert_complete(10_000, 350);
+        Copies::of(&target).assert_complete(records, 350);
     }
 }
 

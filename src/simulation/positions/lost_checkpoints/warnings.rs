@@ -9,6 +9,7 @@ use crate::{
         positions::exactly_once::sink::Sink,
     },
 };
+use kinesis_stream_seeds::sampled;
 
 const EXPIRED: &str = "the checkpoint has expired";
 const NOT_FOUND: &str = "no checkpoint was found";
@@ -41,7 +42,7 @@ async fn no_outage_loses_the_records_of_business_hours_in_silence() {
 // H7, R14
 #[tokio::test(start_paused = true)]
 async fn a_restart_within_the_retention_gets_no_warning() {
-    for stream in modes() {
+    for stream in sampled(3, modes()) {
         for (retention, hours) in [(24, 20), (168, 100)] {
             let logs = CapturedLogs::new();
             let mut shard = Expiring::new(retention);

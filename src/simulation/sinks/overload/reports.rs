@@ -1,6 +1,7 @@
 //! What the log and the health say of overload.
 
 use futures::StreamExt;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use super::{Program, Refuses, Service, TOO_MANY, backlog, readme};
@@ -30,18 +31,19 @@ async fn first_stall(stats: &StatsHandle, within: u64) -> Option<(u64, String)> 
 // B13, L10
 #[tokio::test(start_paused = true)]
 async fn while_calls_succeed_the_consumer_is_behind_and_the_log_has_only_a_summary() {
-    for program in kinesis_stream_seeds::sampled(3, Program::ALL) {
+    let (time, summaries) = scaled((300, 8..=11), (900, 25..=31));
+    for program in sampled(3, Program::ALL) {
         let logs = CapturedLogs::new();
         let service = Service::new(Limit::Items { per_second: 1, burst: 1 });
         let subscription = backlog(4, 2_000).instance("me").subscribe(readme()).await;
         let stats = subscription.stats_handle();
         let watch = async {
-            assert_eq!(first_stall(&stats, 900).await, None, "{program:?}");
+            assert_eq!(first_stall(&stats, time).await, None, "{program:?}");
             assert_eq!(stats.snapshot().health().as_str(), "behind");
         };
         during(service.run(program, items(subscription)), watch).await;
         let lines = logs.with("the sink is overloaded");
-        assert!((25..=31).contains(&lines.len()) && lines.iter().all(|line| line.contains(TOO_MANY)), "{lines:?}");
+        assert!(summaries.contains(&lines.len()) && lines.iter().all(|line| line.contains(TOO_MANY)), "{lines:?}");
         assert_eq!(logs.with(""), lines);
         // The tasks end before the captured logs, whose spans they hold.
         sleep(seconds(30)).await;
@@ -52,7 +54,7 @@ async fn while_calls_succeed_the_consumer_is_behind_and_the_log_has_only_a_summa
 #[tokio::test(start_paused = true)]
 async fn a_record_that_is_refused_for_minutes_is_a_stall_with_its_reason() {
     let cases: [(Refuses, _); 2] = [(|_, _| true, 120..123), (|name, _| name == "a3", 120..240)];
-    for program in Program::ALL {
+    for program in sampled(3, Program::ALL) {
         for (refuses, expected) in cases.clone() {
             let logs = CapturedLogs::new();
             let service = Service { refuses, ..Service::new(Limit::Items { per_second: 20, burst: 20 }) };
