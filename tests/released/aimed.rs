@@ -8,7 +8,7 @@ mod threads;
 
 use tokio::time::Duration;
 
-/// The expected value of a program that has relied on a wrong result of the release. `UPGRADING.md` names each.
+/// The expected value of a program that has relied on a wrong result of the release.
 fn corrected<T>(release: T, today: T) -> T {
     if std::env::var("KINESIS_STREAM_LIBRARY").is_ok_and(|library| library != "today") { release } else { today }
 }
