@@ -193,6 +193,11 @@ impl SinkShared {
         self.state().failures.take(handle)
     }
 
+    /// Discards what was kept for a handle that is dropped.
+    pub(super) fn forget_handle(&self, handle: HandleId) {
+        self.state().failures.forget(handle);
+    }
+
     /// The last handle is gone.
     pub(super) fn close(&self) {
         let mut state = self.state();

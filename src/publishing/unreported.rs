@@ -84,8 +84,12 @@ impl Unreported {
 
     pub(super) fn release(&mut self, handle: HandleId) {
         self.claims.remove(&handle);
-        self.copies.remove(&handle);
         self.offer(handle);
+    }
+
+    /// Notes that this handle was dropped.
+    pub(super) fn forget(&mut self, handle: HandleId) {
+        self.copies.remove(&handle);
     }
 
     pub(super) fn break_claim(&mut self, handle: HandleId) {

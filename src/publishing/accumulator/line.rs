@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use super::DELIVERY_TIMEOUT;
+
 /// A call that fails after this long has probably timed out.
 const SLOW: Duration = Duration::from_secs(5);
 
@@ -47,13 +49,15 @@ impl Line {
     }
 
     /// Notes a call without a response, with these bytes under way. One timeout may be stray, and halves the window.
-    /// A record has the time for only four, so the next ones shrink a large window faster.
-    pub(super) fn unanswered(&mut self, under_way: usize, took: Duration) {
+    /// A record has the time for only a few within its `timeout`, so the next ones shrink a large window faster.
+    pub(super) fn unanswered(&mut self, under_way: usize, took: Duration, timeout: Duration) {
         if took < SLOW {
             return;
         }
         let half = under_way.div_ceil(2);
-        self.window = if self.is_narrowed { SMALL.clamp(under_way.div_ceil(16), half) } else { half };
+        // Under a shortened timeout, records would expire while they wait for a narrow window.
+        let has_few_calls = timeout >= DELIVERY_TIMEOUT && 3 * took >= timeout;
+        self.window = if self.is_narrowed || has_few_calls { SMALL.clamp(under_way.div_ceil(16), half) } else { half };
         self.target = SLOW.max(took / 2);
         self.is_narrowed = true;
     }
@@ -88,22 +92,32 @@ mod tests {
     #[test]
     fn only_timeouts_in_a_row_more_than_halve_the_window() {
         let mut line = Line::new();
-        line.unanswered(1, Duration::from_secs(1));
+        line.unanswered(1, Duration::from_secs(1), DELIVERY_TIMEOUT);
         assert_eq!(line.window(), usize::MAX);
         // KiB: under way, and the window afterwards.
         for (under_way, window) in [(32_000, 16_000), (16_000, 1_000), (1_000, 200), (200, 100)] {
-            line.unanswered(under_way << 10, TIMEOUT);
+            line.unanswered(under_way << 10, TIMEOUT, DELIVERY_TIMEOUT);
             assert_eq!(line.window(), window << 10);
         }
         line.answered(Upload { bytes: 1, beside: 0, later: 0, took: Duration::ZERO }, 0);
-        line.unanswered(32_000 << 10, TIMEOUT);
+        line.unanswered(32_000 << 10, TIMEOUT, DELIVERY_TIMEOUT);
         assert_eq!(line.window(), 16_000 << 10);
     }
 
     // P4
     #[test]
+    fn the_first_timeout_of_a_long_call_does_more_unless_records_expire_while_they_wait() {
+        for (timeout, window) in [(100, 16_000), (120, 2_000), (240, 16_000)] {
+            let mut line = Line::new();
+            line.unanswered(32_000 << 10, 2 * TIMEOUT, Duration::from_secs(timeout));
+            assert_eq!(line.window(), window << 10, "{timeout} s");
+        }
+    }
+
+    // P4
+    #[test]
     fn a_response_widens_the_window_by_what_it_proves() {
-        // The bytes of the request, beside it and after it, its seconds, the demand, and what a window of 1,000 becomes.
+        // The bytes of the request, beside it and after it, its seconds, the demand, and the next window.
         for (bytes, beside, later, seconds, demand, window) in [
             (10, 0, 0, 1, 5_000, 1_000),
             (10, 0, 990, 1, 5_000, 1_010),
@@ -113,7 +127,7 @@ mod tests {
             (1_000, 0, 0, 20, 5_000, 1_000),
         ] {
             let mut line = Line::new();
-            line.unanswered(2_000, TIMEOUT);
+            line.unanswered(2_000, TIMEOUT, DELIVERY_TIMEOUT);
             let upload = Upload { bytes, beside, later, took: Duration::from_secs(seconds) };
             line.answered(upload, demand);
             assert_eq!(line.window(), window, "{upload:?}");

@@ -116,6 +116,8 @@ async fn a_cancelled_send_does_not_keep_the_flushes_of_others_past_a_short_deadl
 async fn a_handle_gets_the_failure_of_its_cancelled_send_although_another_has_flushed_first() {
     let (mut sink, mut clone) = with_cancelled_send().await;
     assert_eq!(sink.flush().await.is_err(), corrected(false, true));
+    sink.feed(record(1, 10)).await.unwrap();
+    timeout(millis(1), clone.flush()).await.unwrap_err();
     clone.flush().await.unwrap_err();
     clone.flush().await.unwrap();
 }
