@@ -224,10 +224,12 @@ impl<D: SinkDatabase> ProgressStore for Rows<D> {
 
     fn look_respelled<'a>(&'a self, key: &'a SinkKey) -> SinkFuture<'a, Option<SinkClaim>> {
         Box::pin(async {
-            // The program has never used this key. Its database may have no table or no permission for it, and the row
-            // may be that of a stream in another region or account.
-            let state = self.read(key).await.ok().flatten();
-            Ok(state.filter(|state| state.arn.is_some()).map(Into::into))
+            match self.read(key).await {
+                Ok(state) => Ok(state.filter(|state| state.arn.is_some()).map(Into::into)),
+                // The row of a stream in another region or account cannot be read with this key.
+                Err(Failed { fault: Fault::Setup, .. }) => Ok(None),
+                Err(failed) => Err(for_resume(failed)),
+            }
         })
     }
 }

@@ -96,8 +96,13 @@ impl SinkCalls {
         }
         for shard in answers.shards.keys() {
             let key = SinkKey { stream: Arc::clone(&other), shard: shard.clone(), ..self.key.clone() };
-            let found = in_time(self.store.look_respelled(&key)).await?;
-            if found.is_some_and(|found| of_this_stream(found, family).progress.has_begun()) {
+            let mut found = in_time(self.store.look_respelled(&key)).await;
+            if found.is_err() {
+                // The program has never used this key, so a database that works may have no table for it.
+                _ = self.look(family, shard).await?;
+                found = in_time(self.store.look_respelled(&key)).await;
+            }
+            if found.ok().flatten().is_some_and(|found| of_this_stream(found, family).progress.has_begun()) {
                 let has_begun = self.context.sink_has_begun.get_or_try_init(|| self.has_begun_any(family)).await?;
                 return Ok(if *has_begun { None } else { Some(other) });
             }

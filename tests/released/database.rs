@@ -16,6 +16,8 @@ pub(crate) type States = HashMap<String, String>;
 pub(crate) struct MemoryDatabase {
     states: Arc<Mutex<States>>,
     only_stream: Option<&'static str>,
+    /// The next statement for this stream fails.
+    pub(crate) fails_once_for: Arc<Mutex<Option<&'static str>>>,
 }
 
 impl MemoryDatabase {
@@ -27,6 +29,9 @@ impl MemoryDatabase {
     fn row_of(&self, key: &SinkKey) -> io::Result<String> {
         if self.only_stream.is_some_and(|only| only != key.stream()) {
             return Err(io::Error::other("no such table"));
+        }
+        if self.fails_once_for.lock().unwrap().take_if(|stream| *stream == key.stream()).is_some() {
+            return Err(io::Error::other("the connection was reset"));
         }
         Ok(format!("{}/{}", key.stream(), key.shard()))
     }

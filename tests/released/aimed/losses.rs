@@ -143,12 +143,13 @@ async fn a_database_may_fail_for_a_spelling_of_the_stream_that_the_program_never
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sink_refuses_a_switch_to_the_arn() {
+async fn a_sink_refuses_a_switch_to_the_arn_despite_a_transient_error() {
     let shard = Shard::new(Continues, every(60));
     let database = MemoryDatabase::default();
     let by_arn = KinesisStream::new(ARN).initial_position(KinesisPosition::horizon()).stop_at_tip();
     for (stream, expected) in [(job(), Done), (by_arn, corrected(Done, End::Invalid))] {
         assert_eq!(write(shard.connect(HOUR, MemoryLeaseStore::new()).await, &database, stream).await.0, expected);
+        *database.fails_once_for.lock().unwrap() = Some("quakes");
     }
 }
 
