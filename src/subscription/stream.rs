@@ -17,6 +17,7 @@ use futures::{Stream, stream::FusedStream};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
+    config::settings::OnDrop,
     delivery::{
         Delivery,
         step::poll_scope::{self, Introduction},
@@ -436,6 +437,10 @@ impl Drop for Subscription {
         let cause = if self.introduction.is_in_poll_of_handle() {
             CloseCause::InputMovedOn
         } else {
+            // A program that nacks a record and breaks off has also dropped the unwritten rest of its chunk (A17).
+            if self.context.lifecycle.is_running() && self.context.settings.on_drop == OnDrop::Ack {
+                self.shards.all().iter().for_each(|shard| shard.withdraw_acks());
+            }
             CloseCause::Dropped { unsettled: self.unsettled().records }
         };
         self.context.close_because(&cause);

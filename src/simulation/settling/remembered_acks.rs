@@ -491,16 +491,35 @@ async fn a_record_that_only_an_error_carries_comes_again_unless_the_checkpoint_h
 
 // A17, A10
 #[tokio::test(start_paused = true)]
-async fn the_ack_of_a_superseded_set_is_not_remembered() {
+async fn only_the_acks_before_a_rewind_are_remembered() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 5);
     let mut old = harness.instance("old").subscribe(remembering()).await;
     next(&mut old).await.nack();
+    next(&mut old).await.ack();
     let first: AckSet = take(&mut old, 2).await.into_iter().collect();
-    let second: AckSet = take(&mut old, 2).await.into_iter().collect();
+    let second: AckSet = take(&mut old, 1).await.into_iter().collect();
     second.nack();
     assert!(first.is_superseded());
     first.ack();
     old.close().await;
-    assert_eq!(rest(&harness, remembering()).await, range("a", 0..5));
+    assert_eq!(rest(&harness, remembering()).await, ["a0", "a2", "a3", "a4"]);
+}
+
+// A17, A2
+#[tokio::test(start_paused = true)]
+async fn acks_by_drop_are_not_remembered_if_the_program_breaks_off() {
+    for (breaks_off, again) in [(true, 0..5), (false, 0..1)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 5);
+        let mut old = harness.instance("old").subscribe(remembering().ack_on_drop()).await;
+        take(&mut old, 5).await.remove(0).nack();
+        sleep(seconds(2)).await;
+        if breaks_off {
+            drop(old);
+        } else {
+            old.close().await;
+        }
+        assert_eq!(rest(&harness, remembering()).await, range("a", again));
+    }
 }

@@ -63,6 +63,13 @@ pub(crate) struct Run<'a> {
     pub(crate) last: LastRecord<'a>,
 }
 
+impl Run<'_> {
+    pub(crate) fn into_owned(self) -> Run<'static> {
+        let last = self.last.anchor().map_or(LastRecord::Unknown, LastRecord::Anchor);
+        Run { end: self.end, is_settled: self.is_settled, last }
+    }
+}
+
 /// What the counts of a mark depend on. The checksum covers it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MarkBasis<'a> {

@@ -47,6 +47,15 @@ impl Shard {
         });
     }
 
+    /// Has the next owner repeat all records after the checkpoint.
+    pub(crate) fn withdraw_acks(&self) {
+        self.write(|inner| {
+            if let Some(term) = &mut inner.term {
+                term.withdraw_acks();
+            }
+        });
+    }
+
     /// Discards the inherited mark if it lists more records than were read. Call this where no more records follow.
     pub(crate) fn check_end_of_acks(&self, generation: u64) {
         let next = self.context.settings.remembers_acks().then(|| self.next_ticket(generation));

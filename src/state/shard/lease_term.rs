@@ -134,6 +134,14 @@ impl LeaseTerm {
         true
     }
 
+    /// Lists no more acks, and owes the row their removal.
+    pub(super) fn withdraw_acks(&mut self) {
+        if let Some(acks) = &mut self.acks {
+            acks.is_void = true;
+            self.checkpointer.owe_marks();
+        }
+    }
+
     /// Forgets the inherited acks, and owes the row their removal. If the shard `rewinds`, delivery stops.
     pub(super) fn discard_acks(&mut self, rewinds: bool) {
         let Some(acks) = &mut self.acks else { return };

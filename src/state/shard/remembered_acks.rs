@@ -29,6 +29,8 @@ pub(super) struct RememberedAcks {
     pub(super) is_void: bool,
     /// The offsets of the records that only an error carries. The checkpoint may pass them, but nobody has acked them.
     pub(super) carried: BTreeSet<u64>,
+    /// The runs at the time of a rewind.
+    frozen: Option<Vec<Run<'static>>>,
     sent: Snapshot,
     stored: Snapshot,
 }
@@ -45,6 +47,20 @@ impl RememberedAcks {
         !self.stored.is_last && (has_more_room || tracker.settled_before_sets() != self.stored.settled)
     }
 
+    /// Lists no later ack. The records are superseded, so their acks need not mean that they were written.
+    pub(super) fn freeze(&mut self, tracker: &Tracker) {
+        self.frozen = Some(self.runs(tracker).into_iter().map(Run::into_owned).collect());
+    }
+
+    fn runs<'a>(&self, tracker: &'a Tracker) -> Vec<Run<'a>> {
+        if let Some(frozen) = &self.frozen {
+            return frozen.clone();
+        }
+        let mut runs = with_gaps(tracker.runs(), &self.carried);
+        runs.extend_from_slice(self.inherited.runs_from(tracker.end_before_sets()));
+        runs
+    }
+
     /// The mark for a write whose checkpoint is at the watermark.
     pub(super) fn send(
         &mut self,
@@ -53,11 +69,10 @@ impl RememberedAcks {
         tracker: &Tracker,
         is_last: bool,
     ) -> Option<QuietMark> {
-        let inherited = self.inherited.runs_from(tracker.end_before_sets()).iter().copied();
         let from = tracker.watermark().map_or(0, |mark| mark.upto);
         let limit = if is_last { LAST_LIMIT } else { USUAL_LIMIT };
         self.carried = self.carried.split_off(&from);
-        let runs = with_gaps(tracker.runs(), &self.carried).into_iter().chain(inherited);
+        let runs = self.runs(tracker).into_iter();
         let Encoded { mark, cut } =
             if self.is_void { Encoded::default() } else { encode(basis, epoch, from, runs, limit) };
         self.sent = Snapshot { settled: tracker.settled_before_sets(), cut, is_last };

@@ -59,11 +59,9 @@ impl Shard {
             commit.map(|(_, at)| at)
         });
         let is_first = self.write(|inner| {
-            let term = inner.current(generation)?;
-            let epoch = term.held.epoch;
-            // The records are superseded from now on, so their acks need not mean that they were written.
-            if let Some(acks) = &mut term.acks {
-                acks.is_void = true;
+            let epoch = inner.current(generation)?.held.epoch;
+            if let Some(acks) = &mut inner.term.as_mut()?.acks {
+                acks.freeze(&inner.tracker);
             }
             let is_first = inner.rewound.replace(generation) != inner.rewound;
             if let Some(reason) = failure.filter(|_| is_first) {
