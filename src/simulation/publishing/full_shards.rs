@@ -1,7 +1,6 @@
 //! The warning of a shard that keeps throttling (P4).
 
 use futures::SinkExt;
-use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use super::{
@@ -22,7 +21,7 @@ const FULL: &str = "a shard of the target is full";
 // P4
 #[tokio::test(start_paused = true)]
 async fn one_warning_names_the_full_shard_and_the_remedies_within_twenty_seconds() {
-    for (refill, hot) in sampled(3, REFILLS.into_iter().flat_map(|refill| [(refill, 11), (refill, 20)])) {
+    for (refill, hot) in REFILLS.into_iter().flat_map(|refill| [(refill, 11), (refill, 20)]) {
         let logs = CapturedLogs::new();
         let put_service = Quota { shards: |_| 4, ..Quota::one_shard(100, refill) }.service();
         let mut sink = sink(&put_service, to());

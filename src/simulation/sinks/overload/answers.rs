@@ -150,8 +150,8 @@ async fn an_outage_of_two_minutes_costs_no_dead_letter() {
         };
         let halvings = run(&harness, one_attempt(), step, &|rows| std::future::ready(insert(rows)).boxed()).await;
         assert_eq!((dead(&harness).len(), *lock(&stored)), (0, 2_400));
-        // A batch beyond a limit of the sink can look like an outage. Nine halvings isolate a record of each shard.
-        assert!(halvings <= 4 * 9, "{halvings}");
+        // A batch beyond a limit of the sink can look like an outage. Ten halvings isolate one of 600 records.
+        assert!(halvings <= 4 * 10, "{halvings}");
     }
 }
 

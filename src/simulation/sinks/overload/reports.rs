@@ -1,7 +1,7 @@
 //! What the log and the health say of overload.
 
 use futures::StreamExt;
-use kinesis_stream_seeds::{sampled, scaled};
+use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use super::{Program, Refuses, Service, TOO_MANY, backlog, readme};
@@ -31,19 +31,18 @@ async fn first_stall(stats: &StatsHandle, within: u64) -> Option<(u64, String)> 
 // B13, L10
 #[tokio::test(start_paused = true)]
 async fn while_calls_succeed_the_consumer_is_behind_and_the_log_has_only_a_summary() {
-    let (time, summaries) = scaled((300, 8..=11), (900, 25..=31));
     for program in sampled(3, Program::ALL) {
         let logs = CapturedLogs::new();
         let service = Service::new(Limit::Items { per_second: 1, burst: 1 });
         let subscription = backlog(4, 2_000).instance("me").subscribe(readme()).await;
         let stats = subscription.stats_handle();
         let watch = async {
-            assert_eq!(first_stall(&stats, time).await, None, "{program:?}");
+            assert_eq!(first_stall(&stats, 900).await, None, "{program:?}");
             assert_eq!(stats.snapshot().health().as_str(), "behind");
         };
         during(service.run(program, items(subscription)), watch).await;
         let lines = logs.with("the sink is overloaded");
-        assert!(summaries.contains(&lines.len()) && lines.iter().all(|line| line.contains(TOO_MANY)), "{lines:?}");
+        assert!((25..=31).contains(&lines.len()) && lines.iter().all(|line| line.contains(TOO_MANY)), "{lines:?}");
         assert_eq!(logs.with(""), lines);
         // The tasks end before the captured logs, whose spans they hold.
         sleep(seconds(30)).await;
