@@ -119,7 +119,7 @@ impl SinkShared {
         held.completion.completion = completion;
         held.completion.handle = handle;
         let (waiting, is_news) = state.submit(held, now);
-        let has_failures = !state.failures.is_empty();
+        let has_failures = !state.failures.is_empty() || state.failures.has_copy(handle);
         drop(state);
         if is_news {
             self.work.notify_one();

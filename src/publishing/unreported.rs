@@ -44,6 +44,10 @@ impl Unreported {
         self.queues.is_empty()
     }
 
+    pub(super) fn has_copy(&self, handle: HandleId) -> bool {
+        self.copies.contains_key(&handle)
+    }
+
     pub(super) fn push(&mut self, owner: HandleId, failure: PublishError, now: Instant) {
         self.queues.entry(owner).or_default().push_back((self.next_number, now, failure));
         self.next_number += 1;

@@ -121,3 +121,11 @@ async fn a_handle_gets_the_failure_of_its_cancelled_send_although_another_has_fl
     clone.flush().await.unwrap_err();
     clone.flush().await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_failure_of_a_cancelled_send_comes_with_the_next_record_of_its_handle() {
+    let (mut sink, mut clone) = with_cancelled_send().await;
+    _ = sink.flush().await;
+    clone.feed(record(1, 10)).await.unwrap_err();
+    clone.send(record(2, 10)).await.unwrap();
+}
