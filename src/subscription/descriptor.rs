@@ -735,7 +735,7 @@ impl KinesisStream {
     /// - behind the first record of an open [`AckSet`](crate::AckSet) or fold;
     /// - after a seek, a reset, an expiry, a change of [`deaggregate`](Self::deaggregate), or an owner without this
     ///   setting;
-    /// - if a subscription with [`ack_on_drop`](Self::ack_on_drop) is dropped instead of closed;
+    /// - under [`ack_on_drop`](Self::ack_on_drop), after a rewind, or if the subscription is dropped before its end;
     /// - if a [`stop_at`](Self::stop_at) lies among them, or if [`pause_on_outage`](Self::pause_on_outage) needs them
     ///   to tell poison from an outage, as when all other records fail for minutes.
     ///

@@ -438,7 +438,7 @@ impl Drop for Subscription {
             CloseCause::InputMovedOn
         } else {
             // A program that nacks a record and breaks off has also dropped the unwritten rest of its chunk (A17).
-            if self.context.lifecycle.is_running() && self.context.settings.on_drop == OnDrop::Ack {
+            if self.end.is_none() && self.context.settings.on_drop == OnDrop::Ack {
                 self.shards.all().iter().for_each(|shard| shard.withdraw_acks());
             }
             CloseCause::Dropped { unsettled: self.unsettled().records }

@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, sync::Arc};
 
-use futures::TryStreamExt;
+use futures::{FutureExt, TryStreamExt};
 use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
@@ -509,17 +509,22 @@ async fn only_the_acks_before_a_rewind_are_remembered() {
 // A17, A2
 #[tokio::test(start_paused = true)]
 async fn acks_by_drop_are_not_remembered_if_the_program_breaks_off() {
-    for (breaks_off, again) in [(true, 0..5), (false, 0..1)] {
+    for (exit, again) in [("drop", 0..5), ("signal", 0..5), ("rewind", 0..5), ("close", 0..1)] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 5);
         let mut old = harness.instance("old").subscribe(remembering().ack_on_drop()).await;
         take(&mut old, 5).await.remove(0).nack();
         sleep(seconds(2)).await;
-        if breaks_off {
-            drop(old);
-        } else {
-            old.close().await;
+        match exit {
+            "close" => _ = old.closer().close().await,
+            "signal" => _ = old.closer().close().now_or_never(),
+            "rewind" => {
+                AckSet::from_iter(take(&mut old, 1).await).nack();
+                sleep(millis(10)).await;
+            }
+            _ => {}
         }
-        assert_eq!(rest(&harness, remembering()).await, range("a", again));
+        drop(old);
+        assert_eq!(rest(&harness, remembering()).await, range("a", again), "{exit}");
     }
 }

@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use crate::{
-    config::redelivery::Reason,
+    config::{redelivery::Reason, settings::OnDrop},
     state::{
         progress::{
             stage::SinkId,
@@ -77,6 +77,10 @@ impl Shard {
         });
         if is_first != Some(true) {
             return false;
+        }
+        // The lease is released before the program can show whether it has broken off a chunk (A17).
+        if context.settings.on_drop == OnDrop::Ack {
+            self.withdraw_acks();
         }
         // The generation is revoked already, so nothing is delivered between these two steps.
         self.leave(Exit::Release { generation });
