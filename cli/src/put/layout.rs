@@ -92,8 +92,8 @@ fn goes_on_as_text(line: &[u8]) -> bool {
     let compact: Vec<u8> = rest.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
     let has_more_json =
         compact.starts_with(b"{\"") || compact.windows(3).any(|bytes| matches!(bytes, b"}{\"" | b"}{}"));
-    let after_two = after_object(json).and_then(after_object);
-    let follows_three_objects = after_two.and_then(after_object).is_some();
+    let after_two = after_object(json).map(<[u8]>::trim_ascii_start).and_then(after_object);
+    let follows_three_objects = after_two.map(<[u8]>::trim_ascii_start).and_then(after_object).is_some();
     let is_debris = after_two.is_some() && json.ends_with(b"}") && (rest.ends_with(b"}") || !rest.contains(&b' '));
     !has_more_json && !follows_three_objects && !is_debris
 }
