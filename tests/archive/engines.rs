@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs, io,
     path::Path,
-    sync::{Arc, Mutex},
+    sync::{Arc, LazyLock, Mutex},
 };
 
 use kinesis_stream::{
@@ -19,6 +19,7 @@ use parquet::{
     file::reader::{FileReader, SerializedFileReader},
 };
 use serde_json::{Value, json, value::RawValue};
+use tracing::{Dispatch, subscriber::NoSubscriber};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::parquet::{add, finish};
@@ -36,8 +37,12 @@ impl io::Write for Log {
     }
 }
 
+/// With one subscriber, `tracing` disables a log line for all threads if one without a subscriber reaches it first.
+static SECOND_SUBSCRIBER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
+
 /// The warnings of the archive that this thread logs during the work.
 async fn warnings(work: impl Future<Output = ()> + Send) -> Vec<String> {
+    LazyLock::force(&SECOND_SUBSCRIBER);
     let log = Log::default();
     let writer = log.clone();
     let _guard = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish().set_default();
