@@ -24,7 +24,7 @@ pub(super) struct Upload {
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct UploadWindow {
     window: usize,
     /// How long a full window may take: half the time of the last call that timed out.
     target: Duration,
@@ -32,7 +32,7 @@ pub(super) struct Line {
     is_narrowed: bool,
 }
 
-impl Line {
+impl UploadWindow {
     pub(super) fn new() -> Self {
         Self { window: usize::MAX, target: SLOW, is_narrowed: false }
     }
@@ -91,7 +91,7 @@ mod tests {
     // P4
     #[test]
     fn only_timeouts_in_a_row_more_than_halve_the_window() {
-        let mut line = Line::new();
+        let mut line = UploadWindow::new();
         line.unanswered(1, Duration::from_secs(1), DELIVERY_TIMEOUT);
         assert_eq!(line.window(), usize::MAX);
         // KiB: under way, and the window afterwards.
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn the_first_timeout_of_a_long_call_does_more_unless_records_expire_while_they_wait() {
         for (timeout, window) in [(100, 16_000), (120, 2_000), (240, 16_000)] {
-            let mut line = Line::new();
+            let mut line = UploadWindow::new();
             line.unanswered(32_000 << 10, 2 * TIMEOUT, Duration::from_secs(timeout));
             assert_eq!(line.window(), window << 10, "{timeout} s");
         }
@@ -126,7 +126,7 @@ mod tests {
             (250, 750, 0, 6, 5_000, 2_500),
             (1_000, 0, 0, 20, 5_000, 1_000),
         ] {
-            let mut line = Line::new();
+            let mut line = UploadWindow::new();
             line.unanswered(2_000, TIMEOUT, DELIVERY_TIMEOUT);
             let upload = Upload { bytes, beside, later, took: Duration::from_secs(seconds) };
             line.answered(upload, demand);

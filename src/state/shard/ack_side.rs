@@ -38,7 +38,7 @@ impl Shard {
         is_settled.then_some(Permit::PassedOver)
     }
 
-    /// Keeps a record out of the mark that is about to be settled without an ack.
+    /// Notes that a record is about to be settled without an ack, so that the mark does not list it.
     pub(super) fn leave_unlisted(&self, ticket: Ticket) {
         self.write(|inner| {
             if let Some(acks) = inner.current(ticket.generation()).and_then(|term| term.acks.as_mut()) {
