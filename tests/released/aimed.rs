@@ -8,11 +8,6 @@ mod threads;
 
 use tokio::time::Duration;
 
-/// The expected value of a program that has relied on a wrong result of the release.
-fn corrected<T>(release: T, today: T) -> T {
-    if std::env::var("KINESIS_STREAM_LIBRARY").is_ok_and(|library| library != "today") { release } else { today }
-}
-
 fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }

@@ -12,7 +12,7 @@ use super::{PATIENCE, Site, key, taken, url};
 use crate::releases::{
     self,
     fixed_stream::{self, Shards},
-    recreated,
+    marks, recreated,
     sinks::{MISSING_BY_THE_MARKS, RecordId, missing_from_the_sink},
     split,
 };
@@ -182,6 +182,15 @@ async fn the_marks_in_a_lease_table_resume_sinks_of_the_user_after_a_split() {
         restore(&site, split::RELEASE, "leases", "{table}").await;
         start.check(site.store, "postgres-leases.sql").await;
     }
+}
+
+// A17, H7
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_lease_table_keeps_its_remembered_acks_and_stops() {
+    let site = Site::new().await;
+    restore(&site, marks::RELEASE, "leases", "{table}").await;
+    marks::check(site.store, "postgres-leases.sql").await;
 }
 
 // H7, Z1

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{STREAM, shard};
 
 /// 2026-01-01T00:00:00Z in Unix seconds. Record N of each shard arrives 10 N minutes later.
-const CREATED: u64 = 1_767_225_600;
+pub(super) const CREATED: u64 = 1_767_225_600;
 /// The service's clock. A quiet mark counts for 23 hours.
 const NOW: &str = "Thu, 01 Jan 2026 02:00:00 GMT";
 /// Two digits for the stream follow, then that of the shard and that of the record.
@@ -106,7 +106,7 @@ impl Shards {
         assert!(self == Self::Recreated && is_of_child, "{error}");
     }
 
-    fn hash_keys(self, index: usize) -> Value {
+    pub(super) fn hash_keys(self, index: usize) -> Value {
         // Which of how many equal parts the shard has.
         let (part, parts) = match self {
             Self::Open(_) | Self::Uneven => (index, self.count()),
@@ -143,15 +143,7 @@ pub(super) fn arrival(record: u64) -> u64 {
 /// An iterator is the digit of its shard and that of its next record.
 fn answer(shards: Shards, op: Op, request: &Value) -> Value {
     match op {
-        Op::DescribeStreamSummary => json!({ "StreamDescriptionSummary": {
-            "StreamName": STREAM,
-            "StreamARN": format!("arn:aws:kinesis:us-east-1:000000000000:stream/{STREAM}"),
-            "StreamStatus": "ACTIVE",
-            "RetentionPeriodHours": 24,
-            "StreamCreationTimestamp": shards.created(),
-            "EnhancedMonitoring": [],
-            "OpenShardCount": (0..shards.count()).filter(|index| !shards.is_closed(*index)).count(),
-        } }),
+        Op::DescribeStreamSummary => described(STREAM, shards),
         Op::ListShards => {
             json!({ "Shards": (0..shards.count()).map(|index| listed(index, shards)).collect::<Vec<_>>() })
         }
@@ -166,6 +158,18 @@ fn answer(shards: Shards, op: Op, request: &Value) -> Value {
         }
         _ => panic!("the fixed stream does not serve {op:?}"),
     }
+}
+
+pub(super) fn described(name: &str, shards: Shards) -> Value {
+    json!({ "StreamDescriptionSummary": {
+        "StreamName": name,
+        "StreamARN": format!("arn:aws:kinesis:us-east-1:000000000000:stream/{name}"),
+        "StreamStatus": "ACTIVE",
+        "RetentionPeriodHours": 24,
+        "StreamCreationTimestamp": shards.created(),
+        "EnhancedMonitoring": [],
+        "OpenShardCount": (0..shards.count()).filter(|index| !shards.is_closed(*index)).count(),
+    } })
 }
 
 fn listed(index: usize, shards: Shards) -> Value {

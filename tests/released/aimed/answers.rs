@@ -7,7 +7,7 @@ use kinesis_stream::{DatabaseSink, prelude::*};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::Step::{Database, Handle, InOrder, MapRetrying, Process};
-use super::{corrected, millis, seconds};
+use super::{millis, seconds};
 use crate::{
     database::{MemoryDatabase, States},
     service::{job, with_backlog},
@@ -82,7 +82,7 @@ async fn a_retry_cures_a_rejection_unless_there_are_dead_letters() {
     for step in [Process, InOrder, Database, Handle, MapRetrying] {
         assert_eq!(play(step, job(), 60, answer).await, (1_000, true), "{step:?}");
         assert_eq!(play(step, job().max_attempts(5), 60, answer).await, (1_000, true), "{step:?}");
-        assert_eq!(play(step, with_letters(), 60, answer).await, (corrected(1_000, 999), true), "{step:?}");
+        assert_eq!(play(step, with_letters(), 60, answer).await, (999, true), "{step:?}");
     }
 }
 
@@ -134,7 +134,7 @@ async fn a_record_that_always_meets_an_outage_or_overload_is_not_given_up() {
         (Process, busy, 507),
         (Database, busy, 507),
     ] {
-        assert_eq!(play(step, with_letters(), 300, answer).await, corrected((999, true), (stored, false)), "{step:?}");
+        assert_eq!(play(step, with_letters(), 300, answer).await, (stored, false), "{step:?}");
     }
 }
 
@@ -144,5 +144,5 @@ async fn the_search_for_a_size_that_fits_obeys_retry_after() {
         ensure!(numbers.len() <= 30, HandlerError::overloaded("429").retry_after(seconds(10)));
         Ok(())
     };
-    assert_eq!(play(Process, job(), corrected(1, 450), answer).await, (1_000, true));
+    assert_eq!(play(Process, job(), 450, answer).await, (1_000, true));
 }

@@ -12,7 +12,7 @@ use kinesis_stream::{
 use tokio::time::sleep;
 
 use self::End::{Done, Lost};
-use super::{corrected, seconds};
+use super::seconds;
 use crate::{
     database::{MemoryDatabase, States},
     retention::{
@@ -105,7 +105,7 @@ async fn tolerant_with_hears_of_a_loss_although_the_job_ends_early() {
 #[tokio::test(start_paused = true)]
 async fn a_retry_does_not_get_what_a_job_has_acknowledged_before_its_loss() {
     let shard = late().await;
-    for expected in [(Lost, corrected(0, 1_440)), (Done, corrected(1_440, 0))] {
+    for expected in [(Lost, 1_440), (Done, 0)] {
         let mut acked = 0;
         let end = run(&shard, 0, async |records| ack_all(records.inspect_ok(|_| acked += 1)).await).await;
         assert_eq!((end, acked), expected);
@@ -115,22 +115,22 @@ async fn a_retry_does_not_get_what_a_job_has_acknowledged_before_its_loss() {
 #[tokio::test(start_paused = true)]
 async fn a_job_that_holds_its_records_or_ends_early_does_not_end_with_its_loss() {
     let holds = async |records: Subscription| commit_all(records.try_collect::<Vec<_>>().await?).await.map(drop);
-    assert_eq!(run(&late().await, 0, holds).await, corrected(Lost, Done));
-    assert_eq!(run(&late().await, 0, async |records| ack_all(records.take(1_000)).await).await, corrected(Lost, Done));
+    assert_eq!(run(&late().await, 0, holds).await, Done);
+    assert_eq!(run(&late().await, 0, async |records| ack_all(records.take(1_000)).await).await, Done);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_job_that_is_late_by_less_than_the_usual_gap_gets_no_error_for_a_burst_in_it() {
     let shard = Shard::new(Continues, every(900).chain([HOUR + 60; 1_000]));
     run(&shard, HOUR, ack_all).await;
-    assert_eq!(run(&shard, 25 * HOUR + 300, ack_all).await, corrected(Lost, Done));
+    assert_eq!(run(&shard, 25 * HOUR + 300, ack_all).await, Done);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_refused_position_of_a_sink_with_leases_in_memory_is_reported_with_the_next_record() {
     let shard = Shard::new(Refuses, every(60).take(600).chain([5 * DAY]));
     let database = MemoryDatabase::default();
-    for (day, expected) in [(0, Done), (4, corrected(Lost, Done)), (5, Lost)] {
+    for (day, expected) in [(0, Done), (4, Done), (5, Lost)] {
         let broker = shard.connect(HOUR + day * DAY, MemoryLeaseStore::new()).await;
         assert_eq!(write(broker, &database, job()).await.0, expected, "day {day}");
     }
@@ -147,7 +147,7 @@ async fn a_sink_refuses_a_switch_to_the_arn_despite_a_transient_error() {
     let shard = Shard::new(Continues, every(60));
     let database = MemoryDatabase::default();
     let by_arn = KinesisStream::new(ARN).initial_position(KinesisPosition::horizon()).stop_at_tip();
-    for (stream, expected) in [(job(), Done), (by_arn, corrected(Done, End::Invalid))] {
+    for (stream, expected) in [(job(), Done), (by_arn, End::Invalid)] {
         assert_eq!(write(shard.connect(HOUR, MemoryLeaseStore::new()).await, &database, stream).await.0, expected);
         *database.fails_once_for.lock().unwrap() = Some("quakes");
     }
@@ -168,7 +168,7 @@ async fn a_relay_on_a_wrapper_leaves_nothing_to_a_next_start() {
     let records = broker.subscribe(live()).await.unwrap().close_on(sleep(seconds(5)));
     let outgoing = records.map_ok(|record| (Outgoing::new("key", "data"), Acker::from(record)));
     let result = outgoing.forward(broker.publisher().sink("down").unwrap().sink_err_into()).await;
-    assert_eq!(result.is_ok(), corrected(true, false));
+    assert!(result.is_err());
 }
 
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::Fate::{Hangs, Refused, Takes};
-use super::{corrected, millis, seconds};
+use super::{millis, seconds};
 use crate::{play, service};
 
 #[derive(Clone, Copy)]
@@ -89,7 +89,7 @@ async fn a_backlog_after_a_blackout_is_stored_in_time_although_responses_are_slo
 #[tokio::test(start_paused = true)]
 async fn no_record_expires_in_a_queue_that_moves() {
     let sink = sink(to().max_requests(1).request_records(1).delivery_timeout(seconds(300)), |_| Takes(1_000)).await;
-    assert_eq!(burst(&sink, 600, 10).await, corrected((300, 300), (0, 600)));
+    assert_eq!(burst(&sink, 600, 10).await, (0, 600));
 }
 
 /// A sink, and a clone whose `send` was cancelled before its record failed.
@@ -109,13 +109,13 @@ async fn a_cancelled_send_does_not_keep_the_flushes_of_others_past_a_short_deadl
         sink.feed(record(key, 10)).await.unwrap();
         failures += usize::from(timeout(millis(500), sink.flush()).await.unwrap().is_err());
     }
-    assert_eq!(failures, corrected(0, 1));
+    assert_eq!(failures, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_handle_gets_the_failure_of_its_cancelled_send_although_another_has_flushed_first() {
     let (mut sink, mut clone) = with_cancelled_send().await;
-    assert_eq!(sink.flush().await.is_err(), corrected(false, true));
+    assert!(sink.flush().await.is_err());
     sink.feed(record(1, 10)).await.unwrap();
     timeout(millis(1), clone.flush()).await.unwrap_err();
     clone.flush().await.unwrap_err();

@@ -33,6 +33,7 @@ mod tally;
 mod timed;
 
 pub use self::{
+    aggregate::aggregate,
     in_process::InProcess,
     process::{Process, serve, serve_if_spawned},
     tally::Tally,

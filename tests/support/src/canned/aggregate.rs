@@ -8,9 +8,16 @@ const MAGIC: &[u8] = b"\xf3\x89\x9a\xc2";
 
 /// Aggregates this many user records, all with this data and the same partition key.
 pub(super) fn of(user_records: usize, data: &[u8]) -> Vec<u8> {
-    // The key is number 0 of the table.
-    let user_record = [&b"\x08\x00"[..], &field(3, data)].concat();
-    let message = [field(1, b"key"), field(3, &user_record).repeat(user_records)].concat();
+    aggregate("key", std::iter::repeat_n(data, user_records))
+}
+
+/// Aggregates user records with this partition key, as the Kinesis Producer Library does.
+pub fn aggregate(key: &str, user_records: impl Iterator<Item: AsRef<[u8]>>) -> Vec<u8> {
+    let mut message = field(1, key.as_bytes());
+    for data in user_records {
+        // The key is number 0 of the table.
+        message.extend(field(3, &[&b"\x08\x00"[..], &field(3, data.as_ref())].concat()));
+    }
     [MAGIC, &message, &Md5::digest(&message)].concat()
 }
 
