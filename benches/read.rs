@@ -16,6 +16,8 @@
 //! - **commit-on-main**, **chunks-on-main**: these two in `block_on`, as under `#[tokio::main]`, and not in a task;
 //! - **chunks**: `map`, `buffer_unordered(64)`, `chunks_timeout(500)` and `commit_all`;
 //! - **batches**: the same with [`batches`](Subscription::batches) of a page each, with one commit per batch;
+//! - **loop**, **pipeline**: the README's first two programs in `block_on`, with lookups and writes that never wait;
+//! - **try-for-each**: that pipeline with `try_for_each` in place of `try_for_each_chunk`;
 //! - **by-hand**: a call for each record that is pending once, 32 at a time, in `try_for_each_concurrent` with an ack
 //!   or a nack, in `block_on`;
 //! - **handle**, **key-order**, **timeout**: those calls in [`handle`](DeliveryStreamExt::handle): alone, with
@@ -55,7 +57,10 @@ use futures::future::try_join_all;
 use kinesis_stream::{ConnectedKinesisBroker, KinesisBroker, WireFormat, prelude::*};
 use kinesis_stream_support::canned::{self, Canned, Process};
 use minicbor::{Decoder, Encoder, data::Type};
-use tokio::{runtime, time::Duration};
+use tokio::{
+    runtime,
+    time::{Duration, timeout},
+};
 
 use self::{
     calling::Calling,
@@ -117,6 +122,9 @@ enum Way {
     CommitOnMain,
     ChunksOnMain,
     Batches,
+    Loop,
+    Pipeline,
+    TryForEach,
     ByHand,
     Handle,
     KeyOrder,
@@ -215,6 +223,10 @@ impl Setup {
                     let size = canned.records_per_page;
                     subscribed(broker, stream(), canned, |subscription| batches(subscription, size, all)).await
                 }
+                Way::Loop => on_main(broker, stream().deaggregate(), canned, |quakes| batch_loop(quakes, all)).await,
+                Way::Pipeline | Way::TryForEach => {
+                    on_main(broker, stream().deaggregate(), canned, |quakes| pipeline(quakes, all, way)).await
+                }
                 Way::ByHand => calls(Calling::ByHand).await,
                 Way::Handle => calls(Calling::Handle).await,
                 Way::KeyOrder => calls(Calling::KeyOrder).await,
@@ -309,6 +321,43 @@ async fn chunks(subscription: Subscription, records: u32) -> Result<u32> {
         commit_all(rows).await?;
     }
     Ok(read)
+}
+
+async fn batch_loop(subscription: Subscription, records: u32) -> Result<u32> {
+    let mut batches = subscription.tolerant().batches(500)?;
+    let mut read = 0;
+    while read < records {
+        let batch = batches.try_next().await?.ok_or("the stream has ended early")?;
+        read += batch.payloads().map(|payload| look(payload)).sum::<u32>();
+        batch.ack();
+    }
+    Ok(read)
+}
+
+async fn pipeline(subscription: Subscription, records: u32, way: Way) -> Result<u32> {
+    let chunks = subscription
+        .tolerant()
+        .take(usize::try_from(records)?)
+        .map(async |delivery| {
+            let delivery = delivery?;
+            let row = timeout(Duration::from_secs(5), async { look(delivery.payload()) }).await?;
+            anyhow::Ok(delivery.map(|_| row))
+        })
+        .buffer_unordered(64)
+        .try_chunks_timeout(500, Duration::from_millis(50));
+    let read = AtomicU32::new(0);
+    let write = async |chunk: Vec<Delivery<u32>>| {
+        let rows = Batch::from_iter(chunk);
+        read.fetch_add(rows.payloads().sum(), Relaxed);
+        rows.ack();
+        Ok(())
+    };
+    if way == Way::Pipeline {
+        chunks.try_for_each_chunk(write).await?;
+    } else {
+        chunks.try_for_each(write).await?;
+    }
+    Ok(read.into_inner())
 }
 
 async fn commit(subscription: Subscription, records: u32) -> Result<u32> {

@@ -4,46 +4,85 @@
 //! and merges. You settle each record separately; the checkpoint of its shard follows, and never passes an unsettled
 //! record.
 //!
-//! There are two ways to consume it. The README has each as a whole program.
+//! # A loop over batches
 //!
-//! # A pipeline
-//!
-//! Chain the combinators that you know, and settle the records at the end. This pipeline ends at its first error:
+//! This program prints a stream until Ctrl-C or SIGTERM. The size of the [`Batches`] is also the limit of each
+//! `GetRecords`, and [`Batch`] says how to settle one, or a part of it.
 //!
 //! ```no_run
-//! # use tokio::time::{Duration, timeout};
-//! # async fn look_up(quake: &Delivery) -> std::io::Result<String> { Ok(String::new()) }
-//! # async fn write(rows: &Batch<String>) -> std::io::Result<()> { Ok(()) }
-//! # async fn example() -> anyhow::Result<()> {
+//! use std::io::Write;
+//!
 //! use kinesis_stream::prelude::*;
 //!
-//! let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
-//! let quakes = broker.subscribe(KinesisStream::new("quakes").deaggregate()).await?;
-//! let consumed = quakes
-//!     .tolerant() // Drops the errors that the library logs and handles.
-//!     .map(async |quake| {
-//!         let quake = quake?;
-//!         let row = timeout(Duration::from_secs(5), look_up(&quake)).await??;
-//!         anyhow::Ok(quake.map(|_| row))
-//!     })
-//!     .buffer_unordered(64)
-//!     .try_chunks_timeout(500, Duration::from_millis(50))
-//!     .try_for_each(async |chunk| {
-//!         let rows = Batch::from_iter(chunk);
-//!         write(&rows).await?;
-//!         rows.ack();
-//!         Ok(())
-//!     })
-//!     .await;
-//! broker.shutdown().await; // Stores the checkpoints, also after an error.
-//! consumed
-//! # }
-//! # use kinesis_stream::{Batch, Delivery};
+//! #[tokio::main]
+//! async fn main() -> anyhow::Result<()> {
+//!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+//!     let broker = KinesisBroker::new().consumer("quake-printer").close_on_signals().connect().await?;
+//!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
+//!     let quakes = broker.subscribe(quakes).await?.tolerant(); // Drops the errors that the library logs and handles.
+//!     let mut batches = quakes.batches(500)?;
+//!     while let Some(batch) = batches.try_next().await? {
+//!         for payload in batch.payloads() {
+//!             writeln!(std::io::stdout(), "{}", String::from_utf8_lossy(payload))?;
+//!         }
+//!         batch.ack();
+//!     }
+//!     broker.shutdown().await;
+//!     Ok(())
+//! }
 //! ```
 //!
 //! [`ack`](Delivery::ack) returns at once, and [`commit`](Delivery::commit) waits until the checkpoint is stored. A
 //! delivery that you drop is delivered again, unless you set [`ack_on_drop`](KinesisStream::ack_on_drop). With that
 //! setting, a `?` or a cancellation acknowledges too, and so can lose a record.
+//!
+//! # A pipeline
+//!
+//! Chain the combinators that you know, and settle the records at the end.
+//! [`try_for_each_chunk`](TryChunksTimeout::try_for_each_chunk) keeps the lookups running during a write. This pipeline
+//! ends at its first error:
+//!
+//! ```no_run
+//! use std::io::Write;
+//!
+//! use anyhow::Context;
+//! use kinesis_stream::prelude::*;
+//! use tokio::time::{Duration, timeout};
+//!
+//! #[tokio::main]
+//! async fn main() -> anyhow::Result<()> {
+//!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+//!     let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
+//!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
+//!     let quakes = broker.subscribe(quakes).await?;
+//!     let consumed = quakes
+//!         .tolerant()
+//!         .map(async |quake| {
+//!             let quake = quake?;
+//!             let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;
+//!             anyhow::Ok(quake.map(|_| row))
+//!         })
+//!         .buffer_unordered(64)
+//!         .try_chunks_timeout(500, Duration::from_millis(50))
+//!         .try_for_each_chunk(async |chunk| {
+//!             let rows = Batch::from_iter(chunk);
+//!             write(&rows).await?;
+//!             rows.ack();
+//!             Ok(())
+//!         })
+//!         .await;
+//!     broker.shutdown().await; // Stores the progress, also after an error.
+//!     consumed
+//! }
+//!
+//! async fn look_up(quake: &Delivery) -> anyhow::Result<String> {
+//!     Ok(String::from_utf8_lossy(quake.payload()).into_owned())
+//! }
+//!
+//! async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
+//!     Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
+//! }
+//! ```
 //!
 //! # A function for each record
 //!
@@ -80,26 +119,6 @@
 //! - `docs/semantics.md`: what the library guarantees, rule by rule.
 //!
 //! The [`prelude`] says which combinator to use for which job.
-//!
-//! # Batches
-//!
-//! [`Subscription::batches`] hands out many records at once, for sinks that write many. You settle a batch with one
-//! write per shard. [`Batches`] says when a batch is complete, and [`Batch`] how to settle it or a part of it.
-//!
-//! ```no_run
-//! # use kinesis_stream::prelude::*;
-//! # async fn insert(rows: Vec<&[u8]>) {}
-//! # async fn example(quakes: Subscription) -> Result<(), KinesisError> {
-//! quakes
-//!     .tolerant()
-//!     .batches(500)?
-//!     .try_for_each(async |batch| {
-//!         insert(batch.payloads().map(|payload| payload.as_ref()).collect()).await;
-//!         Ok(batch.ack())
-//!     })
-//!     .await
-//! # }
-//! ```
 //!
 //! # How it works
 //!
@@ -238,7 +257,10 @@ pub use crate::{
     adapters::{
         batches::{Batches, batch::Batch},
         calls::{handle::Handle, handler_error::HandlerError, map_retrying::MapRetrying},
-        chunks::{ChunkStreamExt, ChunksTimeout, TryChunkStreamExt, TryChunksTimeout},
+        chunks::{
+            ChunkStreamExt, ChunksTimeout, TryChunkStreamExt, TryChunksTimeout,
+            for_each::{ForEachChunk, TryForEachChunk},
+        },
         concurrent::buffer_by::BufferBy,
         delivery_stream_ext::DeliveryStreamExt,
         fold::{FoldByShard, shard_folds::Folded},

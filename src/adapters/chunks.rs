@@ -1,24 +1,31 @@
 //! Chunks of any stream, with a time limit: for what a pipeline made of deliveries.
 //!
 //! [`batches`](super::batches) are for deliveries. These adapters take any items, so they stand after a `map`.
+//! Each fills an [`open_chunk`], and [`for_each`] ends a pipeline with a call for each chunk.
 //!
 //! **The item is a type parameter.** With `S::Item` in a field, the compiler cannot prove that a stream over an async
 //! closure is `Send`, and nobody could spawn a pipeline with these adapters behind one.
 
+pub(crate) mod for_each;
+mod open_chunk;
+
 use std::{
-    fmt, mem,
+    fmt,
     pin::Pin,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use futures::{Stream, stream::FusedStream};
+use futures::{Stream, TryFuture, stream::FusedStream};
 use pin_project::pin_project;
-use tokio::time::Instant;
 
+use self::{
+    for_each::{ChunkCalls, ForEachChunk, TryForEachChunk},
+    open_chunk::OpenChunk,
+};
 use crate::{
     delivery::step::{FlushRequests, poll_scope},
-    util::{timer::Timer, yielding::YieldPoint},
+    util::yielding::YieldPoint,
 };
 
 /// Adds chunks with a time limit to every stream. In the [`prelude`](crate::prelude).
@@ -93,7 +100,7 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     ///     quakes
     ///         .tolerant()
     ///         .try_chunks_timeout(500, Duration::from_millis(50))
-    ///         .try_for_each(async |chunk| {
+    ///         .try_for_each_chunk(async |chunk| {
     ///             insert(&chunk).await;
     ///             chunk.into_iter().for_each(Delivery::ack);
     ///             Ok(())
@@ -118,60 +125,6 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
 
 impl<S: Stream<Item = Result<T, E>>, T, E> TryChunkStreamExt<T, E> for S {}
 
-/// The chunk that is being filled.
-struct OpenChunk<T> {
-    items: Vec<T>,
-    /// When the chunk is due. None if it is empty, or waits without a limit.
-    due: Option<Instant>,
-    n: usize,
-    timeout: Duration,
-    timer: Timer,
-}
-
-impl<T> OpenChunk<T> {
-    fn new(n: usize, timeout: Duration) -> Self {
-        Self { items: Vec::new(), due: None, n: n.max(1), timeout, timer: Timer::default() }
-    }
-
-    /// Adds an item. Returns the chunk if it is full.
-    fn add(&mut self, item: T) -> Option<Vec<T>> {
-        if self.items.is_empty() {
-            self.due = Instant::now().checked_add(self.timeout);
-        }
-        self.items.push(item);
-        if self.items.len() < self.n {
-            return None;
-        }
-        // After a full chunk the next one is likely to fill too, and growing it would copy its items several times.
-        let full = self.take();
-        self.items.reserve_exact(self.n);
-        full
-    }
-
-    /// The items so far, if there are any.
-    fn take(&mut self) -> Option<Vec<T>> {
-        self.due = None;
-        (!self.items.is_empty()).then(|| mem::take(&mut self.items))
-    }
-
-    /// The items so far, once they are due or a subscription waits for their verdicts.
-    fn poll_due(&mut self, cx: &mut Context<'_>, flush: FlushRequests) -> Poll<Option<Vec<T>>> {
-        match self.due {
-            _ if flush.any() && !self.items.is_empty() => {}
-            None => return Poll::Pending,
-            Some(due) if due <= Instant::now() => {}
-            Some(due) => ready!(self.timer.poll(due, cx)),
-        }
-        Poll::Ready(self.take())
-    }
-
-    /// How many chunks come of these items and of as many as the source says.
-    fn size_hint(&self, (least, most): (usize, Option<usize>)) -> (usize, Option<usize>) {
-        let here = self.items.len();
-        (least.saturating_add(here).div_ceil(self.n), most.and_then(|most| most.checked_add(here)))
-    }
-}
-
 /// The chunks of a stream: see [`chunks_timeout`](ChunkStreamExt::chunks_timeout). It is fused.
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
@@ -188,6 +141,42 @@ impl<S, T> ChunksTimeout<S, T> {
     /// Returns the source stream, so that you can get its handles.
     pub fn get_ref(&self) -> &S {
         &self.source
+    }
+
+    /// Like [`try_for_each_chunk`](TryChunksTimeout::try_for_each_chunk), for any items and a function that cannot
+    /// fail. The future ends with the source, after the call for the last chunk.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use kinesis_stream::prelude::*;
+    /// # async fn insert(rows: &[Delivery]) {}
+    ///
+    /// async fn archive(quakes: impl Stream<Item = Delivery>) {
+    ///     quakes
+    ///         .chunks_timeout(500, Duration::from_millis(50))
+    ///         .for_each_chunk(async |chunk| {
+    ///             insert(&chunk).await;
+    ///             Batch::from_iter(chunk).ack();
+    ///         })
+    ///         .await;
+    /// }
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels the running call, and drops the source and the waiting items. That acknowledges
+    /// nothing.
+    ///
+    /// # Panics
+    ///
+    /// Polling panics outside of a tokio runtime, and if `f` panics.
+    pub fn for_each_chunk<Fut, F>(self, f: F) -> ForEachChunk<S, T, Fut, F>
+    where
+        F: FnMut(Vec<T>) -> Fut,
+        Fut: Future<Output = ()>,
+    {
+        ForEachChunk { calls: ChunkCalls::new(self.source, self.chunk, None, self.ended), f }
     }
 }
 
@@ -220,7 +209,7 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
 
 impl<S: Stream<Item = T>, T> FusedStream for ChunksTimeout<S, T> {
     fn is_terminated(&self) -> bool {
-        self.ended && self.chunk.items.is_empty()
+        self.ended && self.chunk.len() == 0
     }
 }
 
@@ -230,7 +219,7 @@ impl<S: fmt::Debug, T> fmt::Debug for ChunksTimeout<S, T> {
             .field("source", &self.source)
             .field("n", &self.chunk.n)
             .field("timeout", &self.chunk.timeout)
-            .field("held", &self.chunk.items.len())
+            .field("held", &self.chunk.len())
             .finish_non_exhaustive()
     }
 }
@@ -253,6 +242,63 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     /// Returns the source stream, so that you can get its handles.
     pub fn get_ref(&self) -> &S {
         &self.source
+    }
+
+    /// Calls `f` for one chunk at a time, in order. Unlike `try_for_each`, it polls the source during a call. So the
+    /// next chunk fills, a slow write makes no lookup time out, and lookups and writes can share a pool.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use kinesis_stream::prelude::*;
+    /// # async fn look_up(quake: Delivery) -> anyhow::Result<Delivery<String>> { Ok(quake.map(|_| String::new())) }
+    /// # async fn insert(rows: &[Delivery<String>]) -> anyhow::Result<()> { Ok(()) }
+    ///
+    /// async fn archive(quakes: Subscription) -> anyhow::Result<()> {
+    ///     quakes
+    ///         .tolerant()
+    ///         .map(async |quake| look_up(quake?).await)
+    ///         .buffer_unordered(64)
+    ///         .try_chunks_timeout(500, Duration::from_millis(50))
+    ///         .try_for_each_chunk(async |chunk| {
+    ///             insert(&chunk).await?;
+    ///             Batch::from_iter(chunk).ack();
+    ///             Ok(())
+    ///         })
+    ///         .await
+    /// }
+    /// ```
+    ///
+    /// - **It settles nothing and retries nothing.** A record that `f` nacks comes again after the chunks that are
+    ///   already waiting. To outlast an outage of the sink, call [`Batch::unavailable`](crate::Batch::unavailable) and
+    ///   return `Ok`.
+    /// - **Backpressure:** once the next chunk is full, the subscription delivers no more, and only the lookups that
+    ///   have begun run on. A channel cannot be held back, so up to 10,000 further items are taken from it.
+    /// - **A close or a hand-over** flushes the open chunk, except through a channel. Neither cancels a call, so give
+    ///   your writes a timeout.
+    ///
+    /// # Errors
+    ///
+    /// An error of `f` is returned at once. At an error of the source, the subscription delivers no more. The items
+    /// before the error get their calls, which can still commit them, and then the error is returned.
+    ///
+    /// Items that get no call are never acknowledged. But under [`ack_on_drop`](crate::KinesisStream::ack_on_drop), a
+    /// `?` in `f` drops the chunk that `f` owns, and so acknowledges it. Nack that chunk first.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels the running call, and drops the source and the waiting items. That acknowledges
+    /// nothing, also under `ack_on_drop`, so their records are delivered again.
+    ///
+    /// # Panics
+    ///
+    /// Polling panics outside of a tokio runtime, and if `f` panics.
+    pub fn try_for_each_chunk<Fut, F>(self, f: F) -> TryForEachChunk<S, T, E, Fut, F>
+    where
+        F: FnMut(Vec<T>) -> Fut,
+        Fut: TryFuture<Ok = (), Error = E>,
+    {
+        TryForEachChunk { calls: ChunkCalls::new(self.source, self.chunk, self.error, self.ended), f }
     }
 }
 
@@ -295,7 +341,7 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
 
 impl<S: Stream<Item = Result<T, E>>, T, E> FusedStream for TryChunksTimeout<S, T, E> {
     fn is_terminated(&self) -> bool {
-        self.ended && self.chunk.items.is_empty() && self.error.is_none()
+        self.ended && self.chunk.len() == 0 && self.error.is_none()
     }
 }
 
@@ -305,7 +351,7 @@ impl<S: fmt::Debug, T, E> fmt::Debug for TryChunksTimeout<S, T, E> {
             .field("source", &self.source)
             .field("n", &self.chunk.n)
             .field("timeout", &self.chunk.timeout)
-            .field("held", &self.chunk.items.len())
+            .field("held", &self.chunk.len())
             .finish_non_exhaustive()
     }
 }

@@ -216,7 +216,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// - **It ends** once the source has ended and all futures have finished.
     /// - **Its futures run only while it is polled,** like those of every buffered stream. If your code behind it
     ///   pauses, a time limit inside of `f` runs on and may end although the work was done. Keep the code behind it
-    ///   short, or spawn the work as a task.
+    ///   short, or write with [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk), which keeps polling.
     ///
     /// # Order
     ///

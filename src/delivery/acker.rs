@@ -216,7 +216,7 @@ pub(super) enum Catcher {
     Waits,
     /// The panic of such a function has dropped deliveries, whose ackers are in [`DROPPED`].
     Holds,
-    /// The library drops calls that have not ended.
+    /// The library drops calls that have not ended, or polls calls whose results it will drop.
     Cancels,
 }
 

@@ -2,6 +2,7 @@
 
 mod batches;
 mod buffer_by_key;
+mod chunk_calls;
 mod handle;
 mod map_retrying;
 mod parallel_calls;

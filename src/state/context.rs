@@ -35,7 +35,7 @@ use crate::{
     state::{
         context::advice::GivenAdvice,
         failures::{evidence::Success, sink_watch::SinkWatch, streak::Symptom},
-        lifecycle::{CloseCause, Lifecycle, abandonment::Abandonment, input_end::InputEnd},
+        lifecycle::{CloseCause, Lifecycle, abandonment::Abandonment, drains::Drains, input_end::InputEnd},
         pauses::Pauses,
         progress::{intake::IntakeWatch, stage::Stage},
         queues::{dead_letter_queue::DeadLetterQueue, events::Events, wakeups::Wakeups},
@@ -157,6 +157,7 @@ pub(crate) struct Gauges {
     /// The pipeline ends in `handle`.
     pub(crate) is_handled: AtomicBool,
     pub(crate) abandonment: Abandonment,
+    pub(crate) drains: Drains,
     pub(crate) input_end: Arc<InputEnd>,
     /// The pipeline has a `split_each`.
     pub(crate) is_split: AtomicBool,

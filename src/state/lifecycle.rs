@@ -1,7 +1,9 @@
 //! The lifecycle of a subscription: running, closing for a [`CloseCause`], over. Before a close, [`input_end`] tells
 //! `handle` that one is due. After it, [`abandonment`] says which drops of deliveries acknowledge nothing.
+//! [`drains`] counts the shards that wait for their last outcomes.
 
 pub(crate) mod abandonment;
+pub(crate) mod drains;
 pub(crate) mod input_end;
 
 use std::{

@@ -1,9 +1,9 @@
 //! Chunks under a paused clock.
 
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use tokio::{
     sync::mpsc::{UnboundedSender, unbounded_channel},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::*;
@@ -93,4 +93,72 @@ async fn a_chunk_without_a_time_limit_waits_until_it_is_full_and_one_of_no_items
     assert_eq!(ones.collect::<Vec<_>>().await, [numbers(0..1), numbers(1..2)]);
     let ready = stream::iter(0..2).chain(stream::pending()).chunks_timeout(9, Duration::ZERO);
     assert_eq!(ready.take(1).collect::<Vec<_>>().await, [numbers(0..2)]);
+}
+
+/// The chunks that get a call of a second, and the result.
+async fn calls<S: Stream<Item = Item> + Send>(
+    chunks: TryChunksTimeout<S, u32, &'static str>,
+) -> (Vec<Vec<u32>>, Result<(), &'static str>) {
+    let mut seen = Vec::new();
+    let result = chunks.try_for_each_chunk(|chunk| {
+        seen.push(chunk);
+        sleep(Duration::from_secs(1)).map(Ok)
+    });
+    let result = result.await;
+    (seen, result)
+}
+
+// B15
+#[tokio::test(start_paused = true)]
+async fn chunks_get_one_call_at_a_time_in_order() {
+    let start = Instant::now();
+    let mut seen = Vec::new();
+    let call = |chunk| {
+        seen.push((chunk, start.elapsed()));
+        sleep(LIMIT)
+    };
+    stream::iter(0..7).chunks_timeout(3, Duration::MAX).for_each_chunk(call).await;
+    assert_eq!(seen, [(numbers(0..3), Duration::ZERO), (numbers(3..6), LIMIT), (numbers(6..7), LIMIT * 2)]);
+    assert_eq!(start.elapsed(), LIMIT * 3);
+}
+
+// B15
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_was_polled_before_keeps_its_open_chunk_its_error_and_its_end() {
+    let (sender, source) = channel();
+    let mut chunks = source.try_chunks_timeout(3, LIMIT);
+    sender.send(Ok(0)).unwrap();
+    assert!(chunks.next().now_or_never().is_none());
+    sender.send(Ok(1)).unwrap();
+    drop(sender);
+    assert_eq!(calls(chunks).await, (vec![numbers(0..2)], Ok(())));
+
+    let mut chunks = stream::iter([Ok(0), Err("gone"), Ok(1)]).try_chunks_timeout(3, LIMIT);
+    assert_eq!(chunks.next().await, Some(Ok(numbers(0..1))));
+    assert_eq!(calls(chunks).await, (Vec::new(), Err("gone")));
+
+    // `unfold` panics if it is polled after its end.
+    let mut chunks = stream::unfold((), async |()| None::<(Item, ())>).boxed().try_chunks_timeout(3, LIMIT);
+    assert_eq!(chunks.next().await, None);
+    assert_eq!(calls(chunks).await, (Vec::new(), Ok(())));
+}
+
+// B15
+#[tokio::test(start_paused = true)]
+async fn a_source_that_cannot_hold_back_is_read_up_to_a_bound() {
+    let mut taken = 0;
+    let chunks = stream::repeat(0).inspect(|_| taken += 1).chunks_timeout(7, LIMIT);
+    timeout(LIMIT, chunks.for_each_chunk(|_| std::future::pending())).await.unwrap_err();
+    assert_eq!(taken, 2 * 7 + 10_000);
+}
+
+// B15
+#[tokio::test(start_paused = true)]
+async fn after_an_error_such_a_source_is_read_up_to_that_bound_or_its_next_error() {
+    for (later, expected) in [(Ok(1), 10_000), (Err("later"), 1)] {
+        let mut taken = 0;
+        let source = stream::iter([Ok(0), Err("first")]).chain(stream::repeat(later).inspect(|_| taken += 1));
+        assert_eq!(calls(source.try_chunks_timeout(3, LIMIT)).await, (vec![numbers(0..1)], Err("first")));
+        assert_eq!(taken, expected);
+    }
 }

@@ -189,7 +189,11 @@ impl OpenRead {
     /// None unless the read is bounded.
     #[inline]
     pub(crate) fn of(shard: &ShardHandle) -> Option<Self> {
-        let context = &shard.state.context;
+        Self::of_subscription(&shard.state.context)
+    }
+
+    #[inline]
+    pub(super) fn of_subscription(context: &Arc<SubscriptionContext>) -> Option<Self> {
         context.settings.stop_at.as_ref()?;
         context.gauges.pending_work.fetch_add(1, Ordering::Relaxed);
         Some(Self(Arc::clone(context)))

@@ -78,15 +78,13 @@ fn survive_in(
     survive(context, PanickedCall { shard: shard.id(), first, last, is_broken: context.sink.is_broken() }, panic)
 }
 
-/// Drops calls while their subscription may still run. The deliveries that they own are nacked without an attempt,
-/// whatever `on_drop` says.
-pub(crate) fn cancel_calls(drop_calls: impl FnOnce()) {
+/// Drops calls, or lets unwanted ones run out, while their subscription may still run. The deliveries that they drop
+/// are nacked without an attempt, whatever `on_drop` says.
+pub(crate) fn cancel_calls<R>(drop_calls: impl FnOnce() -> R) -> R {
     let outer = CATCHER.replace(Catcher::Cancels);
     let dropped = catch_unwind(AssertUnwindSafe(drop_calls));
     CATCHER.set(outer);
-    if let Err(panic) = dropped {
-        resume_unwind(panic);
-    }
+    dropped.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 /// The call of a function that owns its delivery. A panic drops the delivery before its message is known, so the nack
@@ -108,7 +106,11 @@ impl OwningCall {
     /// Runs a piece of the call. None if it has panicked.
     #[inline]
     pub(crate) fn run<R>(&self, piece: impl FnOnce() -> R) -> Option<R> {
-        let outer = CATCHER.replace(Catcher::Waits);
+        let outer = CATCHER.get();
+        // A call that only runs out after an error of its pipeline must acknowledge nothing by a drop (B15).
+        if outer != Catcher::Cancels {
+            CATCHER.set(Catcher::Waits);
+        }
         let result = catch_unwind(AssertUnwindSafe(piece));
         let holds = CATCHER.replace(outer) == Catcher::Holds;
         match result {

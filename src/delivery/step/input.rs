@@ -12,6 +12,7 @@ use futures::FutureExt;
 use tokio::time::{Duration, Instant};
 
 use super::{
+    buffered::OpenRead,
     end_rule::{Awaited, EndRule, Overtime, Standstill},
     hold_back::{HoldBack, StoppedShards},
     poll_scope,
@@ -141,6 +142,18 @@ impl StepInput {
         for source in self.sources.iter_mut().filter(|source| source.saturation.is_some() != is_saturated) {
             source.saturation = is_saturated.then(|| source.context.gauges.saturation.start());
         }
+    }
+
+    /// For a step that cannot see the shards of its items: says whether the bounded reads have to stay open (B6).
+    pub(crate) fn keep_reads_open(&mut self, is_needed: bool) {
+        for source in &mut self.sources {
+            source.open_read = if is_needed { OpenRead::of_subscription(&source.context) } else { None };
+        }
+    }
+
+    /// Whether a close or a hand-over waits for outcomes. If not, the next one wakes the caller.
+    pub(crate) fn poll_draining(&self, cx: &Context<'_>) -> bool {
+        self.contexts().any(|context| !context.lifecycle.is_over() && context.gauges.drains.poll_any(cx))
     }
 
     #[cold]

@@ -11,6 +11,7 @@ use futures::{
     future::{Fuse, MaybeDone, maybe_done},
 };
 
+use super::buffered::OpenRead;
 use crate::{
     error::{KinesisError, service::StoreError},
     state::{
@@ -35,6 +36,7 @@ pub(super) struct Source {
     pub(super) announced_end: Option<AnnouncedEnd>,
     /// Set while the step lacks a slot.
     pub(super) saturation: Option<Lap>,
+    pub(super) open_read: Option<OpenRead>,
 }
 
 impl Source {
@@ -50,6 +52,7 @@ impl Source {
             is_polled,
             announced_end: None,
             saturation: None,
+            open_read: None,
         }
     }
 

@@ -39,7 +39,9 @@ impl Shard {
         let now = Instant::now();
         let left = self.write_and_wake(|inner| {
             let until = exit.deadline(inner, now)?;
-            inner.term.as_mut()?.leave(until);
+            let term = inner.term.as_mut()?;
+            term.leave(until);
+            term.drain = Some(self.context.gauges.drains.begin());
             inner.aside = None;
             if let Exit::ReaderGaveUp { .. } = exit {
                 inner.gave_up = true;
@@ -56,6 +58,7 @@ impl Shard {
             self.context.wakeups.wake_renewer(&self.id);
         }
         self.wake();
+        self.context.gauges.drains.wake();
         left.is_some()
     }
 }

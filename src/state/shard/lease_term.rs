@@ -9,7 +9,7 @@
 use std::{mem, time::Duration};
 
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 
 use crate::{
     config::settings::Settings,
@@ -66,6 +66,8 @@ pub(crate) struct LeaseTerm {
     reading: Reading,
     /// Once set, nothing more is delivered, and the lease is released at this time at the latest.
     leave_at: Option<Instant>,
+    /// Counts the shard as draining until the term ends.
+    pub(super) drain: Option<TaskTrackerToken>,
     /// Records that are read and not delivered.
     unread: usize,
     checkpointer: Checkpointer,
@@ -103,6 +105,7 @@ impl LeaseTerm {
             progress: Watched::new(StoredProgress::default()),
             reading: Reading::Running,
             leave_at: None,
+            drain: None,
             unread: 0,
             checkpointer: Checkpointer::new(row.checkpoint.clone()),
             sink: SinkLedger::of_row(&marks),

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU32, Ordering::Relaxed},
 };
 
-use futures::{FutureExt, StreamExt, TryStreamExt, future::ready};
+use futures::{FutureExt, StreamExt, future::ready};
 use tokio::{sync::Semaphore, time::sleep};
 
 use super::{Facts, first_row, wait};
@@ -64,9 +64,9 @@ async fn run(consumer: Consumer, shards: usize) -> (&'static str, u64) {
                 sink.write(items, async |_, _| sleep(seconds(4)).map(Ok).await).await
             }
             Consumer::SlowWrites { chunk } => {
-                let looked_up = items.map(ready).map(tokio::spawn).buffer_unordered(64).map(Result::unwrap);
+                let looked_up = items.map(ready).buffer_unordered(64);
                 let write = |chunk| sleep(seconds(4)).map(|()| Batch::from_iter(chunk).ack()).map(Ok);
-                looked_up.try_chunks_timeout(chunk, millis(50)).try_for_each(write).await
+                looked_up.try_chunks_timeout(chunk, millis(50)).try_for_each_chunk(write).await
             }
             Consumer::Computing { cores } => {
                 let cores = Arc::new(Semaphore::new(cores));

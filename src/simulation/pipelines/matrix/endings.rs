@@ -10,7 +10,10 @@ use std::{
     },
 };
 
-use futures::{FutureExt, TryStreamExt, future::LocalBoxFuture};
+use futures::{
+    FutureExt, TryFutureExt, TryStreamExt,
+    future::{LocalBoxFuture, try_join_all},
+};
 use tokio::time::{Duration, sleep};
 
 use crate::{
@@ -36,6 +39,7 @@ pub(super) enum Ending {
     ByKey,
     ByShard,
     Chunks,
+    EachChunk,
     Process,
     InOrder,
     Database,
@@ -43,13 +47,14 @@ pub(super) enum Ending {
 }
 
 impl Ending {
-    pub(super) const OURS: [Self; 10] = [
+    pub(super) const OURS: [Self; 11] = [
         Self::Handle,
         Self::KeyOrder,
         Self::Retrying,
         Self::ByKey,
         Self::ByShard,
         Self::Chunks,
+        Self::EachChunk,
         Self::Process,
         Self::InOrder,
         Self::Database,
@@ -128,6 +133,7 @@ impl Target {
     pub(super) fn write(&self, items: Items) -> LocalBoxFuture<'_, Result<(), KinesisError>> {
         let call = async move |item: &Item| self.call(slice::from_ref(item)).await;
         let settle = move |item| self.call_and_settle(item);
+        let write = move |chunk: Vec<Item>| try_join_all(chunk.into_iter().map(settle)).map_ok(drop);
         let process = move |items: Items| {
             items.batches(4).unwrap().process(1, move |batch| async move { self.call(batch.deliveries()).await })
         };
@@ -138,10 +144,8 @@ impl Target {
             Ending::Retrying => items.map_retrying(4, call).map_ok(crate::Delivery::ack).try_collect().boxed_local(),
             Ending::ByKey => items.buffer_by_key(4, settle).try_collect().boxed_local(),
             Ending::ByShard => items.buffer_by_shard(4, settle).try_collect().boxed_local(),
-            Ending::Chunks => {
-                let write = move |chunk: Vec<Item>| futures::future::try_join_all(chunk.into_iter().map(settle));
-                items.try_chunks_timeout(4, millis(50)).and_then(write).map_ok(drop).try_collect().boxed_local()
-            }
+            Ending::Chunks => items.try_chunks_timeout(4, millis(50)).and_then(write).try_collect().boxed_local(),
+            Ending::EachChunk => items.try_chunks_timeout(4, millis(50)).try_for_each_chunk(write).boxed_local(),
             Ending::Process => process(items).boxed_local(),
             Ending::InOrder => process(items).in_order().boxed_local(),
             Ending::Database => {

@@ -80,7 +80,7 @@ impl Case {
     fn has_to_end(self) -> bool {
         let is_handle = matches!(self.ending, Ending::Handle | Ending::KeyOrder);
         let is_requested = matches!(self.stop, Stop::Close | Stop::Signal);
-        !self.hangs || is_handle || is_requested && self.ending != Ending::Chunks
+        !self.hangs || is_handle || is_requested && !matches!(self.ending, Ending::Chunks | Ending::EachChunk)
     }
 
     /// Runs the case, and then a second start, which must find all that the first has left.

@@ -238,6 +238,7 @@ impl Program {
             Sink::Acks(n) => plain_sinks::acks(world, flow, n).await,
             Sink::Handle { n, in_key_order } => plain_sinks::handle(world, flow, n, in_key_order).await,
             Sink::Commits(batching) => plain_sinks::commits(world, flow, batching).await,
+            Sink::EachChunk { size, wait } => plain_sinks::each_chunk(world, flow, size, wait).await,
             Sink::Process { batching, in_order } => plain_sinks::process(world, flow, batching, in_order).await,
             Sink::Sets { by_watermark } => {
                 let stats: Vec<_> = self.handles().into_iter().map(|handles| handles.stats).collect();

@@ -15,14 +15,16 @@ use tokio::{
 use super::{
     item::{Flow, Item, MOST_STEPS, Payload, items},
     oracle::Place,
-    plan::{Batching, Folding, Weather},
+    plan::{Batching, Folding, Setting, Weather},
     position_sinks::folds,
     steps::{batches, take_slot, weight},
     world::{Failure, TOO_MANY, World},
 };
 use crate::{
-    AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisError, StatsHandle, commit_all,
+    AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, ErrorClass, HandlerError, KinesisError, StatsHandle,
+    TryChunkStreamExt, commit_all,
     simulation::model::{harness::millis, kinesis::EPOCH},
+    testing,
     util::{clock::millis_of, mutex::lock},
 };
 
@@ -125,6 +127,30 @@ pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) 
         }
     }
     Ok(())
+}
+
+/// A failed write now and then ends the program, while other chunks wait.
+pub(super) async fn each_chunk(world: &Arc<World>, flow: Flow, size: usize, wait: u64) -> Result<(), KinesisError> {
+    let slots = Semaphore::new(1);
+    let write = async |chunk: Vec<Delivery<Payload>>| {
+        let _slot = take_slot(world, &slots);
+        let batch = Batch::from_iter(chunk);
+        check_batch(world, &batch, Batching { size, max_weight: None, group_by: None });
+        match (world.insert(Place::Sink, items(&batch)).await, world.below(3)) {
+            (Ok(()), 0) => drop(commit_all(batch).await),
+            (Ok(()), 1) if world.plan.has(Setting::AckOnDrop) => drop(batch),
+            (Ok(()), _) => batch.ack(),
+            (Err(failure), _) if world.declares(failure) => batch.unavailable(failure),
+            (Err(failure), _) => {
+                batch.nack_because(failure);
+                if world.plan.weather != Weather::Calm && world.fails(4) {
+                    return Err(testing::error(ErrorClass::Lasting));
+                }
+            }
+        }
+        Ok(())
+    };
+    flow.try_chunks_timeout(size, millis(wait)).try_for_each_chunk(|chunk| write(chunk).boxed()).await
 }
 
 pub(super) async fn process(

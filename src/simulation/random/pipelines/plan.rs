@@ -171,6 +171,11 @@ pub(super) enum Sink {
     },
     /// Writes each batch, and settles it in any of the ways.
     Commits(Batching),
+    /// Writes and settles each chunk under `try_for_each_chunk`. A chunk waits for so many milliseconds to fill.
+    EachChunk {
+        size: usize,
+        wait: u64,
+    },
     Process {
         batching: Batching,
         in_order: bool,
@@ -330,11 +335,17 @@ impl Plan {
             || self.any(|step| match step {
                 Step::Fail(verdict, _) => verdict == Verdict::Drop,
                 Step::Split(_) | Step::Filter | Step::Decode(_) | Step::Resequence | Step::Retrying { .. } => false,
+                Step::Unordered { .. } | Step::Buffered { .. } => !self.guards_lookups(),
                 _ => true,
             });
         // A start that lies after the stop is refused.
         let has_range = !(self.has(Setting::Bounded) && self.starts.initial == Initial::Ago);
         fits_sink && has_range && !(self.has(Setting::AckOnDrop) && drops)
+    }
+
+    /// Whether the sink keeps the lookups that it drops from acknowledging (B15).
+    fn guards_lookups(&self) -> bool {
+        matches!(self.sink, Sink::EachChunk { .. })
     }
 
     fn can_report_overload(&self) -> bool {
@@ -549,7 +560,7 @@ impl Sink {
         let batching = Batching::draw(rng, max_in_flight);
         let (items, wait) = (*rng.pick(&[1, 4, 15, 1_000]), *rng.pick(&[300, 2_000, 8_000]));
         let folding = Folding { items, wait, memory: *rng.pick(&[2_060, 4_200, usize::MAX]) };
-        match rng.below(26) {
+        match rng.below(30) {
             0 => Self::Acks(*rng.pick(&[1, 8])),
             1 => Self::Commits(batching),
             2..4 => Self::Process { batching, in_order: rng.one_in(3) },
@@ -561,6 +572,7 @@ impl Sink {
             15..18 => Self::Transactions(batching.size),
             18..21 => Self::Archive(folding),
             21..23 => Self::Relay(Relaying::draw(rng)),
+            23..27 => Self::EachChunk { size: batching.size, wait: *rng.pick(&[0, 50, 2_000]) },
             _ => Self::Handle { n: *rng.pick(&[1, 8]), in_key_order: rng.one_in(2) },
         }
     }
