@@ -23,17 +23,15 @@ async fn main() -> anyhow::Result<()> {
     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
     let quakes = broker.subscribe(quakes).await?;
     let consumed = quakes
-        .tolerant() // Drops the errors that the library logs and handles.
+        .tolerant()
         .map(async |quake| {
             let quake = quake?;
             let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;
             anyhow::Ok(quake.map(|_| row))
         })
-        .map(tokio::spawn) // Keeps the lookups running during a write.
         .buffer_unordered(64)
-        .map(|joined| joined?)
         .try_chunks_timeout(500, Duration::from_millis(50))
-        .try_for_each(async |chunk| {
+        .try_for_each_chunk(async |chunk| {
             let rows = Batch::from_iter(chunk);
             write(&rows).await?;
             rows.ack();

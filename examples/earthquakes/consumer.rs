@@ -31,21 +31,24 @@ pub(crate) async fn archive(quakes: Subscription, run: &str, to: &Path, journal:
         // Append all events that are ready, 64 at most, in one write. Appends run one after the other, so the file
         // keeps the order of the shards.
         .try_chunks_timeout(64, Duration::ZERO)
-        .and_then(|lines| append(Arc::clone(&file), lines, journal))
-        .map_ok(|lines| stream::iter(lines).map(Ok))
-        .try_flatten()
-        // Commits that wait at the same time share one write to the lease store.
-        .try_for_each_concurrent(64, async |line| {
-            let steps = journal.about(&line);
-            match line.commit().await {
-                Ok(commit) => steps.settled(commit),
-                // The library keeps trying to store the checkpoint.
-                Err(error) if error.class() == ErrorClass::Transient => {}
-                Err(error) => return Err(error.into()),
-            }
+        .try_for_each_chunk(async |lines| {
+            append(Arc::clone(&file), &lines, journal).await?;
+            // Commits that wait at the same time share one write to the lease store.
+            future::try_join_all(lines.into_iter().map(|line| commit(line, journal))).await?;
             Ok(())
         })
         .await
+}
+
+async fn commit(line: Line, journal: &Journal) -> Result<(), Failure> {
+    let steps = journal.about(&line);
+    match line.commit().await {
+        Ok(commit) => steps.settled(commit),
+        // The library keeps trying to store the checkpoint.
+        Err(error) if error.class() == ErrorClass::Transient => {}
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
 }
 
 /// Fails unless the record is JSON.
@@ -54,14 +57,14 @@ fn decode(quake: Delivery) -> Result<Line, Failure> {
 }
 
 /// When this returns the lines are on the disk, so the caller may settle them.
-async fn append(file: Arc<File>, lines: Vec<Line>, journal: &Journal) -> Result<Vec<Line>, Failure> {
+async fn append(file: Arc<File>, lines: &[Line], journal: &Journal) -> Result<(), Failure> {
     let bytes: Vec<&[u8]> = lines.iter().map(|line| line.payload().as_slice()).collect();
     (&*file).write_all(&bytes.concat())?;
-    for line in &lines {
+    for line in lines {
         journal.about(line).done();
     }
     spawn_blocking(move || file.sync_data()).await??;
-    Ok(lines)
+    Ok(())
 }
 
 /// Opens the file to append. A killed consumer may have left half a line at its end; this cuts it off.

@@ -6,7 +6,9 @@
 mod failover;
 mod mixed;
 mod nginx;
+mod outage_recipes;
 mod pager;
+mod pipeline;
 mod process;
 mod quickstart;
 mod recipes;

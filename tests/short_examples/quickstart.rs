@@ -1,7 +1,8 @@
 //! The README's pipeline, and one that nacks, as processes: a failed lease store, lookup or write loses nothing.
 
-use std::{collections::BTreeSet, fs, ops::Range, process::Stdio};
+use std::{collections::BTreeSet, env, fs, ops::Range, process::Stdio};
 
+use kinesis_stream_support::{earthquakes, programs::connect_postgres};
 use kinesis_stream_testing::{AwsError, DynamoDb, Emulator, Faults, Op, Server};
 use rustix::process::Signal;
 use tokio::{
@@ -9,7 +10,7 @@ use tokio::{
     time::{Duration, sleep, timeout},
 };
 
-use crate::process::{Folder, ended, eventually, stop};
+use crate::process::{Folder, ended, eventually, send, stop};
 
 const TROUBLED: &str = "troubled_quickstart";
 const NACKING: &str = "nacking_pipeline";
@@ -34,9 +35,14 @@ impl Quickstart {
         Self { example, kinesis, table, table_faults, _dynamodb: dynamodb, folder: Folder::new() }
     }
 
-    fn start(&self) -> Child {
+    fn command(&self) -> Command {
         let mut command = self.folder.command(self.example, &self.kinesis);
-        command.env("AWS_ENDPOINT_URL_DYNAMODB", self.table.endpoint()).spawn().unwrap()
+        command.env("AWS_ENDPOINT_URL_DYNAMODB", self.table.endpoint());
+        command
+    }
+
+    fn start(&self) -> Child {
+        self.command().spawn().unwrap()
     }
 
     fn begin(&self, trouble: &str) {
@@ -137,6 +143,43 @@ async fn a_write_of_six_seconds_times_no_lookup_out() {
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn lookups_and_writes_can_share_a_pool() {
     writes_a_backlog_despite("write-pools").await;
+}
+
+// B15, L9
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`, and a server from .ci/with-postgres"]
+async fn one_pool_of_postgres_stores_each_earthquake_once_over_a_locked_table_and_a_sigterm() {
+    let url = env::var("EXACTLY_ONCE_POSTGRES").unwrap();
+    let database = connect_postgres(&url).await.unwrap();
+    database
+        .batch_execute("DROP TABLE IF EXISTS archived_quakes; CREATE TABLE archived_quakes (quake text)")
+        .await
+        .unwrap();
+    let stored = async || {
+        let rows = database.query("SELECT quake FROM archived_quakes", &[]).await.unwrap();
+        rows.iter().map(|row| row.get(0)).collect::<Vec<String>>()
+    };
+    let program = Quickstart::new(TROUBLED).await;
+    program.kinesis.put_all("quakes", earthquakes::by_network()).await;
+    let start = || program.command().env("DATABASE_URL", &url).spawn().unwrap();
+
+    database.batch_execute("BEGIN; LOCK archived_quakes").await.unwrap();
+    let example = start();
+    let waiting = "SELECT FROM pg_locks WHERE relation = 'archived_quakes'::regclass AND NOT granted";
+    eventually("a write waits for the lock", async || database.execute(waiting, &[]).await.unwrap() == 1).await;
+    sleep(Duration::from_secs(6)).await; // Longer than the timeout of a lookup.
+    send(&example, Signal::TERM);
+    sleep(Duration::from_secs(1)).await;
+    database.batch_execute("COMMIT").await.unwrap();
+    assert!(ended(example).await.success());
+    assert!((1..1_707).contains(&stored().await.len()));
+
+    let example = start();
+    eventually("all is stored", async || stored().await.len() >= 1_707).await;
+    assert!(stop(example, Signal::TERM).await.success());
+    let rows = stored().await;
+    assert_eq!(rows.len(), 1_707);
+    assert_eq!(rows.iter().map(String::as_str).collect::<BTreeSet<_>>(), earthquakes::EVENTS.lines().collect());
 }
 
 #[tokio::test]

@@ -128,6 +128,23 @@ mod by_drop {
         assert_eq!(verdicts.attempts(0)[0], Verdict::Nacked { reason: Some("busy".into()), after: None });
     }
 
+    // A2, B3
+    #[tokio::test(start_paused = true)]
+    async fn filtered_records_do_not_hide_an_outage() {
+        let stream = quakes().max_attempts(5).dead_letter("quakes-dead").pause_on_outage();
+        // Small reads spread the records over the outage.
+        let records = ["strong", "weak"].repeat(996);
+        let (quakes, verdicts) = testing::subscription(records).stream(stream.read_limit(4)).await;
+        let began = tokio::time::Instant::now();
+        let alert = async |_: &[u8]| {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if began.elapsed() < Duration::from_mins(1) { Err(io::Error::other("down")) } else { Ok(()) }
+        };
+        alert_all(quakes, &alert).await.unwrap();
+        assert_eq!(verdicts.dead_letters().len(), 0);
+        assert_eq!(verdicts.all(), vec![Verdict::Acked; 1_992]);
+    }
+
     // A2
     #[tokio::test(start_paused = true)]
     async fn a_question_mark_acknowledges_the_record_that_failed() {

@@ -63,21 +63,25 @@ async fn address(folder: &Folder) -> String {
     folder.line("http_publisher.out", "listening on").await.rsplit(' ').next().unwrap().to_owned()
 }
 
-#[tokio::test]
-#[ignore = "needs `cargo build --workspace --examples`"]
-async fn the_quickstart_prints_every_record_and_logs_when_kinesis_goes_away() {
+async fn prints_every_record_and_logs_when_kinesis_goes_away(name: &str) {
     let (kinesis, folder) = (kinesis_with("quakes").await, Folder::new());
     put(&kinesis, "quakes", 0..300, Value::from).await;
     kinesis.put("quakes", "binary", [0xff]).await;
-    let example = folder.command("quickstart", &kinesis).spawn().unwrap();
+    let example = folder.command(name, &kinesis).spawn().unwrap();
     kinesis.split("quakes", FIRST_SHARD).await;
     put(&kinesis, "quakes", 300..600, Value::from).await;
     let expected: BTreeSet<String> = (0..600).map(|id| id.to_string()).chain(["\u{fffd}".into()]).collect();
-    eventually("all is printed", async || BTreeSet::from_iter(folder.lines("quickstart.out")) == expected).await;
+    eventually("all is printed", async || BTreeSet::from_iter(folder.lines(&format!("{name}.out"))) == expected).await;
 
     drop(kinesis);
-    folder.line("quickstart.err", "a read failed").await;
+    folder.line(&format!("{name}.err"), "a read failed").await;
     assert!(stop(example, Signal::TERM).await.success());
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`"]
+async fn each_quickstart_prints_every_record_and_logs_when_kinesis_goes_away() {
+    futures::future::join_all(["batches", "quickstart"].map(prints_every_record_and_logs_when_kinesis_goes_away)).await;
 }
 
 #[tokio::test]

@@ -209,3 +209,34 @@ mod any_database {
         tokio::spawn(async move { write_orders(&broker, database, &client).await });
     }
 }
+
+mod restart {
+    include!("recipes/restart.rs");
+
+    impl Table for super::Client {
+        async fn insert(&self, _: &Batch<String>) -> io::Result<()> {
+            self.answer().await
+        }
+        fn is_outage(&self, _: &io::Error) -> bool {
+            true
+        }
+    }
+
+    fn spawn(records: Subscription, client: super::Client) {
+        tokio::spawn(async move { store(records.map(async |_| client.answer().await).buffered(8), &client).await });
+    }
+}
+
+mod tenants {
+    include!("recipes/tenants.rs");
+
+    impl Webhooks for super::Client {
+        async fn post(&self, _: &str, _: &[u8]) -> anyhow::Result<()> {
+            self.answer().await
+        }
+    }
+
+    fn spawn(records: Subscription, client: super::Client) {
+        tokio::spawn(async move { post_all(records, &client).await });
+    }
+}

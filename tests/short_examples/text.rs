@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+const BATCHES: &str = include_str!("../../examples/batches.rs");
 const QUICKSTART: &str = include_str!("../../examples/quickstart.rs");
 const PAGER: &str = include_str!("../../examples/pager.rs");
-const EXAMPLES: [(&str, &str); 10] = [
+const EXAMPLES: [(&str, &str); 11] = [
+    ("batches", BATCHES),
     ("quickstart", QUICKSTART),
     ("pager", PAGER),
     ("logs_to_files", include_str!("../../examples/logs_to_files.rs")),
@@ -74,10 +76,10 @@ fn untroubled(program: &str) -> String {
 }
 
 #[test]
-fn the_readme_shows_the_quickstart_then_the_pager_and_their_dependencies() {
+fn the_readme_shows_three_examples_and_their_dependencies() {
     let readme = include_str!("../../README.md");
     let shown: Vec<_> = readme.match_indices("```rust").map(|(at, _)| block(&readme[at..], "rust,no_run")).collect();
-    assert_eq!(shown[..2], [QUICKSTART, PAGER].map(|example| code(example).lines().collect::<Vec<_>>()));
+    assert_eq!(shown[..3], [BATCHES, QUICKSTART, PAGER].map(|example| code(example).lines().collect::<Vec<_>>()));
     let imported: BTreeSet<String> = shown.iter().flat_map(|program| imports(&program.join("\n"))).collect();
     assert_eq!(imported, crates(block(readme, "toml")));
     assert_eq!(block(readme, "toml"), [vec!["[dependencies]"], block(PAGER, "toml")].concat());
@@ -86,6 +88,22 @@ fn the_readme_shows_the_quickstart_then_the_pager_and_their_dependencies() {
         let needed = needed.trim_end_matches(" }");
         assert!(block(readme, "toml").iter().any(|line| line.starts_with(needed)), "the README lacks {needed}");
     }
+}
+
+#[test]
+fn the_front_page_of_the_crate_shows_the_first_two_programs_of_the_readme() {
+    let lines = include_str!("../../src/lib.rs").lines().map_while(|line| line.strip_prefix("//!"));
+    let page = lines.map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n");
+    let shown: Vec<_> = page.match_indices("```no_run").map(|(at, _)| block(&page[at..], "no_run")).collect();
+    assert_eq!(shown[..2], [BATCHES, QUICKSTART].map(|example| code(example).lines().collect::<Vec<_>>()));
+}
+
+#[test]
+fn the_pipeline_on_the_paused_clock_is_the_readmes_with_a_client() {
+    let pipeline = &QUICKSTART[QUICKSTART.find("let consumed").unwrap()..QUICKSTART.find("broker.shutdown").unwrap()];
+    let with_client = edited(pipeline, &[("look_up(", "client.look_up("), ("write(", "client.write(")]);
+    let words = |text: &str| text.split_whitespace().collect::<String>();
+    assert!(words(include_str!("pipeline.rs")).contains(&words(&with_client)));
 }
 
 #[test]

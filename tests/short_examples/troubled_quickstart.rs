@@ -1,5 +1,6 @@
 //! The README's pipeline, with a lease table, and with a lookup and a write that a test can disturb.
 //! `text.rs` checks that it differs in nothing else.
+mod postgres_trouble;
 mod trouble;
 
 use std::io::Write;
@@ -16,17 +17,15 @@ async fn main() -> anyhow::Result<()> {
     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
     let quakes = broker.subscribe(quakes).await?;
     let consumed = quakes
-        .tolerant() // Drops the errors that the library logs and handles.
+        .tolerant()
         .map(async |quake| {
             let quake = quake?;
             let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;
             anyhow::Ok(quake.map(|_| row))
         })
-        .map(tokio::spawn) // Keeps the lookups running during a write.
         .buffer_unordered(64)
-        .map(|joined| joined?)
         .try_chunks_timeout(500, Duration::from_millis(50))
-        .try_for_each(async |chunk| {
+        .try_for_each_chunk(async |chunk| {
             let rows = Batch::from_iter(chunk);
             write(&rows).await?;
             rows.ack();
@@ -39,10 +38,12 @@ async fn main() -> anyhow::Result<()> {
 
 async fn look_up(quake: &Delivery) -> anyhow::Result<String> {
     trouble::meet(quake.partition_key().unwrap_or_default(), "no such place").await?;
+    postgres_trouble::look_up().await?;
     Ok(String::from_utf8_lossy(quake.payload()).into_owned())
 }
 
 async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
     trouble::meet("write", "the disk is full").await?;
+    postgres_trouble::insert(rows.payloads().collect()).await?;
     Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
 }

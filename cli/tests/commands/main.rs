@@ -447,6 +447,21 @@ async fn a_reset_reads_closed_shards_again_before_their_children() {
 
 // R4
 #[tokio::test(flavor = "multi_thread")]
+async fn the_command_of_the_runbook_skips_one_record_and_moves_no_other_shard() {
+    let site = Site::new(2).await;
+    site.kinesis.put(STREAM, "a", "first").await;
+    assert_eq!(settle(&site, 1).await, ["first"]);
+    let (shard, number) = site.kinesis.put(STREAM, "a", "poison").await;
+    site.kinesis.put(STREAM, "a", "behind").await;
+    assert_ne!(site.kinesis.put(STREAM, "b", "elsewhere").await.0, shard);
+    let (_, recipe) = include_str!("../../../docs/runbook.md").split_once("### Skip one record").unwrap();
+    let command = recipe.lines().find_map(|line| line.strip_prefix("kinesis-stream ")).unwrap();
+    site.run(&command.replace("SHARD:SEQUENCE_NUMBER", &format!("{shard}:{number}"))).await.done();
+    assert_eq!(settle(&site, 2).await, ["behind", "elsewhere"]);
+}
+
+// R4
+#[tokio::test(flavor = "multi_thread")]
 async fn a_reset_to_latest_or_to_a_time_passes_over_older_records() {
     let site = Site::new(1).await;
     site.put(&["a"]).await;

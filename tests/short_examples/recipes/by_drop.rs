@@ -11,7 +11,7 @@ trait Pager {
 async fn alert_all(quakes: Subscription, pager: &impl Pager) -> Result<(), KinesisError> {
     quakes
         .tolerant()
-        .try_filter(|quake| future::ready(quake.payload().starts_with(b"strong")))
+        .filter_acking(|quake| quake.payload().starts_with(b"strong"))
         .map_ok(async |quake| {
             if let Err(error) = pager.alert(quake.payload()).await {
                 quake.nack_because(error);

@@ -7,17 +7,16 @@ trait Table {
 }
 
 async fn archive(quakes: Subscription, table: &impl Table) -> anyhow::Result<()> {
-    let mut chunks = quakes.tolerant().try_chunks_timeout(500, Duration::from_millis(50));
-    while let Some(chunk) = chunks.try_next().await? {
+    let chunks = quakes.tolerant().err_into().try_chunks_timeout(500, Duration::from_millis(50));
+    let work = chunks.try_for_each_chunk(async |chunk| {
         if let Err(error) = table.insert(&chunk).await {
             Batch::from_iter(chunk).nack_because(&error);
             return Err(error.into());
         }
-        if let Err(error) = commit_all(chunk).await
-            && error.class() != ErrorClass::Transient
-        {
-            return Err(error.into());
+        match commit_all(chunk).await {
+            Err(error) if error.class() != ErrorClass::Transient => Err(error.into()),
+            _ => Ok(()),
         }
-    }
-    Ok(())
+    });
+    work.await
 }

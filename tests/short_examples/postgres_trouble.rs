@@ -1,0 +1,32 @@
+//! One pool of ten connections to PostgreSQL, for the lookups and the writes of a copy of the README's pipeline.
+
+use std::env;
+
+use kinesis_stream_support::programs::connect_postgres;
+use tokio::sync::{Mutex, Semaphore};
+use tokio_postgres::{Client, types::ToSql};
+
+static PERMITS: Semaphore = Semaphore::const_new(10);
+static IDLE: Mutex<Vec<Client>> = Mutex::const_new(Vec::new());
+
+pub(crate) async fn look_up() -> anyhow::Result<()> {
+    execute("SELECT pg_sleep(0.04)", &[]).await
+}
+
+pub(crate) async fn insert(rows: Vec<&String>) -> anyhow::Result<()> {
+    execute("INSERT INTO archived_quakes SELECT unnest($1::text[])", &[&rows]).await
+}
+
+/// Does nothing without `DATABASE_URL`.
+async fn execute(statement: &str, parameters: &[&(dyn ToSql + Sync)]) -> anyhow::Result<()> {
+    let Ok(url) = env::var("DATABASE_URL") else { return Ok(()) };
+    let _permit = PERMITS.acquire().await?;
+    let idle = IDLE.lock().await.pop();
+    let client = match idle {
+        Some(client) => client,
+        None => connect_postgres(&url).await.map_err(anyhow::Error::msg)?,
+    };
+    client.execute(statement, parameters).await?;
+    IDLE.lock().await.push(client);
+    Ok(())
+}

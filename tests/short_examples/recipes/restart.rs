@@ -1,0 +1,26 @@
+use std::{io, time::Duration};
+
+use kinesis_stream::prelude::*;
+
+trait Table {
+    async fn insert(&self, rows: &Batch<String>) -> io::Result<()>;
+    /// Whether no row can have caused the error, as with a refused or broken connection.
+    fn is_outage(&self, error: &io::Error) -> bool;
+}
+
+async fn store(rows: impl Stream<Item = anyhow::Result<Delivery<String>>>, table: &impl Table) -> anyhow::Result<()> {
+    rows.try_chunks_timeout(500, Duration::from_millis(50))
+        .try_for_each_chunk(async |chunk| {
+            let rows = Batch::from_iter(chunk);
+            match table.insert(&rows).await {
+                Ok(()) => rows.ack(),
+                Err(error) if table.is_outage(&error) => rows.unavailable(error),
+                Err(error) => {
+                    rows.nack_because(&error);
+                    return Err(error.into());
+                }
+            }
+            Ok(())
+        })
+        .await
+}
