@@ -231,7 +231,7 @@ impl Shard {
                 ShardState::Released => !inner.succession.is_succeeded,
                 _ => true,
             };
-            (counts, inner.tracker.acked_until())
+            (counts, if inner.is_rewinding() { None } else { inner.tracker.acked_until() })
         })
     }
 

@@ -372,7 +372,11 @@ impl Shard {
             epoch: inner.holder().map(|(_, epoch)| epoch),
             behind: inner.behind(now, slack),
             work_lag: inner.tracker.lag(now, service_time).max(inner.behind(now, slack)),
-            delivered_until: inner.tracker.delivered_until().and_then(system_time),
+            delivered_until: if inner.is_rewinding() {
+                None
+            } else {
+                inner.tracker.delivered_until().and_then(system_time)
+            },
             paused: inner.term.is_some() && self.is_paused(),
             last_read: inner.counts.last_read(now),
             unanswered: inner.term.as_ref().and_then(|_| inner.counts.unanswered(now)),
@@ -418,6 +422,11 @@ impl ShardInner {
     fn behind(&self, now: Instant, slack: Duration) -> Option<Duration> {
         let is_read = !self.term.as_ref()?.is_exhausted();
         if is_read { self.counts.behind(now, slack) } else { Some(Duration::ZERO) }
+    }
+
+    /// Whether the tracker still counts records as delivered that will be read again, once the lease is released (B8).
+    pub(super) fn is_rewinding(&self) -> bool {
+        self.rewound == Some(self.tracker.generation())
     }
 
     pub(super) fn state(&self) -> ShardState {

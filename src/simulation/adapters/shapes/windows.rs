@@ -7,7 +7,7 @@ use tokio::time::{Duration, sleep};
 
 use super::modes;
 use crate::{
-    FailureKind, Subscription,
+    AckSet, FailureKind, Subscription,
     simulation::{
         model::{
             harness::{Harness, horizon, millis, next, seconds},
@@ -85,4 +85,18 @@ async fn the_watermark_stands_while_reads_are_throttled() {
     me.service.fail(Rule::on(ServiceOp::GetRecords).always(), FailureKind::Throttled);
     sleep(seconds(100)).await;
     assert!(age(&harness, &subscription) >= seconds(100));
+}
+
+// A10, B8
+#[tokio::test(start_paused = true)]
+async fn no_watermark_passes_a_nacked_set_before_its_lease_is_released() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1);
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
+    let set = AckSet::from_iter([next(&mut subscription).await]);
+    sleep(seconds(10)).await;
+    assert!(subscription.stats().acked_until.is_some());
+    set.nack_because("the upload has failed");
+    let stats = subscription.stats();
+    assert_eq!((stats.delivered_until, stats.acked_until), (None, None));
 }
