@@ -275,12 +275,14 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     /// - **Backpressure:** once the next chunk is full, the subscription delivers no more, and only the lookups that
     ///   have begun run on. A channel cannot be held back, so up to 10,000 further items are taken from it.
     /// - **A close or a hand-over** flushes the open chunk, except through a channel. Neither cancels a call, so give
-    ///   your writes a timeout.
+    ///   your writes a timeout. Their `drain_timeout` has to cover three writes, or the last chunks repeat.
     ///
     /// # Errors
     ///
     /// An error of `f` is returned at once. At an error of the source, the subscription delivers no more. The items
-    /// before the error get their calls, which can still commit them, and then the error is returned.
+    /// before the error get their calls, which can still commit them, and then the error is returned. If one of those
+    /// calls fails, its error takes that place, unless the subscription has [skipped](crate::ErrorClass::Record) a
+    /// record.
     ///
     /// Items that get no call are never acknowledged. But under [`ack_on_drop`](crate::KinesisStream::ack_on_drop), a
     /// `?` in `f` drops the chunk that `f` owns, and so acknowledges it. Nack that chunk first.

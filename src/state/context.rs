@@ -161,6 +161,8 @@ pub(crate) struct Gauges {
     pub(crate) input_end: Arc<InputEnd>,
     /// The pipeline has a `split_each`.
     pub(crate) is_split: AtomicBool,
+    /// A record was settled that only its error carries.
+    pub(crate) has_skipped_a_record: AtomicBool,
     /// An error has overtaken parts that `split_each` held back.
     pub(crate) has_overtaken_parts: AtomicBool,
     /// The last record went into a batch, and the stream is polled again at once, without code of the user in between.

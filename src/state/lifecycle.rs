@@ -53,7 +53,8 @@ pub(crate) enum CloseCause {
     InputFailed,
     /// `handle` is done, as at the end of its input.
     HandleEnded,
-    /// A combinator such as `chain` has dropped the subscription while `handle` polled it, and may go on to another.
+    /// A combinator such as `chain` has dropped the subscription while `handle` or `try_for_each_chunk` polled it, and
+    /// may go on to another.
     InputMovedOn,
     /// Any other drop, which has left so many records unsettled. There is no drain.
     Dropped { unsettled: usize },

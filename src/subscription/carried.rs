@@ -92,6 +92,7 @@ impl CarriedRecords {
         text: &Arc<str>,
     ) -> bool {
         if !shard.context.awaits_errors() {
+            shard.context.gauges.has_skipped_a_record.store(true, Ordering::Relaxed);
             shard.pass_over(ticket, settlement);
             return true;
         }

@@ -433,8 +433,8 @@ impl FusedStream for Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.context.gauges.abandonment.note_drop(self.end);
-        // `handle` lives on with the last deliveries, and waits for the close.
-        let cause = if self.introduction.is_in_poll_of_handle() {
+        // `handle` and `try_for_each_chunk` live on with the last deliveries, so the close has a drain.
+        let cause = if self.introduction.is_in_poll_of_ending() {
             CloseCause::InputMovedOn
         } else {
             // A program that nacks a record and breaks off has also dropped the unwritten rest of its chunk (A17).

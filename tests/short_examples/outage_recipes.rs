@@ -13,6 +13,7 @@ const PER_SECOND: u64 = 200;
 /// One shard in which 100 tenants take turns, and what a sink has stored of it.
 struct Traffic {
     broker: ConnectedKinesisBroker,
+    leases: MemoryLeaseStore,
     began: Instant,
     runs: RefCell<Vec<StatsHandle>>,
     /// How long after its arrival each record was stored.
@@ -28,14 +29,20 @@ impl Traffic {
             round_trip: Duration::from_millis(10),
             throttles: StrayThrottles::Percent(0),
         };
+        let leases = MemoryLeaseStore::new();
         let began = Instant::now();
         let config = SdkConfig::builder().behavior_version(aws_config::BehaviorVersion::latest());
         // The HTTP client answers in this process, and opens no socket.
         let broker =
             KinesisBroker::from_config(config.http_client(stream.start()).build()).endpoint("http://127.0.0.1");
-        let broker =
-            broker.region("us-east-1").test_credentials().owner_id("test").lease_store(MemoryLeaseStore::new());
-        Self { broker: broker.connect().await.unwrap(), began, runs: RefCell::default(), delays: RefCell::default() }
+        let broker = broker.region("us-east-1").test_credentials().owner_id("test").lease_store(leases.clone());
+        Self {
+            broker: broker.connect().await.unwrap(),
+            leases,
+            began,
+            runs: RefCell::default(),
+            delays: RefCell::default(),
+        }
     }
 
     /// A subscription that closes after so many seconds.
@@ -119,6 +126,8 @@ mod restart {
 }
 
 mod tenants {
+    use kinesis_stream::{LeaseStore, Take};
+
     use super::{Traffic, index, sleep};
 
     include!("recipes/tenants.rs");
@@ -163,6 +172,26 @@ mod tenants {
             post_all(traffic.read_for(15).await, &(&traffic, Tenant::Works)).await.unwrap();
             traffic.assert_complete_until(traffic.second() - 2);
         }
+    }
+
+    // E2
+    #[tokio::test(start_paused = true)]
+    async fn waiting_records_are_not_posted_after_their_shard_has_moved() {
+        let traffic = Traffic::start().await;
+        sleep(Duration::from_secs(45)).await;
+        let events = traffic.read_for(9).await;
+        let take_over = async {
+            sleep(Duration::from_secs(1)).await;
+            let row = traffic.leases.leases("default", "quakes").await.unwrap().remove(0);
+            traffic.leases.take(&Take::new(row.key.clone(), "other").with_seen(Some(row.seen()))).await.unwrap();
+            sleep(Duration::from_secs(2)).await; // The next write of the old owner is refused.
+            traffic.delays.borrow().len()
+        };
+        let webhooks = (&traffic, Tenant::Works);
+        let (result, posted) = tokio::join!(post_all(events, &webhooks), take_over);
+        result.unwrap();
+        assert!((1..9_000).contains(&posted));
+        assert_eq!(traffic.delays.borrow().len(), posted);
     }
 
     // A5

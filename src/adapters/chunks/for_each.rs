@@ -13,12 +13,17 @@ use std::{
 
 use futures::{FutureExt, Stream, TryFuture, future::NeverError};
 use pin_project::{pin_project, pinned_drop};
+use tokio::time::Instant;
 
 use super::open_chunk::OpenChunk;
 use crate::{
     delivery::step::{FlushRequests, MOST_WAITING, StepInput, StepRole, cancel_calls, poll_scope},
     util::yielding::YieldPoint,
 };
+
+/// How often a drain flushes within `drain_timeout`, at most. One flush would miss the lookups that are still running,
+/// and one for each of their results would flood the sink with tiny writes.
+const FLUSHES_OF_A_DRAIN: u32 = 20;
 
 /// The future of [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk).
 #[must_use = "futures do nothing unless you `.await` or poll them"]
@@ -88,16 +93,18 @@ pub(super) struct ChunkCalls<S, T, E, Fut> {
     call: Option<Fut>,
     full: VecDeque<Vec<T>>,
     open: OpenChunk<T>,
+    /// Set if the last call began during a drain.
+    next_flush: Option<Instant>,
     /// The first error of the source, and what has come after it.
     failure: Option<(E, Vec<Result<T, E>>)>,
 }
 
 impl<S, T, E, Fut> ChunkCalls<S, T, E, Fut> {
     pub(super) fn new(source: S, open: OpenChunk<T>, error: Option<E>, has_ended: bool) -> Self {
-        let mut input = StepInput::new(StepRole::Works);
+        let mut input = StepInput::new(StepRole::WritesChunks);
         input.has_ended = has_ended;
         let failure = error.map(|error| (error, Vec::new()));
-        Self { source: Some(source), input, call: None, full: VecDeque::new(), open, failure }
+        Self { source: Some(source), input, call: None, full: VecDeque::new(), open, next_flush: None, failure }
     }
 
     /// Drops all that may hold a delivery, and acknowledges nothing.
@@ -134,8 +141,13 @@ impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fu
         let mut yield_point = YieldPoint::within_poll();
         loop {
             if let Some(call) = this.call.as_mut().as_pin_mut()
-                && poll_scope::cleared(|| call.try_poll(cx))?.is_ready()
+                && let Poll::Ready(result) = poll_scope::cleared(|| call.try_poll(cx))
             {
+                // An error of the source may be the only copy of a skipped record, which no restart brings back (A7).
+                if result.is_err() && this.input.has_skipped_a_record() {
+                    this.take_failure()?;
+                }
+                result?;
                 this.call.set(None);
             }
             // A bounded read that is polled during a slow call would end before the call can nack (B6).
@@ -147,8 +159,12 @@ impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fu
                 this.accept(as_result(item));
             }
             // A request to flush may not be repeated after the running call, so the chunk remembers it.
-            if flush.any() || this.input.poll_draining(cx) {
-                this.open.make_due();
+            if flush.any() {
+                this.open.limit_wait(Instant::now());
+            }
+            let drain = this.input.poll_drain(cx);
+            if drain.is_some() {
+                this.open.limit_wait(this.next_flush.unwrap_or_else(Instant::now));
             }
             if this.call.is_some() {
                 return Poll::Pending;
@@ -158,11 +174,8 @@ impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fu
                 None if this.input.has_ended || this.failure.is_some() => this.open.take(),
                 None => ready!(this.open.poll_due(cx, flush)),
             };
-            let Some(chunk) = chunk else {
-                let Some((error, later)) = this.failure.take() else { return Poll::Ready(Ok(())) };
-                cancel_calls(|| drop(later));
-                return Poll::Ready(Err(error));
-            };
+            let Some(chunk) = chunk else { return Poll::Ready(this.take_failure()) };
+            *this.next_flush = drain.map(|drain| Instant::now() + drain / FLUSHES_OF_A_DRAIN);
             this.call.set(Some(poll_scope::cleared(|| f(chunk))));
         }
     }
@@ -192,6 +205,12 @@ impl<S: Stream, T, E, Fut> PinnedCalls<'_, S, T, E, Fut> {
         let after_next_chunk = (self.full.len() * self.open.n + self.open.len()).saturating_sub(self.open.n);
         let awaits_parts = self.failure.is_some() && self.input.has_overtaken_parts();
         (self.call.is_some() || awaits_parts) && after_next_chunk + after_error < MOST_WAITING
+    }
+
+    fn take_failure(&mut self) -> Result<(), E> {
+        let Some((error, later)) = self.failure.take() else { return Ok(()) };
+        cancel_calls(|| drop(later));
+        Err(error)
     }
 
     fn accept(&mut self, item: Result<T, E>) {

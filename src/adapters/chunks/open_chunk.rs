@@ -28,10 +28,10 @@ impl<T> OpenChunk<T> {
         self.items.len()
     }
 
-    /// Ends the wait of the items so far.
-    pub(super) fn make_due(&mut self) {
+    /// Ends the wait of the items so far by this time.
+    pub(super) fn limit_wait(&mut self, until: Instant) {
         if !self.items.is_empty() {
-            self.due = Some(Instant::now());
+            self.due = Some(self.due.map_or(until, |due| due.min(until)));
         }
     }
 

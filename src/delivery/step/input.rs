@@ -15,7 +15,7 @@ use super::{
     buffered::OpenRead,
     end_rule::{Awaited, EndRule, Overtime, Standstill},
     hold_back::{HoldBack, StoppedShards},
-    poll_scope,
+    poll_scope::{self, StepRole},
     source::Source,
 };
 use crate::{
@@ -31,17 +31,6 @@ use crate::{
 
 /// What a poll of a stream of deliveries returns.
 pub(crate) type Polled<T, E> = Poll<Option<Result<Delivery<T>, E>>>;
-
-/// What a step has to do with the subscriptions behind its input.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StepRole {
-    /// The step only collects items, and leaves the subscriptions to the steps behind it.
-    Collects,
-    /// The step has work to cancel or to announce, so it finds the subscriptions.
-    Works,
-    /// The step is `handle`, which also closes them.
-    Handles,
-}
 
 /// The side of one step that faces its source. The step owns the source, and polls it through this type.
 pub(crate) struct StepInput {
@@ -98,7 +87,7 @@ impl StepInput {
             self.hold_back.release();
         }
         let asks = self.role != StepRole::Collects;
-        let asking = asks.then(|| poll_scope::ask(self.id, self.role == StepRole::Handles));
+        let asking = asks.then(|| poll_scope::ask(self.id, self.role));
         let holds_back = is_full || !self.stopped().is_empty();
         let holding = holds_back.then(|| poll_scope::hold_back(&mut self.hold_back, is_full.then_some(cx.waker())));
         let polled = f(cx);
@@ -151,9 +140,16 @@ impl StepInput {
         }
     }
 
-    /// Whether a close or a hand-over waits for outcomes. If not, the next one wakes the caller.
-    pub(crate) fn poll_draining(&self, cx: &Context<'_>) -> bool {
-        self.contexts().any(|context| !context.lifecycle.is_over() && context.gauges.drains.poll_any(cx))
+    /// The `drain_timeout` of a close or a hand-over that waits for outcomes. Without one, the next wakes the caller.
+    pub(crate) fn poll_drain(&self, cx: &Context<'_>) -> Option<Duration> {
+        let draining =
+            self.contexts().find(|context| context.gauges.drains.poll_any(cx) && !context.lifecycle.is_over());
+        draining.map(|context| context.settings.drain_timeout)
+    }
+
+    /// Whether a record was settled that only its error carries (A7).
+    pub(crate) fn has_skipped_a_record(&self) -> bool {
+        self.contexts().any(|context| context.gauges.has_skipped_a_record.load(Relaxed))
     }
 
     #[cold]
@@ -187,7 +183,7 @@ impl StepInput {
     fn handled(&self) -> impl Iterator<Item = &SubscriptionContext> {
         let is_handled = |source: &&Source| match self.role {
             StepRole::Handles => source.context.lifecycle.is_running(),
-            StepRole::Collects | StepRole::Works => source.feeds_handle(),
+            StepRole::Collects | StepRole::Works | StepRole::WritesChunks => source.feeds_handle(),
         };
         self.sources.iter().filter(is_handled).map(|source| &*source.context)
     }

@@ -61,12 +61,26 @@ struct Lists {
     held: Vec<Waker>,
 }
 
+/// What a step has to do with the subscriptions behind its input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StepRole {
+    /// The step only collects items, and leaves the subscriptions to the steps behind it.
+    Collects,
+    /// The step has work to cancel or to announce, so it finds the subscriptions.
+    Works,
+    /// The step is `try_for_each_chunk`, for whose calls a subscription drains if a combinator drops it.
+    WritesChunks,
+    /// The step is `handle`, which also closes them.
+    Handles,
+}
+
 /// Who wants to know the subscriptions: a step, and the last one of those that are polling it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Asker {
     step: StepId,
     last_step: StepId,
     is_for_handle: bool,
+    is_for_chunks: bool,
 }
 
 /// Undoes a change of the scope when it is dropped, also at a panic.
@@ -81,10 +95,12 @@ impl<F: FnMut()> Drop for Undo<F> {
 
 /// Asks the subscriptions that are polled to answer this step, until the result is dropped.
 #[inline]
-pub(super) fn ask(step: StepId, is_handle: bool) -> impl Drop {
+pub(super) fn ask(step: StepId, role: StepRole) -> impl Drop {
     let outer = ASKER.get();
     let last_step = outer.map_or(step, |later| later.last_step);
-    ASKER.set(Some(Asker { step, last_step, is_for_handle: is_handle || is_polled_by_handle() }));
+    let is_for_handle = role == StepRole::Handles || is_polled_by_handle();
+    let is_for_chunks = outer.map_or(role == StepRole::WritesChunks, |later| later.is_for_chunks);
+    ASKER.set(Some(Asker { step, last_step, is_for_handle, is_for_chunks }));
     Undo(move || ASKER.set(outer))
 }
 
@@ -148,10 +164,12 @@ impl Introduction {
         }
     }
 
-    /// Whether the `handle` that reads the subscription is polling its input right now.
-    pub(crate) fn is_in_poll_of_handle(&self) -> bool {
+    /// Whether the `handle` or `try_for_each_chunk` that reads the subscription is polling its input right now.
+    pub(crate) fn is_in_poll_of_ending(&self) -> bool {
         let askers = self.0.zip(ASKER.get());
-        askers.is_some_and(|(known, asker)| asker.is_for_handle && asker.last_step == known.last_step)
+        askers.is_some_and(|(known, asker)| {
+            (asker.is_for_handle || asker.is_for_chunks) && asker.last_step == known.last_step
+        })
     }
 }
 

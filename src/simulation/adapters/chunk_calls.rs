@@ -18,7 +18,7 @@ use crate::{
     Batch, Commit, DeliveryStreamExt, KinesisError, KinesisStream, Subscription, TryChunkStreamExt, commit_all,
     simulation::{
         model::harness::{Harness, horizon, millis, seconds},
-        pipelines::steps::{Item, index, items, look_up, run_for, split, to_end},
+        pipelines::steps::{Item, index, items, look_up, run_for, split, take_out, to_end},
         sinks::database::during,
     },
 };
@@ -223,4 +223,45 @@ async fn a_bounded_read_waits_for_a_slow_last_call_and_redelivers_what_it_nacks(
     });
     to_end(written).await.unwrap();
     assert!(closer.close().await.is_complete());
+}
+
+// B15, L9
+#[tokio::test(start_paused = true)]
+async fn a_drain_flushes_once_a_second_while_lookups_trickle_in() {
+    let (harness, subscription) = backlog(50, horizon()).await;
+    let records = items(subscription.close_on(sleep(seconds(1))));
+    let rows = look_up(records, 64, |item| millis(50 + 100 * index(item) as u64));
+    let sizes = RefCell::new(Vec::new());
+    let written = rows.try_chunks_timeout(500, Duration::MAX).try_for_each_chunk(async |chunk| {
+        sizes.borrow_mut().push(chunk.len());
+        commit_all(chunk).await.map(drop)
+    });
+    to_end(written).await.unwrap();
+    assert_eq!(*sizes.borrow(), [10; 5]);
+    assert_eq!(harness.checkpoint("a").await, "after a49");
+}
+
+// B12, B15
+#[tokio::test(start_paused = true)]
+async fn the_last_chunks_are_committed_although_a_combinator_has_dropped_their_subscription() {
+    let (harness, subscription) = backlog(100, horizon()).await;
+    let rows = stream::select_all([items(subscription).take(20)]);
+    to_end(rows.try_chunks_timeout(10, seconds(5)).try_for_each_chunk(commit)).await.unwrap();
+    assert_eq!(harness.checkpoint("a").await, "after a19");
+}
+
+// A7, B15
+#[tokio::test(start_paused = true)]
+async fn a_failed_write_hides_no_error_that_carries_a_skipped_record() {
+    for is_skipped in [false, true] {
+        let (_harness, subscription) = backlog(12, horizon()).await;
+        let rows = if is_skipped {
+            take_out(items(subscription), |item| index(item) == 11, |item| item.reject("malformed"))
+        } else {
+            items(subscription).map(fail_at(11)).boxed()
+        };
+        let write = |_| sleep(seconds(4)).map(|()| Err(KinesisError::invalid("write", "the disk is full")));
+        let error = to_end(rows.try_chunks_timeout(10, seconds(1)).try_for_each_chunk(write)).await.unwrap_err();
+        assert!(error.to_string().contains(if is_skipped { "malformed" } else { "the disk is full" }), "{error}");
+    }
 }

@@ -109,7 +109,8 @@ impl Served {
                 let next: u32 = request["ShardIterator"].as_str().unwrap().parse().unwrap();
                 let is_kept = |number: &u32| self.arrival(*number) + Duration::from_mins(RETENTION) > self.now();
                 let records: Vec<_> = (next..=self.last()).filter(is_kept).map(|number| self.record(number)).collect();
-                json!({ "Records": records, "NextShardIterator": (self.last() + 1).to_string(), "MillisBehindLatest": 0 })
+                let end = self.last() + 1;
+                json!({ "Records": records, "NextShardIterator": end.to_string(), "MillisBehindLatest": 0 })
             }
             _ => panic!("the stream does not serve {op:?}"),
         }

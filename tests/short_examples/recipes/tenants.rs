@@ -20,6 +20,10 @@ async fn post_all(events: Subscription, webhooks: &impl Webhooks) -> Result<(), 
         // In this order, a record that waits for its tenant holds no shared permit, and does not time out.
         let _own = own.acquire().await?;
         let _shared = shared.acquire().await?;
+        // Another instance may have the shard by now. This answer uses no attempt, and pauses no other shard.
+        if !event.lease().is_held() {
+            return Err(HandlerError::overloaded("the lease has ended during the wait").into());
+        }
         timeout(Duration::from_secs(10), webhooks.post(tenant, event.payload())).await?
     };
     events.handle(10_000, post).await
