@@ -390,7 +390,8 @@ pub enum KinesisError {
     },
 
     /// A shard left the stream before it was read to its end: its records are older than the retention period. The
-    /// library releases its lease and reads its children.
+    /// library releases its lease and reads its children. A bounded read yields this error last, as it does
+    /// [`CheckpointLost`](Self::CheckpointLost).
     #[error("stream {stream}, shard {shard} is gone before it was read to its end; its children start without it")]
     #[non_exhaustive]
     ShardGone {
@@ -401,7 +402,8 @@ pub enum KinesisError {
     },
 
     /// The stream was deleted and created again under its name. The library ignores the checkpoints of the old stream
-    /// and reads the new one from its oldest record.
+    /// and reads the new one from its oldest record. A bounded read yields this error last, as it does
+    /// [`CheckpointLost`](Self::CheckpointLost).
     #[error("stream {stream} was deleted and created again; the new one is read from its start")]
     #[non_exhaustive]
     StreamRecreated {

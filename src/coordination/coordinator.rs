@@ -213,6 +213,7 @@ impl Coordinator {
             }
             Action::Ask(rows) => requests::ask(context, rows).await,
             Action::Delete(rows) => requests::delete(context, rows).await,
+            Action::End(rows) => requests::end(context, rows).await,
             Action::Trial(shard) => {
                 self.trial.get_or_insert_with(|| trial::try_read(Arc::clone(context), shard).boxed());
             }

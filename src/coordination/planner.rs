@@ -157,6 +157,8 @@ pub(crate) struct Planner {
     sharing: Sharing,
     rest: Rest,
     newer_stream: NewerStream,
+    /// The `StreamRecreated` of a start, until a pass can replace a row of the old stream.
+    recreation: Option<KinesisError>,
     resets: Resets,
     listings: ListingSchedule,
     requested_passes: RequestedPasses,
@@ -180,6 +182,7 @@ impl Planner {
             sharing: Sharing::default(),
             rest: Rest::default(),
             newer_stream: NewerStream::default(),
+            recreation: None,
             resets: Resets::new(starts.forced, now + 2 * settings.lease_ttl),
             listings: ListingSchedule::new(settings.list_interval, now),
             requested_passes: RequestedPasses::new(settings.renew_interval / 2, now),
@@ -417,11 +420,16 @@ impl Planner {
         if self.known.stream.open(&self.known.table, listed_at) {
             let error = KinesisError::StreamRecreated { stream };
             tracing::error!(error = %Chain(&error), "ignoring the checkpoints of the old stream; {}", namesake::ADVICE);
-            self.actions.push_back(Action::Report(None, error));
+            if self.stage == Stage::Running {
+                self.actions.push_back(Action::Report(None, error));
+            } else {
+                self.recreation = Some(error);
+            }
         }
         if !was_open && self.known.stream.is_open() {
             self.known.table.log_leases_of_others();
         }
+        self.actions.extend(removed::end(self.known.scene(local)));
         for shard in mem::take(&mut self.known.stream.removed) {
             match removed::leave(self.known.scene(local), &shard) {
                 Some(actions) => self.actions.extend(actions),
@@ -525,6 +533,10 @@ impl Planner {
         if !self.notes.has_unconfirmed && !self.has_asked && local.count(ShardView::is_held) == 0 {
             self.actions.push_back(Action::Idle(Work::WriteLeases));
             self.actions.extend(local.pause.is_none().then_some(Action::Idle(Work::ReadShards)));
+        }
+        if self.recreation.is_some() && !removed::all_old_rows_wait(scene, &self.verdicts(local).unwrap_or_default()) {
+            self.actions.push_back(Action::Delete(removed::stale_rows(scene)));
+            self.actions.extend(self.recreation.take().map(|error| Action::Report(None, error)));
         }
         if self.known.settings.stop_at.is_some() {
             let is_waiting = self.has_asked || self.listings.is_in_flight() || self.misses_children(local, now);

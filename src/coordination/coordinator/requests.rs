@@ -1,11 +1,13 @@
-//! The writes on rows that this instance does not hold: requests for shards (E5), and deletions (H6).
+//! The writes on rows that this instance does not hold: requests for shards (E5), and ends and deletions (H6).
 
 use futures::{StreamExt, stream};
+use tokio::time::timeout;
 
 use super::CALLS_AT_ONCE;
 use crate::{
-    error::{chain::Chain, work::Work},
-    lease::{Lease, Write},
+    error::{chain::Chain, service::FailureKind, work::Work},
+    lease::{Held, Lease, Take, Write},
+    position::{Checkpoint, Origin},
     state::context::SubscriptionContext,
     util::cut::cut,
 };
@@ -77,6 +79,25 @@ async fn withdraw_ask(context: &SubscriptionContext, mut row: Lease) {
             }
         }
     }
+}
+
+/// Stores the end of each of these shards that Kinesis denies. One that only the listings lack must still be read.
+/// After a failure, the next start reports the shard again.
+pub(super) async fn end(context: &SubscriptionContext, rows: Vec<Lease>) {
+    let end = |row: Lease| async move {
+        let place = context.service.place(&context.stream, &row.key.shard, &Origin::Latest);
+        let take = Take::new(row.key.clone(), &*context.owner).with_seen(Some(row.seen()));
+        let take = take.with_parents(row.parents).with_stream_created(row.stream_created);
+        if let Ok(Err(failure)) = timeout(context.settings.renew_interval, place).await
+            && failure.kind() == FailureKind::NotFound
+            && let Ok(Write::Applied(taken)) = context.answer("take", context.store.take(&take)).await
+        {
+            let held = Held::new(taken.key, take.owner, taken.epoch);
+            _ = context.answer("checkpoint", context.store.checkpoint(&held, &Checkpoint::ShardEnd)).await;
+            _ = context.answer("release", context.store.release(&held)).await;
+        }
+    };
+    stream::iter(rows).for_each_concurrent(CALLS_AT_ONCE, end).await;
 }
 
 /// Deletes these rows. The pass after the next listing tries again where that fails.

@@ -96,6 +96,8 @@ pub(crate) enum Action {
     /// Ask the holders of these rows for their shards.
     Ask(Vec<Lease>),
     Delete(Vec<Lease>),
+    /// Store the end of these shards, which are gone.
+    End(Vec<Lease>),
     /// Read this shard once, which shows whether this instance can read again.
     Trial(ShardId),
     /// List at once, and ask when the stream was created.

@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{io::Action, scene::Scene};
+use super::{io::Action, scene::Scene, stream::Verdicts};
 use crate::{
-    coordination::shard_list::RemovedShard,
+    coordination::{lineage::ShardVerdict, shard_list::RemovedShard},
     error::{KinesisError, chain::Chain},
     lease::Lease,
     types::id::ShardId,
@@ -35,6 +35,24 @@ pub(super) fn leave(scene: Scene<'_>, removed: &RemovedShard) -> Option<Vec<Acti
     Some(loss.into_iter().chain([Action::Leave(shard.clone())]).collect())
 }
 
+/// Ends the unread rows of the shards that were gone before this instance began, so that no later start reports them.
+/// This goes before their errors, at which the program may exit.
+pub(super) fn end(Scene { stream, table, .. }: Scene<'_>) -> Option<Action> {
+    let rows = stream.removed.iter().filter(|gone| gone.was_inferred).filter_map(|gone| table.row(&gone.shard));
+    let free = rows.filter(|row| !table.is_anothers(row) || table.is_expired(&row.key.shard));
+    let unread: Vec<_> = free.filter(|row| row.is_of_stream(stream.created) && !row.is_ended()).cloned().collect();
+    (!unread.is_empty()).then_some(Action::End(unread))
+}
+
+/// Whether an older stream has rows, and each has to wait for a parent, or for the lease of an owner that may be dead.
+/// A program that exits at `StreamRecreated` would then get no further at any start.
+pub(super) fn all_old_rows_wait(Scene { stream, table, .. }: Scene<'_>, verdicts: &Verdicts) -> bool {
+    let awaits_owner = |shard| !table.holder(shard).is_free() && !table.is_elsewhere(shard);
+    let waits = |shard| awaits_owner(shard) || matches!(verdicts.get(shard), Some(ShardVerdict::Waits(_)));
+    let mut old = table.rows().filter(|row| !row.is_of_stream(stream.created)).peekable();
+    old.peek().is_some() && old.all(|row| waits(&row.key.shard))
+}
+
 /// The rows of ended shards that were removed from the stream, once every child has a checkpoint, and the rows of an
 /// older stream whose shards this stream does not have.
 ///
@@ -47,10 +65,12 @@ pub(super) fn stale_rows(Scene { stream, table, .. }: Scene<'_>) -> Vec<Lease> {
     let known = table.rows().map(|row| (&row.key.shard, &row.parents));
     let unread = listed.chain(known).filter(|(child, _)| table.row(child).is_none_or(|row| row.checkpoint.is_none()));
     let needed: BTreeSet<&ShardId> = unread.flat_map(|(_, parents)| parents).collect();
+    // A parent that nobody knows may descend from any row. Without that row, its children would open at `latest`.
+    let is_lineage_known = needed.iter().all(|parent| stream.shards.has(parent) || table.row(parent).is_some());
     let is_stale = |row: &&Lease| {
         let shard = &row.key.shard;
         if row.is_of_stream(stream.created) {
-            row.is_ended() && stream.shards.is_removed(shard) && !needed.contains(shard)
+            row.is_ended() && stream.shards.is_removed(shard) && !needed.contains(shard) && is_lineage_known
         } else {
             stream.is_open() && !stream.shards.has(shard) && table.holder(shard).is_free()
         }

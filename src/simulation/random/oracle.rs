@@ -99,6 +99,8 @@ struct ShardModel {
     commits: BTreeMap<usize, u64>,
     /// How often each instance reported each checkpoint as lost.
     lost: BTreeMap<(String, usize), usize>,
+    /// The instances that have reported the shard as gone. None while such a report would be wrong.
+    reported_gone_by: Option<BTreeSet<String>>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -150,6 +150,7 @@ fn observe(oracle: &Mutex<Oracle>, owner: &str, table: Option<&NetworkedTable>, 
         Err(KinesisError::CheckpointLost { shard, checkpoint, .. }) => {
             oracle.checkpoint_lost(owner, shard, checkpoint.as_str());
         }
+        Err(KinesisError::ShardGone { shard, .. }) => oracle.shard_gone(owner, shard),
         Err(error @ KinesisError::Read { shard, failures, gave_up: true, source, .. }) => {
             oracle.note(&format!("{owner} gives {shard} up after {failures} failures, the last {:?},", source.kind()));
             check(&mut oracle, error);

@@ -23,6 +23,15 @@ pub(super) struct Retention {
 }
 
 impl Churn {
+    /// Removes all closed shards from the stream, whether or not they were read.
+    pub(crate) fn expire_closed_shards(&mut self) {
+        let closed = lock(&self.oracle).expire_closed_shards();
+        for shard in closed {
+            self.kinesis.forget(&shard);
+            self.forgotten.insert(shard);
+        }
+    }
+
     /// Raises or lowers the retention. Then a shard may answer with empty pages for more than a minute, far behind the
     /// tip, before its records come.
     pub(crate) fn change_retention(&mut self, rng: &mut Rng) {

@@ -123,7 +123,7 @@ impl Oracle {
         self.log.push(format!("the row of {shard} is removed at {} ms", self.clock.millis()));
         self.counts.swept += 1;
         let children = self.models.values().filter(|model| model.parents.iter().any(|parent| parent == shard));
-        let unread = children.filter(|child| child.epochs.is_empty()).count();
+        let unread = children.filter(|child| child.epochs.is_empty() && !child.ended).count();
         let model = self.models.get_mut(shard).unwrap();
         if !model.ended || unread > 0 {
             self.violations.push(format!("the row of {shard} is removed, ended: {}, unread: {unread}", model.ended));

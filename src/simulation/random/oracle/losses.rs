@@ -1,9 +1,41 @@
 //! Records that are not delivered again, and checkpoints that are lost.
 
+use std::collections::BTreeSet;
+
 use super::{Oracle, RecordRef, record_ref};
 use crate::types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId};
 
 impl Oracle {
+    /// Notes that the unread records of the closed shards have expired. Returns all closed shards.
+    pub(crate) fn expire_closed_shards(&mut self) -> Vec<String> {
+        for model in self.models.values_mut().filter(|model| model.closed && !model.ended) {
+            for index in model.delivered..model.records.len() {
+                self.keys[model.records[index].key].delivered += 1;
+                model.settle(index);
+            }
+            model.covered = model.records.len();
+            // No instance can know of a shard without a row.
+            model.ended = model.epochs.is_empty();
+            model.reported_gone_by = (!model.ended).then(BTreeSet::new);
+        }
+        self.models.iter().filter(|(_, model)| model.closed).map(|(shard, _)| shard.clone()).collect()
+    }
+
+    /// Notes that an instance reported a shard as gone (H6).
+    pub(crate) fn shard_gone(&mut self, by: &str, shard: &ShardId) {
+        let reporters = self.models.get_mut(shard.as_str()).unwrap().reported_gone_by.as_mut();
+        if !reporters.is_some_and(|reporters| reporters.insert(by.to_owned())) {
+            self.violations.push(format!("{by} reports {shard} as gone, wrongly or again"));
+        }
+    }
+
+    /// Checks that each lost shard was reported, and allows no further report.
+    pub(crate) fn close_reports_of_gone_shards(&mut self) {
+        for (shard, model) in &mut self.models {
+            assert_ne!(model.reported_gone_by.take(), Some(BTreeSet::new()), "nobody has reported {shard} as gone");
+        }
+    }
+
     /// Notes that a record became a dead letter. Its writer does not know it yet.
     pub(crate) fn is_dead_letter(&mut self, record: &RecordRef) {
         self.spent(record);
