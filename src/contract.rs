@@ -16,5 +16,5 @@
 
 pub use crate::{
     database::contract::run_database,
-    lease::contract::{LostAnswer, run},
+    lease::contract::{LostAnswer, run, run_long_mark},
 };

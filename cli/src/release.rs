@@ -68,6 +68,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     if leases.is_empty() {
         return Err(Ending::Refused("nobody holds such a lease, so there is nothing to free".to_owned()).into());
     }
+    edit::note_remembered_acks(leases.iter());
     if options.apply {
         if !options.force {
             edit::refuse_held(&consumer, &leases.iter().map(|lease| &lease.key.shard).collect::<BTreeSet<_>>()).await?;

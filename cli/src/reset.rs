@@ -56,10 +56,11 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     if access.kcl && !options.force {
         refuse_other_stream(&stream, &rows).await?;
     }
-    let mut changes = plan(&shards, rows, &to.place, description.clock.now())?;
+    let mut changes = plan(&shards, rows.clone(), &to.place, description.clock.now())?;
     if access.is_for_kcl() {
         changes = kcl::translate(&stream, changes).await?;
     }
+    edit::note_remembered_acks(rows.iter().filter(|row| changes.iter().any(|change| change.shard == row.key.shard)));
     if options.apply {
         if !options.force {
             edit::refuse_held(&consumer, &changes.iter().map(|change| &change.shard).collect::<BTreeSet<_>>()).await?;

@@ -331,12 +331,10 @@ impl DeliveredRecord {
             let is_in_doubt = settings.pause_on_outage || matches!(nack, Nack::Unavailable | Nack::TimedOut);
             return is_in_doubt.then_some(pause);
         }
-        let is_leftover = shard.is_leftover(*ticket);
-        // In order, a failing record blocks those that could close the breaker. So the breaker must not count leftovers
-        // back to back, nor a second time after a later rewind.
-        if is_leftover && place == RetryPlace::HolderInOrder && settings.pause_on_outage && nack != Nack::Unavailable {
-            shard.discard_acks(ticket.generation(), true, "an ordered sink needs them to tell poison from an outage");
-            return Some(pause);
+        let needs_evidence = settings.pause_on_outage || settings.retries.max_attempts.is_some();
+        let is_leftover = needs_evidence && shard.is_leftover(*ticket);
+        if is_leftover && shard.awaits_listed_records(ticket.generation()) {
+            context.sink.passing_over();
         }
         let is_last = !decided.is_retry();
         let mut attempt =
@@ -354,11 +352,12 @@ impl DeliveredRecord {
             RecordHolder::Part(split, _) => context.sink.failed(attempt, &mut lock(&split.verdicts).history, reason),
         };
         context.warn_if_sink_fails();
-        if is_leftover {
-            shard.leftover_failed(ticket.generation());
-        }
         match excuse? {
             Excuse::Outage(pause) => Some(pause),
+            Excuse::NeedsOtherRecords => {
+                shard.discard_acks(ticket.generation(), true, "no other records can show that the sink works");
+                Some(pause)
+            }
             Excuse::NoEvidence(pause) => {
                 context.warn_if_spared(&shard.id, &record.sequence_number, reason);
                 Some(pause)

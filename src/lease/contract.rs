@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::lease::LeaseStore;
+use crate::lease::{LeaseStore, QuietMark, Renewal};
 
 mod asks;
 mod deletes;
@@ -45,6 +45,30 @@ pub async fn run(store: Arc<dyn LeaseStore>) {
     views::leases_are_all_rows_however_many(&*store).await;
 
     lost_answer::a_write_can_be_retried_after_its_response_was_lost(&store).await;
+}
+
+/// Checks that a store keeps a mark of 3,400 bytes, which only
+/// [`remember_acks`](crate::KinesisStream::remember_acks) needs. It uses the table as [`run`] does.
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use kinesis_stream::{MemoryLeaseStore, contract};
+/// # futures::executor::block_on(async {
+/// contract::run_long_mark(Arc::new(MemoryLeaseStore::new())).await;
+/// # });
+/// ```
+///
+/// # Panics
+///
+/// Panics if the store refuses, truncates or drops the mark.
+pub async fn run_long_mark(store: Arc<dyn LeaseStore>) {
+    let row = row::TestRow::new(&*store, "a long mark");
+    let held = row.taken(row::ONE).await;
+    let mark = Some(QuietMark::from(&*format!("{:A<3400}", "acks/1 ")));
+    let renewal = Renewal::default().with_checkpoint(Some(row::after("5"))).with_quiet(mark);
+    _ = store.renew_with(&held, &renewal).await.expect("a store accepts a mark of 3,400 bytes");
+    _ = row.release(&held).await;
+    assert_eq!(row.lease().await.quiet, renewal.quiet, "a store keeps a mark of 3,400 bytes");
 }
 
 #[cfg(test)]
@@ -93,6 +117,12 @@ mod tests {
         fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
             self.0.delete(key, seen)
         }
+    }
+
+    #[tokio::test]
+    #[should_panic(expected = "keeps a mark of 3,400 bytes")]
+    async fn a_store_that_drops_a_long_mark_fails() {
+        run_long_mark(Arc::new(Forgetful::default())).await;
     }
 
     #[tokio::test]

@@ -15,6 +15,8 @@ mod held_parts;
 mod inner_reads;
 mod job_ends;
 mod last_items;
+mod leftovers;
+mod losses;
 mod matrix;
 mod outages;
 mod overtaken;

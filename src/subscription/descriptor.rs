@@ -732,18 +732,22 @@ impl KinesisStream {
     /// [`checkpoint_interval`](Self::checkpoint_interval). This is not exactly once. Settled records also repeat:
     ///
     /// - if they do not fit into the lease row: behind about 900 gaps of unsettled records, or 90 after a crash;
-    /// - behind the first record of an open [`AckSet`](crate::AckSet) or fold;
-    /// - after a seek, a reset, an expiry, a change of [`deaggregate`](Self::deaggregate), or an owner without this
-    ///   setting;
+    /// - behind the first record of an open [`AckSet`](crate::AckSet) or fold, and behind a record that is given up
+    ///   without a written dead letter;
+    /// - after a seek, a `reset` or `release` by the tool, an expiry, a change of [`deaggregate`](Self::deaggregate),
+    ///   or an owner without this setting;
     /// - under [`ack_on_drop`](Self::ack_on_drop), after a rewind, or if the subscription is dropped before its end;
     /// - if a [`stop_at`](Self::stop_at) lies among them, or if [`pause_on_outage`](Self::pause_on_outage) needs them
-    ///   to tell poison from an outage, as when all other records fail for minutes.
+    ///   to tell poison from an outage, as when a record of a quiet stream still fails after ten seconds.
+    ///
+    /// An unsettled record comes after newer records of its key, which do not come again. So it can overwrite a newer
+    /// value, unless the last owner kept the order of keys.
     ///
     /// Leave it off if you rely on one unsettled delivery to make the later ones come again: every ack is final, also
     /// that of a cancelled future under [`ack_on_drop`](Self::ack_on_drop). The setting has no effect under
     /// [`resume_from`](Self::resume_from) and the built-in sinks. A shard whose checkpoint stands still while acks go
     /// on costs as many writes as a busy one. A lease store of your own must keep a longer
-    /// [`QuietMark`](crate::QuietMark::as_str).
+    /// [`QuietMark`](crate::QuietMark::as_str), which `contract::run_long_mark` tests.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;

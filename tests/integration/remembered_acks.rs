@@ -1,7 +1,9 @@
 //! `remember_acks` on the built-in lease stores, with marks of the largest size (A17).
 
+use std::sync::Arc;
+
 use aws_sdk_dynamodb::types::AttributeValue;
-use kinesis_stream::{Delivery, KinesisPosition, KinesisStream, LeaseStore};
+use kinesis_stream::{Delivery, KinesisPosition, KinesisStream, LeaseStore, contract};
 use kinesis_stream_support::Emulator;
 
 use crate::{
@@ -30,6 +32,7 @@ pub(crate) async fn survive_a_restart(store: &(impl LeaseStore + Clone), inspect
     let mut second = reading(&kinesis, store, stream).await;
     assert!(records(&mut second, 1_400).await.iter().map(index).eq((0..2_800).step_by(2)));
     second.close().await;
+    contract::run_long_mark(Arc::new(store.clone())).await;
 }
 
 // A17

@@ -486,7 +486,8 @@ async fn a_record_that_only_an_error_carries_comes_again_unless_the_checkpoint_h
     }
     drop(gap);
     old.close().await;
-    assert_eq!(rest(&harness, remembering()).await, ["a3", "a100"]);
+    let again = rest(&harness, remembering()).await;
+    assert!(again[0] == "a3" && again.ends_with(&range("a", 100..300)), "{again:?}");
 }
 
 // A17, A10

@@ -32,7 +32,7 @@ pub(crate) struct FailedAttempt {
     pub(crate) symptom: Symptom,
     /// How many records failed: one, or all records of an `AckSet`.
     pub(crate) records: u64,
-    /// The good records around this one were passed over (A17), so failures in a row are to be expected.
+    /// The good records around this one were passed over (A17), so it does not count towards an outage.
     pub(crate) is_leftover: bool,
     /// When another part of the record last counted towards an outage.
     pub(crate) of_sibling: Option<FailureHistory>,
@@ -48,6 +48,8 @@ pub(crate) enum Excuse {
     Outage(Duration),
     /// The attempt was the last one, and nothing shows that the function works.
     NoEvidence(Duration),
+    /// Only the records that were passed over around this leftover can show that the function works (A17).
+    NeedsOtherRecords,
 }
 
 /// What is known of a function that has failed.
@@ -155,18 +157,22 @@ impl Breaker {
         history
             .get_or_insert(FailureHistory { function, first: tick, last: tick, is_explained: false, is_passed: false })
             .last = tick;
-        if is_leftover && !is_counted && symptom == Symptom::Panic {
-            streak.leftover_panics += records;
+        if is_leftover && !is_counted {
+            streak.grew_at = now;
         }
-        streak.add(symptom, if is_counted { 0 } else { records }, reason, now);
+        streak.add(symptom, if is_counted || is_leftover { 0 } else { records }, reason, now);
         streak.open_if_due(self.infers, tick, now);
         let mut until_probe = Duration::ZERO;
         if streak.is_open() {
             let probes = self.probes.get_or_insert_with(|| Probes::new(self.seed ^ tick.0, now));
             until_probe = probes.failed(symptom == Symptom::Declared, now);
         }
-        if !streak.is_in_doubt(self.infers) {
+        // Since leftovers do not count, any panic of one may be the tenth.
+        let is_in_doubt = streak.is_in_doubt(self.infers) || is_leftover && symptom == Symptom::Panic;
+        if !is_in_doubt {
             None
+        } else if is_leftover && streak.needs_other_records() {
+            Some(Excuse::NeedsOtherRecords)
         } else if streak.is_outage() {
             Some(Excuse::Outage(pause.max(until_probe).min(LONGEST_OUTAGE_PAUSE)))
         } else if is_last {
@@ -259,9 +265,11 @@ impl Breaker {
         self.streaks().any(Streak::is_long)
     }
 
-    /// See [`Streak::needs_other_records`].
-    pub(super) fn needs_other_records(&self) -> bool {
-        self.streaks().any(|streak| streak.needs_other_records(self.infers))
+    /// Notes that a shard is still on its way through remembered acks, behind which new records may follow (A17).
+    pub(super) fn passing_over(&mut self, now: Instant) {
+        for streak in self.functions.iter_mut().filter_map(|log| log.streak.as_mut()) {
+            streak.grew_at = now;
+        }
     }
 
     /// Whether a function panics for every record (A15).

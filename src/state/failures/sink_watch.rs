@@ -121,8 +121,8 @@ impl SinkWatch {
         lock(&self.breaker).fails_all()
     }
 
-    pub(crate) fn needs_other_records(&self) -> bool {
-        lock(&self.breaker).needs_other_records()
+    pub(crate) fn passing_over(&self) {
+        lock(&self.breaker).passing_over(Instant::now());
     }
 
     pub(crate) fn is_broken(&self) -> bool {

@@ -15,6 +15,9 @@ use crate::{
 /// How many different records fail in a row before the function or the process is to blame.
 pub(crate) const OUTAGE_RECORDS: u64 = 10;
 
+/// How long a leftover may fail while no other record is tried (A17). Probes with new records are closer together.
+const LEFTOVER_PATIENCE: Duration = Duration::from_secs(10);
+
 /// What a failure says about its cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Symptom {
@@ -33,16 +36,15 @@ pub(super) struct Streak {
     /// The first failure.
     pub(super) first: Tick,
     pub(super) since: Instant,
-    /// How many different records have failed, and when the last of them first did.
+    /// How many different records have failed, apart from leftovers (A17).
     records: u64,
-    grew_at: Instant,
+    /// When a record last failed for the first time, or remembered acks last kept new records from being tried.
+    pub(super) grew_at: Instant,
     /// For how long after `grew_at` a failure may be that of an outage, unless the circuit breaker is open.
     grace: Duration,
     /// How many of these have panicked, and when they became too many.
     panics: u64,
     broken_at: Option<Instant>,
-    /// How many of the `panics` are of leftovers (A17), which pause delivery but must not end the process.
-    pub(super) leftover_panics: u64,
     /// The last failure.
     failed_at: Instant,
     reason: Reason,
@@ -65,7 +67,6 @@ impl Streak {
             grace,
             panics: 0,
             broken_at: None,
-            leftover_panics: 0,
             failed_at: now,
             reason: Reason::Nacked,
             symptom: Symptom::Error,
@@ -88,7 +89,7 @@ impl Streak {
         if symptom == Symptom::Panic {
             self.panics += new_records;
         }
-        if self.panics >= OUTAGE_RECORDS + self.leftover_panics {
+        if self.panics >= OUTAGE_RECORDS {
             self.broken_at.get_or_insert(now);
         }
     }
@@ -127,16 +128,8 @@ impl Streak {
     }
 
     /// Whether it takes other records than those at hand to tell poison from an outage (A17).
-    pub(super) fn needs_other_records(&self, infers: bool) -> bool {
-        if self.symptom == Symptom::Declared || !self.is_in_doubt(infers) {
-            false
-        } else if self.is_open() {
-            // No probe finds a new record: the shards are quiet, ended or full, or all records wait for their keys.
-            self.failed_at - self.grew_at >= self.grace
-        } else {
-            // A queue gives up one record in each grace period, and would stall for good at the tenth.
-            infers && self.has_spared && self.failed_at - self.since >= 2 * self.grace
-        }
+    pub(super) fn needs_other_records(&self) -> bool {
+        self.symptom != Symptom::Declared && self.failed_at - self.grew_at >= self.grace.min(LEFTOVER_PATIENCE)
     }
 
     /// Whether the process is broken. The calls that ran at the tenth panic, and some probes, have had their time.
@@ -218,28 +211,21 @@ mod tests {
 
     // A17
     #[test]
-    fn other_records_are_needed_once_those_at_hand_have_failed_in_doubt_for_long() {
+    fn other_records_are_needed_once_none_was_tried_for_ten_seconds() {
         use Symptom::{Declared, Error, Panic};
         let start = Instant::now();
-        // `pause_on_outage`, the first failure and its records, a later one with its new records and its second.
-        for row @ (infers, (first, records), (last, new_records, second), is_needed) in [
-            (true, (Error, 10), (Error, 0, 119), false),
-            (true, (Error, 10), (Error, 0, 120), true),
-            (true, (Error, 10), (Error, 1, 999), false),
-            (true, (Error, 10), (Declared, 0, 999), false),
-            (true, (Declared, 1), (Error, 0, 120), true),
-            (true, (Error, 1), (Error, 1, 239), false),
-            (true, (Error, 1), (Error, 1, 240), true),
-            (false, (Error, 10), (Error, 0, 999), false),
-            (false, (Declared, 1), (Error, 0, 999), false),
-            (false, (Panic, 10), (Panic, 0, 120), true),
+        // The seconds of grace, and a failure with its new records and its second.
+        for row @ (grace, (symptom, new_records, second), is_needed) in [
+            (120, (Error, 0, 9), false),
+            (120, (Error, 0, 10), true),
+            (120, (Panic, 0, 10), true),
+            (120, (Error, 1, 999), false),
+            (120, (Declared, 0, 999), false),
+            (2, (Error, 0, 2), true),
         ] {
-            let mut streak = Streak::new(Tick(1), Duration::from_mins(2), start);
-            streak.add(first, records, &Reason::Nacked, start);
-            streak.open_if_due(infers, Tick(1), start);
-            streak.spare(Duration::ZERO, start);
-            streak.add(last, new_records, &Reason::Nacked, start + Duration::from_secs(second));
-            assert_eq!(streak.needs_other_records(infers), is_needed, "{row:?}");
+            let mut streak = Streak::new(Tick(1), Duration::from_secs(grace), start);
+            streak.add(symptom, new_records, &Reason::Nacked, start + Duration::from_secs(second));
+            assert_eq!(streak.needs_other_records(), is_needed, "{row:?}");
         }
     }
 

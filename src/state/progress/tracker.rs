@@ -537,8 +537,9 @@ impl Tracker {
         self.entries.iter().filter(is_open).any(|entry| entry.number.sequence_number() == number)
     }
 
-    pub(crate) fn has_given_up(&self) -> bool {
-        self.entries.iter().any(|entry| matches!(entry.state, RecordState::Open { is_given_up: true, .. }))
+    /// The offset of the first unsettled record that gets no more attempts.
+    pub(crate) fn first_given_up(&self) -> Option<u64> {
+        Some(self.entries.iter().find(|entry| matches!(entry.state, RecordState::Open { is_given_up: true, .. }))?.last)
     }
 
     /// Whether a record is held for its dead letter.

@@ -64,12 +64,10 @@ impl Shard {
         }
     }
 
-    /// Reads the shard again if it has nothing but failing records to probe with (B3). Only those that were passed over
-    /// can then tell poison from an outage.
-    pub(crate) fn leftover_failed(&self, generation: u64) {
-        if self.context.sink.needs_other_records() {
-            self.discard_acks(generation, true, "all other records fail, so only these can show that the sink works");
-        }
+    /// Whether the shard waits for Kinesis to send more of the records that the inherited mark lists.
+    pub(crate) fn awaits_listed_records(&self, generation: u64) -> bool {
+        let is_listed = self.next_ticket(generation).is_some_and(|next| self.is_leftover(next));
+        is_listed && !self.write(|inner| inner.tracker.has_undelivered())
     }
 
     /// Discards the inherited mark. The shard also `rewinds` if records were passed over that no anchor confirms.

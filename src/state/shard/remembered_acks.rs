@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::{
     lease::QuietMark,
     state::progress::{
-        ack_mark::{AckMark, Encoded, LAST_LIMIT, LastRecord, MarkBasis, Run, USUAL_LIMIT, encode},
+        ack_mark::{AckMark, Encoded, LAST_LIMIT, MarkBasis, Run, USUAL_LIMIT, encode},
         tracker::{Ticket, Tracker},
     },
 };
@@ -56,8 +56,12 @@ impl RememberedAcks {
         if let Some(frozen) = &self.frozen {
             return frozen.clone();
         }
-        let mut runs = with_gaps(tracker.runs(), &self.carried);
+        let mut runs = tracker.runs().collect::<Vec<_>>();
         runs.extend_from_slice(self.inherited.runs_from(tracker.end_before_sets()));
+        // The key of a record that is given up goes on. If that record comes again, the later ones must follow it.
+        let carried = self.carried.range(tracker.watermark().map_or(0, |mark| mark.upto)..).next();
+        let given_up = carried.copied().into_iter().chain(tracker.first_given_up()).min();
+        runs.retain(|run| given_up.is_none_or(|offset| run.end <= offset));
         runs
     }
 
@@ -87,45 +91,5 @@ impl RememberedAcks {
     /// How many settled records did not fit into the mark of the row.
     pub(super) fn cut(&self) -> u64 {
         self.stored.cut
-    }
-}
-
-/// These runs, with the records at the offsets `gaps` as unsettled ones.
-fn with_gaps<'a>(runs: impl Iterator<Item = Run<'a>>, gaps: &BTreeSet<u64>) -> Vec<Run<'a>> {
-    let mut split = Vec::new();
-    let mut start = 0;
-    for run in runs {
-        for &gap in gaps.range(start..run.end) {
-            if start < gap {
-                split.push(Run { end: gap, is_settled: run.is_settled, last: LastRecord::Unknown });
-            }
-            start = gap + 1;
-            split.push(Run { end: start, is_settled: false, last: LastRecord::Unknown });
-        }
-        if start < run.end {
-            split.push(run);
-        }
-        start = run.end;
-    }
-    split
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    // A17
-    #[test]
-    fn a_gap_splits_its_run_and_only_the_last_part_keeps_the_anchor() {
-        let run = |end, is_settled| Run { end, is_settled, last: LastRecord::Unknown };
-        let anchored = Run { last: LastRecord::Anchor(7), ..run(5, true) };
-        for (gaps, expected) in [
-            (&[5][..], vec![anchored]),
-            (&[0, 1], vec![run(1, false), run(2, false), anchored]),
-            (&[2], vec![run(2, true), run(3, false), anchored]),
-            (&[4], vec![run(4, true), run(5, false)]),
-        ] {
-            assert_eq!(with_gaps([anchored].into_iter(), &gaps.iter().copied().collect()), expected);
-        }
     }
 }

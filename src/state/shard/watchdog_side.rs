@@ -124,7 +124,7 @@ impl Shard {
 
     /// Whether a record was given up, and its dead letter or its error is still to come.
     pub(crate) fn has_given_up(&self) -> bool {
-        self.write(|inner| inner.tracker.has_given_up())
+        self.write(|inner| inner.tracker.first_given_up().is_some())
     }
 
     /// The first step of a check.
