@@ -36,7 +36,9 @@ pub(super) fn of_rows(error: &(dyn Error + 'static)) -> Failed {
     };
     let reason: Vec<_> = chain().map(text).filter(|text| text != "db error").collect();
     let fault = of_server.unwrap_or_else(|| DatabaseFault::of(chain().find_map(of_client).unwrap_or(Fault::Unknown)));
-    fault.unless_answered(error).fault.because(reason.join(": "))
+    // Here `SETUP` is no default for unknown errors, so no answer of the function overrides it.
+    let fault = if fault == DatabaseFault::SETUP { fault } else { fault.unless_answered(error) };
+    fault.fault.because(reason.join(": "))
 }
 
 /// Judges the error of a commit. Unless the server has refused it, it may have taken effect.

@@ -39,6 +39,9 @@ const FIRST_CREDIT: u32 = 256;
 /// For how many short polls a step remembers its long ones.
 const MOST_CREDIT: u32 = 100_000;
 
+/// For how many milliseconds the first polls of the new calls that queue together may compute.
+const ENTRANCE_MILLIS: u32 = 16;
+
 /// What the calls of one step share.
 #[derive(Debug)]
 pub(super) struct LongPolls {
@@ -46,8 +49,13 @@ pub(super) struct LongPolls {
     credit: AtomicU32,
     /// A permit for each worker. With more threads, each poll would only take longer.
     threads: Semaphore,
-    /// Only one new call at a time queues for a thread, so that the calls that have begun do not wait behind all.
+    /// Limits the new calls that queue for a thread, so that the calls that have begun do not wait behind all. Quick
+    /// ones enter together, or each would wait for a round of the long polls.
     entrance: Semaphore,
+    /// The permits that the next new call needs: the milliseconds of the last first poll.
+    fee: AtomicU32,
+    /// Only the first of the waiting calls reads the fee, which would be outdated at the turn of the others.
+    first_in_line: Semaphore,
     has_workers: bool,
     /// How long the polls have taken since the last yield on a runtime of one thread.
     busy_for: Mutex<Duration>,
@@ -57,10 +65,15 @@ impl LongPolls {
     pub(super) fn of_current_runtime() -> Arc<Self> {
         let runtime = Handle::current();
         let has_workers = runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
-        let threads = Semaphore::new(runtime.metrics().num_workers());
-        let entrance = Semaphore::new(1);
-        let busy_for = Mutex::default();
-        let polls = Arc::new(Self { credit: FIRST_CREDIT.into(), threads, entrance, has_workers, busy_for });
+        let polls = Arc::new(Self {
+            credit: FIRST_CREDIT.into(),
+            threads: Semaphore::new(runtime.metrics().num_workers()),
+            entrance: Semaphore::new(ENTRANCE_MILLIS as usize),
+            fee: ENTRANCE_MILLIS.into(),
+            first_in_line: Semaphore::new(1),
+            has_workers,
+            busy_for: Mutex::default(),
+        });
         if has_workers {
             let step = Arc::downgrade(&polls);
             // If the system refuses the thread, the calls still work.
@@ -74,13 +87,17 @@ impl LongPolls {
     where
         F: Future<Output: Send> + Send + Unpin,
     {
-        let mut entrance = if self.credit.load(Relaxed) > 0 { self.entrance.acquire().await.ok() } else { None };
+        let mut entrance = None;
+        if self.credit.load(Relaxed) > 0 {
+            let _first = self.first_in_line.acquire().await;
+            entrance = self.entrance.acquire_many(self.fee.load(Relaxed)).await.ok();
+        }
         loop {
             let thread = if self.credit.load(Relaxed) > 0 { self.wait_for_thread(queued).await } else { None };
-            drop(entrance.take());
+            let sets_fee = entrance.take().is_some();
             let polled = poll_fn(|cx| {
                 let _under_way = polls.token();
-                let mut poll = || self.timed(|| Pin::new(&mut call).poll(cx));
+                let mut poll = || self.timed(sets_fee, || Pin::new(&mut call).poll(cx));
                 if thread.is_none() || !self.has_workers {
                     return Poll::Ready(poll());
                 }
@@ -113,10 +130,13 @@ impl LongPolls {
         thread
     }
 
-    fn timed<R>(&self, poll: impl FnOnce() -> R) -> R {
+    fn timed<R>(&self, sets_fee: bool, poll: impl FnOnce() -> R) -> R {
         let began = Instant::now();
         let polled = poll();
         let took = began.elapsed();
+        if sets_fee {
+            self.fee.store(u32::try_from(took.as_millis()).unwrap_or(u32::MAX).clamp(1, ENTRANCE_MILLIS), Relaxed);
+        }
         if !self.has_workers {
             *lock(&self.busy_for) += took;
         }

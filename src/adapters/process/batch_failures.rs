@@ -193,13 +193,12 @@ impl BatchFailures {
 pub(super) struct CalledPart {
     pub(super) len: usize,
     pub(super) has_dead_letters: bool,
-    /// One of the records has failed before.
-    pub(super) is_retried: bool,
+    pub(super) halves_if_unavailable: bool,
 }
 
 /// What follows from the answer to a call (A8). `may_cut` says whether a half may begin at an index.
 pub(super) fn after_call(
-    CalledPart { len, has_dead_letters, is_retried }: CalledPart,
+    CalledPart { len, has_dead_letters, halves_if_unavailable }: CalledPart,
     answer: Result<CallAnswer, impl Display>,
     may_cut: impl Fn(usize) -> bool,
 ) -> AfterCall {
@@ -215,7 +214,7 @@ pub(super) fn after_call(
             AfterCall::Settle(vec![RecordEnd::Overloaded(reason, retry_after); len])
         }
         // A batch that is too large for the sink, or one of its records, can look like an outage for ever.
-        (Meaning::Nack(nack), Some(first)) if nack != Nack::Unavailable || is_retried => {
+        (Meaning::Nack(nack), Some(first)) if nack != Nack::Unavailable || halves_if_unavailable => {
             AfterCall::Halve(first, reason)
         }
         (Meaning::Nack(nack), _) => AfterCall::Settle(vec![RecordEnd::Failed(nack, reason); len]),
@@ -300,12 +299,13 @@ mod tests {
             );
             assert_eq!(then, settled(vec![RecordEnd::Failed(nack, Reason::because("rejected: poison"))]));
         }
-        for is_retried in [false, true] {
-            let then =
-                after_call(CalledPart { is_retried, ..part(2) }, Err(crate::HandlerError::unavailable("down")), |_| {
-                    true
-                });
-            assert_eq!(matches!(then, AfterCall::Halve(..)), is_retried);
+        for halves_if_unavailable in [false, true] {
+            let then = after_call(
+                CalledPart { halves_if_unavailable, ..part(2) },
+                Err(crate::HandlerError::unavailable("down")),
+                |_| true,
+            );
+            assert_eq!(matches!(then, AfterCall::Halve(..)), halves_if_unavailable);
         }
     }
 

@@ -81,6 +81,8 @@ impl BatchOverload {
                     self.size.refused(sent, *known);
                 } else if self.overload.is_some() {
                     self.size.refused_after_pause(sent, *known);
+                } else {
+                    self.size.refused_before_pause(sent, *known);
                 }
                 let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, FIRST_BATCH_PAUSE, now));
                 if retry_after.is_zero() && self.size.follows_at_once() {

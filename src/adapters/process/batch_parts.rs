@@ -277,12 +277,15 @@ impl<T> BatchParts<T> {
         if let Some(trials) = self.trials.as_mut().filter(|_| !self.called.is_trial) {
             trials.ask(if let Ok(CallAnswer::Settle(_, trial)) = &answer { *trial } else { None });
         }
+        // Behind `take`, nacked records do not come again, so the halves get a call first. In order, they stay here.
+        let is_first_failure = !self.is_halved && self.sink.is_none();
+        let is_retried = || deliveries.iter().any(Delivery::is_redelivery);
         let part = CalledPart {
             len: deliveries.len(),
             has_dead_letters: deliveries
                 .first()
                 .is_some_and(|first| first.handle().settings().retries.has_dead_letters()),
-            is_retried: answer.is_err() && deliveries.iter().any(Delivery::is_redelivery),
+            halves_if_unavailable: answer.is_err() && (is_first_failure || is_retried()),
         };
         let then = after_call(part, answer, may_cut);
         self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()

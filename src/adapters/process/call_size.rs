@@ -10,6 +10,9 @@
 //!
 //! **A sink that accepts part of a call has shown how much fits.** The next call has twice as many items, so that a
 //! large batch is not sent whole for every few items that get through.
+//!
+//! **Under `Retry-After`, each refused call costs a whole pause.** So once a fallback has got through, the pauses go to
+//! the size that fits. A larger *probe* gets one ever more seldom, in case the limit is on the number of calls.
 
 /// After so many large calls in a row that are refused whole, each further fallback is halved.
 const REFUSALS_BEFORE_HALVING: u32 = 3;
@@ -26,9 +29,18 @@ const SMALLEST_FITTED_CALL: usize = 16;
 /// The factor by which calls grow after a large one was accepted.
 const GROWTH: usize = 4;
 
-/// The largest call of which the sink of a step has accepted items. The next batch need not search for that size.
+/// The most accepted calls between two probes.
+const LONGEST_PROBE_INTERVAL: u32 = 16;
+
+/// What the sink of a step has accepted, so that the next batch need not search for that size.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct KnownFit(Option<usize>);
+pub(super) struct KnownFit {
+    /// The largest call of which the sink has accepted items.
+    items: Option<usize>,
+    /// The accepted calls between two probes. None until a fallback has got through, and zero while probes do.
+    probe_interval: Option<u32>,
+    calls_until_probe: u32,
+}
 
 /// What the answers to the calls for one batch have shown.
 #[derive(Clone, Copy, Debug)]
@@ -85,11 +97,19 @@ impl CallSize {
     /// Notes that the sink has `accepted` at least one of the `sent` items of a call.
     pub(super) fn accepted(&mut self, accepted: usize, sent: usize, known: &mut KnownFit) {
         self.refusals = 0;
-        known.0 = known.0.max(Some(sent));
+        let is_fallback = matches!(self.fallback, Fallback::Now { .. } | Fallback::Alone { .. });
+        known.calls_until_probe = known.calls_until_probe.saturating_sub(1);
+        if known.items < Some(sent) {
+            let probe_interval = (is_fallback || known.probe_interval.is_some()).then_some(0);
+            *known = KnownFit { items: Some(sent), probe_interval, calls_until_probe: 0 };
+        } else if is_fallback && known.calls_until_probe == 0 {
+            known.calls_until_probe = (2 * known.probe_interval.unwrap_or(0)).clamp(1, LONGEST_PROBE_INTERVAL);
+            known.probe_interval = Some(known.calls_until_probe);
+        }
         match self.fallback {
             Fallback::Now { .. } => self.large = 2 * sent,
             Fallback::Alone { items, .. } if self.has_accepted_alone => {
-                known.0 = Some(items);
+                known.items = Some(items);
                 self.large = 2 * sent;
             }
             // The pause may have helped, and a large call would have got through too.
@@ -117,11 +137,23 @@ impl CallSize {
         };
     }
 
-    /// Notes a refusal with `Retry-After`, which makes a fallback wait too. The success of such a fallback would not
-    /// show that the size was the cause. So the large call gets the first pause, and a size that has fitted is kept.
+    /// Notes the first refusal with `Retry-After`. The call had no pause, so its refusal shows nothing of its size.
+    pub(super) fn refused_before_pause(&mut self, sent: usize, known: KnownFit) {
+        let Some(fit) = known.items.filter(|fit| *fit < sent) else { return };
+        self.large = match known.probe_interval {
+            None => return,
+            Some(0) => GROWTH * fit,
+            Some(_) if known.calls_until_probe == 0 => fit + fit.div_ceil(4),
+            Some(_) => fit,
+        };
+        self.fallback = Fallback::AfterRefusal(fit);
+    }
+
+    /// Notes a later refusal with `Retry-After`, which makes a fallback wait too. The success of such a fallback would
+    /// not show that the size was the cause, so a size that has fitted is kept.
     pub(super) fn refused_after_pause(&mut self, sent: usize, known: KnownFit) {
         self.refused(sent, known);
-        if self.follows_at_once() && known.0 >= Some(sent) {
+        if self.follows_at_once() && known.items >= Some(sent) {
             self.refused(self.items(), known);
         }
     }
@@ -131,14 +163,14 @@ impl CallSize {
         let items = match self.fallback {
             Fallback::AfterRefusal(items) if halves => items.min(large).div_ceil(2),
             Fallback::AfterRefusal(items) => items,
-            _ if halves => large.div_ceil(2).min(known.0.unwrap_or(large)),
+            _ if halves => large.div_ceil(2).min(known.items.unwrap_or(large)),
             _ => large,
         };
         if items < large { Fallback::Now { items, large } } else { self.fallback }
     }
 
     fn after_fallback(self, usual: usize, large: usize, known: KnownFit) -> Fallback {
-        let fitting = known.0.unwrap_or(usual);
+        let fitting = known.items.unwrap_or(usual);
         if self.refusals.is_multiple_of(REFUSALS_FOR_EACH_SINGLE) {
             Fallback::Alone { items: 1, usual }
         } else if fitting < large && self.refusals >= REFUSALS_BEFORE_ALONE && self.refusals.is_multiple_of(2) {
@@ -168,7 +200,7 @@ mod tests {
         ];
         for (known, answers, expected) in table {
             let mut size = CallSize::NEW;
-            let mut known = KnownFit(known);
+            let mut known = KnownFit { items: known, ..KnownFit::default() };
             let mut sent = 100;
             for (answer, expected) in answers.chars().zip(expected) {
                 match answer {

@@ -141,7 +141,7 @@ async fn no_exit_acknowledges_a_waiting_item_under_ack_on_drop() {
                 // `select_all` drops a subscription at its end.
                 let mut merged = stream::select_all([items(subscription)]);
                 let records = if is_borrowed { merged.by_ref().boxed() } else { merged.boxed() };
-                let lookup = async |item: Item| if index(&item) == 14 { pending().await } else { Ok(item) };
+                let lookup = |item: Item| async move { if index(&item) == 14 { pending().await } else { Ok(item) } };
                 let chunks = records.map_ok(lookup).try_buffer_unordered(8).try_chunks_timeout(10, seconds(1));
                 let written = chunks.try_for_each_chunk(async |chunk| {
                     sleep(seconds(8)).await;

@@ -158,6 +158,32 @@ fn a_thousand_calls_need_few_threads() {
     assert!((0..3).any(|_| threads() < 20));
 }
 
+// B14
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quick_calls_do_not_each_wait_for_a_round_of_heavy_ones() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 204);
+    let records = harness.instance("i").subscribe(horizon()).await;
+    let quick = Arc::new(AtomicUsize::new(0));
+    let slices = Arc::new(AtomicUsize::new(0));
+    let computed = Arc::clone(&slices);
+    let call = async move |record: &Delivery| {
+        if ["a0", "a1", "a2", "a3"].contains(&name(record)) {
+            while quick.load(SeqCst) < 200 {
+                compute_for(50);
+                computed.fetch_add(1, SeqCst);
+                tokio::task::yield_now().await;
+            }
+        } else {
+            quick.fetch_add(1, SeqCst);
+        }
+        io::Result::Ok(())
+    };
+    records.take(204).handle(32, call).parallel().await.unwrap();
+    println!("{slices:?} slices");
+    assert!(slices.load(SeqCst) < 130);
+}
+
 // B14, L9
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_close_waits_for_a_call_that_computes_but_not_beyond_its_deadline() {

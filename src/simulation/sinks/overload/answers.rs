@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io, slice, sync::Mutex};
 
 use anyhow::anyhow;
-use futures::{FutureExt, future::BoxFuture};
+use futures::{FutureExt, StreamExt, future::BoxFuture};
 use tokio::time::Duration;
 
 use super::{Refuses, Service, TOO_MANY, backlog, one_attempt, readme};
@@ -132,6 +132,40 @@ async fn a_limit_of_requests_with_retry_after_is_not_spent_on_small_batches() {
             store(Step::Process, (shards, 6_000), &service).await;
             assert!(service.start.elapsed() < within);
         }
+    }
+}
+
+// B13, Z6
+#[tokio::test(start_paused = true)]
+async fn batches_that_exceed_a_limit_with_retry_after_run_at_over_half_of_it() {
+    let mut slow = Vec::new();
+    for (step, limit) in
+        [(Step::Process, 200), (Step::Database(Fault::Unknown), 200), (Step::Process, 120), (Step::InOrder, 60)]
+    {
+        for shards in [1, 4] {
+            let limited = Service::new(Limit::WholeCalls { per_second: limit, burst: limit });
+            let service = Service { retry_after: seconds(1), ..limited };
+            store(step, (shards, 100 * usize::try_from(limit).unwrap()), &service).await;
+            slow.extend(Some(service.start.elapsed()).filter(|time| *time > seconds(180)));
+        }
+    }
+    assert!(slow.is_empty(), "{slow:?}");
+}
+
+// A8, B2
+#[tokio::test(start_paused = true)]
+async fn one_unavailable_call_leaves_no_record_of_a_job_after_take() {
+    for failing in [0, 4, 9] {
+        let harness = backlog(1, 1_000);
+        let records = items(harness.instance("me").subscribe(horizon()).await).take(1_000);
+        let mut calls = 0..;
+        let process = records.batches(100).unwrap().process(4, |_| {
+            let is_down = calls.next() == Some(failing);
+            std::future::ready(if is_down { Err(HandlerError::unavailable("503")) } else { Ok(()) })
+        });
+        to_end(process).await.unwrap();
+        harness.until(60_000).await;
+        assert_eq!(harness.checkpoint("a").await, "after a999");
     }
 }
 

@@ -329,3 +329,16 @@ async fn an_error_of_the_server_keeps_its_meaning_inside_of_an_answer() {
     written.await.unwrap();
     assert_eq!((job.rows().await, lettered(&job)), (vec![0], vec![1]));
 }
+
+// X2
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_wrong_parameter_type_ends_the_write_although_the_function_calls_it_unavailable() {
+    let job = Job::new(1, 0..2).await;
+    let written = job.backfill(job.sink(), async |to, _| {
+        to.query_typed("SELECT $1", &[(&"text", Type::INT8)]).await.map_err(HandlerError::unavailable)?;
+        anyhow::Ok(())
+    });
+    let error = timeout(PATIENCE, Box::pin(written)).await.unwrap().unwrap_err();
+    assert!(matches!(error, KinesisError::Invalid { .. }), "{}", chain(&error));
+}
