@@ -178,7 +178,8 @@ impl DynamoDbLeaseStore {
     }
 
     /// Leases in this table, through this client. Set its timeout of one attempt to about 1 s: the library abandons a
-    /// call after a `renew_interval`, 3 s by default.
+    /// call after a `renew_interval`, 3 s by default. With adaptive retries and no retry partition, the store uses a
+    /// copy with a rate limiter of its own.
     ///
     /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials) take
     /// precedence over it.

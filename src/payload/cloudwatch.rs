@@ -12,6 +12,9 @@ use super::{compressed::decompress, error::PayloadError, json_text::all_values, 
 
 const FORMAT: &str = "CloudWatch Logs data";
 
+/// The most bytes of arrays and objects inside extracted fields. Parsed, they can take a hundred times their size.
+const NESTED_LIMIT: usize = 1 << 20;
+
 /// A log event with its origin. It serializes as one flat object with the field names of CloudWatch Logs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -79,11 +82,16 @@ struct Event {
 ///
 /// # Errors
 ///
-/// Returns the errors of [`decompress`], and [`PayloadError::Malformed`] if the content has another format.
+/// Returns the errors of [`decompress`], and [`PayloadError::Malformed`] if the content has another format, or if
+/// the values of its `extractedFields` hold over 1 MiB of arrays and objects in all. CloudWatch Logs sends strings.
 pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogEvent>, PayloadError> {
     let mut text = decompress(payload)?;
     if Codec::of(&text).is_some() {
         text = decompress(&text)?;
+    }
+    if text.len() > NESTED_LIMIT && nested_bytes(&text) > NESTED_LIMIT {
+        let cause = "the fields of its events nest over 1 MiB of arrays and objects (use `payload::json_lines`)";
+        return Err(PayloadError::malformed(FORMAT, cause));
     }
     let messages: Vec<Message> = all_values(&text).map_err(|cause| PayloadError::malformed(FORMAT, cause))?;
     if messages.is_empty() {
@@ -94,6 +102,25 @@ pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogE
         events.push(event?);
     }
     Ok(events)
+}
+
+/// How many bytes lie deeper than the four levels of a message, its events, one event, and its extracted fields.
+fn nested_bytes(json: &[u8]) -> usize {
+    let mut depth = 0_usize;
+    let mut is_in_string = false;
+    let mut nested = 0;
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_in_string = !is_in_string,
+            b'[' | b'{' if !is_in_string => depth += 1,
+            b']' | b'}' if !is_in_string => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        nested += usize::from(depth > 4);
+    }
+    nested
 }
 
 fn events_of(message: Message) -> impl Iterator<Item = Result<LogEvent, PayloadError>> {

@@ -226,6 +226,23 @@ async fn log_records_become_events_and_a_bad_one_a_dead_letter() {
     assert_refused(payload::cloudwatch_logs("{}"), "as CloudWatch Logs data: missing field `messageType`");
 }
 
+#[test]
+fn nested_extracted_fields_are_limited_in_the_whole_payload() {
+    let decode = |messages: usize, events: usize, field: &str| {
+        let event = format!(r#"{{"id":"1","timestamp":1,"message":"\"[[\\","extractedFields":{{"a":{field}}}}}"#);
+        let events = vec![event; events].join(",");
+        let origin = r#""messageType":"DATA_MESSAGE","owner":"1","logGroup":"/shop","logStream":"web""#;
+        let payload = format!(r#"{{{origin},"logEvents":[{events}]}}"#).repeat(messages);
+        payload::cloudwatch_logs(&payload).map(|events| events.len())
+    };
+    let objects = |count: usize| format!("[{}]", vec![r#"{"":0}"#; count].join(","));
+    assert_eq!(decode(1, 1, &objects(140_000)), Ok(1));
+    assert_eq!(decode(1, 2_000, &json!(objects(100)).to_string()), Ok(2_000));
+    for (messages, events, count) in [(1, 1, 160_000), (1, 1_600, 100), (1_600, 1, 100)] {
+        assert_refused(decode(messages, events, &objects(count)), "over 1 MiB");
+    }
+}
+
 fn removal(time: u64, unit: Option<&str>, user: &Value) -> String {
     let mut change = json!({
         "awsRegion": "eu-west-1", "eventID": "e1", "eventName": "REMOVE", "userIdentity": user, "tableName": "orders",

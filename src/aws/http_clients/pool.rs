@@ -47,6 +47,7 @@ use super::{
     call::{CallKind, WatchedCall},
     member::{Member, Place, SilenceCheck},
     patience::Patience,
+    upload::in_pieces,
 };
 use crate::util::mutex::lock;
 
@@ -131,8 +132,11 @@ struct PoolConnector {
 }
 
 impl HttpConnector for PoolConnector {
-    fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
+    fn call(&self, mut request: HttpRequest) -> HttpConnectorFuture {
         let is_upload = request.body().content_length() >= Some(LEAST_UPLOAD);
+        if is_upload && request.headers().contains_key("content-length") {
+            *request.body_mut() = in_pieces(request.take_body());
+        }
         let place = self.choose(origin(request.uri()), |member| member.enter(is_upload));
         let repeat = if CallKind::of(&request) == CallKind::Read { request.try_clone() } else { None };
         let call = self.call_from(place, request);

@@ -6,9 +6,15 @@ use std::{
     time::Duration,
 };
 
-use aws_config::{Region, SdkConfig, retry::RetryConfig};
+use aws_config::{
+    Region, SdkConfig,
+    retry::{RetryConfig, RetryMode},
+};
 use aws_credential_types::provider::SharedCredentialsProvider;
-use aws_sdk_dynamodb::{Client, config::Builder};
+use aws_sdk_dynamodb::{
+    Client,
+    config::{Builder, retry::RetryPartition},
+};
 use futures::{
     FutureExt,
     future::{BoxFuture, Shared},
@@ -86,6 +92,7 @@ impl ClientSource {
 
     /// This client.
     pub(super) fn given(client: Client) -> Self {
+        let client = with_own_rate_limiter(client);
         Self::Given { given: client.clone(), access: Access::default(), client: Ok(client) }
     }
 
@@ -170,7 +177,7 @@ impl Connected {
         if let Some(pool) = pool {
             config = config.http_client(pool);
         }
-        Self { client: Client::from_conf(config.build()), credentials, endpoint }
+        Self { client: with_own_rate_limiter(Client::from_conf(config.build())), credentials, endpoint }
     }
 
     /// The client, once there are credentials.
@@ -201,6 +208,16 @@ impl StandardChain {
         }
         loaded
     }
+}
+
+/// With adaptive retries, the clients of a region share a rate limiter, so any throttled table would delay renewals.
+fn with_own_rate_limiter(client: Client) -> Client {
+    let config = client.config();
+    if config.retry_config().map(RetryConfig::mode) != Some(RetryMode::Adaptive) || config.retry_partition().is_some() {
+        return client;
+    }
+    let partition = RetryPartition::new(format!("kinesis-stream-leases-{:?}", config.region()));
+    Client::from_conf(config.to_builder().retry_partition(partition).build())
 }
 
 /// A client like this one, with these settings.
@@ -265,6 +282,28 @@ mod tests {
 
     fn store(takes: Duration) -> DynamoDbLeaseStore {
         DynamoDbLeaseStore::from_config("leases", slow_config(takes)).unwrap()
+    }
+
+    // E3
+    #[tokio::test(start_paused = true)]
+    async fn a_throttled_table_of_the_handler_does_not_delay_the_leases() {
+        // The SDK has one rate limiter for each region in a process, and no other test uses this one.
+        let adaptive = |canned: Canned| {
+            let retries = RetryConfig::adaptive().with_max_attempts(1);
+            canned.config().region(Region::from_static("ap-south-2")).retry_config(retries).build()
+        };
+        let throttle = (400, r#"{"__type":"ProvisionedThroughputExceededException"}"#);
+        Client::new(&adaptive(Canned::new([throttle]))).scan().table_name("orders").send().await.unwrap_err();
+
+        let config = adaptive(Canned::new([(200, r#"{"Items":[],"Count":0,"ScannedCount":0}"#); 10]));
+        let given = DynamoDbLeaseStore::from_client("leases", Client::new(&config));
+        for store in [DynamoDbLeaseStore::from_config("leases", config), given].map(Result::unwrap) {
+            let start = Instant::now();
+            for _ in 0..5 {
+                store.leases("default", "orders").await.unwrap();
+                assert_eq!(start.elapsed(), Duration::ZERO);
+            }
+        }
     }
 
     // X2

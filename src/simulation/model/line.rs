@@ -1,8 +1,10 @@
 //! An uplink whose bandwidth the requests share equally.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use tokio::time::{Duration, Instant, sleep};
+
+use crate::FailureKind;
 
 /// The default of `call_timeout`.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -14,11 +16,21 @@ const TICK_MILLIS: usize = 20;
 pub(crate) struct Line {
     bytes_per_tick: AtomicUsize,
     requests: AtomicUsize,
+    has_gateway: AtomicBool,
 }
 
 impl Line {
     pub(crate) fn set_kbit_per_second(&self, kbit: usize) {
         self.bytes_per_tick.store(kbit * TICK_MILLIS / 8, Relaxed);
+    }
+
+    pub(super) fn add_gateway(&self) {
+        self.has_gateway.store(true, Relaxed);
+    }
+
+    /// How a request fails that has not arrived in time.
+    pub(super) fn timeout_kind(&self) -> FailureKind {
+        if self.has_gateway.load(Relaxed) { FailureKind::Unavailable } else { FailureKind::Unreachable }
     }
 
     /// Sends a request. Returns whether it has arrived before its timeout.

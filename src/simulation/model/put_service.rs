@@ -116,6 +116,11 @@ impl PutService {
         lock(&self.state).line.get_or_insert_default().set_kbit_per_second(kbit_per_second);
     }
 
+    /// From now on, a gateway answers the uploads that take too long for the line with 504.
+    pub(crate) fn add_gateway(&self) {
+        lock(&self.state).line.get_or_insert_default().add_gateway();
+    }
+
     /// From now on, the stream can be described.
     pub(crate) fn describe_as(&self, ignores_keys: bool) {
         lock(&self.state).ignores_keys = Some(ignores_keys);
@@ -176,7 +181,7 @@ impl PutService {
         if let Some(line) = line
             && !line.carry(entries.iter().map(|entry| entry.data.len()).sum()).await
         {
-            return Err(failure(FailureKind::Unreachable));
+            return Err(failure(line.timeout_kind()));
         }
         sleep(self.round_trip).await;
         let fails = match &outcome {

@@ -85,3 +85,13 @@ async fn slow_responses_after_a_timeout_keep_half_the_rate_of_small_records() {
         assert!(service.millis() < seconds(35 + 11 * round_trip).as_millis(), "{} ms", service.millis());
     }
 }
+
+// P4
+#[tokio::test(start_paused = true)]
+async fn a_slow_line_stores_a_backlog_behind_a_gateway_that_times_out_first() {
+    let service = PutService::kind();
+    service.limit_line(1_000);
+    service.add_gateway();
+    forward(&service, to(), 4_000, 10_000).await.unwrap();
+    assert_eq!(service.stored().len(), 4_000);
+}
