@@ -17,7 +17,6 @@ use crate::{
     consumer::Consumer,
     ending::Ending,
     holders::{Holder, Holders},
-    output,
 };
 
 /// How many rows are written at the same time.
@@ -76,13 +75,6 @@ pub(crate) async fn refuse_held(consumer: &Consumer, shards: &BTreeSet<&ShardId>
             return Ok(());
         }
         sleep(LOOK_EVERY).await;
-    }
-}
-
-/// Warns if any of the rows to edit lists acks. Such a list counts only for the next owner, which is this program.
-pub(crate) fn note_remembered_acks<'a>(rows: impl Iterator<Item = &'a Lease>) {
-    if rows.filter_map(|row| row.quiet.as_ref()).any(|mark| mark.as_str().starts_with("acks/")) {
-        output::note("Applying this discards the remembered acks: all records after the checkpoints come again.");
     }
 }
 

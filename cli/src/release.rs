@@ -68,7 +68,6 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     if leases.is_empty() {
         return Err(Ending::Refused("nobody holds such a lease, so there is nothing to free".to_owned()).into());
     }
-    edit::note_remembered_acks(leases.iter());
     if options.apply {
         if !options.force {
             edit::refuse_held(&consumer, &leases.iter().map(|lease| &lease.key.shard).collect::<BTreeSet<_>>()).await?;
@@ -104,6 +103,7 @@ fn print(leases: &[Lease], applied: bool, json: bool) -> Result<()> {
         table.add_row([output::text(lease.key.shard.as_str()), output::text(owner)]);
     }
     output::print(table)?;
+    output::note("With remember_acks(), this discards the remembered acks, so those records come again.");
     let count = leases.len();
     Ok(output::line(&if applied {
         format!("{count} leases are free. Any instance takes them within seconds.")

@@ -56,11 +56,10 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     if access.kcl && !options.force {
         refuse_other_stream(&stream, &rows).await?;
     }
-    let mut changes = plan(&shards, rows.clone(), &to.place, description.clock.now())?;
+    let mut changes = plan(&shards, rows, &to.place, description.clock.now())?;
     if access.is_for_kcl() {
         changes = kcl::translate(&stream, changes).await?;
     }
-    edit::note_remembered_acks(rows.iter().filter(|row| changes.iter().any(|change| change.shard == row.key.shard)));
     if options.apply {
         if !options.force {
             edit::refuse_held(&consumer, &changes.iter().map(|change| &change.shard).collect::<BTreeSet<_>>()).await?;
@@ -120,6 +119,7 @@ fn print(changes: &[Change], record: Option<&Found>, applied: bool, json: bool) 
         let [time, key] = [arrived_at, partition_key].map(|text| output::or_nothing(text.as_deref()));
         output::line(&format!("The record arrived at {time} and has the partition key {key}."))?;
     }
+    output::note("With remember_acks(), this discards the remembered acks, so those records come again.");
     let count = changes.len();
     output::line(&if applied {
         format!("{count} checkpoints were changed. A consumer that runs continues there within seconds.")

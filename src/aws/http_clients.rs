@@ -14,7 +14,6 @@ mod call;
 mod member;
 mod patience;
 pub(crate) mod pool;
-mod upload;
 
 /// How long calls may have no response before their connection is checked.
 pub(crate) const CALL_SILENCE: Duration = Duration::from_secs(3);

@@ -157,8 +157,8 @@ pub(crate) struct Planner {
     sharing: Sharing,
     rest: Rest,
     newer_stream: NewerStream,
-    /// The `StreamRecreated` of a start, until a pass can replace a row of the old stream.
-    recreation: Option<KinesisError>,
+    /// The report of `StreamRecreated` at a start, until a pass can replace a row of the old stream.
+    recreation: Option<Action>,
     resets: Resets,
     listings: ListingSchedule,
     requested_passes: RequestedPasses,
@@ -420,11 +420,8 @@ impl Planner {
         if self.known.stream.open(&self.known.table, listed_at) {
             let error = KinesisError::StreamRecreated { stream };
             tracing::error!(error = %Chain(&error), "ignoring the checkpoints of the old stream; {}", namesake::ADVICE);
-            if self.stage == Stage::Running {
-                self.actions.push_back(Action::Report(None, error));
-            } else {
-                self.recreation = Some(error);
-            }
+            self.recreation = Some(Action::Report(None, error));
+            self.actions.extend(self.recreation.take_if(|_| self.stage == Stage::Running));
         }
         if !was_open && self.known.stream.is_open() {
             self.known.table.log_leases_of_others();
@@ -536,7 +533,7 @@ impl Planner {
         }
         if self.recreation.is_some() && !removed::all_old_rows_wait(scene, &self.verdicts(local).unwrap_or_default()) {
             self.actions.push_back(Action::Delete(removed::stale_rows(scene)));
-            self.actions.extend(self.recreation.take().map(|error| Action::Report(None, error)));
+            self.actions.extend(self.recreation.take());
         }
         if self.known.settings.stop_at.is_some() {
             let is_waiting = self.has_asked || self.listings.is_in_flight() || self.misses_children(local, now);

@@ -67,7 +67,6 @@ pub async fn run_long_mark(store: Arc<dyn LeaseStore>) {
     let mark = Some(QuietMark::from(&*format!("{:A<3400}", "acks/1 ")));
     let renewal = Renewal::default().with_checkpoint(Some(row::after("5"))).with_quiet(mark);
     _ = store.renew_with(&held, &renewal).await.expect("a store accepts a mark of 3,400 bytes");
-    _ = row.release(&held).await;
     assert_eq!(row.lease().await.quiet, renewal.quiet, "a store keeps a mark of 3,400 bytes");
 }
 

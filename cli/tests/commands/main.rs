@@ -555,14 +555,9 @@ async fn release_frees_the_leases_of_a_dead_instance() {
 async fn release_and_reset_say_that_they_discard_remembered_acks() {
     let site = Site::new(2).await;
     let leases = DynamoDbLeaseStore::new(TABLE).unwrap().endpoint(site.dynamodb.endpoint()).test_credentials();
-    for (shard, mark) in [("shardId-000000000000", "acks/1 1"), ("shardId-000000000001", "none")] {
-        let key = LeaseKey::new("billing", STREAM, shard);
-        leases.take(&Take::new(key.clone(), "dead")).await.unwrap();
-        let renewal = kinesis_stream::Renewal::default().with_quiet(Some(mark.into()));
-        leases.renew_with(&Held::new(key, "dead", 1), &renewal).await.unwrap();
-    }
-    for (command, notes) in [("release 1", 0), ("reset --to horizon", 1), ("release 0,1 --apply --force --json", 1)] {
-        assert_eq!(site.run(command).await.err.matches("remembered acks").count(), notes, "{command}");
+    leases.take(&Take::new(LeaseKey::new("billing", STREAM, "shardId-000000000000"), "dead")).await.unwrap();
+    for command in ["release 0", "reset --to horizon", "release 0 --apply --force"] {
+        assert!(site.run(command).await.err.contains("discards the remembered acks"), "{command}");
     }
 }
 

@@ -55,7 +55,7 @@ pub(super) struct LongPolls {
     /// The permits that the next new call needs: the milliseconds of the last first poll.
     fee: AtomicU32,
     /// Only the first of the waiting calls reads the fee, which would be outdated at the turn of the others.
-    first_in_line: Semaphore,
+    line: Semaphore,
     has_workers: bool,
     /// How long the polls have taken since the last yield on a runtime of one thread.
     busy_for: Mutex<Duration>,
@@ -65,15 +65,12 @@ impl LongPolls {
     pub(super) fn of_current_runtime() -> Arc<Self> {
         let runtime = Handle::current();
         let has_workers = runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
-        let polls = Arc::new(Self {
-            credit: FIRST_CREDIT.into(),
-            threads: Semaphore::new(runtime.metrics().num_workers()),
-            entrance: Semaphore::new(ENTRANCE_MILLIS as usize),
-            fee: ENTRANCE_MILLIS.into(),
-            first_in_line: Semaphore::new(1),
-            has_workers,
-            busy_for: Mutex::default(),
-        });
+        let threads = Semaphore::new(runtime.metrics().num_workers());
+        let entrance = Semaphore::new(ENTRANCE_MILLIS as usize);
+        let fee = ENTRANCE_MILLIS.into();
+        let line = Semaphore::new(1);
+        let busy_for = Mutex::default();
+        let polls = Arc::new(Self { credit: FIRST_CREDIT.into(), threads, entrance, fee, line, has_workers, busy_for });
         if has_workers {
             let step = Arc::downgrade(&polls);
             // If the system refuses the thread, the calls still work.
@@ -89,7 +86,7 @@ impl LongPolls {
     {
         let mut entrance = None;
         if self.credit.load(Relaxed) > 0 {
-            let _first = self.first_in_line.acquire().await;
+            let _first = self.line.acquire().await;
             entrance = self.entrance.acquire_many(self.fee.load(Relaxed)).await.ok();
         }
         loop {

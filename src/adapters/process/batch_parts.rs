@@ -278,14 +278,13 @@ impl<T> BatchParts<T> {
             trials.ask(if let Ok(CallAnswer::Settle(_, trial)) = &answer { *trial } else { None });
         }
         // Behind `take`, nacked records do not come again, so the halves get a call first. In order, they stay here.
-        let is_first_failure = !self.is_halved && self.sink.is_none();
-        let is_retried = || deliveries.iter().any(Delivery::is_redelivery);
+        let is_first = !self.is_halved && self.sink.is_none();
         let part = CalledPart {
             len: deliveries.len(),
             has_dead_letters: deliveries
                 .first()
                 .is_some_and(|first| first.handle().settings().retries.has_dead_letters()),
-            halves_if_unavailable: answer.is_err() && (is_first_failure || is_retried()),
+            halves_if_unavailable: answer.is_err() && (is_first || deliveries.iter().any(Delivery::is_redelivery)),
         };
         let then = after_call(part, answer, may_cut);
         self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()

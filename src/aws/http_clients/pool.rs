@@ -44,10 +44,9 @@ use tokio::{
 };
 
 use super::{
-    call::{CallKind, WatchedCall},
+    call::{CallKind, WatchedCall, in_pieces},
     member::{Member, Place, SilenceCheck},
     patience::Patience,
-    upload::in_pieces,
 };
 use crate::util::mutex::lock;
 

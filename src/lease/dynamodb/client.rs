@@ -6,15 +6,11 @@ use std::{
     time::Duration,
 };
 
-use aws_config::{
-    Region, SdkConfig,
-    retry::{RetryConfig, RetryMode},
-};
+use aws_config::{Region, SdkConfig, retry::RetryConfig};
 use aws_credential_types::provider::SharedCredentialsProvider;
-use aws_sdk_dynamodb::{
-    Client,
-    config::{Builder, retry::RetryPartition},
-};
+use aws_sdk_dynamodb::{Client, config::Builder};
+use aws_smithy_runtime::client::retries::RetryPartition;
+use aws_smithy_types::retry::RetryMode;
 use futures::{
     FutureExt,
     future::{BoxFuture, Shared},
@@ -213,11 +209,9 @@ impl StandardChain {
 /// With adaptive retries, the clients of a region share a rate limiter, so any throttled table would delay renewals.
 fn with_own_rate_limiter(client: Client) -> Client {
     let config = client.config();
-    if config.retry_config().map(RetryConfig::mode) != Some(RetryMode::Adaptive) || config.retry_partition().is_some() {
-        return client;
-    }
-    let partition = RetryPartition::new(format!("kinesis-stream-leases-{:?}", config.region()));
-    Client::from_conf(config.to_builder().retry_partition(partition).build())
+    let is_adaptive = config.retry_config().map(RetryConfig::mode) == Some(RetryMode::Adaptive);
+    let own = config.to_builder().retry_partition(RetryPartition::custom("kinesis-stream-leases").build());
+    if is_adaptive && config.retry_partition().is_none() { Client::from_conf(own.build()) } else { client }
 }
 
 /// A client like this one, with these settings.

@@ -267,9 +267,7 @@ impl Breaker {
 
     /// Notes that a shard is still on its way through remembered acks, behind which new records may follow (A17).
     pub(super) fn passing_over(&mut self, now: Instant) {
-        for streak in self.functions.iter_mut().filter_map(|log| log.streak.as_mut()) {
-            streak.grew_at = now;
-        }
+        self.functions.iter_mut().filter_map(|log| log.streak.as_mut()).for_each(|streak| streak.grew_at = now);
     }
 
     /// Whether a function panics for every record (A15).
