@@ -157,7 +157,8 @@ pub(crate) struct Planner {
     sharing: Sharing,
     rest: Rest,
     newer_stream: NewerStream,
-    /// The report of `StreamRecreated` at a start, until a pass can replace a row of the old stream.
+    /// The report of `StreamRecreated` at a start, while leases of the old stream have yet to expire. A program that
+    /// exits at the error would never see them do so. No shard opens meanwhile.
     recreation: Option<Action>,
     resets: Resets,
     listings: ListingSchedule,
@@ -426,7 +427,7 @@ impl Planner {
         if !was_open && self.known.stream.is_open() {
             self.known.table.log_leases_of_others();
         }
-        self.actions.extend(removed::end(self.known.scene(local)));
+        self.actions.push_back(removed::end(self.known.scene(local)));
         for shard in mem::take(&mut self.known.stream.removed) {
             match removed::leave(self.known.scene(local), &shard) {
                 Some(actions) => self.actions.extend(actions),
@@ -453,7 +454,9 @@ impl Planner {
         let (due, mut succeeded) = (self.resets.due(scene, now), BTreeSet::new());
         if let Some(verdicts) = self.verdicts(local) {
             takes.add_resets(scene, &verdicts, due);
-            takes.add_ready(scene, &verdicts, &self.resets);
+            if self.recreation.is_none() || !removed::awaits_old_owner(scene) {
+                takes.add_ready(scene, &verdicts, &self.resets);
+            }
             let is_ready = |shard: &ShardId| matches!(verdicts.get(shard), Some(ShardVerdict::Ready(_)));
             let ready = self.known.stream.shards.takeable().filter(|shard| is_ready(&shard.id));
             seen.extend(ready.map(|shard| (shard.clone(), self.known.table.row(&shard.id).cloned())));
@@ -531,9 +534,8 @@ impl Planner {
             self.actions.push_back(Action::Idle(Work::WriteLeases));
             self.actions.extend(local.pause.is_none().then_some(Action::Idle(Work::ReadShards)));
         }
-        if self.recreation.is_some() && !removed::all_old_rows_wait(scene, &self.verdicts(local).unwrap_or_default()) {
-            self.actions.push_back(Action::Delete(removed::stale_rows(scene)));
-            self.actions.extend(self.recreation.take());
+        if let Some(report) = self.recreation.take_if(|_| !removed::awaits_old_owner(scene)) {
+            self.actions.extend([Action::Delete(removed::stale_rows(scene)), report]);
         }
         if self.known.settings.stop_at.is_some() {
             let is_waiting = self.has_asked || self.listings.is_in_flight() || self.misses_children(local, now);

@@ -188,7 +188,7 @@ impl DynamoDbLeaseStore {
     ///
     /// [`KinesisError::Invalid`]: the table's name, as for [`new`](Self::new).
     pub fn from_client(table: impl Into<Arc<str>>, client: Client) -> Result<Self, KinesisError> {
-        Self::with(table.into(), ClientSource::given(client))
+        Self::with(table.into(), ClientSource::given(client::with_own_rate_limiter(client)))
     }
 
     fn with(table: Arc<str>, source: ClientSource) -> Result<Self, KinesisError> {

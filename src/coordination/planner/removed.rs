@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{io::Action, scene::Scene, stream::Verdicts};
+use super::{io::Action, scene::Scene};
 use crate::{
-    coordination::{lineage::ShardVerdict, shard_list::RemovedShard},
+    coordination::shard_list::RemovedShard,
     error::{KinesisError, chain::Chain},
     lease::Lease,
     types::id::ShardId,
@@ -37,24 +37,21 @@ pub(super) fn leave(scene: Scene<'_>, removed: &RemovedShard) -> Option<Vec<Acti
 
 /// Ends the unread rows of the shards that were gone before this instance began, so that no later start reports them.
 /// This goes before their errors, at which the program may exit.
-pub(super) fn end(Scene { stream, table, .. }: Scene<'_>) -> Option<Action> {
+pub(super) fn end(Scene { stream, table, .. }: Scene<'_>) -> Action {
     let rows = stream.removed.iter().filter(|gone| gone.was_inferred).filter_map(|gone| table.row(&gone.shard));
     let free = rows.filter(|row| !table.is_anothers(row) || table.is_expired(&row.key.shard));
-    let unread: Vec<_> = free.filter(|row| row.is_of_stream(stream.created) && !row.is_ended()).cloned().collect();
-    (!unread.is_empty()).then_some(Action::End(unread))
+    Action::End(free.filter(|row| row.is_of_stream(stream.created) && !row.is_ended()).cloned().collect())
 }
 
-/// Whether an older stream has rows, and each has to wait for a parent, or for the lease of an owner that may be dead.
-/// A program that exits at `StreamRecreated` would then get no further at any start.
-pub(super) fn all_old_rows_wait(Scene { stream, table, .. }: Scene<'_>, verdicts: &Verdicts) -> bool {
-    let awaits_owner = |shard| !table.holder(shard).is_free() && !table.is_elsewhere(shard);
-    let waits = |shard| awaits_owner(shard) || matches!(verdicts.get(shard), Some(ShardVerdict::Waits(_)));
-    let mut old = table.rows().filter(|row| !row.is_of_stream(stream.created)).peekable();
-    old.peek().is_some() && old.all(|row| waits(&row.key.shard))
+/// Whether a row of an older stream has an owner that may be dead, and whose lease has yet to expire.
+pub(super) fn awaits_old_owner(Scene { stream, table, .. }: Scene<'_>) -> bool {
+    let mut old = table.rows().filter(|row| !row.is_of_stream(stream.created)).map(|row| &row.key.shard);
+    old.any(|shard| !table.holder(shard).is_free() && !table.is_elsewhere(shard))
 }
 
 /// The rows of ended shards that were removed from the stream, once every child has a checkpoint, and the rows of an
-/// older stream whose shards this stream does not have.
+/// older stream whose shards this stream does not have. Its other rows follow once all root shards have begun: a child
+/// may wait long for its take, and each start until then would report the recreation.
 ///
 /// While a row is unreadable there are none: its shard may be the child that still depends on another row.
 pub(super) fn stale_rows(Scene { stream, table, .. }: Scene<'_>) -> Vec<Lease> {
@@ -67,12 +64,14 @@ pub(super) fn stale_rows(Scene { stream, table, .. }: Scene<'_>) -> Vec<Lease> {
     let needed: BTreeSet<&ShardId> = unread.flat_map(|(_, parents)| parents).collect();
     // A parent that nobody knows may descend from any row. Without that row, its children would open at `latest`.
     let is_lineage_known = needed.iter().all(|parent| stream.shards.has(parent) || table.row(parent).is_some());
+    let mut roots = stream.shards.shards().filter(|root| !root.parents.iter().any(|parent| stream.shards.has(parent)));
+    let has_begun = roots.all(|root| stream.checkpoint(table, &root.id).is_some());
     let is_stale = |row: &&Lease| {
         let shard = &row.key.shard;
         if row.is_of_stream(stream.created) {
             row.is_ended() && stream.shards.is_removed(shard) && !needed.contains(shard) && is_lineage_known
         } else {
-            stream.is_open() && !stream.shards.has(shard) && table.holder(shard).is_free()
+            stream.is_open() && (has_begun || !stream.shards.has(shard)) && table.holder(shard).is_free()
         }
     };
     table.rows().filter(is_stale).cloned().collect()

@@ -88,7 +88,6 @@ impl ClientSource {
 
     /// This client.
     pub(super) fn given(client: Client) -> Self {
-        let client = with_own_rate_limiter(client);
         Self::Given { given: client.clone(), access: Access::default(), client: Ok(client) }
     }
 
@@ -207,7 +206,7 @@ impl StandardChain {
 }
 
 /// With adaptive retries, the clients of a region share a rate limiter, so any throttled table would delay renewals.
-fn with_own_rate_limiter(client: Client) -> Client {
+pub(super) fn with_own_rate_limiter(client: Client) -> Client {
     let config = client.config();
     let is_adaptive = config.retry_config().map(RetryConfig::mode) == Some(RetryMode::Adaptive);
     let own = config.to_builder().retry_partition(RetryPartition::custom("kinesis-stream-leases").build());

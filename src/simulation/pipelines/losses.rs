@@ -27,10 +27,18 @@ enum Loss {
     Recreation,
     /// The new stream has `z` as a child of `a`.
     RecreationAndSplit,
+    RecreationWithOtherShards,
 }
 
 impl Loss {
-    const ALL: [Self; 5] = [Self::Expiry, Self::Split, Self::TwoSplits, Self::Recreation, Self::RecreationAndSplit];
+    const ALL: [Self; 6] = [
+        Self::Expiry,
+        Self::Split,
+        Self::TwoSplits,
+        Self::Recreation,
+        Self::RecreationAndSplit,
+        Self::RecreationWithOtherShards,
+    ];
 
     /// Returns the unread records that Kinesis still has.
     fn happen(self, Harness { kinesis, .. }: &Harness) -> Vec<String> {
@@ -57,6 +65,11 @@ impl Loss {
                 kinesis.put("e", 5);
                 kinesis.put("f", 5);
                 [range("e", 0..5), range("f", 0..5)].concat()
+            }
+            Self::RecreationWithOtherShards => {
+                kinesis.recreate(&["q"]);
+                kinesis.put("q", 5);
+                range("q'", 0..5)
             }
             Self::Recreation | Self::RecreationAndSplit => {
                 kinesis.recreate(&["a"]);
@@ -95,6 +108,9 @@ async fn run(harness: &Harness, stream: KinesisStream, program: Program) -> (Vec
             }
             Err(error) => {
                 assert_eq!(error.class(), ErrorClass::Loss, "{error}");
+                if matches!(error, KinesisError::StreamRecreated { .. }) && program != Program::Job {
+                    assert!(records.is_empty(), "a program may clear its state at this error");
+                }
                 losses += 1;
                 if program != Program::Tolerant {
                     instance.die(subscription);
@@ -138,9 +154,9 @@ async fn a_loss_fails_one_start_and_a_job_gets_it_last() {
                     runs.push(run(&harness, latest(), program).await);
                 }
                 let (records, losses): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
-                // The child keeps the row of the old stream until the second start has read its parent.
+                // The child keeps the row of the old stream until a start has seen that its parent has begun.
                 let again = usize::from((loss, program) == (Loss::RecreationAndSplit, Program::Service));
-                let starts = if program == Program::Service { 2 } else { 1 };
+                let starts = if program == Program::Service { 2 + again } else { 1 };
                 if records[..starts].concat() != kept || losses != [1, again, 0, 0] {
                     wrong.push(format!("{loss:?}, {program:?}, crashed: {has_crashed}: {losses:?}, {records:?}"));
                 }

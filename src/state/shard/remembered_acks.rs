@@ -52,15 +52,15 @@ impl RememberedAcks {
         self.frozen = Some(self.runs(tracker).into_iter().map(Run::into_owned).collect());
     }
 
-    fn runs<'a>(&self, tracker: &'a Tracker) -> Vec<Run<'a>> {
+    fn runs<'a>(&mut self, tracker: &'a Tracker) -> Vec<Run<'a>> {
         if let Some(frozen) = &self.frozen {
             return frozen.clone();
         }
         let mut runs = tracker.runs().collect::<Vec<_>>();
         runs.extend_from_slice(self.inherited.runs_from(tracker.end_before_sets()));
-        // The key of a record that is given up goes on. If that record comes again, the later ones must follow it.
-        let carried = self.carried.range(tracker.watermark().map_or(0, |mark| mark.upto)..).next();
-        let given_up = carried.copied().into_iter().chain(tracker.first_given_up()).min();
+        self.carried = self.carried.split_off(&tracker.watermark().map_or(0, |mark| mark.upto));
+        // The key of a record that is given up can go on. If that record comes again, the later ones must follow it.
+        let given_up = self.carried.first().copied().into_iter().chain(tracker.first_given_up()).min();
         runs.retain(|run| given_up.is_none_or(|offset| run.end <= offset));
         runs
     }
@@ -75,7 +75,6 @@ impl RememberedAcks {
     ) -> Option<QuietMark> {
         let from = tracker.watermark().map_or(0, |mark| mark.upto);
         let limit = if is_last { LAST_LIMIT } else { USUAL_LIMIT };
-        self.carried = self.carried.split_off(&from);
         let runs = self.runs(tracker).into_iter();
         let Encoded { mark, cut } =
             if self.is_void { Encoded::default() } else { encode(basis, epoch, from, runs, limit) };

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, io, slice, sync::Mutex};
 
 use anyhow::anyhow;
 use futures::{FutureExt, StreamExt, future::BoxFuture};
+use kinesis_stream_seeds::sampled;
 use tokio::time::Duration;
 
 use super::{Refuses, Service, TOO_MANY, backlog, one_attempt, readme};
@@ -139,8 +140,8 @@ async fn a_limit_of_requests_with_retry_after_is_not_spent_on_small_batches() {
 #[tokio::test(start_paused = true)]
 async fn batches_that_exceed_a_limit_with_retry_after_run_at_over_half_of_it() {
     let mut slow = Vec::new();
-    for (step, limit) in
-        [(Step::Process, 200), (Step::Database(Fault::Unknown), 200), (Step::Process, 120), (Step::InOrder, 60)]
+    let database = Step::Database(Fault::Unknown);
+    for (step, limit) in sampled(3, [(Step::Process, 200), (database, 200), (Step::Process, 120), (Step::InOrder, 60)])
     {
         for shards in [1, 4] {
             let limited = Service::new(Limit::WholeCalls { per_second: limit, burst: limit });
