@@ -103,7 +103,7 @@ fn print(leases: &[Lease], applied: bool, json: bool) -> Result<()> {
         table.add_row([output::text(lease.key.shard.as_str()), output::text(owner)]);
     }
     output::print(table)?;
-    output::note("With remember_acks(), --apply discards the remembered acks, so those records come again.");
+    output::line("With remember_acks(), --apply discards the remembered acks, so those records come again.")?;
     let count = leases.len();
     Ok(output::line(&if applied {
         format!("{count} leases are free. Any instance takes them within seconds.")

@@ -119,7 +119,7 @@ fn print(changes: &[Change], record: Option<&Found>, applied: bool, json: bool) 
         let [time, key] = [arrived_at, partition_key].map(|text| output::or_nothing(text.as_deref()));
         output::line(&format!("The record arrived at {time} and has the partition key {key}."))?;
     }
-    output::note("With remember_acks(), --apply discards the remembered acks, so those records come again.");
+    output::line("With remember_acks(), --apply discards the remembered acks, so those records come again.")?;
     let count = changes.len();
     output::line(&if applied {
         format!("{count} checkpoints were changed. A consumer that runs continues there within seconds.")

@@ -557,7 +557,7 @@ async fn release_and_reset_say_that_they_discard_remembered_acks() {
     let leases = DynamoDbLeaseStore::new(TABLE).unwrap().endpoint(site.dynamodb.endpoint()).test_credentials();
     leases.take(&Take::new(LeaseKey::new("billing", STREAM, "shardId-000000000000"), "dead")).await.unwrap();
     for command in ["release 0", "reset --to horizon", "release 0 --apply --force"] {
-        assert!(site.run(command).await.err.contains("discards the remembered acks"), "{command}");
+        assert!(site.run(command).await.done().contains("discards the remembered acks"), "{command}");
     }
 }
 
