@@ -1,11 +1,15 @@
 //! Rows that the KCL wrote, and migration from the KCL and back.
 
 use aws_sdk_dynamodb::{primitives::Blob, types::AttributeValue};
+use futures::StreamExt;
 use kinesis_stream::{
-    Checkpoint, DynamoDbLeaseStore, Held, Lease, LeaseKey, LeaseStore, QuietMark, Seen, StoreErrorKind, Take, Write,
+    Checkpoint, DynamoDbLeaseStore, Held, KinesisError, KinesisPosition, KinesisStream, Lease, LeaseKey, LeaseStore,
+    QuietMark, Seen, StoreErrorKind, Take, Write,
 };
+use kinesis_stream_support::Emulator;
 
 use super::lease_table::{CONSUMER, LeaseTable, STREAM, after, n, names, s, ss, user_record};
+use crate::wire::reading;
 
 const SHARD: &str = "shardId-000000000000";
 
@@ -251,4 +255,35 @@ async fn a_quiet_mark_is_an_attribute_beside_the_checkpoint_and_a_malformed_one_
     table.put(SHARD, [("leaseCounter", n(1)), ("checkpoint", s("4959")), ("quietMark", n(7))]).await;
     let row = only(&store).await;
     assert_eq!((row.checkpoint, row.quiet), (Some(after("4959")), None));
+}
+
+// H6
+#[tokio::test]
+async fn an_expired_shard_that_the_kcl_left_unread_fails_only_one_run() {
+    let (table, store) = bare().await;
+    table.put("shardId-000000000007", [("leaseCounter", n(41)), ("checkpoint", s("4959"))]).await;
+    let kinesis = Emulator::start();
+    kinesis.create_stream(STREAM, 1).await;
+    for expected in [&["record", "gone"][..], &["record"]] {
+        kinesis.put_all(STREAM, [("key", "payload".to_owned())]).await;
+        let mut job = reading(
+            &kinesis,
+            &store,
+            KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).stop_at_tip(),
+        )
+        .await;
+        let mut seen = Vec::new();
+        while let Some(item) = job.next().await {
+            match item {
+                Ok(delivery) => {
+                    delivery.ack();
+                    seen.push("record");
+                }
+                Err(KinesisError::ShardGone { .. }) => seen.push("gone"),
+                Err(error) => panic!("{error}"),
+            }
+        }
+        job.close().await;
+        assert_eq!(seen, expected);
+    }
 }
