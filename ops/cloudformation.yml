@@ -51,11 +51,17 @@ Parameters:
     Type: String
     Default: "true"
     AllowedValues: ["true", "false"]
+  ProtectLeaseTable:
+    Description: Set to true to make DynamoDB refuse the deletion of a created table, which holds all checkpoints.
+    Type: String
+    Default: "false"
+    AllowedValues: ["true", "false"]
 
 Conditions:
   CreatesStream: !Equals [!Ref CreateStream, "true"]
   CreatesDeadLetterStream: !Equals [!Ref CreateDeadLetterStream, "true"]
   CreatesLeaseTable: !Equals [!Ref CreateLeaseTable, "true"]
+  ProtectsLeaseTable: !Equals [!Ref ProtectLeaseTable, "true"]
 
 Resources:
   Stream:
@@ -93,6 +99,8 @@ Resources:
     Properties:
       TableName: !Ref LeaseTableName
       BillingMode: PAY_PER_REQUEST
+      # Without the parameter, the table of an existing stack is not updated, and keeps a protection set by hand.
+      DeletionProtectionEnabled: !If [ProtectsLeaseTable, true, !Ref AWS::NoValue]
       KeySchema:
         - AttributeName: leaseKey
           KeyType: HASH

@@ -146,6 +146,16 @@ class Texts(unittest.TestCase):
         streams = [resource["Properties"] for resource in resources if resource["Type"] == "AWS::Kinesis::Stream"]
         self.assertEqual([stream["StreamEncryption"]["EncryptionType"] for stream in streams], ["KMS", "KMS"])
 
+    def test_the_command_for_the_alarms_names_parameters_of_their_template(self):
+        (names,) = re.findall(r"--parameter-overrides (.*)", (ROOT / "docs/monitoring.md").read_text())
+        for name in names.split():
+            self.assertIn(name.split("=")[0], cfn_yaml.load(ROOT / "ops/cloudwatch.yml")["Parameters"])
+
+    def test_the_dashboard_is_json(self):
+        dashboard = cfn_yaml.load(ROOT / "ops/cloudwatch.yml")["Resources"]["Dashboard"]
+        body, _ = dashboard["Properties"]["DashboardBody"]["Fn::Sub"]
+        self.assertEqual({widget["type"] for widget in json.loads(body)["widgets"]}, {"metric"})
+
 
 class Deployments(unittest.TestCase):
     maxDiff = None

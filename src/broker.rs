@@ -11,6 +11,8 @@ use futures::future::OptionFuture;
 use tokio::select;
 use uuid::Uuid;
 
+#[cfg(feature = "cloudwatch-metrics")]
+use crate::cloudwatch::{CloudWatchMetrics, reporter::Reporter};
 #[cfg(feature = "object-store-aws")]
 use crate::{archive::s3, util::mutex::lock};
 use crate::{
@@ -58,6 +60,8 @@ pub struct KinesisBroker {
     store: Store,
     closes_on_signals: bool,
     connection: Arc<Connection>,
+    #[cfg(feature = "cloudwatch-metrics")]
+    reporter: Option<Arc<Reporter>>,
 }
 
 /// The lease store of a broker.
@@ -142,6 +146,8 @@ impl KinesisBroker {
             store: Store::Default(MemoryLeaseStore::new(), Arc::new(Once::new())),
             closes_on_signals: false,
             connection: Arc::default(),
+            #[cfg(feature = "cloudwatch-metrics")]
+            reporter: None,
         }
     }
 
@@ -252,10 +258,25 @@ impl KinesisBroker {
         self
     }
 
+    /// Writes metrics of this broker's subscriptions and publishers as log lines for Amazon CloudWatch: see
+    /// [`CloudWatchMetrics`]. Not set by default. Needs the feature `cloudwatch-metrics`.
+    ///
+    /// The lines come from a task on the tokio runtime of the first `connect`. The publishers of all [clones](Self) use
+    /// the metrics of the first clone that connects, or makes a publisher, with this setting.
+    #[cfg(feature = "cloudwatch-metrics")]
+    pub fn cloudwatch_metrics(self, metrics: CloudWatchMetrics) -> Self {
+        Self { reporter: Some(Reporter::new(metrics)), ..self }
+    }
+
     /// A publisher over this broker's connection, which may be opened later.
     #[must_use]
     pub fn publisher(&self) -> Publisher {
         self.warn_of_ignored_settings();
+        // A sink that is made before `connect` must find the reporter too.
+        #[cfg(feature = "cloudwatch-metrics")]
+        if let Some(reporter) = &self.reporter {
+            self.connection.reporter.get_or_init(|| Arc::clone(reporter));
+        }
         Publisher::new(Arc::clone(&self.connection))
     }
 
@@ -267,7 +288,8 @@ impl KinesisBroker {
     /// - [`KinesisError::Invalid`]: the configuration lacks a region or another required part, the endpoint is no URL,
     ///   the owner id or the name of the consumer is empty, the call timeout is outside its limits, or the build has no
     ///   HTTP client: the cargo feature `default-https-client` is off and the configuration names none. Also if
-    ///   [`close_on_signals`](Self::close_on_signals) gets no signal handler.
+    ///   [`close_on_signals`](Self::close_on_signals) gets no signal handler, or CloudWatch would refuse the namespace
+    ///   of `cloudwatch_metrics`.
     /// - [`KinesisError::NotConnected`]: the connection, which clones share, was shut down.
     ///
     /// # Cancel safety
@@ -278,6 +300,11 @@ impl KinesisBroker {
         check_name("consumer", &self.names.consumer)?;
         if let Some(limit) = self.settings.call_timeout {
             config::check_call_timeout(limit)?;
+        }
+        #[cfg(feature = "cloudwatch-metrics")]
+        if let Some(reporter) = &self.reporter {
+            reporter.start()?;
+            self.connection.reporter.get_or_init(|| Arc::clone(reporter));
         }
         let listener = self.closes_on_signals.then(StopListener::of_process).transpose()?;
         if self.connection.is_new() {
@@ -306,7 +333,15 @@ impl KinesisBroker {
         self.warn_of_ignored_settings();
         let id = self.connection.join()?;
         let Self { names, store, closes_on_signals, connection, .. } = self;
-        Ok(ConnectedKinesisBroker { membership: Membership::Joined(id), names, store, closes_on_signals, connection })
+        Ok(ConnectedKinesisBroker {
+            membership: Membership::Joined(id),
+            names,
+            store,
+            closes_on_signals,
+            connection,
+            #[cfg(feature = "cloudwatch-metrics")]
+            reporter: self.reporter,
+        })
     }
 
     /// What `connect` returns after a signal. The connection of the clones stays as it is.
@@ -321,6 +356,8 @@ impl KinesisBroker {
             store: self.store,
             closes_on_signals: true,
             connection: Arc::new(connection),
+            #[cfg(feature = "cloudwatch-metrics")]
+            reporter: None,
         }
     }
 
@@ -354,6 +391,8 @@ pub struct ConnectedKinesisBroker {
     store: Store,
     closes_on_signals: bool,
     connection: Arc<Connection>,
+    #[cfg(feature = "cloudwatch-metrics")]
+    reporter: Option<Arc<Reporter>>,
 }
 
 /// Whether a connected broker has a place in its connection.
@@ -419,7 +458,13 @@ impl ConnectedKinesisBroker {
         if let Membership::Joined(id) = self.membership {
             self.connection.enter(id, &context).await?;
         }
-        start::start_with(context, &self.connection.describes).await
+        let subscription = start::start_with(context, &self.connection.describes).await?;
+        #[cfg(feature = "cloudwatch-metrics")]
+        if let Some(reporter) = &self.reporter {
+            let stats = subscription.stats_handle();
+            reporter.watch_subscription(Box::new(move || stats.snapshot()));
+        }
+        Ok(subscription)
     }
 
     /// Deregisters the consumer of enhanced fan-out that [`KinesisStream::fan_out`] registered. Nothing else does: a
@@ -539,10 +584,11 @@ impl ConnectedKinesisBroker {
     /// Once this was polled, closing continues without it. If no other connected broker is left, the connection then
     /// closes at once, so handlers can no longer publish.
     pub async fn shutdown(self) -> Vec<CloseReport> {
-        match self.membership {
-            Membership::Joined(id) => self.connection.leave(id).await,
-            Membership::Interrupted(_) => Vec::new(),
-        }
+        let Membership::Joined(id) = self.membership else { return Vec::new() };
+        let reports = self.connection.leave(id).await;
+        #[cfg(feature = "cloudwatch-metrics")]
+        OptionFuture::from(self.reporter.map(Reporter::shutdown)).await;
+        reports
     }
 }
 
@@ -552,5 +598,19 @@ impl fmt::Debug for ConnectedKinesisBroker {
             .field("consumer", &self.names.consumer)
             .field("owner", &self.names.owner)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(all(test, feature = "cloudwatch-metrics"))]
+mod tests {
+    use super::*;
+
+    impl KinesisBroker {
+        /// A broker on a model of the service.
+        pub(crate) fn on(service: Arc<dyn Service>) -> Self {
+            let broker = Self::new();
+            broker.connection.open(service);
+            broker
+        }
     }
 }

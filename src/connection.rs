@@ -41,6 +41,9 @@ pub(crate) struct Connection {
     pub(crate) put_outages: PutOutages,
     pub(crate) full_shards: FullShards,
     pub(crate) sinks: Sinks,
+    /// The metrics of the publishers, from the first broker that has any.
+    #[cfg(feature = "cloudwatch-metrics")]
+    pub(crate) reporter: OnceLock<Arc<crate::cloudwatch::reporter::Reporter>>,
     /// The settings of the broker that has opened the connection.
     pub(crate) opened_with: OnceLock<ConnectionSettings>,
     /// The warnings that were logged, by stream and topic.

@@ -175,6 +175,7 @@
 //! - `object-store`: the module `archive`, files in object storage. `object-store-aws` adds the client for Amazon S3,
 //!   and `parquet` Parquet files.
 //! - `metrics`: metrics of subscriptions and sinks through the facade of the crate `metrics`, such as to Prometheus.
+//! - `cloudwatch-metrics`: `CloudWatchMetrics`, log lines from which Amazon CloudWatch extracts metrics.
 //! - `serde`: `Serialize` for statistics, health, reports, ids and positions, and `Deserialize` for ids and positions.
 //! - `kpl`: `PublishTo::aggregate`, which packs many small records of a key into one, in the format of the Kinesis
 //!   Producer Library.
@@ -205,6 +206,8 @@ pub mod archive;
 mod aws;
 mod broker;
 mod budget;
+#[cfg(feature = "cloudwatch-metrics")]
+mod cloudwatch;
 mod config;
 mod connection;
 #[cfg(any(test, feature = "contract"))]
@@ -249,6 +252,8 @@ pub use bytes::Bytes;
 #[cfg(feature = "postgres")]
 pub use tokio_postgres::{self, Config as PostgresConfig};
 
+#[cfg(feature = "cloudwatch-metrics")]
+pub use crate::cloudwatch::CloudWatchMetrics;
 #[cfg(feature = "dynamodb")]
 pub use crate::lease::DynamoDbLeaseStore;
 #[cfg(feature = "embedded")]

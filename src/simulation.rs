@@ -6,6 +6,8 @@
 
 mod adapters;
 mod bystanders;
+#[cfg(feature = "cloudwatch-metrics")]
+mod cloudwatch;
 mod connections;
 mod leases;
 mod lifecycle;

@@ -5,9 +5,12 @@
 //! - [`stall`]: what the wait of an unsettled record means.
 //! - [`warnings`]: one log line for a cause that many shards have.
 //! - [`metering`]: the times of calls.
+//! - `growth`: what the shards have counted between two snapshots.
 //! - `recorders`: the two versions of the crate `metrics`.
 
 pub(crate) mod failures;
+#[cfg(any(feature = "cloudwatch-metrics", feature = "metrics"))]
+pub(crate) mod growth;
 pub(crate) mod health;
 pub(crate) mod metering;
 #[cfg(feature = "metrics")]

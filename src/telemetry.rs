@@ -16,6 +16,7 @@ use tokio::{select, time::sleep};
 use crate::{
     state::{context::SubscriptionContext, shard::Shards, snapshot::snapshot},
     status::{
+        growth::{ShardGrowth, is_held},
         metering::{READS, STORE_CALLS},
         recorders::{Counter, Gauge, MetricKind as Kind, Series, Unit, describe},
         stats::{ErrorCounts, LeaseCounts, ShardStats, SubscriptionState, SubscriptionStats},
@@ -198,8 +199,7 @@ struct Exporter {
     health: [Gauge; HEALTH_WORDS.len()],
     /// The gauges of the shards that are held.
     held: BTreeMap<ShardId, [Gauge; SHARD_GAUGES.len()]>,
-    /// What was exported of each shard so far.
-    exported: BTreeMap<ShardId, [u64; SHARD_TOTALS.len()]>,
+    growth: ShardGrowth<{ SHARD_TOTALS.len() }>,
     exported_times: [u64; TIMES.len()],
     exported_errors: ErrorCounts,
     exported_leases: LeaseCounts,
@@ -219,7 +219,7 @@ impl Exporter {
             gauges: GAUGES.map(|(name, _)| Series::new(name, &labels, &[]).gauge()),
             health: HEALTH_WORDS.map(|word| with(HEALTH, "health", word).gauge()),
             held: BTreeMap::new(),
-            exported: BTreeMap::new(),
+            growth: ShardGrowth::default(),
             exported_times: [0; TIMES.len()],
             exported_errors: ErrorCounts::default(),
             exported_leases: LeaseCounts::default(),
@@ -228,8 +228,9 @@ impl Exporter {
     }
 
     fn export(&mut self, stats: &SubscriptionStats) {
-        for shard in &stats.shards {
-            self.count(shard);
+        self.growth.add(stats, |shard| SHARD_TOTALS.map(|(_, read)| read(shard)));
+        for (counter, grown) in self.totals.iter().zip(self.growth.take()) {
+            counter.increment(grown);
         }
         for (((_, read), counter), exported) in TIMES.iter().zip(&self.times).zip(&mut self.exported_times) {
             counter.increment(read(stats) - *exported);
@@ -250,16 +251,6 @@ impl Exporter {
             gauge.set(if *word == health { 1.0 } else { 0.0 });
         }
         self.show_held(stats);
-    }
-
-    /// Adds what a shard has counted since the last time.
-    fn count(&mut self, shard: &ShardStats) {
-        let now = SHARD_TOTALS.map(|(_, read)| read(shard));
-        let before = self.exported.insert(shard.shard.clone(), now).unwrap_or_default();
-        for (counter, (now, before)) in self.totals.iter().zip(now.into_iter().zip(before)) {
-            // A shard that was forgotten and came back counts from 0.
-            counter.increment(now.checked_sub(before).unwrap_or(now));
-        }
     }
 
     /// Sets the gauges of the shards that are held, and clears those of shards that were let go.
@@ -287,11 +278,6 @@ impl Exporter {
         let labels = [stream, consumer, ("shard", shard.as_str().into())];
         SHARD_GAUGES.map(|(name, _)| Series::new(name, &labels, &[]).gauge())
     }
-}
-
-/// Whether this instance holds the shard.
-fn is_held(shard: &ShardStats, owner: &Arc<str>) -> bool {
-    shard.epoch.is_some() && shard.owner.as_ref() == Some(owner)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating-point numbers")]

@@ -9,6 +9,7 @@
 //!
 //! It prints one line a second that says how it is, and the address of its status page. The page's server also has
 //! `/metrics` for Prometheus, and `/health`, `/ready` and `/live` for whoever watches it: see `server.rs`.
+//! `--cloudwatch NAMESPACE` adds lines from which CloudWatch extracts metrics.
 //!
 //! It shuts down gracefully on SIGTERM and Ctrl-C. The exit code is not 0 after a fatal error, or if closing left
 //! something behind.

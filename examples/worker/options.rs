@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use clap::Parser;
-use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, prelude::*};
+use kinesis_stream::{CloudWatchMetrics, DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, prelude::*};
 use kinesis_stream_support::{DynamoDb, Emulator, programs::Kinesis};
 
 use crate::{handler::Handler, timings::Timings};
@@ -50,6 +50,9 @@ pub(crate) struct Options {
     /// The address of the status page and of the metrics; port 0 lets the system choose
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0")]
     pub(crate) listen: SocketAddr,
+    /// Print metrics for CloudWatch in this namespace, once a minute
+    #[arg(long, value_name = "NAMESPACE")]
+    cloudwatch: Option<String>,
     /// Print every record as JSON, and no line a second
     #[arg(long)]
     pub(crate) journal: bool,
@@ -90,7 +93,11 @@ impl Options {
     }
 
     pub(crate) fn broker(&self, owner: &str) -> Result<KinesisBroker, KinesisError> {
-        Ok(self.kinesis.broker().consumer(&*self.consumer).owner_id(owner).lease_store(self.leases()?))
+        let mut broker = self.kinesis.broker().consumer(&*self.consumer).owner_id(owner).lease_store(self.leases()?);
+        if let Some(namespace) = &self.cloudwatch {
+            broker = broker.cloudwatch_metrics(CloudWatchMetrics::new(&**namespace));
+        }
+        Ok(broker)
     }
 
     pub(crate) fn descriptor(&self) -> KinesisStream {

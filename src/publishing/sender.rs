@@ -39,7 +39,21 @@ pub(super) fn run(shared: Arc<SinkShared>) -> impl Future<Output = ()> + Send + 
     // At the level of errors, so that it is there for each line that is logged.
     let span = tracing::error_span!("publish", stream = %shared.stream);
     let meter = PublishMeter::new(&shared.stream);
-    let mut sender = Sender { shared, meter };
+    #[cfg(feature = "cloudwatch-metrics")]
+    let watched = shared.connection.reporter.get().map(|reporter| {
+        let sink = Arc::clone(&shared);
+        let reading = move || {
+            let stats = sink.stats();
+            (stats.failed, stats.in_flight, stats.oldest)
+        };
+        reporter.watch_sender(&shared.stream, Box::new(reading))
+    });
+    let mut sender = Sender {
+        shared,
+        meter,
+        #[cfg(feature = "cloudwatch-metrics")]
+        _watched: watched,
+    };
     async move { sender.run().await }.instrument(span)
 }
 
@@ -47,11 +61,13 @@ pub(super) fn run(shared: Arc<SinkShared>) -> impl Future<Output = ()> + Send + 
 struct Sender {
     shared: Arc<SinkShared>,
     meter: PublishMeter,
+    #[cfg(feature = "cloudwatch-metrics")]
+    _watched: Option<crate::cloudwatch::reporter::WatchedSender>,
 }
 
 impl Sender {
     async fn run(&mut self) {
-        let Self { shared, meter } = self;
+        let Self { shared, meter, .. } = self;
         let (mut calls, mut listings) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut searches = FuturesUnordered::new();
         loop {

@@ -44,7 +44,17 @@ pub(super) async fn publish(
     let mut accumulator = Accumulator::new(Arc::clone(&stream), rules);
     accumulator.accept(PendingRecord::new(prepared, Route::default(), ()), Instant::now());
     let sending = SingleRecord { meter: PublishMeter::new(&stream), accumulator, bytes, previous };
-    sending.send(connection, &*service, &stream).instrument(span).await
+    #[cfg(feature = "cloudwatch-metrics")]
+    let watched = connection.reporter.get().map(|reporter| {
+        let accepted = Instant::now();
+        reporter.watch_sender(&stream, Box::new(move || (0, 1, Some(accepted.elapsed()))))
+    });
+    let published = sending.send(connection, &*service, &stream).instrument(span).await?;
+    #[cfg(feature = "cloudwatch-metrics")]
+    if let Some(mut watched) = watched {
+        watched.stored = 1;
+    }
+    Ok(published)
 }
 
 /// The record that is being sent.

@@ -71,13 +71,13 @@ impl BothClocks {
 }
 
 #[cfg(not(test))]
-fn wall_millis(_monotonic: Instant) -> i64 {
+pub(crate) fn wall_millis(_monotonic: Instant) -> i64 {
     unix_millis()
 }
 
 /// In tests, wall time follows the clock of the runtime, which they pause, and [`suspended::for_millis`].
 #[cfg(test)]
-fn wall_millis(monotonic: Instant) -> i64 {
+pub(crate) fn wall_millis(monotonic: Instant) -> i64 {
     suspended::wall_millis(monotonic)
 }
 

@@ -17,6 +17,7 @@ const ORDER: &[&str] = &[
     "position",
     "config",
     "status",
+    "cloudwatch",
     "aws",
     "kinesis",
     "postgres",

@@ -15,6 +15,7 @@ use kinesis_stream_support::seeds;
 use crate::{fleet::Kind, report::Report};
 
 mod checker;
+mod cloudwatch;
 mod fleet;
 mod history;
 mod metrics;

@@ -152,7 +152,7 @@ impl Harness {
 /// One process that uses the library.
 #[derive(Debug)]
 pub(crate) struct Instance {
-    owner: Arc<str>,
+    pub(crate) owner: Arc<str>,
     pub(crate) service: Arc<ScriptedService>,
     pub(crate) table: Arc<ScriptedTable>,
     siblings: Arc<Siblings>,
