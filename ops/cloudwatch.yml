@@ -43,11 +43,11 @@ Parameters:
     Default: 300
     MinValue: 0
   StalledMinutes:
-    Description: In how many of 5 minutes the health must be stalled or denied. The others allow for late logs.
+    Description: In how many of 7 minutes a service must report a stall. A short one can touch two minutes.
     Type: Number
-    Default: 2
+    Default: 3
     MinValue: 1
-    MaxValue: 5
+    MaxValue: 7
   GoneMinutes:
     Description: How long no instance may report a lease. Logs can be late, so allow several minutes.
     Type: Number
@@ -87,7 +87,8 @@ Resources:
       ComparisonOperator: GreaterThanThreshold
       Threshold: !Ref MaxLagSeconds
       Period: 60
-      EvaluationPeriods: 10
+      EvaluationPeriods: 15
+      DatapointsToAlarm: !If [IsService, 10, 1]
       TreatMissingData: notBreaching
       AlarmActions: !If [Notifies, [!Ref TopicArn], !Ref AWS::NoValue]
 
@@ -110,6 +111,7 @@ Resources:
       Threshold: !Ref MaxWorkLagSeconds
       Period: 60
       EvaluationPeriods: 5
+      DatapointsToAlarm: !If [IsService, 5, 1]
       TreatMissingData: !If [IsService, missing, notBreaching]
       AlarmActions: !If [Notifies, [!Ref TopicArn], !Ref AWS::NoValue]
 
@@ -118,7 +120,8 @@ Resources:
     Properties:
       AlarmDescription: !Sub >-
         ${ConsumerName} is stalled on ${StreamName}, or is denied access. First read the member "health" of the log
-        lines with Stalled = 1, which names the cause. The member "owner" names the instance.
+        lines with Stalled = 1, which names the cause. The member "owner" names the instance. If its health is ok,
+        search its log for failed reads.
       Namespace: !Ref Namespace
       MetricName: Stalled
       Dimensions:
@@ -130,8 +133,8 @@ Resources:
       ComparisonOperator: GreaterThanThreshold
       Threshold: 0
       Period: 60
-      EvaluationPeriods: 5
-      DatapointsToAlarm: !Ref StalledMinutes
+      EvaluationPeriods: 7
+      DatapointsToAlarm: !If [IsService, !Ref StalledMinutes, 1]
       TreatMissingData: notBreaching
       AlarmActions: !If [Notifies, [!Ref TopicArn], !Ref AWS::NoValue]
 
@@ -207,7 +210,8 @@ Resources:
     Properties:
       AlarmDescription: >-
         Records were not published, and the library does not retry them. First read the errors of the producer, which
-        name a missing permission, a missing stream, an outage or an exit without a flush.
+        name a missing permission, a missing stream, or an outage. Otherwise look for a cancelled call of publish, or
+        an exit without a flush.
       Namespace: !Ref Namespace
       MetricName: PublishFailed
       Dimensions:

@@ -302,7 +302,7 @@ impl KinesisBroker {
             config::check_call_timeout(limit)?;
         }
         #[cfg(feature = "cloudwatch-metrics")]
-        if let Some(reporter) = &self.reporter {
+        for reporter in self.reporter.iter().chain(self.connection.reporter.get()) {
             reporter.start()?;
             self.connection.reporter.get_or_init(|| Arc::clone(reporter));
         }
@@ -458,13 +458,15 @@ impl ConnectedKinesisBroker {
         if let Membership::Joined(id) = self.membership {
             self.connection.enter(id, &context).await?;
         }
-        let subscription = start::start_with(context, &self.connection.describes).await?;
-        #[cfg(feature = "cloudwatch-metrics")]
-        if let Some(reporter) = &self.reporter {
-            let stats = subscription.stats_handle();
-            reporter.watch_subscription(Box::new(move || stats.snapshot()));
-        }
-        Ok(subscription)
+        #[cfg_attr(not(feature = "cloudwatch-metrics"), expect(unused_variables, reason = "only the metrics watch"))]
+        let watch = |subscription: &Subscription| {
+            #[cfg(feature = "cloudwatch-metrics")]
+            if let Some(reporter) = &self.reporter {
+                let stats = subscription.stats_handle();
+                reporter.watch_subscription(Box::new(move || stats.snapshot()));
+            }
+        };
+        start::start_with(context, &self.connection.describes, watch).await
     }
 
     /// Deregisters the consumer of enhanced fan-out that [`KinesisStream::fan_out`] registered. Nothing else does: a

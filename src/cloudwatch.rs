@@ -12,7 +12,7 @@ mod output;
 pub(crate) mod reporter;
 mod tallies;
 
-/// All brokers share standard output, so that their waits at the exit do not add up.
+/// All brokers share standard output, so that the exit waits only once if it is blocked.
 static STDOUT: LazyLock<Arc<Result<Output, io::ErrorKind>>> = LazyLock::new(|| Arc::new(Output::start(io::stdout())));
 
 /// Metrics for Amazon CloudWatch, as log lines in its embedded metric format. Pass this to
@@ -33,21 +33,24 @@ static STDOUT: LazyLock<Arc<Result<Output, io::ErrorKind>>> = LazyLock::new(|| A
 /// |---|---|
 /// | `Lag` | The largest [`behind`](crate::ShardStats::behind) of the held shards in seconds, if one is known. |
 /// | `WorkLag` | The largest [`work_lag`](crate::ShardStats::work_lag) in seconds, if one is known. |
-/// | `Stalled` | 1 if the [health](crate::SubscriptionStats::health) is stalled or denied, otherwise 0. |
+/// | `Stalled` | 1 if the [health](crate::SubscriptionStats::health) is stalled or denied, or a lease was given up because reads failed. |
 /// | `Leases` | The shards that this instance holds. |
 /// | `Losses` | Errors of the class [`Loss`](crate::ErrorClass::Loss) since the previous line. |
 /// | `GivenUp` | Records [spent](crate::ShardStats::spent) since the previous line. |
 /// | `Acked` | Deliveries acknowledged since the previous line. |
 ///
+/// The lags include paused shards. The last line has the lags and the stall of the second before the close.
+///
 /// A stream gets a line with the dimension `stream` for each minute in which it has a sink or is published to:
 ///
 /// | metric | value |
 /// |---|---|
-/// | `PublishFailed` | Records that [failed](crate::PublishStats::failed) since the previous line. |
+/// | `PublishFailed` | Accepted records that [failed](crate::PublishStats::failed) or were cancelled since the previous line. |
 /// | `PublishAge` | The age of the oldest record in flight in seconds, or 0. |
 ///
 /// [`shutdown`](crate::ConnectedKinesisBroker::shutdown) and the end of the runtime wait for the last lines, together
-/// for at most a second. `std::process::exit` does not wait, so await `shutdown` before it.
+/// for at most a second. `std::process::exit` does not wait, so await `shutdown` before it. Only the end of the
+/// runtime counts the records that are still unpublished then.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct CloudWatchMetrics {

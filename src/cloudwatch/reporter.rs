@@ -1,4 +1,6 @@
-//! The task that reads the statistics of a broker and its clones once a second, so that a record costs nothing more.
+//! The task that reads the statistics of a broker and its clones once a second.
+//!
+//! A delivery or a record of a sink costs nothing more. Each call of `publish` or `publish_all` registers as a sender.
 
 use std::{fmt, sync::Arc, sync::Mutex, sync::Once};
 
@@ -52,7 +54,7 @@ impl Reporter {
         let Ok(output) = &*self.metrics.output else { return };
         let now = crate::util::clock::wall_millis(time::Instant::now());
         let write = |line: Line<'_>| output.send(line.encode(&self.metrics.namespace, now));
-        lock(&self.subscriptions).retain_mut(|(snapshot, tally)| tally.note(&snapshot(), occasion, write));
+        lock(&self.subscriptions).retain_mut(|(snapshot, tally)| tally.note(snapshot(), occasion, write));
         lock(&self.publishing).note(occasion, write);
     }
 }

@@ -32,26 +32,35 @@ pub(super) struct SubscriptionTally {
     seconds: u64,
     /// The acks and the spent records since the previous line.
     growth: ShardGrowth<2>,
-    /// The losses up to the previous line.
+    /// The losses, and the leases that were given up, up to the previous line.
     losses: u64,
+    unreadable: u64,
+    /// The last snapshot before the close. A close clears the lags and the stall, which would hide a restart loop.
+    running: Option<SubscriptionStats>,
 }
 
 impl SubscriptionTally {
     /// Counts a snapshot, and writes a line if one is due. Returns whether the subscription goes on.
-    pub(super) fn note(&mut self, stats: &SubscriptionStats, occasion: Occasion, write: impl Fn(Line<'_>)) -> bool {
-        self.growth.add(stats, |shard| [shard.acked, shard.spent]);
+    pub(super) fn note(&mut self, stats: SubscriptionStats, occasion: Occasion, write: impl Fn(Line<'_>)) -> bool {
+        self.growth.add(&stats, |shard| [shard.acked, shard.spent]);
         let is_last = occasion == Occasion::Exit || stats.state == SubscriptionState::Ended;
+        let is_running = stats.state == SubscriptionState::Running;
         if is_last || occasion.is_due(&mut self.seconds) {
-            let health = if is_last { Health::Ended } else { stats.health() };
-            let held = || stats.shards.iter().filter(|shard| is_held(shard, &stats.owner) && !is_last);
+            let running = self.running.as_ref().filter(|_| !is_running).unwrap_or(&stats);
+            let health = running.health();
+            let is_stalled = matches!(health, Health::Stalled(_) | Health::Denied { .. });
+            let health = if is_last && !is_stalled { Health::Ended } else { health };
+            // A shard that nobody can read moves between the instances, and may never stall one at the time of a line.
+            let cannot_read = stats.leases.given_up > mem::replace(&mut self.unreadable, stats.leases.given_up);
+            let held = || running.shards.iter().filter(|shard| is_held(shard, &stats.owner));
             let lag = held().filter_map(|shard| shard.behind).max();
             let work_lag = held().filter_map(|shard| shard.work_lag).max();
             let [acked, spent] = self.growth.take();
             write(Line {
                 dimensions: &[("stream", &stats.stream), ("consumer", &stats.consumer)],
                 counts: &[
-                    ("Stalled", matches!(health, Health::Stalled(_) | Health::Denied { .. }).into()),
-                    ("Leases", held().count() as u64),
+                    ("Stalled", (is_stalled || cannot_read).into()),
+                    ("Leases", if is_last { 0 } else { held().count() as u64 }),
                     ("Losses", stats.errors.loss - mem::replace(&mut self.losses, stats.errors.loss)),
                     ("GivenUp", spent),
                     ("Acked", acked),
@@ -59,6 +68,9 @@ impl SubscriptionTally {
                 times: &[("Lag", lag), ("WorkLag", work_lag)],
                 texts: &[("health", &health.to_string()), ("owner", &stats.owner)],
             });
+        }
+        if is_running {
+            self.running = Some(stats);
         }
         !is_last
     }
@@ -78,7 +90,7 @@ pub(super) struct PublishTally {
 }
 
 impl PublishTally {
-    /// Removes a sender. Unless its records are `stored`, those in flight have failed.
+    /// Removes a sender. Its records in flight have failed, except for so many `stored` ones.
     pub(super) fn end(&mut self, key: usize, stored: u64) {
         let (stream, read, reported) = self.senders.remove(key);
         let (failed, in_flight, _) = read();

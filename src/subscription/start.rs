@@ -65,11 +65,11 @@ impl Drop for Unstarted<'_> {
 /// Starts a subscription that shares no connection with others.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) async fn start(context: Arc<SubscriptionContext>) -> Result<Subscription, KinesisError> {
-    start_with(context, &Describes::default()).await
+    start_with(context, &Describes::default(), |_| {}).await
 }
 
 /// Starts a subscription that its connection has registered. If it is closed meanwhile, this returns it at once, and
-/// its stream has ended.
+/// its stream has ended. `watch` sees the subscription before its shards open, which can reveal a loss.
 ///
 /// # Cancel safety
 ///
@@ -77,6 +77,7 @@ pub(crate) async fn start(context: Arc<SubscriptionContext>) -> Result<Subscript
 pub(crate) async fn start_with(
     context: Arc<SubscriptionContext>,
     quota: &Describes,
+    watch: impl FnOnce(&Subscription) + Send,
 ) -> Result<Subscription, KinesisError> {
     let mut unstarted = Unstarted(Some(&context));
     let planned = select! {
@@ -104,6 +105,7 @@ pub(crate) async fn start_with(
     telemetry::start(&context, &shards);
     unstarted.0 = None;
     let subscription = Subscription::new(Arc::clone(&context), shards, pages, seeker);
+    watch(&subscription);
     select! {
         biased;
         // The sender is dropped if the subscription is closed meanwhile.

@@ -46,7 +46,7 @@ struct Fleet {
 }
 
 fn stream() -> KinesisStream {
-    horizon().max_attempts(5).dead_letter("dead").pause_on_outage()
+    horizon().poll_interval(seconds(2)).max_attempts(5).dead_letter("dead").pause_on_outage()
 }
 
 impl Fleet {
@@ -197,6 +197,7 @@ fn one_instance_that_reads_too_slowly_fires_both_lags() {
         fleet.run(50).await;
     });
     assert_eq!(outcome.fired(&[]), ["Lag", "WorkLag"]);
+    assert_eq!(outcome.fired_if_late(), ["Lag", "WorkLag"]);
 }
 
 // L11
@@ -204,7 +205,7 @@ fn one_instance_that_reads_too_slowly_fires_both_lags() {
 fn one_sink_that_is_down_fires_the_stall_and_its_line_names_the_cause() {
     let outcome = play(async |fleet| {
         fleet.set_one_sink(Sink::Down);
-        fleet.run(6).await;
+        fleet.run(7).await;
     });
     assert_eq!(outcome.fired(&[]), ["Stalled"]);
     assert_eq!(outcome.fired_if_late(), ["Stalled"]);
@@ -299,4 +300,61 @@ fn one_record_that_is_not_published_fires_the_alarm_of_its_stream() {
     assert_eq!(outcome.fired(&[("PublishedStreamName", "alerts")]), ["PublishFailed"]);
     assert_eq!(outcome.fired(&[]), NONE);
     assert_eq!(sum(&outcome.lines, "PublishFailed"), 1);
+}
+
+// L11
+#[test]
+fn a_shard_that_no_instance_can_read_fires_the_stall() {
+    let outcome = play(async |fleet| {
+        fleet.stop().await;
+        for index in 0..3 {
+            fleet.join(horizon(), Sink::Works).await;
+            let reads = Rule::on(ServiceOp::GetRecords).of("a").always();
+            fleet.members[index].instance.service.fail(reads, FailureKind::Unavailable);
+        }
+        fleet.run(6).await;
+    });
+    assert_eq!(outcome.fired(&[]), ["Stalled"]);
+}
+
+// L11
+#[test]
+fn a_stall_that_ends_each_short_run_fires_for_a_service_and_at_once_for_a_job() {
+    for (runs, is_service) in [(4, "true"), (1, "false")] {
+        let outcome = play(async |fleet| {
+            fleet.stop().await;
+            for _ in 0..runs {
+                fleet.join(stream(), Sink::Works).await;
+                fleet.members[0].instance.service.script.plan(Rule::on(ServiceOp::GetRecords).always(), Fault::Hang);
+                sleep(seconds(45)).await;
+                fleet.stop().await;
+            }
+            fleet.join(stream(), Sink::Works).await;
+            fleet.run(1).await;
+        });
+        assert_eq!(outcome.fired(&[("AlarmIfGone", is_service)]), ["Stalled"], "{runs}");
+    }
+}
+
+// L11
+#[test]
+fn a_short_outage_that_two_minutes_see_fires_no_alarm() {
+    let outcome = play(async |fleet| {
+        sleep(seconds(50)).await;
+        fleet.members.remove(0).broker.shutdown().await;
+        fleet.join(stream(), Sink::Works).await;
+        sleep(seconds(40)).await;
+        for sink in [Sink::Down, Sink::Works] {
+            for member in &fleet.members {
+                *lock(&member.sink) = sink;
+            }
+            fleet.run(1).await;
+        }
+        fleet.run(3).await;
+    });
+    let mut stalled: Vec<_> =
+        outcome.lines.iter().filter(|line| line["Stalled"] == 1).map(|line| second(line) / 60).collect();
+    stalled.dedup();
+    assert_eq!(stalled, [3, 4]);
+    assert_eq!(outcome.fired(&[]), NONE);
 }

@@ -1,7 +1,7 @@
 //! When lines are written, and what they count.
 
 use futures::SinkExt;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{connect, lines_of, second, sum};
 use crate::{
@@ -9,6 +9,7 @@ use crate::{
     simulation::model::{
         harness::{Harness, error, horizon, next, seconds},
         put_service::{Outcome, PutService},
+        script::{Fault, Rule},
     },
 };
 
@@ -24,18 +25,37 @@ fn a_subscription_that_outlives_its_broker_writes_at_its_start_each_minute_and_a
     });
     let seen: Vec<_> =
         lines.iter().map(|line| format!("{} {} {}", second(line), line["Leases"], line["Lag"])).collect();
-    assert_eq!(seen, ["5 2 0.0", "65 2 0.0", "125 2 0.0", "151 0 null"]);
+    assert_eq!(seen, ["5 2 0.0", "65 2 0.0", "125 2 0.0", "151 0 0.0"]);
+}
+
+async fn with_checkpoint() -> Harness {
+    let harness = Harness::new(&["a", "b"]);
+    harness.kinesis.put("a", 10);
+    let mut earlier = harness.instance("earlier").subscribe(horizon()).await;
+    next(&mut earlier).await.commit().await.unwrap();
+    earlier.closer().close().await;
+    harness
+}
+
+// L11
+#[test]
+fn a_loss_during_a_cancelled_subscribe_is_counted() {
+    let lines = lines_of(async |metrics| {
+        let harness = with_checkpoint().await;
+        harness.kinesis.recreate(&["a", "b"]);
+        let instance = harness.instance("one");
+        instance.service.script.plan(Rule::everything().of("b"), Fault::Hang);
+        let broker = connect(&instance, &metrics).await;
+        timeout(seconds(3), broker.subscribe(horizon())).await.unwrap_err();
+    });
+    assert_eq!(sum(&lines, "Losses"), 1);
 }
 
 // L11
 #[test]
 fn the_loss_that_ends_main_is_in_the_last_line() {
     let lines = lines_of(async |metrics| {
-        let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", 10);
-        let mut earlier = harness.instance("earlier").subscribe(horizon()).await;
-        next(&mut earlier).await.commit().await.unwrap();
-        earlier.closer().close().await;
+        let harness = with_checkpoint().await;
         harness.kinesis.trim("a", 5);
         let broker = connect(&harness.instance("one"), &metrics).await;
         let mut subscription = broker.subscribe(horizon()).await.unwrap();
@@ -55,8 +75,8 @@ fn all_senders_of_a_stream_share_a_line_and_the_exit_fails_what_is_in_flight() {
             b"hangs" => Outcome::Hangs,
             _ => Outcome::Stored,
         });
-        let broker = KinesisBroker::on(service).cloudwatch_metrics(metrics);
-        let publisher = broker.publisher();
+        let broker = KinesisBroker::on(service);
+        let publisher = broker.clone().cloudwatch_metrics(metrics).publisher();
         let mut sink = publisher.sink("s").unwrap();
         broker.connect().await.unwrap();
         sleep(seconds(10)).await;
