@@ -33,6 +33,7 @@ use self::{
     },
 };
 
+mod glue;
 mod ratios;
 mod work;
 
@@ -49,7 +50,7 @@ fn main() -> io::Result<()> {
     let results = results()?;
     let criterion = Criterion::default().with_measurement(CpuTime).sample_size(20);
     let mut criterion = criterion.output_directory(&results).configure_from_args();
-    let parts: [Part; 9] = [
+    let parts: [Part; 10] = [
         ("reading-100", READ, |group| reading(group, 100)),
         ("reading-1024", READ, |group| reading(group, 1024)),
         ("paced", READ, paced),
@@ -59,6 +60,7 @@ fn main() -> io::Result<()> {
         ("headers-out", envelope::RECORDS, headers_out),
         ("settling", IN_FLIGHT, settling),
         ("by-key", IN_FLIGHT, by_key),
+        ("glue", glue::RECORDS, glue::measure),
     ];
     let mut tables = Vec::new();
     for (name, records, measure) in parts {

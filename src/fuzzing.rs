@@ -57,13 +57,22 @@ pub fn json_page(body: &[u8]) {
 /// # Panics
 ///
 /// If one exceeds its limit or contradicts another, or if a change has no plain form.
-#[cfg(all(feature = "cloudwatch-logs", feature = "dynamodb-changes"))]
+#[cfg(all(feature = "cloudwatch-logs", feature = "dynamodb-changes", feature = "glue"))]
 pub fn payload(bytes: &[u8]) {
     use serde_json::Value;
 
     use crate::payload;
 
     const LIMIT: usize = 1 << 16;
+    if let Ok(record) = payload::glue(&bytes.to_vec().into()) {
+        assert!(record.body.len() <= payload::DECOMPRESSION_LIMIT);
+        assert_eq!(record.encode() == bytes, bytes[1] == 0);
+        assert_eq!(payload::glue(&record.encode_compressed()).as_ref(), Ok(&record));
+        if let Ok((index, message)) = record.split_message_index() {
+            let rebuilt = payload::GlueRecord::new(record.schema_version_id, message.clone()).with_message_index(index);
+            assert_eq!(rebuilt.split_message_index(), Ok((index, message)));
+        }
+    }
     let Ok(plain) = payload::decompress_at_most(bytes, LIMIT) else { return };
     assert!(plain.len() <= LIMIT || plain == bytes);
     if let Ok(value) = payload::json::<Value>(&plain) {

@@ -172,6 +172,7 @@
 //!   `postgres-tls` adds TLS, which Amazon RDS demands.
 //! - `json`: `Delivery::json`, `Batch::json`, `Outgoing::json`, and JSON Lines in the module `payload`.
 //! - `gzip`, `zstd`, `cloudwatch-logs`, `dynamodb-changes`: more decoders in the module `payload`. `zstd` compiles C.
+//! - `glue`: `payload::glue` and `GlueSchemas`, for records of the AWS Glue Schema Registry.
 //! - `object-store`: the module `archive`, files in object storage. `object-store-aws` adds the client for Amazon S3,
 //!   and `parquet` Parquet files.
 //! - `metrics`: metrics of subscriptions and sinks through the facade of the crate `metrics`, such as to Prometheus.
@@ -220,6 +221,8 @@ mod error;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
+#[cfg(feature = "glue")]
+mod glue_schemas;
 mod kinesis;
 mod lease;
 #[cfg(any(feature = "gzip", feature = "json", feature = "zstd"))]
@@ -254,6 +257,8 @@ pub use tokio_postgres::{self, Config as PostgresConfig};
 
 #[cfg(feature = "cloudwatch-metrics")]
 pub use crate::cloudwatch::CloudWatchMetrics;
+#[cfg(feature = "glue")]
+pub use crate::glue_schemas::GlueSchemas;
 #[cfg(feature = "dynamodb")]
 pub use crate::lease::DynamoDbLeaseStore;
 #[cfg(feature = "embedded")]

@@ -47,6 +47,7 @@ jobs:
           - { steps: released mixed, cache: tests }
           - { steps: mysql copied nginx, cache: tests }
           - { steps: all-features seaweedfs readers, cache: tests }
+          - { steps: glue, cache: tests }
           - { steps: kcl, cache: tests }
           - { steps: ops outage trial, cache: tests }
     steps:

@@ -79,7 +79,7 @@ struct Identity {
 #[serde(rename_all = "PascalCase")]
 struct Body {
     #[serde(rename = "ApproximateCreationDateTime")]
-    time: u64,
+    time: serde_json::Number,
     #[serde(rename = "ApproximateCreationDateTimePrecision")]
     unit: Option<Unit>,
     keys: Item,
@@ -203,8 +203,9 @@ fn parse(payload: &[u8]) -> Result<TableChange<Item>, PayloadError> {
         table: envelope.table_name,
         kind: envelope.event_name,
         is_expiry: is_by_service && envelope.event_name == ChangeKind::Remove,
-        changed_at: changed_at(time, unit)
-            .ok_or_else(|| malformed(format!("the time {time} is in neither milliseconds nor microseconds")))?,
+        changed_at: changed_at(&time, unit).ok_or_else(|| {
+            malformed(format!("the time {time} is in neither milliseconds, microseconds nor seconds"))
+        })?,
         keys,
         old_image,
         new_image,
@@ -236,7 +237,12 @@ fn restore(value: &mut AttributeValue) -> Result<(), String> {
 }
 
 /// Without a unit the number of digits decides, which is unambiguous from 1973 to 5138.
-fn changed_at(time: u64, unit: Option<Unit>) -> Option<SystemTime> {
+fn changed_at(time: &serde_json::Number, unit: Option<Unit>) -> Option<SystemTime> {
+    // LocalStack writes seconds.
+    if let Some(seconds) = time.as_f64().filter(|seconds| unit.is_none() && (1e8..1e11).contains(seconds)) {
+        return UNIX_EPOCH.checked_add(Duration::from_secs_f64(seconds));
+    }
+    let time = time.as_u64()?;
     UNIX_EPOCH.checked_add(match (unit, time.checked_ilog10()) {
         (Some(Unit::Millisecond), _) | (None, Some(11..=13)) => Duration::from_millis(time),
         (Some(Unit::Microsecond), _) | (None, Some(14..=16)) => Duration::from_micros(time),

@@ -73,14 +73,17 @@ fn wrong_encoding(text: &[u8]) -> Option<String> {
         let advice = "use `payload::decompress` with the feature `gzip` first; it returns invalid zlib unchanged";
         return Some(format!("the payload is binary and begins like zlib ({advice})"));
     }
+    if let Some(wrapping) = wrapped_json(text) {
+        return Some(wrapping);
+    }
     let encoding = match text {
         [b'H', b'4', b's', b'I', ..] => {
             return Some("the payload is gzip in Base64 (decode it, then use `payload::decompress`)".into());
         }
         // A version, whether the body is compressed with zlib, and the 16 bytes of the schema's id.
-        [3, compression @ (0 | 5), ..] if text.len() > 18 => {
-            let then = if *compression == 5 { ", then use `payload::decompress`" } else { "" };
-            return Some(format!("the payload has the header of the Glue Schema Registry (skip its 18 bytes{then})"));
+        [3, 0 | 5, ..] if text.len() > 18 => {
+            let advice = "use `payload::glue` with the feature `glue` first";
+            return Some(format!("the payload has the header of the Glue Schema Registry ({advice})"));
         }
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => "UTF-32",
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..0x80, 0, 1..0x80, 0, ..] | [0, 1..0x80, 0, 1..0x80, ..] => "UTF-16",
@@ -88,6 +91,35 @@ fn wrong_encoding(text: &[u8]) -> Option<String> {
         _ => return None,
     };
     Some(format!("the payload is {encoding} (the producer must write UTF-8)"))
+}
+
+/// Names the header or the Base64 around a JSON object or array.
+fn wrapped_json(text: &[u8]) -> Option<String> {
+    let behind = |header: &str, body: &[u8]| {
+        let length = text.len() - body.len();
+        begins_with_json(body).then(|| format!("the JSON is behind a binary header of {header} (skip {length} bytes)"))
+    };
+    match text {
+        // The four bytes are the schema's id.
+        [0, _, _, _, _, body @ ..] => behind("Confluent's Schema Registry", body),
+        [0xff, count, headers @ ..] => {
+            behind("Spring Cloud Stream", (0..*count).try_fold(headers, |rest, _| after_spring_header(rest))?)
+        }
+        _ => begins_with_json(&base64_simd::forgiving_decode_to_vec(text).ok()?)
+            .then(|| "the payload is JSON in Base64 (decode it, or have the producer leave Base64 to its SDK)".into()),
+    }
+}
+
+/// Skips one embedded header of Spring: a name and a value, each behind its length.
+fn after_spring_header(bytes: &[u8]) -> Option<&[u8]> {
+    let (name_length, rest) = bytes.split_first()?;
+    let (value_length, rest) = rest.get(usize::from(*name_length)..)?.split_first_chunk()?;
+    rest.get(usize::try_from(u32::from_be_bytes(*value_length)).ok()?..)
+}
+
+fn begins_with_json(text: &[u8]) -> bool {
+    matches!(text.trim_ascii_start(), [b'{' | b'[', ..])
+        && matches!(Deserializer::from_slice(text).into_iter::<IgnoredAny>().next(), Some(Ok(_)))
 }
 
 /// Names what lenient encoders and people write, and JSON lacks.

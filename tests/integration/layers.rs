@@ -32,6 +32,7 @@ const ORDER: &[&str] = &[
     "telemetry",
     "subscription",
     "adapters",
+    "glue_schemas",
     "archive",
     "database",
     "postgres_sink",

@@ -17,6 +17,7 @@ mod end_to_end;
 mod exporters;
 mod fan_out;
 mod faults;
+mod glue;
 mod kcl;
 mod layers;
 mod links;

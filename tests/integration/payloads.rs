@@ -167,8 +167,15 @@ fn json_names_what_the_payload_is_instead() {
         (b"\0{\0}".to_vec(), "UTF-16"),
         (b"\xff\xfe\0\0".to_vec(), "UTF-32"),
         (b"\"caf\xe9\"".to_vec(), "legacy encoding"),
-        ([&[3, 0][..], &[0xb7; 16], b"{}"].concat(), "header of the Glue Schema Registry (skip its 18 bytes)"),
-        ([&[3, 5][..], &[0xb7; 16], &zlib(b"{}")].concat(), "skip its 18 bytes, then use `payload::decompress`"),
+        ([&[3, 0][..], &[0xb7; 16], b"{}"].concat(), "header of the Glue Schema Registry (use `payload::glue`"),
+        ([&[3, 5][..], &[0xb7; 16], &zlib(b"{}")].concat(), "use `payload::glue`"),
+        (b"eyJhIjoxfQ==".to_vec(), "JSON in Base64"),
+        (b"W3siYSI6\nMX1dCg\n".to_vec(), "JSON in Base64"),
+        (b"eyJoin us".to_vec(), ": expected value"),
+        (b"\0\0\0\0\x07{}".to_vec(), "Confluent's Schema Registry (skip 5 bytes)"),
+        (b"\0\0\x01\x86\xa1[1]\n".to_vec(), "Confluent's Schema Registry (skip 5 bytes)"),
+        (b"\xff\x01\x0bcontentType\0\0\0\x12\"application/json\"{}".to_vec(), "Spring Cloud Stream (skip 36 bytes)"),
+        (b"\xff\x01\x01a\xff\xff\xff\xff{}".to_vec(), "binary, or text"),
     ];
     for (bytes, cause) in table {
         assert_refused(payload::json::<Value>(&bytes), cause);
@@ -259,6 +266,14 @@ fn removal(time: u64, unit: Option<&str>, user: &Value) -> String {
 }
 
 #[test]
+fn a_table_change_of_an_emulator_has_its_time_in_seconds() {
+    for (time, millis) in [("1700000000", 0), ("1700000000.25", 250), ("1.7E9", 0)] {
+        let change = payload::table_change(&removal(999, None, &Value::Null).replace("999", time)).unwrap();
+        assert_eq!(change.changed_at, UNIX_EPOCH + Duration::from_millis(1_700_000_000_000 + millis));
+    }
+}
+
+#[test]
 fn a_table_change_has_its_time_in_either_unit() {
     let table = [
         (1_700_000_000_123, None, 1_700_000_000_123_000),
@@ -270,7 +285,7 @@ fn a_table_change_has_its_time_in_either_unit() {
         let change = payload::table_change(&removal(time, unit, &Value::Null)).unwrap();
         assert_eq!((change.changed_at, change.is_expiry), (UNIX_EPOCH + Duration::from_micros(micros), false));
     }
-    for time in [0, 1_700_000_000, u64::MAX] {
+    for time in [0, 99_999_999, u64::MAX] {
         assert_refused(payload::table_change(&removal(time, None, &Value::Null)), "neither milliseconds");
     }
 }

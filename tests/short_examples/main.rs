@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
 
 mod failover;
+mod glue;
 mod mixed;
 mod nginx;
 mod outage_recipes;

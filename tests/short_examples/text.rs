@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 const BATCHES: &str = include_str!("../../examples/batches.rs");
 const QUICKSTART: &str = include_str!("../../examples/quickstart.rs");
 const PAGER: &str = include_str!("../../examples/pager.rs");
-const EXAMPLES: [(&str, &str); 11] = [
+const EXAMPLES: [(&str, &str); 12] = [
     ("batches", BATCHES),
     ("quickstart", QUICKSTART),
     ("pager", PAGER),
+    ("glue", include_str!("../../examples/glue.rs")),
     ("logs_to_files", include_str!("../../examples/logs_to_files.rs")),
     ("mysql", include_str!("../../examples/mysql.rs")),
     ("postgres", include_str!("../../examples/postgres.rs")),
@@ -41,7 +42,8 @@ fn imports(example: &str) -> BTreeSet<String> {
     let tables = manifests.into_iter().flat_map(|manifest| manifest.split("\n["));
     let tables = tables.filter(|table| table.starts_with("dependencies]") || table.starts_with("dev-dependencies]"));
     // These manifests lack the clients of the examples that are built only as copies.
-    let available = crates(tables.flat_map(str::lines).chain(["mysql_async = ", "reqwest = ", "sqlx = "]));
+    let clients = ["apache-avro = ", "aws-sdk-glue = ", "mysql_async = ", "reqwest = ", "sqlx = "];
+    let available = crates(tables.flat_map(str::lines).chain(clients));
     let code: Vec<&str> = example.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let mut named = BTreeSet::new();
     for statement in code.join(" ").split(';') {

@@ -74,6 +74,12 @@ thread_local! {
 }
 
 impl HandlerError {
+    /// Spends an attempt, as an error of any other type does.
+    #[cfg(feature = "glue")]
+    pub(crate) fn failed(reason: impl Into<AnyError>) -> Self {
+        Self(Marked { meaning: Meaning::Nack(Nack::Retry(None)), reason: reason.into() })
+    }
+
     /// No attempt can help the record, so it is given up at once, as by [`Delivery::reject`](crate::Delivery::reject).
     /// Without dead letters, it counts as a plain error in `process`, in a database sink, and as a context of `anyhow`.
     pub fn reject(reason: impl Into<AnyError>) -> Self {
@@ -180,6 +186,7 @@ impl fmt::Display for HandlerError {
         });
         f.write_str(match self.0.meaning {
             Meaning::Nack(Nack::Reject) => "rejected",
+            Meaning::Nack(Nack::Retry(_)) => "failed",
             Meaning::Nack(_) => "unavailable",
             Meaning::Overloaded(_) => "overloaded",
         })

@@ -19,7 +19,7 @@ pub mod programs;
 #[cfg(feature = "servers")]
 pub mod tls;
 
-pub use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
+pub use kinesis_stream_seeds::{ReplayHint, Rng, scaled, seeds};
 pub use kinesis_stream_testing::*;
 
 pub use self::{

@@ -1,0 +1,197 @@
+//! [`GlueSchemas`]: lookups in the Glue Schema Registry, and what their failures mean for a record.
+//!
+//! **A failed lookup is an outage.** Records with cached schemas go on succeeding, so after a plain error the sink
+//! would look healthy, and each record of a new version would become a dead letter.
+//!
+//! **An unknown id is a plain error,** and no rejection. In the wrong region every id is unknown, and
+//! `pause_on_outage` can notice that only if records are retried.
+//!
+//! **A lookup is a task,** so that it depends on no caller, who may be cancelled or not be polled.
+
+use std::{
+    collections::HashMap,
+    error::Error,
+    fmt,
+    panic::AssertUnwindSafe,
+    sync::{Arc, Mutex},
+};
+
+use futures::{FutureExt, TryFutureExt, future::BoxFuture};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::{Duration, Instant, timeout, timeout_at},
+};
+
+use self::answers::{Answer, Answers, Failure};
+use crate::{
+    adapters::calls::handler_error::{HandlerError, Meaning, meaning_of},
+    delivery::step::Nack,
+    payload::SchemaVersionId,
+    util::mutex::lock,
+};
+
+mod answers;
+
+/// How long after the start of a lookup its callers report an outage: before the usual timeout of a step, which would
+/// spend an attempt.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// When a lookup is cancelled. This exceeds [`PATIENCE`], or a slow registry would never deliver a schema.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Bounds the tasks that cancelled callers leave behind.
+const MOST_LOOKUPS: usize = 1_000;
+
+type AnyError = Box<dyn Error + Send + Sync>;
+type LookupFn<T> = dyn Fn(SchemaVersionId) -> BoxFuture<'static, Result<Option<T>, AnyError>> + Send + Sync;
+
+/// A cache for the schemas of the AWS Glue Schema Registry, in whatever form `T` your lookup gives them. Clones share
+/// the cache. `examples/glue.rs` is a whole consumer of Avro.
+///
+/// The cache keeps the 1,000 schemas that were used last. They do not expire, because a version never changes. Unknown
+/// ids and failed lookups displace none of them.
+///
+/// ```
+/// use kinesis_stream::{GlueSchemas, payload, prelude::*};
+/// # async fn get_schema_version(id: payload::SchemaVersionId) -> anyhow::Result<Option<String>> { Ok(None) }
+/// # async fn store(schema: &str, body: &[u8]) -> anyhow::Result<()> { Ok(()) }
+///
+/// async fn consume(records: Subscription) -> Result<(), KinesisError> {
+///     let schemas = GlueSchemas::new(get_schema_version);
+///     let handled = records.decode_each(payload::glue).handle(32, async move |record| {
+///         let schema = schemas.get(record.payload().schema_version_id).await?;
+///         store(&schema, &record.payload().body).await
+///     });
+///     handled.await.map(drop)
+/// }
+/// ```
+pub struct GlueSchemas<T>(Arc<Shared<T>>);
+
+struct Shared<T> {
+    lookup: Box<LookupFn<T>>,
+    room: Arc<Semaphore>,
+    state: Mutex<State<T>>,
+}
+
+struct State<T> {
+    answers: Answers<T>,
+    running: HashMap<SchemaVersionId, Running<T>>,
+}
+
+/// Where the answer of a lookup arrives, and until when callers wait for it.
+type Running<T> = (watch::Receiver<Option<Answer<T>>>, Instant);
+
+impl<T: Send + Sync + 'static> GlueSchemas<T> {
+    /// An empty cache. `lookup` usually calls Glue's `GetSchemaVersion`, and parses the definition. It returns:
+    ///
+    /// - `Ok(Some(schema))` for a schema;
+    /// - `Ok(None)` if Glue does not know the id (`EntityNotFoundException`);
+    /// - [`HandlerError::reject`] for a schema that your program can never use, such as one of another format;
+    /// - any other error if Glue is down, throttles or denies the call.
+    pub fn new<F, Fut, E>(lookup: F) -> Self
+    where
+        F: Fn(SchemaVersionId) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Option<T>, E>> + Send + 'static,
+        E: Into<AnyError> + 'static,
+    {
+        Self(Arc::new(Shared {
+            lookup: Box::new(move |id| lookup(id).map_err(Into::into).boxed()),
+            room: Arc::new(Semaphore::new(MOST_LOOKUPS)),
+            state: Mutex::new(State { answers: Answers::new(), running: HashMap::new() }),
+        }))
+    }
+
+    /// The schema with this id. Callers that miss the same id share one lookup, and its failure for 2 s.
+    ///
+    /// # Errors
+    ///
+    /// Pass the error on with `?` in `handle`, `map_retrying` or `process`. Its source names Glue, the id and the cause.
+    ///
+    /// | the lookup | the error |
+    /// |---|---|
+    /// | fails, panics, or has run for 3 s | is [`unavailable`](HandlerError::unavailable): delivery pauses |
+    /// | returns `None` | spends an attempt, as a plain error does |
+    /// | rejects the schema | [rejects](HandlerError::reject) the record |
+    ///
+    /// Keep the `timeout` of the step above 3 s, or a hung lookup spends attempts.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. The lookup runs as a task of tokio for up to 15 s, and its result is cached even if
+    /// nobody waits for it any more.
+    pub async fn get(&self, id: SchemaVersionId) -> Result<Arc<T>, HandlerError> {
+        let kept = lock(&self.0.state).answers.get(id, Instant::now);
+        let answer = match kept {
+            Some(answer) => answer,
+            // The box keeps the future of a hit small.
+            None => Box::pin(self.wait_for_lookup(id)).await,
+        };
+        answer.map_err(|failure| error_of(&failure, id))
+    }
+
+    /// Joins the running lookup of this id, or starts one.
+    async fn wait_for_lookup(&self, id: SchemaVersionId) -> Answer<T> {
+        let room = Arc::clone(&self.0.room).acquire_owned().await;
+        let (mut receiver, deadline) = {
+            let mut state = lock(&self.0.state);
+            if let Some(answer) = state.answers.get(id, Instant::now) {
+                return answer;
+            }
+            // A closed channel is left of a task whose runtime has shut down.
+            if let Some(running) = state.running.get(&id).filter(|(receiver, _)| receiver.has_changed().is_ok()) {
+                drop(room);
+                running.clone()
+            } else {
+                let (sender, receiver) = watch::channel(None);
+                let running = (receiver, Instant::now() + PATIENCE);
+                state.running.insert(id, running.clone());
+                tokio::spawn(self.clone().look_up(id, sender).map(|()| drop(room)));
+                running
+            }
+        };
+        _ = timeout_at(deadline, receiver.changed()).await;
+        receiver.borrow().clone().unwrap_or_else(|| Err(no_answer(PATIENCE)))
+    }
+
+    async fn look_up(self, id: SchemaVersionId, callers: watch::Sender<Option<Answer<T>>>) {
+        let lookup = AssertUnwindSafe(async { (self.0.lookup)(id).await }).catch_unwind();
+        let answer = match timeout(LOOKUP_TIMEOUT, lookup).await {
+            Ok(Ok(Ok(schema))) => schema.map(Arc::new).ok_or(Failure::Unknown),
+            Ok(Ok(Err(error))) => match meaning_of(&*error, true) {
+                (Meaning::Nack(Nack::Reject), reason) => Err(Failure::Rejected(reason.to_string())),
+                (_, reason) => Err(Failure::Unavailable(reason.to_string())),
+            },
+            Ok(Err(_panic)) => Err(Failure::Unavailable("the lookup function panicked".to_owned())),
+            Err(_elapsed) => Err(no_answer(LOOKUP_TIMEOUT)),
+        };
+        let mut state = lock(&self.0.state);
+        state.running.remove(&id);
+        state.answers.keep(id, answer.clone(), Instant::now());
+        callers.send_replace(Some(answer));
+    }
+}
+
+fn no_answer(limit: Duration) -> Failure {
+    Failure::Unavailable(format!("no answer within {limit:?}"))
+}
+
+fn error_of(failure: &Failure, id: SchemaVersionId) -> HandlerError {
+    let schema = format!("the schema version {id} in the Glue Schema Registry");
+    match failure {
+        Failure::Unknown => HandlerError::failed(format!("cannot find {schema}: check the region and the account")),
+        Failure::Rejected(cause) => HandlerError::reject(format!("cannot use {schema}: {cause}")),
+        Failure::Unavailable(cause) => HandlerError::unavailable(format!("cannot look up {schema}: {cause}")),
+    }
+}
+
+impl<T> Clone for GlueSchemas<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<T> fmt::Debug for GlueSchemas<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GlueSchemas").finish_non_exhaustive()
+    }
+}

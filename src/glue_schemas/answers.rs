@@ -1,0 +1,70 @@
+//! Which answers of the registry are kept, and for how long. Pure.
+//!
+//! **Ids come from payloads,** so there can be any number of unknown ones. Failures therefore have a bound of their
+//! own, and never displace a schema.
+
+use std::{collections::HashMap, sync::Arc};
+
+use tokio::time::{Duration, Instant};
+
+use crate::payload::SchemaVersionId;
+
+const MOST_SCHEMAS: usize = 1_000;
+const MOST_FAILURES: usize = 1_000;
+
+/// How long a failure answers for its id, so that a burst of records makes one lookup.
+const FAILURE_LIFETIME: Duration = Duration::from_secs(2);
+
+pub(super) type Answer<T> = Result<Arc<T>, Failure>;
+
+#[derive(Clone)]
+pub(super) enum Failure {
+    Unknown,
+    Rejected(String),
+    Unavailable(String),
+}
+
+pub(super) struct Answers<T> {
+    /// Each schema with the value of `uses` at its last use.
+    schemas: HashMap<SchemaVersionId, (Arc<T>, u64)>,
+    uses: u64,
+    /// Each failure with the time at which it expires.
+    failures: HashMap<SchemaVersionId, (Failure, Instant)>,
+}
+
+impl<T> Answers<T> {
+    pub(super) fn new() -> Self {
+        Self { schemas: HashMap::new(), uses: 0, failures: HashMap::new() }
+    }
+
+    /// The kept answer. `now` is a function so that a hit does not pay for reading the clock.
+    pub(super) fn get(&mut self, id: SchemaVersionId, now: impl FnOnce() -> Instant) -> Option<Answer<T>> {
+        if let Some((schema, last_use)) = self.schemas.get_mut(&id) {
+            self.uses += 1;
+            *last_use = self.uses;
+            return Some(Ok(Arc::clone(schema)));
+        }
+        let (failure, expiry) = self.failures.get(&id)?;
+        (now() < *expiry).then(|| Err(failure.clone()))
+    }
+
+    pub(super) fn keep(&mut self, id: SchemaVersionId, answer: Answer<T>, now: Instant) {
+        match answer {
+            Ok(schema) => {
+                if self.schemas.len() == MOST_SCHEMAS {
+                    let oldest = self.schemas.values().map(|(_, last_use)| *last_use).min();
+                    self.schemas.retain(|_, (_, last_use)| Some(*last_use) != oldest);
+                }
+                self.uses += 1;
+                self.schemas.insert(id, (schema, self.uses));
+            }
+            Err(failure) => {
+                // Forgetting a failure only brings its next lookup forward.
+                if self.failures.len() == MOST_FAILURES {
+                    self.failures.clear();
+                }
+                self.failures.insert(id, (failure, now + FAILURE_LIFETIME));
+            }
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The record format of the AWS Glue Schema Registry: a pure codec.
+//!
+//! ```text
+//! 3 | 0 for a plain body, or 5 for zlib | the UUID of the schema version, 16 bytes | body
+//! ```
+
+use std::{fmt, io::Read, str::FromStr};
+
+use bytes::Bytes;
+use flate2::{Compression, bufread::ZlibEncoder};
+use uuid::Uuid;
+
+use super::{compressed::DECOMPRESSION_LIMIT, error::PayloadError, zlib};
+use crate::error::KinesisError;
+
+const VERSION: u8 = 3;
+const PLAIN: u8 = 0;
+const ZLIB: u8 = 5;
+const HEADER_BYTES: usize = 18;
+
+/// The longest varint of a 32-bit number.
+const MOST_INDEX_BYTES: usize = 5;
+
+/// The id of one version of a schema in the Glue Schema Registry. Its text is a UUID, as in Glue's API. Parsing any
+/// other text fails with [`KinesisError::Invalid`].
+///
+/// ```
+/// let id: kinesis_stream::payload::SchemaVersionId = "735680ff-09ea-4944-87a4-8a7346c6bcf9".parse()?;
+/// assert_eq!(id.to_string(), "735680ff-09ea-4944-87a4-8a7346c6bcf9");
+/// # anyhow::Ok(())
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SchemaVersionId(Uuid);
+
+impl fmt::Display for SchemaVersionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl FromStr for SchemaVersionId {
+    type Err = KinesisError;
+
+    fn from_str(text: &str) -> Result<Self, KinesisError> {
+        let problem = "expected the UUID that Glue returns as SchemaVersionId, not a name, an ARN or a version number";
+        Uuid::try_parse(text).map(Self).map_err(|_| KinesisError::invalid("schema version id", problem))
+    }
+}
+
+/// A record in the format of the Glue Schema Registry. [`glue`] reads one, and [`encode`](Self::encode) writes one:
+///
+/// ```
+/// use kinesis_stream::payload::{self, GlueRecord};
+///
+/// let record = GlueRecord::new("735680ff-09ea-4944-87a4-8a7346c6bcf9".parse()?, r#"{"mag": 4.2}"#);
+/// assert_eq!(payload::glue(&record.encode())?, record);
+/// assert_eq!(payload::glue(&record.encode_compressed())?, record);
+/// # anyhow::Ok(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GlueRecord {
+    /// The schema version with which the body was written.
+    pub schema_version_id: SchemaVersionId,
+    /// JSON, an Avro datum or a Protobuf message with any index, uncompressed. Only the schema says which.
+    pub body: Bytes,
+}
+
+/// Decodes the header of the Glue Schema Registry, and decompresses the body if the header says so. A plain body shares
+/// the payload's memory. This calls no service: [`GlueSchemas`](crate::GlueSchemas) looks up the schema.
+///
+/// ```
+/// use kinesis_stream::{payload, prelude::*};
+///
+/// fn unwrapped(records: Subscription) -> impl Stream<Item = Result<Delivery<payload::GlueRecord>, KinesisError>> {
+///     records.tolerant().decode_each(payload::glue)
+/// }
+/// ```
+///
+/// # Errors
+///
+/// [`PayloadError::Malformed`] if the header is missing, truncated or unknown, or a compressed body is damaged.
+/// [`PayloadError::TooLarge`] as soon as the body expands beyond [`DECOMPRESSION_LIMIT`]. To read such a body, pass
+/// `&payload[18..]` to [`decompress_at_most`](super::decompress_at_most).
+pub fn glue(payload: &Bytes) -> Result<GlueRecord, PayloadError> {
+    if let Some(first) = payload.first().filter(|first| **first != VERSION) {
+        let advice = "does its producer use the registry's serializer?";
+        return Err(malformed(format!("it begins with the byte {first}, but the header with {VERSION} ({advice})")));
+    }
+    let Some((&[_, compression, id @ ..], body)) = payload.split_first_chunk::<HEADER_BYTES>() else {
+        return Err(malformed(format!("the header ends after {} of its {HEADER_BYTES} bytes", payload.len())));
+    };
+    let body = match compression {
+        PLAIN => payload.slice(HEADER_BYTES..),
+        ZLIB => match zlib::decompress(body, DECOMPRESSION_LIMIT, DECOMPRESSION_LIMIT) {
+            Some(plain) => plain?.into(),
+            None => return Err(malformed("the header announces zlib, but the body is truncated or corrupt")),
+        },
+        other => return Err(malformed(format!("the compression {other} is neither {PLAIN} (none) nor {ZLIB} (zlib)"))),
+    };
+    Ok(GlueRecord::new(SchemaVersionId(Uuid::from_bytes(id)), body))
+}
+
+impl GlueRecord {
+    /// A record to publish. Nothing checks that the version is registered, or that the body fits it.
+    pub fn new(schema_version_id: SchemaVersionId, body: impl Into<Bytes>) -> Self {
+        Self { schema_version_id, body: body.into() }
+    }
+
+    /// Splits a Protobuf body into its message index and its message, without copying. The index is the place of the
+    /// message's type among all types of the schema, sorted by full name, so it can differ between versions.
+    ///
+    /// AWS's serializer writes an index, but the Kinesis Producer Library does not add one. The bytes do not show
+    /// whether there is one, so call this only if your producer writes it.
+    ///
+    /// ```
+    /// # let id = "735680ff-09ea-4944-87a4-8a7346c6bcf9".parse()?;
+    /// let record = kinesis_stream::payload::GlueRecord::new(id, "\x08\x07").with_message_index(1);
+    /// assert_eq!(record.split_message_index()?, (1, "\x08\x07".into()));
+    /// # anyhow::Ok(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`PayloadError::Malformed`] if the body does not begin with a varint of at most 32 bits.
+    pub fn split_message_index(&self) -> Result<(u32, Bytes), PayloadError> {
+        let missing = || malformed("the body does not begin with a message index (does its producer write one?)");
+        let last = self.body.iter().take(MOST_INDEX_BYTES).position(|byte| *byte < 0x80).ok_or_else(missing)?;
+        let index = self.body[..=last].iter().rev().fold(0, |index, byte| (index << 7) | u64::from(byte & 0x7f));
+        Ok((u32::try_from(index).map_err(|_| missing())?, self.body.slice(last + 1..)))
+    }
+
+    /// Puts a [message index](Self::split_message_index) before a Protobuf body. AWS's deserializer needs one.
+    #[must_use]
+    pub fn with_message_index(self, mut index: u32) -> Self {
+        let mut body = Vec::with_capacity(MOST_INDEX_BYTES + self.body.len());
+        while index >= 0x80 {
+            body.push((index & 0x7f) as u8 | 0x80);
+            index >>= 7;
+        }
+        body.push((index & 0x7f) as u8);
+        body.extend_from_slice(&self.body);
+        Self::new(self.schema_version_id, body)
+    }
+
+    /// The payload to publish: the header and the plain body.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        [&[VERSION, PLAIN][..], self.schema_version_id.0.as_bytes(), &self.body].concat().into()
+    }
+
+    /// Like [`encode`](Self::encode), with the body compressed by zlib. That can make a small record larger.
+    #[must_use]
+    #[expect(clippy::missing_panics_doc, reason = "compression in memory cannot fail")]
+    pub fn encode_compressed(&self) -> Bytes {
+        let mut payload = [&[VERSION, ZLIB][..], self.schema_version_id.0.as_bytes()].concat();
+        ZlibEncoder::new(&self.body[..], Compression::default())
+            .read_to_end(&mut payload)
+            .expect("a slice is readable");
+        payload.into()
+    }
+}
+
+fn malformed(cause: impl fmt::Display) -> PayloadError {
+    PayloadError::malformed("a record of the Glue Schema Registry", cause)
+}
