@@ -79,7 +79,12 @@ pub(crate) fn read(text: &str, key: impl FnOnce() -> String) -> Result<Outgoing,
         record = record.header(header.name, bytes("value", header.value, header.value_base64)?);
     }
     if let Some(hash) = written.explicit_hash_key {
-        record = record.explicit_hash_key(hash.parse().map_err(|_| "explicit_hash_key is not a 128-bit number")?);
+        match hash.parse() {
+            Ok(hash) => record = record.explicit_hash_key(hash),
+            // `tail` prints what an aggregate holds, and some producers write `undefined` there for no hash key.
+            Err(_) if is_record(text) => {}
+            Err(_) => return Err("explicit_hash_key is not a 128-bit number".to_owned()),
+        }
     }
     Ok(record)
 }

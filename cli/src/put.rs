@@ -28,6 +28,8 @@ use self::{
 };
 use crate::{access::Access, ending::Ending, output, rejects::Rejects};
 
+mod aggregate;
+mod aws;
 mod binary;
 mod entries;
 mod input;

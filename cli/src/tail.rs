@@ -57,7 +57,7 @@ pub(crate) struct Options {
     /// Print only the payloads or log messages, each followed by a line feed; they are escaped only on a terminal
     #[arg(long)]
     raw: bool,
-    /// Leave gzip, zlib, zstd and CloudWatch Logs as they are stored
+    /// Leave gzip, zlib, zstd, CloudWatch Logs and records of the Glue Schema Registry as they are stored
     #[arg(long)]
     no_decode: bool,
 }
@@ -92,7 +92,12 @@ impl Options {
         if json {
             return output::json(&object(record, content));
         }
-        if let Content::Malformed(error) = content {
+        let content = match content {
+            // The program that reads the output needs the header to find the schema.
+            Content::Glue(_) | Content::MalformedGlue(_) if self.raw => &Content::Stored,
+            other => other,
+        };
+        if let Content::Malformed(error) | Content::MalformedGlue(error) = content {
             let (shard, number) = (record.shard(), record.extended_sequence_number());
             output::note(&format!("note: {shard}:{number} is shown as it is stored: {error}"));
         }
@@ -184,6 +189,9 @@ fn lines(record: &Record, content: &Content) -> Vec<String> {
     let key = output::or_nothing(record.partition_key());
     let mut words = vec![time(record.arrived_at()), record.shard().to_string(), key.to_owned()];
     words.extend(record.headers().iter().map(|(name, value)| format!("{name}={}", String::from_utf8_lossy(value))));
+    if let Content::Glue(glue) = content {
+        words.push(format!("schema_version_id={}", glue.schema_version_id));
+    }
     words.extend(content.texts(record.payload()).into_iter().map(|text| String::from_utf8_lossy(text).into_owned()));
     vec![words.join("  ")]
 }
@@ -195,7 +203,11 @@ fn object(record: &Record, content: &Content) -> Value {
         Content::Stored => {}
         Content::Decompressed(bytes) => return json_record::with_bytes(object, "decoded", bytes),
         Content::Events(events) => object["log_events"] = json!(events),
-        Content::Malformed(error) => object["decode_error"] = error.as_str().into(),
+        Content::Glue(glue) => {
+            object["schema_version_id"] = glue.schema_version_id.to_string().into();
+            return json_record::with_bytes(object, "decoded", &glue.body);
+        }
+        Content::Malformed(error) | Content::MalformedGlue(error) => object["decode_error"] = error.as_str().into(),
     }
     object
 }

@@ -4,9 +4,10 @@ const AS_TEXT: &str = "export it as JSON lines or CSV";
 const AS_ONE: &str = "it has no lines to publish";
 
 /// How a file begins, what it is, and the remedy.
-const FORMATS: [(&[u8], &str, &str); 15] = [
+const FORMATS: [(&[u8], &str, &str); 16] = [
     (b"\xff\xfe\0\0", "UTF-32", "convert it to UTF-8"),
     (b"\0\0\xfe\xff", "UTF-32", "convert it to UTF-8"),
+    (b"\x1f\x8b", "compressed with gzip too many times", "pipe it through `gzip -dc`"),
     (b"\x28\xb5\x2f\xfd", "compressed with zstd", "pipe it through `zstd -dc`"),
     (b"\xfd7zX", "compressed with xz", "pipe it through `xz -dc`"),
     (b"\x04\x22\x4d\x18", "compressed with LZ4", "pipe it through `lz4 -dc`"),

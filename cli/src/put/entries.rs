@@ -31,6 +31,8 @@ const HEAD: usize = 1 << 20;
 pub(super) enum Place {
     Line(u64),
     Value(u64),
+    /// Among the elements of all lists of records, with `--format aws`.
+    Record(u64),
 }
 
 impl fmt::Display for Place {
@@ -38,6 +40,7 @@ impl fmt::Display for Place {
         match self {
             Self::Line(number) => write!(f, "line {number}"),
             Self::Value(number) => write!(f, "value {number}"),
+            Self::Record(number) => write!(f, "record {number}"),
         }
     }
 }

@@ -9,10 +9,16 @@ use super::binary;
 
 const BUFFER: usize = 64 << 10;
 
+/// Firehose can compress what CloudWatch Logs has compressed, and someone may compress that file again.
+const MOST_GZIP_LAYERS: usize = 3;
+
 /// The text of an input. Bytes that are not UTF-16 pass unchecked.
 pub(super) fn text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead + 'a> {
     let (mut head, mut bytes) = peek(Box::new(bytes))?;
-    if head.starts_with(&[0x1f, 0x8b]) {
+    for _ in 0..MOST_GZIP_LAYERS {
+        if !head.starts_with(&[0x1f, 0x8b]) {
+            break;
+        }
         (head, bytes) = peek(Box::new(MultiGzDecoder::new(bytes)))?;
     }
     refuse(binary::by_signature(&head))?;

@@ -7,6 +7,7 @@ use kinesis_stream::Outgoing;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use super::aws::Stored;
 use crate::json_record;
 
 /// How many records share a random key if they are aggregated: only records of one key share an aggregate.
@@ -49,6 +50,8 @@ pub(super) enum Entry {
         /// No option has said that the input has such records.
         is_guessed: bool,
     },
+    /// A record from the JSON of the AWS CLI or Lambda.
+    Aws(Stored),
     /// A row of CSV, with the value of its key column.
     Row {
         key: Option<String>,
@@ -102,6 +105,7 @@ impl Records {
                              it is, use --format lines";
                 problem + if is_guessed { guess } else { "" }
             })?,
+            Entry::Aws(stored) => stored.outgoing(|| self.random_key()),
             Entry::Row { key: Some(key), json } => Outgoing::new(key, json),
             Entry::Row { key: None, json: payload } | Entry::File(payload) => self.plain(payload)?,
         };

@@ -1,6 +1,7 @@
 //! What the input holds, and how one input becomes entries.
 
 use std::{
+    cell::Cell,
     io::{self, Read},
     ops::ControlFlow,
 };
@@ -8,6 +9,7 @@ use std::{
 use clap::{Args, ValueEnum};
 
 use super::{
+    aws,
     entries::{self, Place},
     input,
     layout::Layout,
@@ -15,7 +17,7 @@ use super::{
     table,
     typing::Typing,
 };
-use crate::{ending::Ending, json_record};
+use crate::{ending::Ending, json_record, output};
 
 /// The largest record of any stream.
 const LARGEST: u64 = 10 << 20;
@@ -31,6 +33,8 @@ enum Format {
     Json,
     /// The output of `tail --json`
     Records,
+    /// The output of `aws kinesis get-records`, the input of `put-records`, or a Lambda event, with data in Base64
+    Aws,
     /// Each row becomes a JSON object, whose fields the header names
     Csv,
     /// The same with tabs and without quoting, as databases export it. For a spreadsheet's tabs, use csv
@@ -53,6 +57,8 @@ pub(super) struct Source {
     /// Publish each file as one record, byte for byte; it may be binary
     #[arg(long, conflicts_with_all = ["format", "separator", "skip_lines", "delimiter"])]
     whole_file: bool,
+    #[arg(skip)]
+    has_noted_aws: Cell<bool>,
 }
 
 impl Source {
@@ -60,6 +66,7 @@ impl Source {
     pub(super) fn check(&self, key: &Key) -> Result<(), Ending> {
         let problem = match self.format {
             Format::Records if key.is_given() => "--format records has its own keys: leave out the key option",
+            Format::Aws if key.is_given() => "--format aws has its own keys: leave out the key option",
             Format::Csv | Format::Tsv if key.has_delimiter() => "a table takes its key from a column: use --key-field",
             Format::Csv | Format::Tsv => return Ok(()),
             _ if self.typing.typed => "--typed is for --format csv",
@@ -72,6 +79,17 @@ impl Source {
     /// Whether a file of CSV would be published as lines without anybody having asked for that.
     pub(super) fn is_guessed(&self) -> bool {
         self.format == Format::Auto && !self.whole_file
+    }
+
+    /// Names `--format aws`, once, if the first entry of an input has that format and no other was asked for.
+    fn note_aws(&self, entry: &str) {
+        if self.is_guessed() && !self.has_noted_aws.get() && aws::has_records(entry) {
+            self.has_noted_aws.set(true);
+            output::note(
+                "note: the input looks like JSON of the AWS CLI or Lambda, and is published as it is; --format aws \
+                 publishes the records in it, with their keys",
+            );
+        }
     }
 
     /// Emits each entry of one input. A whole file has no place.
@@ -95,6 +113,14 @@ impl Source {
             Format::Lines => (Some(Layout::Lines), Some(false)),
             Format::Json => (Some(Layout::Json), Some(false)),
             Format::Records => (None, Some(true)),
+            Format::Aws => {
+                let mut listed = 0;
+                let mut emit = |place, record: Result<_, _>| emit(Some(place), record.map(Entry::Aws));
+                return entries::split(text, None, &mut |place, json| match json {
+                    Ok(json) => aws::split(&json, place, &mut listed, &mut emit),
+                    Err(problem) => emit(place, Err(problem)),
+                });
+            }
             Format::Csv | Format::Tsv => {
                 let has_quotes = self.format == Format::Csv;
                 let separator = self.separator.or((!has_quotes).then_some(b'\t'));
@@ -103,8 +129,13 @@ impl Source {
                 });
             }
         };
+        let mut is_first = true;
         entries::split(text, layout, &mut |place, text| {
             let entry = |text: String| {
+                if is_first {
+                    self.note_aws(&text);
+                    is_first = false;
+                }
                 let is_copy = *copies.get_or_insert_with(|| json_record::is_record(&text));
                 if is_copy { Entry::Copy { text, is_guessed: self.format == Format::Auto } } else { Entry::Text(text) }
             };

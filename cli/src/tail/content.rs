@@ -2,7 +2,7 @@
 
 use kinesis_stream::{
     Bytes,
-    payload::{self, LogEvent},
+    payload::{self, GlueRecord, LogEvent},
 };
 
 use crate::hints;
@@ -16,10 +16,21 @@ pub(super) enum Content {
     Events(Vec<LogEvent>),
     /// It begins like compressed data, but does not decompress.
     Malformed(String),
+    /// A record of the Glue Schema Registry.
+    Glue(GlueRecord),
+    /// The payload has the header of that registry, but its body does not decompress.
+    MalformedGlue(String),
 }
 
 impl Content {
-    pub(super) fn of(stored: &[u8]) -> Self {
+    pub(super) fn of(stored: &Bytes) -> Self {
+        // Much binary data begins with 3 and 0, so the id must also have the variant bits of a UUID.
+        if matches!(stored.first_chunk::<18>(), Some(header @ [3, 0 | 5, ..]) if header[10] >> 6 == 0b10) {
+            return match payload::glue(stored) {
+                Ok(record) => Self::Glue(record),
+                Err(error) => Self::MalformedGlue(hints::for_operator(&error.to_string())),
+            };
+        }
         match payload::decompress(stored) {
             Err(error) => Self::Malformed(hints::for_operator(&error.to_string())),
             // CloudWatch Logs always compresses.
@@ -31,7 +42,8 @@ impl Content {
     /// The decoded payload, or the message of each event.
     pub(super) fn texts<'a>(&'a self, stored: &'a [u8]) -> Vec<&'a [u8]> {
         match self {
-            Self::Stored | Self::Malformed(_) => vec![stored],
+            Self::Stored | Self::Malformed(_) | Self::MalformedGlue(_) => vec![stored],
+            Self::Glue(record) => vec![&record.body],
             Self::Decompressed(plain) => vec![plain],
             Self::Events(events) => {
                 events.iter().map(|event| event.message.trim_end_matches('\n').as_bytes()).collect()
@@ -46,7 +58,12 @@ impl Content {
             !events.is_empty()
         } else {
             let contains = |bytes: &[u8]| bytes.windows(text.len()).any(|part| part == text.as_bytes());
-            text.is_empty() || self.texts(stored).into_iter().any(contains)
+            let mut texts = self.texts(stored);
+            // What was taken for a header may be data of another format.
+            if matches!(self, Self::Glue(_)) {
+                texts.push(stored);
+            }
+            text.is_empty() || texts.into_iter().any(contains)
         };
         is_found.then_some(self)
     }

@@ -17,6 +17,7 @@ use tokio::{
 };
 
 mod credentials;
+mod foreign;
 mod inputs;
 mod keys;
 mod outputs;

@@ -8,14 +8,14 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::*;
 
-fn gzip(bytes: &[u8]) -> Vec<u8> {
+pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     encoder.write_all(bytes).unwrap();
     encoder.finish().unwrap()
 }
 
 /// The keys and payloads of a stream with one shard.
-async fn stored(site: &Site) -> Vec<String> {
+pub(super) async fn stored(site: &Site) -> Vec<String> {
     let records = site.run("tail --from horizon --no-follow --json").await.json();
     let text = |record: &Value| ["partition_key", "payload"].map(|name| record[name].as_str().unwrap()).join(" ");
     records.iter().map(text).collect()

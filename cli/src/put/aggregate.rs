@@ -1,0 +1,51 @@
+//! Unpacks an aggregated record of the Kinesis Producer Library that comes from a file. Pure.
+
+use kinesis_stream::Bytes;
+use md5::{Digest, Md5};
+use prost::Message;
+
+const MAGIC: &[u8] = b"\xf3\x89\x9a\xc2";
+
+#[derive(Message)]
+pub(super) struct Aggregate {
+    #[prost(string, repeated, tag = "1")]
+    keys: Vec<String>,
+    #[prost(string, repeated, tag = "2")]
+    hash_keys: Vec<String>,
+    #[prost(message, repeated, tag = "3")]
+    records: Vec<UserRecord>,
+}
+
+#[derive(Message)]
+struct UserRecord {
+    #[prost(uint64, tag = "1")]
+    key_index: u64,
+    #[prost(uint64, optional, tag = "2")]
+    hash_key_index: Option<u64>,
+    #[prost(bytes = "bytes", tag = "3")]
+    data: Bytes,
+}
+
+impl Aggregate {
+    /// None for a plain record, even if it begins like an aggregate.
+    pub(super) fn parse(data: &[u8]) -> Option<Self> {
+        let (message, checksum) = data.strip_prefix(MAGIC)?.split_last_chunk::<16>()?;
+        if Md5::digest(message).as_slice() != checksum {
+            return None;
+        }
+        Self::decode(message).ok().filter(|aggregate| !aggregate.records.is_empty())
+    }
+
+    /// The partition key, the explicit hash key and the data of each user record.
+    pub(super) fn user_records(&self) -> impl Iterator<Item = (Option<&str>, Option<u128>, &[u8])> {
+        self.records.iter().map(|record| {
+            // Some producers write a placeholder such as `undefined` for no hash key.
+            let hash_key = record.hash_key_index.and_then(|index| entry(&self.hash_keys, index)?.parse().ok());
+            (entry(&self.keys, record.key_index), hash_key, &record.data[..])
+        })
+    }
+}
+
+fn entry(table: &[String], index: u64) -> Option<&str> {
+    table.get(usize::try_from(index).ok()?).map(String::as_str)
+}

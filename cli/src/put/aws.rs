@@ -1,0 +1,108 @@
+//! Reads records from the JSON of the AWS CLI and of Lambda's events. Pure.
+//!
+//! **Their data is what Kinesis stores,** with any aggregation and any envelope of headers. Both are unpacked, because
+//! a publisher escapes a payload that looks like either, and consumers would then get it packed.
+
+use std::ops::ControlFlow;
+
+use aws_smithy_types::base64;
+use kinesis_stream::{Headers, Outgoing};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::{aggregate::Aggregate, entries::Place};
+use crate::json_record;
+
+/// A record as Kinesis stores it, or a user record of an aggregate.
+#[derive(Debug)]
+pub(super) struct Stored {
+    key: Option<String>,
+    hash_key: Option<u128>,
+    data: Vec<u8>,
+}
+
+impl Stored {
+    /// `key` supplies the partition key if the record has none.
+    pub(super) fn outgoing(self, key: impl FnOnce() -> String) -> Outgoing {
+        let (headers, payload) = Headers::parse(&self.data).unwrap_or_else(|| (Headers::default(), &self.data));
+        let mut record = Outgoing::new(self.key.unwrap_or_else(key), payload.to_vec());
+        if let Some(hash_key) = self.hash_key {
+            record = record.explicit_hash_key(hash_key);
+        }
+        headers.iter().fold(record, |record, (name, value)| record.header(name, value.clone()))
+    }
+}
+
+#[derive(Deserialize)]
+struct List<'a> {
+    #[serde(alias = "Records", borrow)]
+    records: Vec<&'a RawValue>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", expecting = "an object with Data and PartitionKey")]
+struct Written {
+    #[serde(alias = "Data")]
+    data: Option<String>,
+    #[serde(alias = "PartitionKey")]
+    partition_key: Option<String>,
+    #[serde(alias = "ExplicitHashKey")]
+    explicit_hash_key: Option<String>,
+    /// A Lambda event has the key and the data in here. An event from Firehose has only the key.
+    #[serde(alias = "kinesisRecordMetadata")]
+    kinesis: Option<Box<Self>>,
+}
+
+/// Whether this JSON value is such a record with a key, or a list that begins with one.
+pub(super) fn has_records(json: &str) -> bool {
+    let first = list(json).and_then(|records| records.first().copied()).map_or(json, RawValue::get);
+    parse(first).is_ok_and(|record| record.key.is_some())
+}
+
+/// Emits the records of the JSON value at `place`. `listed` counts the elements of the input's lists, which name them.
+pub(super) fn split(
+    json: &str,
+    place: Place,
+    listed: &mut u64,
+    emit: &mut dyn FnMut(Place, Result<Stored, String>) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    let Some(records) = list(json) else { return unpack(json, |record| emit(place, record)) };
+    records.into_iter().try_for_each(|json| {
+        *listed += 1;
+        unpack(json.get(), |record| emit(Place::Record(*listed), record))
+    })
+}
+
+/// The elements of an array, or of an object's `Records`.
+fn list(json: &str) -> Option<Vec<&RawValue>> {
+    serde_json::from_str(json).or_else(|_| serde_json::from_str(json).map(|List { records }| records)).ok()
+}
+
+/// Emits one record, or its user records.
+fn unpack(json: &str, mut emit: impl FnMut(Result<Stored, String>) -> ControlFlow<()>) -> ControlFlow<()> {
+    let record = match parse(json) {
+        Ok(record) => record,
+        Err(problem) => return emit(Err(problem)),
+    };
+    let Some(aggregate) = Aggregate::parse(&record.data) else { return emit(Ok(record)) };
+    aggregate.user_records().try_for_each(|(key, hash_key, data)| {
+        let key = key.or(record.key.as_deref()).map(str::to_owned);
+        emit(Ok(Stored { key, hash_key, data: data.to_vec() }))
+    })
+}
+
+fn parse(json: &str) -> Result<Stored, String> {
+    let mut written: Written = serde_json::from_str(json).map_err(|error| {
+        format!("not a record in the JSON of the AWS CLI or Lambda: {}", json_record::cause(&error))
+    })?;
+    if let Some(inner) = written.kinesis {
+        written.data = inner.data.or(written.data);
+        written.partition_key = inner.partition_key.or(written.partition_key);
+    }
+    let data = written.data.ok_or("it has no Data, no kinesis.data and no list of Records; is --format aws right?")?;
+    let data = base64::decode(data).map_err(|_| "Data is not Base64: encode it, for example with @base64 of jq")?;
+    // The AWS CLI's skeleton of a request has an empty hash key.
+    let hash_key = written.explicit_hash_key.filter(|text| !text.is_empty()).map(|text| text.parse());
+    let hash_key = hash_key.transpose().map_err(|_| "ExplicitHashKey is not a 128-bit number")?;
+    Ok(Stored { key: written.partition_key, hash_key, data })
+}
