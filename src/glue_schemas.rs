@@ -105,7 +105,7 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     ///
     /// # Errors
     ///
-    /// Pass the error on with `?` in `handle`, `map_retrying` or `process`. Its source names Glue, the id and the cause.
+    /// Pass the error on with `?` in `handle`, `map_retrying` or `process`. Its source names Glue and the cause.
     ///
     /// | the lookup | the error |
     /// |---|---|

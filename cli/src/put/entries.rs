@@ -49,10 +49,20 @@ impl fmt::Display for Place {
 pub(super) type Emit<'a> = dyn FnMut(Place, Result<String, String>) -> ControlFlow<()> + 'a;
 
 /// Emits each entry of the text. Without a layout, the beginning of the text decides.
-pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut Emit<'_>) -> io::Result<()> {
+pub(super) fn split(text: impl BufRead, layout: Option<Layout>, emit: &mut Emit<'_>) -> io::Result<()> {
+    let guess = if layout.is_none() { ". By its beginning, the input was taken for --format json" } else { "" };
+    split_advising(text, layout, &format!("{guess}; if each line is a record, use --format lines"), emit)
+}
+
+/// Like [`split`], with this advice at the end of the error for malformed JSON.
+pub(super) fn split_advising(
+    mut text: impl BufRead,
+    layout: Option<Layout>,
+    advice: &str,
+    emit: &mut Emit<'_>,
+) -> io::Result<()> {
     let has_line = |head: &[u8]| head.trim_ascii_start().contains(&b'\n');
     let head = head(&mut text, |head| if layout.is_some() { has_line(head) } else { layout::is_decided(head) })?;
-    let guess = if layout.is_none() { ". By its beginning, the input was taken for --format json" } else { "" };
     let layout = layout.map_or_else(|| layout::of(&head), Ok);
     let layout = layout.map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, problem))?;
     let is_array = head.trim_ascii_start().starts_with(b"[");
@@ -66,7 +76,7 @@ pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut E
             }
             line => emit(place, line),
         }),
-        Layout::Json => values(text, is_array, guess, emit),
+        Layout::Json => values(text, is_array, advice, emit),
     }
 }
 
@@ -119,8 +129,8 @@ fn clean(line: &[u8]) -> Result<Option<String>, String> {
     Ok((!matches!(line.trim(), "" | "\u{1a}")).then(|| line.to_owned()))
 }
 
-/// `guess` goes into the error for malformed JSON.
-fn values(text: impl Read, is_array: bool, guess: &str, emit: &mut Emit<'_>) -> io::Result<()> {
+/// `advice` goes into the error for malformed JSON.
+fn values(text: impl Read, is_array: bool, advice: &str, emit: &mut Emit<'_>) -> io::Result<()> {
     let room = Cell::new(LONGEST);
     let mut json = Deserializer::from_reader(Limited { text, room: &room });
     let mut values = Values { emit, room: &room, count: 0, is_stopped: false };
@@ -132,7 +142,7 @@ fn values(text: impl Read, is_array: bool, guess: &str, emit: &mut Emit<'_>) -> 
     match read {
         Err(error) if error.is_io() => Err(error.into()),
         Err(error) if !values.is_stopped => {
-            let problem = format!("malformed JSON: {error}{guess}; if each line is a record, use --format lines");
+            let problem = format!("malformed JSON: {error}{advice}");
             Err(io::Error::new(io::ErrorKind::InvalidData, problem))
         }
         _ => Ok(()),

@@ -116,7 +116,7 @@ impl Source {
             Format::Aws => {
                 let mut listed = 0;
                 let mut emit = |place, record: Result<_, _>| emit(Some(place), record.map(Entry::Aws));
-                return entries::split(text, None, &mut |place, json| match json {
+                return entries::split_advising(text, None, "; correct it there", &mut |place, json| match json {
                     Ok(json) => aws::split(&json, place, &mut listed, &mut emit),
                     Err(problem) => emit(place, Err(problem)),
                 });

@@ -74,6 +74,8 @@ async fn format_aws_keeps_headers_and_hash_keys_and_names_each_bad_record() {
     assert_eq!(records[0]["headers"], json!({ "h": "v" }));
     assert_ne!(records[0]["shard"], records[1]["shard"]);
     assert!(site.run("put --format aws --key k").await.failed(2).contains("has its own keys"));
+    let said = site.feed(STREAM, "put --format aws", b"{\n\"Records\": [],\n}").await.failed(5);
+    assert!(said.contains("at line 3") && !said.contains("--format"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
