@@ -106,6 +106,7 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     /// # Errors
     ///
     /// Pass the error on with `?` in `handle`, `map_retrying` or `process`. Its source names Glue and the cause.
+    /// In `process`, return this error, a `Box` or an `anyhow::Error`: another type can [hide it](HandlerError).
     ///
     /// | the lookup | the error |
     /// |---|---|
@@ -113,7 +114,8 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     /// | returns `None` | spends an attempt, as a plain error does |
     /// | rejects the schema | [rejects](HandlerError::reject) the record |
     ///
-    /// Keep the `timeout` of the step above 3 s, or a hung lookup spends attempts.
+    /// Keep the `timeout` of the step above 3 s, or a hung lookup spends attempts. If an earlier lookup of the id has
+    /// failed, callers get that failure after the 3 s.
     ///
     /// # Cancel safety
     ///
@@ -150,7 +152,10 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
             }
         };
         _ = timeout_at(deadline, receiver.changed()).await;
-        receiver.borrow().clone().unwrap_or_else(|| Err(no_answer(PATIENCE)))
+        let answer = receiver.borrow().clone();
+        // The failure of a slow lookup expires between two probes, so no caller might ever see it otherwise.
+        answer
+            .unwrap_or_else(|| Err(lock(&self.0.state).answers.last_failure(id).unwrap_or_else(|| no_answer(PATIENCE))))
     }
 
     async fn look_up(self, id: SchemaVersionId, callers: watch::Sender<Option<Answer<T>>>) {
@@ -178,7 +183,9 @@ fn no_answer(limit: Duration) -> Failure {
 fn error_of(failure: &Failure, id: SchemaVersionId) -> HandlerError {
     let schema = format!("the schema version {id} in the Glue Schema Registry");
     match failure {
-        Failure::Unknown => HandlerError::failed(format!("cannot find {schema}: check the region and the account")),
+        Failure::Unknown => HandlerError::failed(format!(
+            "cannot find {schema}: unless it was deleted, check the region and the account"
+        )),
         Failure::Rejected(cause) => HandlerError::reject(format!("cannot use {schema}: {cause}")),
         Failure::Unavailable(cause) => HandlerError::unavailable(format!("cannot look up {schema}: {cause}")),
     }

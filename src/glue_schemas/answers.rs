@@ -48,6 +48,11 @@ impl<T> Answers<T> {
         (now() < *expiry).then(|| Err(failure.clone()))
     }
 
+    /// The last failure for this id, even if it has expired.
+    pub(super) fn last_failure(&self, id: SchemaVersionId) -> Option<Failure> {
+        self.failures.get(&id).map(|(failure, _)| failure.clone())
+    }
+
     pub(super) fn keep(&mut self, id: SchemaVersionId, answer: Answer<T>, now: Instant) {
         match answer {
             Ok(schema) => {

@@ -59,6 +59,11 @@ pub(super) fn has_records(json: &str) -> bool {
     parse(first).is_ok_and(|record| record.key.is_some())
 }
 
+/// Whether this JSON value is a list without records, as `get-records` often returns first.
+pub(super) fn is_empty_page(json: &str) -> bool {
+    list(json).is_some_and(|records| records.is_empty())
+}
+
 /// Emits the records of the JSON value at `place`. `listed` counts the elements of the input's lists, which name them.
 pub(super) fn split(
     json: &str,
@@ -100,6 +105,8 @@ fn parse(json: &str) -> Result<Stored, String> {
         written.partition_key = inner.partition_key.or(written.partition_key);
     }
     let data = written.data.ok_or("it has no Data, no kinesis.data and no list of Records; is --format aws right?")?;
+    // The program `base64` breaks long lines.
+    let data = data.replace(['\r', '\n'], "");
     let data = base64::decode(data).map_err(|_| "Data is not Base64: encode it, for example with @base64 of jq")?;
     // The AWS CLI's skeleton of a request has an empty hash key.
     let hash_key = written.explicit_hash_key.filter(|text| !text.is_empty()).map(|text| text.parse());

@@ -49,20 +49,10 @@ impl fmt::Display for Place {
 pub(super) type Emit<'a> = dyn FnMut(Place, Result<String, String>) -> ControlFlow<()> + 'a;
 
 /// Emits each entry of the text. Without a layout, the beginning of the text decides.
-pub(super) fn split(text: impl BufRead, layout: Option<Layout>, emit: &mut Emit<'_>) -> io::Result<()> {
-    let guess = if layout.is_none() { ". By its beginning, the input was taken for --format json" } else { "" };
-    split_advising(text, layout, &format!("{guess}; if each line is a record, use --format lines"), emit)
-}
-
-/// Like [`split`], with this advice at the end of the error for malformed JSON.
-pub(super) fn split_advising(
-    mut text: impl BufRead,
-    layout: Option<Layout>,
-    advice: &str,
-    emit: &mut Emit<'_>,
-) -> io::Result<()> {
+pub(super) fn split(mut text: impl BufRead, layout: Option<Layout>, emit: &mut Emit<'_>) -> io::Result<()> {
     let has_line = |head: &[u8]| head.trim_ascii_start().contains(&b'\n');
     let head = head(&mut text, |head| if layout.is_some() { has_line(head) } else { layout::is_decided(head) })?;
+    let guess = if layout.is_none() { ". By its beginning, the input was taken for --format json" } else { "" };
     let layout = layout.map_or_else(|| layout::of(&head), Ok);
     let layout = layout.map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, problem))?;
     let is_array = head.trim_ascii_start().starts_with(b"[");
@@ -76,8 +66,13 @@ pub(super) fn split_advising(
             }
             line => emit(place, line),
         }),
-        Layout::Json => values(text, is_array, advice, emit),
+        Layout::Json => values(text, is_array, &format!("{guess}; if each line is a record, use --format lines"), emit),
     }
+}
+
+/// Emits each JSON value of the text, and an array as one value.
+pub(super) fn whole_values(text: impl Read, emit: &mut Emit<'_>) -> io::Result<()> {
+    values(text, false, "; correct it there", emit)
 }
 
 /// The beginning of the text, until it is enough. It fails if that is binary.

@@ -116,7 +116,7 @@ impl Source {
             Format::Aws => {
                 let mut listed = 0;
                 let mut emit = |place, record: Result<_, _>| emit(Some(place), record.map(Entry::Aws));
-                return entries::split_advising(text, None, "; correct it there", &mut |place, json| match json {
+                return entries::whole_values(text, &mut |place, json| match json {
                     Ok(json) => aws::split(&json, place, &mut listed, &mut emit),
                     Err(problem) => emit(place, Err(problem)),
                 });
@@ -132,7 +132,7 @@ impl Source {
         let mut is_first = true;
         entries::split(text, layout, &mut |place, text| {
             let entry = |text: String| {
-                if is_first {
+                if is_first && !aws::is_empty_page(&text) {
                     self.note_aws(&text);
                     is_first = false;
                 }

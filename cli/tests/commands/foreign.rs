@@ -22,13 +22,15 @@ fn old_aggregate() -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn format_aws_publishes_the_records_of_the_aws_cli_and_of_lambda_with_their_keys() {
-    let data = ["YQ==", "Yg==", "Yw=="];
+    let data = ["YQ==", "Yg==", "Yw\n=="];
     let records = data.map(|data| json!({ "Data": data, "PartitionKey": "k", "SequenceNumber": "1" }));
     let lambda = data.map(|data| json!({ "kinesis": { "data": data, "partitionKey": "k" }, "eventID": "1" }));
     let firehose = data.map(|data| json!({ "data": data, "kinesisRecordMetadata": { "partitionKey": "k" } }));
+    let arrays = [&[], &records[..2], &records[2..]].map(|page| format!("{:#}", json!(page))).join("\n");
     let inputs = [
         format!("{:#}", json!({ "Records": records, "MillisBehindLatest": 0 })),
         [&records[..2], &[], &records[2..]].map(|page| format!("{:#}", json!({ "Records": page }))).join("\n"),
+        [&[], &records[..]].map(|page| format!("{:#}", json!({ "Records": page }))).join("\n"),
         json!(records).to_string(),
         records.map(|record| record.to_string()).join("\n"),
         json!({ "Records": lambda }).to_string(),
@@ -39,7 +41,8 @@ async fn format_aws_publishes_the_records_of_the_aws_cli_and_of_lambda_with_thei
     for input in &inputs {
         site.feed(STREAM, "put --format aws", input.as_bytes()).await.done();
     }
-    assert_eq!(stored(&site).await, ["k a", "k b", "k c"].repeat(inputs.len()));
+    site.feed(STREAM, "put --format aws", arrays.as_bytes()).await.done();
+    assert_eq!(stored(&site).await, ["k a", "k b", "k c"].repeat(inputs.len() + 1));
     for input in &inputs {
         let said = site.feed(STREAM, "put", input.as_bytes()).await.failed(0);
         assert_eq!(said.matches("--format aws").count(), 1, "{input}: {said}");

@@ -125,3 +125,13 @@ async fn a_thousand_schemas_are_kept_and_one_in_use_is_among_them() {
     assert_eq!(lookups(), 2_500);
     assert_eq!(others.iter().filter(|schema| schema.strong_count() > 0).count(), 999);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_lookup_tells_the_next_probe_that_the_id_is_unknown() {
+    let (schemas, _) = cache(4, |_| Ok(None));
+    for expected in ["no answer", "cannot find"] {
+        let cause = schemas.get(id(1)).await.unwrap_err().source().unwrap().to_string();
+        assert!(cause.contains(expected), "{cause}");
+        sleep(Duration::from_secs(10)).await;
+    }
+}
