@@ -22,8 +22,11 @@ pub(super) enum Occasion {
 impl Occasion {
     /// Counts a tick in `seconds`, and returns whether the line of this minute is due.
     fn is_due(self, seconds: &mut u64) -> bool {
-        *seconds += u64::from(self == Self::Tick);
-        self == Self::Tick && *seconds % 60 == FIRST_LINE_SECONDS
+        if self != Self::Tick {
+            return false;
+        }
+        *seconds += 1;
+        *seconds % 60 == FIRST_LINE_SECONDS
     }
 }
 
@@ -46,7 +49,7 @@ impl SubscriptionTally {
         let is_last = occasion == Occasion::Exit || stats.state == SubscriptionState::Ended;
         let is_running = stats.state == SubscriptionState::Running;
         if is_last || occasion.is_due(&mut self.seconds) {
-            let running = self.running.as_ref().filter(|_| !is_running).unwrap_or(&stats);
+            let running = if is_running { &stats } else { self.running.as_ref().unwrap_or(&stats) };
             let health = running.health();
             let is_stalled = matches!(health, Health::Stalled(_) | Health::Denied { .. });
             let health = if is_last && !is_stalled { Health::Ended } else { health };
