@@ -236,6 +236,7 @@ pub mod prelude;
 mod publishing;
 mod reading;
 #[cfg(test)]
+#[path = "../tests/simulation/mod.rs"]
 mod simulation;
 mod state;
 mod status;

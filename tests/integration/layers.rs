@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The folders of the crate, the lowest first, as in ARCHITECTURE.md. `simulation` holds only tests.
+/// The folders of the crate, the lowest first, as in ARCHITECTURE.md.
 const ORDER: &[&str] = &[
     "util",
     "types",
@@ -139,9 +139,6 @@ fn every_module_imports_only_from_lower_layers() {
     let mut upwards = Vec::new();
     for file in sources(&src).into_iter().filter(|file| !file.ends_with("lib.rs")) {
         let own = module(&file, &src);
-        if own == "simulation" {
-            continue;
-        }
         let own_rank = rank(&own).unwrap_or_else(|| panic!("{own} has no place in the order"));
         let above = imports(&fs::read_to_string(&file).unwrap());
         upwards.extend(

@@ -82,7 +82,7 @@ fn logged(code: &str) -> Vec<Line> {
 #[test]
 fn the_runbook_has_every_warning_and_error_of_the_library() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let files = sources(&src).into_iter().filter(|file| !file.starts_with(src.join("simulation")));
+    let files = sources(&src).into_iter();
     let code = files.filter(|file| !file.ends_with("warnings.rs") && !file.ends_with("runbook.rs"));
     let code: Vec<String> = code.map(|file| fs::read_to_string(file).unwrap()).collect();
     let logged: BTreeSet<Line> =

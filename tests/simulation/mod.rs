@@ -2,7 +2,7 @@
 //! run is repeatable from its seed.
 //!
 //! [`model`] has the models and the harness, and [`random`] the seeded runs. The other folders each test one area of
-//! promises. The simulation is a test module of the crate, because it replaces private traits.
+//! promises. The simulation replaces private traits, so `src/lib.rs` includes it as a module of the unit tests.
 
 mod adapters;
 mod bystanders;
