@@ -1,59 +1,6 @@
-//! The public signatures that release 0.1.4 added to kinesis-stream, with all features.
-//!
-//! **Never edit this file.** If `.ci/run frozen` cannot compile it, programs for that release fail too.
-//!
-//! The lists were made from the sources of the release. In them, `@[..]` has the generic parameters of a type, and
-//! `name[..]` those of a function. Values pass through `Some` or `exactly`, so no coercion hides a change.
+//! The public signatures that release 0.1.4 added. **Never edit this file.**
 
-#![allow(warnings, unused, deprecated, clippy::all, clippy::pedantic, clippy::nursery, clippy::restriction)]
-
-fn main() {}
-
-/// The future of an `async fn` that can be spawned.
-trait Sent<T>: Future<Output = T> + Send {}
-impl<F: Future + Send> Sent<F::Output> for F {}
-
-trait Is<T> {}
-impl<T> Is<T> for T {}
-fn exactly<T>(_: &impl Is<T>) {}
-
-/// The type has these bounds.
-macro_rules! implements {
-    ($(@[$($generic:tt)*])? $type:ty $(where [$($clause:tt)*])? => $($bound:tt)*) => {
-        const _: () = {
-            fn check<$($($generic)*)?>(value: Box<$type>) -> Box<impl ?Sized + $($bound)*>
-            where $($($clause)*)? { value }
-        };
-    };
-}
-
-/// These patterns are exhaustive, and bind values of these types.
-macro_rules! patterns {
-    ($(@[$($generic:tt)*])? $type:ty => $($pattern:pat $(=> ($($name:ident: $field:ty),*))?,)*) => {
-        const _: () = {
-            fn check<$($($generic)*)?>(value: &$type) {
-                match value { $($pattern => { $($(exactly::<$field>($name);)*)? })* }
-            }
-        };
-    };
-}
-
-/// The type has these methods and associated functions.
-macro_rules! calls {
-    ($(@[$($generic:tt)*])? $type:ty => $(
-        $name:ident $([$($own:tt)*])? ($($arg:ident: $input:ty),*) -> $output:ty $(where [$($clause:tt)*])?;
-    )*) => {
-        const _: () = {
-            struct Of<T>(T);
-            impl<$($($generic)*)?> Of<$type> {$(
-                fn $name<$($($own)*)?>($($arg: $input),*) -> Option<$output> where $($($clause)*)? {
-                    let result = Some(<$type>::$name($($arg),*));
-                    result
-                }
-            )*}
-        };
-    };
-}
+use crate::signatures::{Sent, exactly};
 
 #[rustfmt::skip]
 mod library {
