@@ -14,7 +14,7 @@
 //! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
 //! - `set_side`: the steps of sets; `set_retries`: what is remembered of those that failed,
-//! - `ack_side`: the steps of `remember_acks`; `remembered_acks`: what was inherited, and which mark is owed,
+//! - `inherited_acks`: the steps of `remember_acks`; `remembered_acks`: what was inherited, and which mark is owed,
 //! - `sink_side`: the claims and notes of a sink; `sink_ledger`: which note it is owed,
 //! - `denial` and `rivalry`: the failures of a sink that need a person,
 //! - `write_rate`: whether commits cost many writes,
@@ -29,12 +29,12 @@
 //! **A ticket is a record's position within a generation,** which is one opening of the shard. A call that arrives with
 //! a ticket of an earlier generation is stale and changes nothing.
 
-mod ack_side;
 mod checkpointer;
 mod consumer_side;
 mod counts;
 mod denial;
 mod exit;
+mod inherited_acks;
 mod inner;
 mod lease_term;
 mod nacked;

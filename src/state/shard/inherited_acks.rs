@@ -14,6 +14,9 @@ use crate::{
     types::extended_sequence_number::ExtendedSequenceNumber,
 };
 
+/// The log target that users' filters name. A target stays when its module moves.
+const LOG_TARGET: &str = "kinesis_stream::state::shard::ack_side";
+
 impl Shard {
     /// Decides on a record that the inherited mark lists. None if the record is to be delivered.
     #[cold]
@@ -87,7 +90,8 @@ impl Shard {
 
     pub(super) fn warn_of_discarded_acks(&self, cause: &'static str) {
         let what = "the remembered acks are discarded: the records after the checkpoint repeat";
-        log_failure!(self.context.warnings.severity(Cause::of_consumer(what)), shard = %self.id, cause, "{what}");
+        let severity = self.context.warnings.severity(Cause::of_consumer(what));
+        log_failure!(severity, target: LOG_TARGET, shard = %self.id, cause, "{what}");
     }
 
     /// Warns if the lease was released with a mark that lacks settled records.
@@ -95,7 +99,7 @@ impl Shard {
         let cut = self.write(|inner| inner.term.as_ref()?.acks.as_deref().map(RememberedAcks::cut));
         if let Some(repeats) = cut.filter(|cut| *cut > 0) {
             tracing::warn!(
-                shard = %self.id, repeats,
+                target: LOG_TARGET, shard = %self.id, repeats,
                 "not all acks fit into the lease row: the next holder repeats the newest settled records, because too \
                  many unsettled ones lie between them"
             );
