@@ -4,15 +4,13 @@
 //! renewal, checkpoints, the end of a shard and closing never depend on polling, and a commit that nobody polls blocks
 //! nothing.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use crate::{
-    budget::records_that_fit,
     error::KinesisError,
     state::{
-        page::Page,
         progress::{settlement::Settlement, stage::Stage, tracker::Ticket},
         shard::{
             inner::{Shard, ShardInner},
@@ -88,32 +86,6 @@ pub(crate) enum PendingCommit {
 }
 
 impl Shard {
-    /// The most records that the next read may ask for, so that its page fits a small `max_buffered_bytes`.
-    pub(crate) fn records_that_fit(&self) -> u32 {
-        let (records, bytes) = self.write(|inner| inner.counts.last_page);
-        records_that_fit(self.context.settings.max_buffered_bytes, records, bytes)
-    }
-
-    /// The mean bytes of a record on the last page of this shard, or else of any shard.
-    pub(crate) fn record_bytes(&self) -> Option<usize> {
-        let own = mean(self.write(|inner| inner.counts.last_page));
-        own.or_else(|| Some(self.context.gauges.record_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0))
-    }
-
-    /// Notes a page that was not taken in, of at most so many records.
-    pub(crate) fn note_refused_page(&self, records: u32, bytes: usize) {
-        self.write(|inner| inner.counts.last_page = (records.into(), bytes as u64));
-    }
-
-    /// Notes a page that the stream is about to get.
-    pub(crate) fn expect_page(&self, page: &Page) {
-        self.context.gauges.record_bytes.store(mean(page.size()).unwrap_or(0), Ordering::Relaxed);
-        self.write(|inner| {
-            inner.tracker.expect(page.generation(), page.len(), page.arrived_at());
-            inner.counts.last_page = page.size();
-        });
-    }
-
     /// What the end of a bounded read waits for. `stage` is the last one of the pipeline.
     pub(crate) fn unsettled(&self, stage: Stage) -> Unsettled {
         self.write(|inner| Unsettled {
@@ -206,19 +178,6 @@ impl Shard {
         })
     }
 
-    /// Notes that a read at this time of the service found no record up to the tip (B8).
-    pub(crate) fn idle_at(&self, generation: u64, time: i64) {
-        /// A record is not readable at the very time of its arrival.
-        const MARGIN_MILLIS: i64 = 1_000;
-        self.write(|inner| {
-            inner.tracker.read_until(generation, time.saturating_sub(MARGIN_MILLIS));
-            // The sink has taken a set whose answer was lost, or its records are left out now.
-            if inner.assignment(generation).redelivers() && inner.tracker.is_drained() {
-                inner.moved_on();
-            }
-        });
-    }
-
     /// Whether the shard counts for the watermarks of the subscription, and its [`Tracker::acked_until`]. A shard that
     /// ended here stands in for its children until one of them is ready.
     ///
@@ -260,11 +219,6 @@ impl Shard {
         }
         result
     }
-}
-
-/// The mean bytes of a record on a page. None for an empty page.
-fn mean((records, bytes): (u64, u64)) -> Option<usize> {
-    usize::try_from(bytes.checked_div(records)?).ok()
 }
 
 impl PendingCommit {

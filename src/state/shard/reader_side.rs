@@ -1,10 +1,11 @@
 //! The steps of the reader and its pages.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use tokio::{select, time::Instant};
 
 use crate::{
+    budget::records_that_fit,
     error::{KinesisError, service::StoreError},
     kinesis::ListedShard,
     position::Checkpoint,
@@ -46,6 +47,32 @@ impl Shard {
             let is_in_time = inner.delivering(generation).ok_or(GenerationOver)?.is_in_time(now);
             Ok(is_in_time && self.has_room(&inner.tracker))
         })
+    }
+
+    /// The most records that the next read may ask for, so that its page fits a small `max_buffered_bytes`.
+    pub(crate) fn records_that_fit(&self) -> u32 {
+        let (records, bytes) = self.write(|inner| inner.counts.last_page);
+        records_that_fit(self.context.settings.max_buffered_bytes, records, bytes)
+    }
+
+    /// The mean bytes of a record on the last page of this shard, or else of any shard.
+    pub(crate) fn record_bytes(&self) -> Option<usize> {
+        let own = mean(self.write(|inner| inner.counts.last_page));
+        own.or_else(|| Some(self.context.gauges.record_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0))
+    }
+
+    /// Notes a page that was not taken in, of at most so many records.
+    pub(crate) fn note_refused_page(&self, records: u32, bytes: usize) {
+        self.write(|inner| inner.counts.last_page = (records.into(), bytes as u64));
+    }
+
+    /// Notes a page that the stream is about to get.
+    pub(crate) fn expect_page(&self, page: &Page) {
+        self.context.gauges.record_bytes.store(mean(page.size()).unwrap_or(0), Ordering::Relaxed);
+        self.write(|inner| {
+            inner.tracker.expect(page.generation(), page.len(), page.arrived_at());
+            inner.counts.last_page = page.size();
+        });
     }
 
     /// Counts the records of a page as unread, before the stream gets the page.
@@ -124,6 +151,19 @@ impl Shard {
         }
     }
 
+    /// Notes that a read at this time of the service found no record up to the tip (B8).
+    pub(crate) fn idle_at(&self, generation: u64, time: i64) {
+        /// A record is not readable at the very time of its arrival.
+        const MARGIN_MILLIS: i64 = 1_000;
+        self.write(|inner| {
+            inner.tracker.read_until(generation, time.saturating_sub(MARGIN_MILLIS));
+            // The sink has taken a set whose answer was lost, or its records are left out now.
+            if inner.assignment(generation).redelivers() && inner.tracker.is_drained() {
+                inner.moved_on();
+            }
+        });
+    }
+
     /// Notes until when no record follows those that were read (R14).
     pub(crate) fn quiet_until(&self, generation: u64, until: i64) {
         self.write(|inner| {
@@ -185,4 +225,9 @@ impl Shard {
         self.count(|counts| counts.last_error = Some((error.clone(), Instant::now())));
         self.context.report(Some(self.id.clone()), error);
     }
+}
+
+/// The mean bytes of a record on a page. None for an empty page.
+fn mean((records, bytes): (u64, u64)) -> Option<usize> {
+    usize::try_from(bytes.checked_div(records)?).ok()
 }
