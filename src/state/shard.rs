@@ -21,6 +21,7 @@
 //! - `throughput`: the weight that renewals store,
 //! - `watchdog_side`: the steps of the watchdog,
 //! - `store_side`: the steps of the coordinator, which opens and closes the shard, and of the renewer,
+//! - `status_side`: statistics, the close report, and warnings,
 //! - `shards`: all shards of the subscription.
 //!
 //! **One lock per shard, short steps.** Every task that works on the shard changes this state in short steps under one
@@ -48,6 +49,7 @@ mod set_side;
 mod shards;
 mod sink_ledger;
 mod sink_side;
+mod status_side;
 mod store_op;
 mod store_side;
 mod throughput;

@@ -17,7 +17,6 @@ use crate::{
             store_op::StoredProgress,
         },
     },
-    status::stats::ShardState,
     types::{commit::Commit, extended_sequence_number::ExtendedSequenceNumber},
     util::watched::Watched,
 };
@@ -175,22 +174,6 @@ impl Shard {
             } else {
                 PendingCommit::Done(Commit::Superseded)
             }
-        })
-    }
-
-    /// Whether the shard counts for the watermarks of the subscription, and its [`Tracker::acked_until`]. A shard that
-    /// ended here stands in for its children until one of them is ready.
-    ///
-    /// [`Tracker::acked_until`]: crate::state::progress::tracker::Tracker::acked_until
-    pub(crate) fn watermark(&self) -> (bool, Option<i64>) {
-        self.write(|inner| {
-            let counts = match inner.state() {
-                ShardState::Elsewhere => false,
-                ShardState::Ended => inner.ended_here && !inner.succession.is_succeeded,
-                ShardState::Released => !inner.succession.is_succeeded,
-                _ => true,
-            };
-            (counts, if inner.is_rewinding() { None } else { inner.tracker.acked_until() })
         })
     }
 

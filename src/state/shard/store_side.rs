@@ -1,14 +1,8 @@
 //! The steps of the coordinator, which opens and closes the shard, and of the renewer, which makes its store calls.
 
-use std::{
-    mem,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{mem, sync::Arc};
 
-use tokio::{
-    sync::futures::Notified,
-    time::{Duration, Instant},
-};
+use tokio::{sync::futures::Notified, time::Instant};
 
 use crate::{
     error::service::StoreError,
@@ -18,17 +12,8 @@ use crate::{
     state::shard::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
         lease_term::LeaseTerm,
-        reading_state::Reading,
         store_op::{StoreOp, StoredProgress},
         throughput::WeightMeter,
-    },
-    status::{
-        stats::{ShardState, ShardStats},
-        warnings::{Cause, log_failure},
-    },
-    types::{
-        close_report::{CloseReport, OpenShard, ReadShard},
-        record::system_time,
     },
     util::watched::Watched,
 };
@@ -289,124 +274,6 @@ impl Shard {
     pub(crate) fn has_unsettled(&self) -> bool {
         self.write(|inner| inner.tracker.open() > 0)
     }
-
-    /// Adds the shard's unsettled deliveries to the report: those in hand, and those that were nacked.
-    pub(crate) fn report_unsettled(&self, report: &mut CloseReport) {
-        self.write(|inner| {
-            let tracker = &inner.tracker;
-            let unsettled = |is_nacked, deliveries| {
-                let oldest = tracker.oldest_nacked(is_nacked)?.clone();
-                Some(OpenShard { shard: self.id.clone(), deliveries, oldest })
-            };
-            report.open.extend(unsettled(false, tracker.held()));
-            report.given_back.extend(unsettled(true, tracker.open() - tracker.held()));
-            let is_done = tracker.is_drained() && inner.term.as_ref().is_none_or(LeaseTerm::is_exhausted);
-            if self.context.settings.must_reach_stop && !is_done {
-                report.unfinished.push(self.id.clone());
-            }
-        });
-    }
-
-    /// Adds to the report up to where the shard was read, if it was opened.
-    pub(crate) fn report_read(&self, report: &mut CloseReport) {
-        let read = self.write(|inner| {
-            inner.was_opened.then(|| ReadShard {
-                shard: self.id.clone(),
-                last: inner.last_covered.clone(),
-                ended: inner.ended_here,
-            })
-        });
-        report.read.extend(read);
-    }
-
-    /// Warns if the shard's lease was released with deliveries in hand (B7).
-    pub(crate) fn warn_if_undrained(&self) {
-        let (open, is_rewound, awaits_letter) = self.write(|inner| {
-            (inner.tracker.held(), inner.rewound == Some(inner.tracker.generation()), inner.tracker.awaits_letter())
-        });
-        if open == 0 || is_rewound || self.context.lifecycle.was_cut_short() {
-            return;
-        }
-        if awaits_letter {
-            return self.warn_of_unwritten_letter(open);
-        }
-        let what = "the drain ran out: the next holder repeats the unsettled records. Flush on \
-                    `LeaseToken::leaving`, or raise `drain_timeout`";
-        let severity = self.context.warnings.severity(Cause::of_consumer(what));
-        log_failure!(severity, shard = %self.id, open, "{what}");
-    }
-
-    fn warn_of_unwritten_letter(&self, open: usize) {
-        let what = "the drain ran out before a dead letter was written: the next holder repeats its record. Restore \
-                    the destination of the dead letters";
-        let destination = self.context.settings.retries.dead_letter.as_deref().unwrap_or("dead_letter_with");
-        let error = self.context.dead_letter_failure().map(tracing::field::display);
-        let severity = self.context.warnings.severity(Cause::of_consumer(what));
-        log_failure!(severity, shard = %self.id, open, dead_letter = %destination, error, "{what}");
-    }
-
-    /// Warns of a shard whose reads have had no answer for long (R9).
-    pub(crate) fn warn_if_unanswered(&self, now: Instant) {
-        let lasted = self.write(|inner| {
-            let is_read = inner.term.as_ref().is_some_and(|term| term.view().reading.is_working());
-            if is_read { inner.counts.unanswered_warning(now) } else { None }
-        });
-        if let Some(lasted) = lasted {
-            let last_throttle = self.write(|inner| inner.counts.last_throttle());
-            tracing::warn!(
-                stream = %self.context.stream, shard = %self.id, ?lasted, last_throttle,
-                "the reads of a shard have had no answer for long: they are throttled, hang or fail, or an \
-                 exactly-once sink has not said where to resume; `stats()` shows when one succeeds"
-            );
-        }
-    }
-
-    /// A snapshot for [`SubscriptionStats`](crate::SubscriptionStats).
-    pub(crate) fn stats(&self) -> ShardStats {
-        let now = Instant::now();
-        let (slack, service_time) = (self.context.response_slack(), self.context.service_clock.at_least(now));
-        let stats = self.write(|inner| ShardStats {
-            shard: self.id.clone(),
-            state: inner.state(),
-            owner: inner.holder().map(|(owner, _)| Arc::clone(owner)),
-            epoch: inner.holder().map(|(_, epoch)| epoch),
-            behind: inner.behind(now, slack),
-            work_lag: inner.tracker.lag(now, service_time).max(inner.behind(now, slack)),
-            delivered_until: if inner.is_rewinding() {
-                None
-            } else {
-                inner.tracker.delivered_until().and_then(system_time)
-            },
-            paused: inner.term.is_some() && self.is_paused(),
-            last_read: inner.counts.last_read(now),
-            unanswered: inner.term.as_ref().and_then(|_| inner.counts.unanswered(now)),
-            bytes_held: self.bytes_held.load(Ordering::Relaxed),
-            in_flight: inner.tracker.open(),
-            oldest: inner.tracker.oldest().map(|(number, since)| (number.clone(), now - since)),
-            oldest_queued_for: inner.watch.queued_for(&inner.tracker, now),
-            judgement: self.judge(inner, now),
-            rejection_run: inner.rejection_run(now).map_or(0, |run| run.records),
-            checkpoint: inner.counts.checkpoint.as_ref().map(|(at, since)| (at.clone(), now - *since)),
-            records: inner.counts.records,
-            bytes: inner.counts.bytes,
-            acked: inner.counts.acked,
-            given_back: inner.counts.given_back,
-            reads: inner.counts.reads,
-            throttles: inner.counts.throttles,
-            expired_iterators: inner.counts.expired_iterators,
-            redeliveries: inner.counts.redeliveries,
-            spent: inner.counts.spent,
-            rejected: inner.counts.rejected,
-            dead_letters: inner.counts.dead_letters,
-            too_old: inner.counts.too_old,
-            foreign_hash_keys: inner.counts.foreign_hash_keys,
-            batches: inner.counts.batches,
-            halvings: inner.counts.halvings,
-            overloaded: inner.counts.overloaded,
-            last_error: inner.counts.last_error.as_ref().map(|(error, at)| (error.clone(), now - *at)),
-        });
-        ShardStats { judgement: stats.judgement.map(|judgement| self.with_letter_failure(judgement)), ..stats }
-    }
 }
 
 impl ShardInner {
@@ -416,36 +283,5 @@ impl ShardInner {
         let own = [self.counts.checkpoint.as_ref().map(|(last, _)| last), self.counts.checkpoint_before.as_ref()];
         let has_settled = matches!(row.checkpoint, Some(Checkpoint::After(_) | Checkpoint::ShardEnd));
         self.watch.failed.row_seen(row.epoch, has_settled && !own.contains(&row.checkpoint.as_ref()), Instant::now());
-    }
-
-    /// How far reading is behind the tip. A shard of which nothing more is read does not fall behind.
-    fn behind(&self, now: Instant, slack: Duration) -> Option<Duration> {
-        let is_read = !self.term.as_ref()?.is_exhausted();
-        if is_read { self.counts.behind(now, slack) } else { Some(Duration::ZERO) }
-    }
-
-    /// Whether the tracker still counts records as delivered that will be read again, once the lease is released (B8).
-    pub(super) fn is_rewinding(&self) -> bool {
-        self.rewound == Some(self.tracker.generation())
-    }
-
-    pub(super) fn state(&self) -> ShardState {
-        match self.term.as_ref().map(LeaseTerm::view).filter(|term| term.reading != Reading::Unread) {
-            Some(term) if term.is_leaving => ShardState::Draining,
-            Some(term) if term.reading.is_at_end() => ShardState::Ending,
-            Some(term) if term.reading.is_at_tip() => ShardState::AtTip,
-            Some(_) => ShardState::Reading,
-            None if matches!(self.counts.checkpoint, Some((Checkpoint::ShardEnd, _))) => ShardState::Ended,
-            None if self.elsewhere.is_some() => ShardState::Elsewhere,
-            None => ShardState::Released,
-        }
-    }
-
-    /// The holder of the shard and its epoch, as far as this instance knows.
-    fn holder(&self) -> Option<(&Arc<str>, u64)> {
-        match &self.term {
-            Some(term) => Some((&term.held.owner, term.held.epoch)),
-            None => self.elsewhere.as_ref().map(|(owner, epoch)| (owner, *epoch)),
-        }
     }
 }
