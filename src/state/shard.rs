@@ -5,8 +5,7 @@
 //!
 //! - `inner`: the state and its lock,
 //! - `lease_term`: one holding of the lease. It decides the next store call: store a checkpoint, renew, or release,
-//! - `checkpointer`: which checkpoint the row is owed,
-//! - `reading_state`: how far reading is; `store_op`: the store calls,
+//! - `store_op`: the store calls,
 //! - `view`: a snapshot that answers questions,
 //! - `reader_side`: the steps of the reader and its pages,
 //! - `consumer_side`: the steps of the stream and its deliveries,
@@ -14,11 +13,9 @@
 //! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
 //! - `set_side`: the steps of sets; `set_retries`: what is remembered of those that failed,
-//! - `inherited_acks`: the steps of `remember_acks`; `remembered_acks`: what was inherited, and which mark is owed,
-//! - `sink_side`: the claims and notes of a sink; `sink_ledger`: which note it is owed,
+//! - `inherited_acks`: the steps of `remember_acks`,
+//! - `sink_side`: the claims and notes of a sink,
 //! - `denial` and `rivalry`: the failures of a sink that need a person,
-//! - `write_rate`: whether commits cost many writes,
-//! - `throughput`: the weight that renewals store,
 //! - `watchdog_side`: the steps of the watchdog,
 //! - `store_side`: the steps of the coordinator, which opens and closes the shard, and of the renewer,
 //! - `status_side`: statistics, the close report, and warnings,
@@ -30,7 +27,6 @@
 //! **A ticket is a record's position within a generation,** which is one opening of the shard. A call that arrives with
 //! a ticket of an earlier generation is stale and changes nothing.
 
-mod checkpointer;
 mod consumer_side;
 mod counts;
 mod denial;
@@ -41,21 +37,16 @@ mod lease_term;
 mod nacked;
 mod order_side;
 mod reader_side;
-mod reading_state;
-mod remembered_acks;
 mod rivalry;
 mod set_retries;
 mod set_side;
 mod shards;
-mod sink_ledger;
 mod sink_side;
 mod status_side;
 mod store_op;
 mod store_side;
-mod throughput;
 mod view;
 mod watchdog_side;
-mod write_rate;
 
 pub(crate) use crate::state::shard::{
     consumer_side::{ClockReading, PendingCommit, Permit, Unsettled},

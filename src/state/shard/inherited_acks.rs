@@ -8,7 +8,11 @@ use crate::{
             ack_mark::Match,
             tracker::{Ticket, Tracker},
         },
-        shard::{consumer_side::Permit, inner::Shard, lease_term::LeaseTerm, remembered_acks::RememberedAcks},
+        shard::{
+            consumer_side::Permit,
+            inner::Shard,
+            lease_term::{LeaseTerm, remembered_acks::RememberedAcks},
+        },
     },
     status::warnings::{Cause, log_failure},
     types::extended_sequence_number::ExtendedSequenceNumber,

@@ -20,12 +20,10 @@ use crate::{
             stage::SinkId,
             tracker::{Ticket, Tracker},
         },
-        shard::{
-            counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries, sink_ledger::Inquiry,
-        },
+        shard::{counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries},
         watchdog::{calls::CallCounts, watch::ShardWatch},
     },
-    types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
+    types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId, sink_position::Order},
     util::{clock::BothClocks, mutex::lock},
     wire::hash_keys::HashKeys,
 };
@@ -92,6 +90,19 @@ pub(super) struct ShardInner {
     /// The last record that a stored checkpoint of this subscription covers.
     pub(super) last_covered: Option<ExtendedSequenceNumber>,
     pub(super) counts: ShardCounts,
+}
+
+/// What outlasts a lease of the questions to the sink.
+#[derive(Debug, Default)]
+pub(super) struct Inquiry {
+    /// The highest epoch that the sink is known to hold. 0 if it was not asked.
+    pub(super) epoch: u64,
+    /// The stamp of the sink's position at the end of the shard, for a lease store that keeps no marks.
+    pub(super) end_stamp: Option<Order>,
+    /// Nobody knows whether the records from before this time are owed to the sink.
+    pub(super) in_doubt_until: Option<i64>,
+    /// Ancestors that the coordinator has to open again, each with the epoch of its row.
+    pub(super) unfinished: Vec<(ShardId, u64)>,
 }
 
 /// What sinks have done with the positions of a shard (Z4).

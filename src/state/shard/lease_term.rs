@@ -5,6 +5,15 @@
 //! **A lease in doubt pauses its shard.** If renewals fail for a whole time to live, the rest of the page is set aside.
 //! When the store works again and no other instance took the shard, reading continues where it stopped, under the same
 //! epoch.
+//!
+//! The term owns these parts:
+//!
+//! - [`checkpointer`]: which checkpoint the row is owed,
+//! - [`reading_state`]: how far reading is,
+//! - [`remembered_acks`]: which acks were inherited, and which the row is owed,
+//! - [`sink_ledger`]: when a sink is told of records without rows, and of the end of the shard,
+//! - [`throughput`]: the weight that renewals store,
+//! - [`write_rate`]: whether commits cost many writes.
 
 use std::{mem, time::Duration};
 
@@ -27,18 +36,27 @@ use crate::{
             tracker::{Ticket, Tracker},
         },
         shard::{
-            checkpointer::Checkpointer,
-            reading_state::{Reading, TermView},
-            remembered_acks::RememberedAcks,
-            sink_ledger::{Settled, SinkLedger},
+            lease_term::{
+                checkpointer::Checkpointer,
+                reading_state::{Reading, TermView},
+                remembered_acks::RememberedAcks,
+                sink_ledger::{Settled, SinkLedger},
+                throughput::WeightMeter,
+                write_rate::WriteRate,
+            },
             store_op::{StoreOp, StoredProgress},
-            throughput::WeightMeter,
-            write_rate::WriteRate,
         },
     },
     types::sink_position::{Order, SinkPosition},
     util::{backoff::doubled, clock::BothClocks, watched::Watched},
 };
+
+mod checkpointer;
+pub(super) mod reading_state;
+pub(super) mod remembered_acks;
+mod sink_ledger;
+pub(super) mod throughput;
+mod write_rate;
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LONGEST_RETRY: Duration = Duration::from_secs(1);

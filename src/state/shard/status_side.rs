@@ -8,8 +8,7 @@ use crate::{
     position::Checkpoint,
     state::shard::{
         inner::{Shard, ShardInner},
-        lease_term::LeaseTerm,
-        reading_state::Reading,
+        lease_term::{LeaseTerm, reading_state::Reading},
     },
     status::{
         stats::{ShardState, ShardStats},

@@ -11,9 +11,8 @@ use crate::{
     position::{Checkpoint, marks::Move},
     state::shard::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
-        lease_term::LeaseTerm,
+        lease_term::{LeaseTerm, throughput::WeightMeter},
         store_op::{StoreOp, StoredProgress},
-        throughput::WeightMeter,
     },
     util::watched::Watched,
 };

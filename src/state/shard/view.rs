@@ -6,8 +6,7 @@ use tokio::time::Instant;
 use crate::{
     state::shard::{
         inner::{ServiceStatus, Shard},
-        lease_term::LeaseTerm,
-        reading_state::TermView,
+        lease_term::{LeaseTerm, reading_state::TermView},
     },
     types::sink_position::Order,
     wire::hash_keys::HashKeys,

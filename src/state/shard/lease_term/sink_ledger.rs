@@ -9,26 +9,13 @@ use tokio::time::Instant;
 use crate::{
     config::timing::{FRONT_INTERVAL, LETTER_FRONT_INTERVAL, LETTER_FRONT_WAIT, SINK_RETRY_PAUSES},
     position::{Checkpoint, marks::Marks, sink::progress::Progress},
-    types::{id::ShardId, sink_position::Order},
+    types::sink_position::Order,
     util::backoff::doubled,
 };
 
 /// The front of a row whose sink has records beyond the checkpoint, or has lost those before it. No position has this
 /// stamp, so the mark says only that a sink has written.
 const HAS_WRITTEN: Order = Order::first_of(u64::MAX);
-
-/// What outlasts a lease of the questions to the sink.
-#[derive(Debug, Default)]
-pub(super) struct Inquiry {
-    /// The highest epoch that the sink is known to hold. 0 if it was not asked.
-    pub(super) epoch: u64,
-    /// The stamp of the sink's position at the end of the shard, for a lease store that keeps no marks.
-    pub(super) end_stamp: Option<Order>,
-    /// Nobody knows whether the records from before this time are owed to the sink.
-    pub(super) in_doubt_until: Option<i64>,
-    /// Ancestors that the coordinator has to open again, each with the epoch of its row.
-    pub(super) unfinished: Vec<(ShardId, u64)>,
-}
 
 /// The state of the notes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,7 +43,7 @@ pub(super) struct Settled {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct SinkLedger {
+pub(crate) struct SinkLedger {
     /// The sink has held this position.
     holds: Order,
     /// The stamp of the position with which the sink has every acknowledged record.
@@ -72,7 +59,7 @@ pub(super) struct SinkLedger {
     /// See [`Marks::began`].
     pub(super) began: Option<i64>,
     /// See [`Marks::is_tentative`].
-    pub(super) is_tentative: bool,
+    pub(crate) is_tentative: bool,
     /// The sink has the end of this generation.
     has_end: bool,
     notes: Notes,
@@ -94,7 +81,7 @@ impl SinkLedger {
     }
 
     /// Notes the answer to the claim.
-    pub(super) fn claimed(&mut self, stored: &Progress, now: Instant) {
+    pub(crate) fn claimed(&mut self, stored: &Progress, now: Instant) {
         (self.holds, self.notes) = (stored.order(), Notes::Idle(now));
     }
 
@@ -104,7 +91,7 @@ impl SinkLedger {
     }
 
     /// Notes a seek or a forced start. The sink is owed nothing before this place.
-    pub(super) fn moved_to(&mut self, place: &Checkpoint) {
+    pub(crate) fn moved_to(&mut self, place: &Checkpoint) {
         (self.needs, self.is_row_foreign, self.has_end) = ((!place.is_end()).then_some(Order::NONE), false, false);
         (self.began, self.is_tentative) = (self.began.and(place.time()), false);
         self.empty_front = None;
@@ -186,7 +173,7 @@ impl SinkLedger {
     }
 
     /// Notes that the sink holds this after a note. `is_end`: that was the end of the current generation.
-    pub(super) fn noted(&mut self, stored: &Progress, is_end: bool, now: Instant) {
+    pub(crate) fn noted(&mut self, stored: &Progress, is_end: bool, now: Instant) {
         (self.holds, self.notes, self.failures) = (self.holds.max(stored.order()), Notes::Idle(now), 0);
         if is_end {
             (self.needs, self.has_end) = (Some(stored.stamp()), true);
@@ -194,7 +181,7 @@ impl SinkLedger {
     }
 
     /// Returns the failures in a row.
-    pub(super) fn failed(&mut self, is_leaving: bool, now: Instant) -> u32 {
+    pub(crate) fn failed(&mut self, is_leaving: bool, now: Instant) -> u32 {
         self.notes = if is_leaving { Notes::Over } else { Notes::Idle(now) };
         self.failures = self.failures.saturating_add(1);
         self.failures

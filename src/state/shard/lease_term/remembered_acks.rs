@@ -22,13 +22,13 @@ struct Snapshot {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct RememberedAcks {
+pub(crate) struct RememberedAcks {
     /// Empty if there was no mark, or it was discarded.
-    pub(super) inherited: AckMark,
+    pub(crate) inherited: AckMark,
     /// The shard is about to be read again from its checkpoint, so no ack is listed.
     pub(super) is_void: bool,
     /// The offsets of the records that only an error carries. The checkpoint may pass them, but nobody has acked them.
-    pub(super) carried: BTreeSet<u64>,
+    pub(crate) carried: BTreeSet<u64>,
     /// The runs at the time of a rewind.
     frozen: Option<Vec<Run<'static>>>,
     sent: Snapshot,
@@ -37,7 +37,7 @@ pub(super) struct RememberedAcks {
 
 impl RememberedAcks {
     /// Whether the inherited mark lists this record of the current generation.
-    pub(super) fn lists(&self, ticket: Ticket) -> bool {
+    pub(crate) fn lists(&self, ticket: Ticket) -> bool {
         ticket < Ticket::of(ticket.generation(), self.inherited.end())
     }
 
@@ -48,7 +48,7 @@ impl RememberedAcks {
     }
 
     /// Lists no later ack. The records are superseded, so their acks need not mean that they were written.
-    pub(super) fn freeze(&mut self, tracker: &Tracker) {
+    pub(crate) fn freeze(&mut self, tracker: &Tracker) {
         self.frozen = Some(self.runs(tracker).into_iter().map(Run::into_owned).collect());
     }
 
@@ -88,7 +88,7 @@ impl RememberedAcks {
     }
 
     /// How many settled records did not fit into the mark of the row.
-    pub(super) fn cut(&self) -> u64 {
+    pub(crate) fn cut(&self) -> u64 {
         self.stored.cut
     }
 }

@@ -6,11 +6,11 @@ use tokio::time::{Duration, Instant};
 const LEAST_RECORD: u64 = 1_024;
 
 /// The records and bytes that were read of a shard so far.
-pub(super) type Totals = (u64, u64);
+pub(crate) type Totals = (u64, u64);
 
 /// A moving average of the bytes a second that are read.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct WeightMeter {
+pub(crate) struct WeightMeter {
     weight: u64,
     /// About this much of the past counts.
     memory: Duration,
@@ -22,13 +22,13 @@ pub(super) struct WeightMeter {
 impl WeightMeter {
     /// Continues from the weight that the last owner stored. That stays for a while, because the backlog of the
     /// hand-over would inflate it.
-    pub(super) fn new(weight: u64, memory: Duration, totals: Totals, now: Instant) -> Self {
+    pub(crate) fn new(weight: u64, memory: Duration, totals: Totals, now: Instant) -> Self {
         Self { weight, memory, counted: (now, totals), counts_from: if weight == 0 { now } else { now + memory } }
     }
 
     /// Enters what was read since the last call, and returns the weight. That of a shard which lags does not fall: an
     /// instance with a slow sink would look idle, and ask for more shards.
-    pub(super) fn weigh(&mut self, totals: Totals, lags: bool, now: Instant) -> u64 {
+    pub(crate) fn weigh(&mut self, totals: Totals, lags: bool, now: Instant) -> u64 {
         let (since, (records, bytes)) = self.counted;
         if now < self.counts_from {
             self.counted = (now, totals);

@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 /// How far reading is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reading {
+pub(crate) enum Reading {
     /// Nothing is read: the lease is held only to write its row.
     Unread,
     Running,
@@ -18,36 +18,36 @@ pub(super) enum Reading {
 
 impl Reading {
     /// Whether records of the shard are still to be read or settled.
-    pub(super) fn is_open(self) -> bool {
+    pub(crate) fn is_open(self) -> bool {
         !matches!(self, Self::Unread | Self::EndStored)
     }
 
     /// Whether the lease counts towards this instance's maximum: at the tip and after the end nothing more is read.
-    pub(super) fn is_working(self) -> bool {
+    pub(crate) fn is_working(self) -> bool {
         matches!(self, Self::Running | Self::AtEnd)
     }
 
-    pub(super) fn is_at_tip(self) -> bool {
+    pub(crate) fn is_at_tip(self) -> bool {
         self == Self::AtTip
     }
 
-    pub(super) fn is_at_end(self) -> bool {
+    pub(crate) fn is_at_end(self) -> bool {
         matches!(self, Self::AtEnd | Self::EndStored)
     }
 }
 
 /// A snapshot of a lease term.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TermView {
-    pub(super) epoch: u64,
-    pub(super) deadline: Instant,
-    pub(super) reading: Reading,
-    pub(super) is_leaving: bool,
+pub(crate) struct TermView {
+    pub(crate) epoch: u64,
+    pub(crate) deadline: Instant,
+    pub(crate) reading: Reading,
+    pub(crate) is_leaving: bool,
 }
 
 impl TermView {
     /// Whether a seek can move the shard: its end is not stored, and this instance keeps the lease.
-    pub(super) fn can_move(&self) -> bool {
+    pub(crate) fn can_move(&self) -> bool {
         self.reading.is_open() && !self.is_leaving
     }
 }
