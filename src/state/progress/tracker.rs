@@ -20,8 +20,23 @@ use crate::{
     state::progress::{
         ack_mark::{LastRecord, Run},
         stage::{SinkId, Stage},
+        tracker::{
+            entry::{RecordState, TrackedRecord},
+            pin::Pins,
+        },
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
+};
+
+mod entry;
+mod pin;
+mod reach;
+mod ticket;
+
+pub(crate) use crate::state::progress::tracker::{
+    pin::Pin,
+    reach::{Obstacle, Place, Reach},
+    ticket::Ticket,
 };
 
 /// The most positions between the oldest open record and the newest record, settled ones included, unless
@@ -34,124 +49,6 @@ const LOOSE: usize = 64;
 
 /// The most records of a range, except behind a set. Only the last record of a range can become an anchor (A17).
 const RANGE: u64 = 1_024;
-
-/// Identifies a delivered record within its shard. Tickets have the order of the first deliveries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ticket {
-    generation: u64,
-    offset: u64,
-}
-
-impl Ticket {
-    pub(crate) fn first_of(generation: u64) -> Self {
-        Self { generation, offset: 0 }
-    }
-
-    pub(crate) fn generation(self) -> u64 {
-        self.generation
-    }
-
-    pub(crate) fn offset(self) -> u64 {
-        self.offset
-    }
-
-    /// Grows with each record that the shard delivers in this process, for a [`SinkPosition`](crate::SinkPosition). One
-    /// generation has room for a trillion records.
-    pub(crate) fn ordinal(self) -> u64 {
-        const OFFSET_BITS: u32 = 40;
-        (self.generation << OFFSET_BITS) | self.offset.min((1 << OFFSET_BITS) - 1)
-    }
-
-    /// The ticket of the record at this offset of a generation.
-    pub(crate) fn of(generation: u64, offset: u64) -> Self {
-        Self { generation, offset }
-    }
-
-    /// Whether both tickets are from the same generation.
-    pub(crate) fn shares_generation(self, other: Self) -> bool {
-        self.generation == other.generation
-    }
-}
-
-/// An open position, or a range of settled ones that starts after the previous entry.
-#[derive(Debug)]
-struct TrackedRecord {
-    last: u64,
-    number: ExtendedSequenceNumber,
-    state: RecordState,
-    is_pinned: bool,
-}
-
-#[derive(Debug)]
-enum RecordState {
-    /// `setback` is the highest stage from which the record had to begin again.
-    Open {
-        since: Instant,
-        arrived_at: Option<i64>,
-        nacked: bool,
-        /// The record gets no more attempts, and waits for its dead letter or its error.
-        is_given_up: bool,
-        stage: Stage,
-        setback: Option<Stage>,
-    },
-    Settled,
-}
-
-impl TrackedRecord {
-    /// Whether the watermark may pass the record.
-    fn is_settled(&self) -> bool {
-        matches!(self.state, RecordState::Settled) && !self.is_pinned
-    }
-}
-
-/// The first record of an `AckSet`, and the sink that the `AckSet` belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pin {
-    pub(crate) ticket: Ticket,
-    pub(crate) sink: SinkId,
-}
-
-/// The pins of one record, with its times.
-#[derive(Debug)]
-struct Pins {
-    sinks: Vec<SinkId>,
-    since: Instant,
-    arrived_at: Option<i64>,
-}
-
-/// Why the watermark cannot pass a record.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Obstacle {
-    pub(crate) ticket: Ticket,
-    /// The stage of the record. None if the record is settled, and only a pin holds it.
-    pub(crate) stage: Option<Stage>,
-    pub(crate) is_nacked: bool,
-    pub(crate) is_given_up: bool,
-    /// The record was nacked at some time, so later records may have passed it.
-    pub(crate) is_set_back: bool,
-    pub(crate) pins: usize,
-    /// The sink whose `AckSet` the record begins, if all the record's pins are of one sink.
-    pub(crate) sink: Option<SinkId>,
-}
-
-/// A record, by its ticket and its number.
-pub(crate) type Place = (Ticket, ExtendedSequenceNumber);
-
-/// How far a position may go.
-#[derive(Clone, Debug)]
-pub(crate) struct Reach {
-    /// None if the first record of the generation is in the way.
-    pub(crate) last: Option<Place>,
-    /// The record that follows `last`, and why the watermark cannot pass it. None if no delivered record does.
-    pub(crate) obstacle: Option<Obstacle>,
-}
-
-impl Reach {
-    /// What keeps a position from covering this record.
-    pub(crate) fn obstacle_to(&self, ticket: Ticket) -> Option<Obstacle> {
-        self.obstacle.filter(|obstacle| obstacle.ticket <= ticket)
-    }
-}
 
 /// The end of the settled run: every record below `upto` is settled, and `number` is the last of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,6 +106,89 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
+    /// Numbers the next record.
+    #[inline]
+    pub(crate) fn deliver(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) -> Ticket {
+        let offset = self.next;
+        self.next += 1;
+        if let Some(page) = self.pages.front_mut().filter(|page| page.left > 1) {
+            *page = UndeliveredPage { left: page.left - 1, arrived_at };
+        } else {
+            self.pages.pop_front();
+            self.read_until = self.read_until.max(arrived_at);
+        }
+        self.open += 1;
+        self.entries.push_back(TrackedRecord {
+            last: offset,
+            is_pinned: false,
+            number,
+            state: RecordState::Open {
+                since: now,
+                arrived_at,
+                nacked: false,
+                is_given_up: false,
+                stage: Stage::DELIVERED,
+                setback: None,
+            },
+        });
+        Ticket { generation: self.generation, offset }
+    }
+
+    /// Settles a record at any position, even one that waits for a redelivery. False if the ticket is stale or settled.
+    pub(crate) fn settle(&mut self, ticket: Ticket) -> bool {
+        let Some(index) = self.find(ticket) else { return false };
+        let RecordState::Open { nacked, .. } = self.entries[index].state else { return false };
+        self.entries[index].state = RecordState::Settled;
+        self.open -= 1;
+        self.nacked -= usize::from(nacked);
+        self.settled_entries += 1;
+        if index == 0 {
+            self.advance();
+            return true;
+        }
+        if self.settled_entries > self.merge_at {
+            self.merge();
+        }
+        true
+    }
+
+    /// Moves the watermark over the settled entries at the front.
+    fn advance(&mut self) {
+        while let Some(TrackedRecord { last, number, .. }) = self.entries.pop_front_if(|entry| entry.is_settled()) {
+            self.settled_entries -= 1;
+            self.watermark = Some(Watermark { upto: last + 1, number });
+        }
+    }
+
+    /// Merges neighbouring settled entries into ranges.
+    fn merge(&mut self) {
+        let mut merged: VecDeque<TrackedRecord> = VecDeque::with_capacity(self.open * 2 + 1);
+        for entry in self.entries.drain(..) {
+            let can_grow = |range: &TrackedRecord| !(range.last + 1).is_multiple_of(RANGE) || !self.pins.is_empty();
+            match merged.back_mut() {
+                Some(back) if back.is_settled() && entry.is_settled() && can_grow(back) => *back = entry,
+                _ => merged.push_back(entry),
+            }
+        }
+        self.settled_entries = merged.len() - self.open;
+        self.merge_at = self.settled_entries + self.open + LOOSE;
+        self.entries = merged;
+    }
+
+    /// The end of the settled run. None until the first record of the generation is settled.
+    pub(crate) fn watermark(&self) -> Option<&Watermark> {
+        let mark = self.watermark.as_ref()?;
+        match &self.unconfirmed {
+            Some(first) if mark.upto > first.offset => first.ceiling.as_ref(),
+            _ => Some(mark),
+        }
+    }
+
+    /// Whether the watermark covers this record.
+    pub(crate) fn covers(&self, ticket: Ticket) -> bool {
+        ticket.generation == self.generation && self.watermark().is_some_and(|mark| ticket.offset < mark.upto)
+    }
+
     pub(crate) fn new() -> Self {
         Self {
             generation: 0,
@@ -265,52 +245,6 @@ impl Tracker {
         let (since, arrived_at) = self.front_times().or_else(|| Some((now, self.pages.front()?.arrived_at)))?;
         let age = service_time.zip(arrived_at).and_then(|(time, at)| u64::try_from(time.saturating_sub(at)).ok());
         Some(Duration::from_millis(age.unwrap_or(0)).max(now - since))
-    }
-
-    /// Numbers the next record.
-    #[inline]
-    pub(crate) fn deliver(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) -> Ticket {
-        let offset = self.next;
-        self.next += 1;
-        if let Some(page) = self.pages.front_mut().filter(|page| page.left > 1) {
-            *page = UndeliveredPage { left: page.left - 1, arrived_at };
-        } else {
-            self.pages.pop_front();
-            self.read_until = self.read_until.max(arrived_at);
-        }
-        self.open += 1;
-        self.entries.push_back(TrackedRecord {
-            last: offset,
-            is_pinned: false,
-            number,
-            state: RecordState::Open {
-                since: now,
-                arrived_at,
-                nacked: false,
-                is_given_up: false,
-                stage: Stage::DELIVERED,
-                setback: None,
-            },
-        });
-        Ticket { generation: self.generation, offset }
-    }
-
-    /// Settles a record at any position, even one that waits for a redelivery. False if the ticket is stale or settled.
-    pub(crate) fn settle(&mut self, ticket: Ticket) -> bool {
-        let Some(index) = self.find(ticket) else { return false };
-        let RecordState::Open { nacked, .. } = self.entries[index].state else { return false };
-        self.entries[index].state = RecordState::Settled;
-        self.open -= 1;
-        self.nacked -= usize::from(nacked);
-        self.settled_entries += 1;
-        if index == 0 {
-            self.advance();
-            return true;
-        }
-        if self.settled_entries > self.merge_at {
-            self.merge();
-        }
-        true
     }
 
     /// Numbers the next record, and settles it subject to [`confirm`](Self::confirm).
@@ -643,23 +577,9 @@ impl Tracker {
         self.set_nacked(ticket, false)
     }
 
-    /// The end of the settled run. None until the first record of the generation is settled.
-    pub(crate) fn watermark(&self) -> Option<&Watermark> {
-        let mark = self.watermark.as_ref()?;
-        match &self.unconfirmed {
-            Some(first) if mark.upto > first.offset => first.ceiling.as_ref(),
-            _ => Some(mark),
-        }
-    }
-
     /// How many records were delivered in this generation.
     pub(crate) fn delivered(&self) -> u64 {
         self.next
-    }
-
-    /// Whether the watermark covers this record.
-    pub(crate) fn covers(&self, ticket: Ticket) -> bool {
-        ticket.generation == self.generation && self.watermark().is_some_and(|mark| ticket.offset < mark.upto)
     }
 
     /// The number of unsettled records, including those that wait for a redelivery.
@@ -756,248 +676,7 @@ impl Tracker {
         let index = self.entries.partition_point(|entry| entry.last < ticket.offset);
         (index < self.entries.len()).then_some(index)
     }
-
-    /// Moves the watermark over the settled entries at the front.
-    fn advance(&mut self) {
-        while let Some(TrackedRecord { last, number, .. }) = self.entries.pop_front_if(|entry| entry.is_settled()) {
-            self.settled_entries -= 1;
-            self.watermark = Some(Watermark { upto: last + 1, number });
-        }
-    }
-
-    /// Merges neighbouring settled entries into ranges.
-    fn merge(&mut self) {
-        let mut merged: VecDeque<TrackedRecord> = VecDeque::with_capacity(self.open * 2 + 1);
-        for entry in self.entries.drain(..) {
-            let can_grow = |range: &TrackedRecord| !(range.last + 1).is_multiple_of(RANGE) || !self.pins.is_empty();
-            match merged.back_mut() {
-                Some(back) if back.is_settled() && entry.is_settled() && can_grow(back) => *back = entry,
-                _ => merged.push_back(entry),
-            }
-        }
-        self.settled_entries = merged.len() - self.open;
-        self.merge_at = self.settled_entries + self.open + LOOSE;
-        self.entries = merged;
-    }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn number(n: u64) -> ExtendedSequenceNumber {
-        ExtendedSequenceNumber::new(n.to_string(), 0)
-    }
-
-    fn delivered(tracker: &mut Tracker, count: u64) -> Vec<Ticket> {
-        (0..count).map(|n| tracker.deliver(number(n), None, Instant::now())).collect()
-    }
-
-    fn mark(tracker: &Tracker) -> Option<String> {
-        tracker.watermark().map(|mark| mark.number.to_string())
-    }
-
-    // A3
-    #[test]
-    fn the_watermark_covers_the_longest_settled_run_from_the_front() {
-        let mut tracker = Tracker::new();
-        let tickets = delivered(&mut tracker, 5);
-        assert!(tracker.settle(tickets[1]));
-        assert!(tracker.settle(tickets[3]));
-        assert_eq!(mark(&tracker), None);
-        assert!(tracker.settle(tickets[0]));
-        assert_eq!(mark(&tracker).as_deref(), Some("1"));
-        assert!(tracker.settle(tickets[2]));
-        assert_eq!(mark(&tracker).as_deref(), Some("3"));
-        assert_eq!(tracker.open(), 1);
-        assert_eq!(tracker.oldest().map(|(number, _)| number.to_string()).as_deref(), Some("4"));
-    }
-
-    // A3
-    #[test]
-    fn a_ticket_of_an_earlier_generation_changes_nothing() {
-        let mut tracker = Tracker::new();
-        let old = delivered(&mut tracker, 3);
-        tracker.begin();
-        let new = delivered(&mut tracker, 1);
-        assert!(!tracker.settle(old[0]));
-        assert!(!tracker.nack(old[1]));
-        assert_eq!(mark(&tracker), None);
-        assert!(tracker.settle(new[0]));
-        assert!(!tracker.settle(new[0]));
-    }
-
-    // A5, A7
-    #[test]
-    fn a_returned_record_stays_open_but_is_not_held() {
-        let mut tracker = Tracker::new();
-        let tickets = delivered(&mut tracker, 2);
-        assert!(tracker.nack(tickets[0]));
-        assert_eq!((tracker.open(), tracker.held()), (2, 1));
-        assert!(tracker.settle(tickets[1]));
-        assert!(tracker.redeliver(tickets[0]));
-        assert_eq!((tracker.open(), tracker.held()), (1, 1));
-        assert!(tracker.settle(tickets[0]));
-        assert_eq!(mark(&tracker).as_deref(), Some("1"));
-    }
-
-    // A12
-    #[test]
-    fn the_gap_of_a_stage_is_the_first_open_record_that_has_not_reached_it() {
-        let (first, second) = (Stage::DELIVERED.next(), Stage::DELIVERED.next().next());
-        // A step and its record; the gaps of both stages after it.
-        let table = [
-            ('1', 1, Some(0), Some(0)),
-            ('1', 0, Some(2), Some(0)),
-            ('s', 2, Some(3), Some(0)),
-            ('2', 0, Some(3), Some(1)),
-            ('1', 3, None, Some(1)),
-            ('n', 0, Some(0), Some(0)),
-            ('2', 0, None, Some(1)),
-            ('s', 1, None, Some(3)),
-            ('2', 3, None, None),
-        ];
-        let mut tracker = Tracker::new();
-        let tickets = delivered(&mut tracker, 4);
-        for row @ (step, record, of_first, of_second) in table {
-            match step {
-                's' => assert!(tracker.settle(tickets[record])),
-                'n' => tracker.set_back(tickets[record], Stage::DELIVERED, false),
-                _ => _ = tracker.arrive(tickets[record], if step == '1' { first } else { second }),
-            }
-            let gaps = [first, second].map(|stage| tracker.gap(stage).map(|gap| gap.ticket.offset));
-            assert_eq!(gaps, [of_first, of_second], "{row:?}");
-        }
-    }
-
-    // A5
-    #[test]
-    fn one_stuck_record_bounds_the_span_and_costs_a_few_entries() {
-        let mut tracker = Tracker::new();
-        let stuck = tracker.deliver(number(0), None, Instant::now());
-        for n in 1..MAX_SPAN {
-            assert!(tracker.has_room(10));
-            let ticket = tracker.deliver(number(n), None, Instant::now());
-            tracker.settle(ticket);
-        }
-        assert!(!tracker.has_room(10));
-        assert!(tracker.entries.len() < 3 * LOOSE, "{} entries", tracker.entries.len());
-        tracker.settle(stuck);
-        assert_eq!(tracker.watermark().map(|mark| mark.upto), Some(MAX_SPAN));
-        assert!(tracker.has_room(10));
-    }
-
-    #[derive(Clone, Debug)]
-    enum Step {
-        Deliver,
-        Settle(prop::sample::Index),
-        GiveBack(prop::sample::Index),
-        Again(prop::sample::Index),
-        Begin,
-    }
-
-    fn steps() -> impl Strategy<Value = Vec<Step>> {
-        let pick = any::<prop::sample::Index>;
-        let step = prop_oneof![
-            40 => Just(Step::Deliver),
-            40 => pick().prop_map(Step::Settle),
-            8 => pick().prop_map(Step::GiveBack),
-            8 => pick().prop_map(Step::Again),
-            1 => Just(Step::Begin),
-        ];
-        prop::collection::vec(step, 0..600)
-    }
-
-    /// What the tracker should report, computed the slow way.
-    #[derive(Default)]
-    struct Model {
-        tickets: Vec<Ticket>,
-        first: usize,
-        settled: BTreeSet<usize>,
-        nacked: BTreeSet<usize>,
-    }
-
-    impl Model {
-        fn run(&self) -> usize {
-            (self.first..self.tickets.len()).take_while(|index| self.settled.contains(index)).count()
-        }
-
-        fn counts(&self, index: usize) -> bool {
-            index >= self.first && !self.settled.contains(&index)
-        }
-
-        fn apply(&mut self, tracker: &mut Tracker, step: &Step) {
-            let pick =
-                |index: &prop::sample::Index| (!self.tickets.is_empty()).then(|| index.index(self.tickets.len()));
-            match step {
-                Step::Deliver => {
-                    let offset = u64::try_from(self.tickets.len()).unwrap();
-                    self.tickets.push(tracker.deliver(number(offset), None, Instant::now()));
-                }
-                Step::Settle(index) => {
-                    let Some(index) = pick(index) else { return };
-                    let was_open = self.counts(index);
-                    assert_eq!(tracker.settle(self.tickets[index]), was_open);
-                    if was_open {
-                        self.settled.insert(index);
-                        self.nacked.remove(&index);
-                    }
-                }
-                Step::GiveBack(index) => {
-                    let Some(index) = pick(index) else { return };
-                    assert_eq!(tracker.nack(self.tickets[index]), self.counts(index));
-                    if self.counts(index) {
-                        self.nacked.insert(index);
-                    }
-                }
-                Step::Again(index) => {
-                    let Some(index) = pick(index) else { return };
-                    assert_eq!(tracker.redeliver(self.tickets[index]), self.counts(index));
-                    self.nacked.remove(&index);
-                }
-                Step::Begin => {
-                    tracker.begin();
-                    *self = Self {
-                        first: self.tickets.len(),
-                        tickets: std::mem::take(&mut self.tickets),
-                        ..Self::default()
-                    };
-                }
-            }
-        }
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(kinesis_stream_seeds::cases(256)))]
-        // A3, A5: never passes an unsettled record, never moves back within a generation, bounds hold
-        #[test]
-        fn any_order_of_settling_redelivery_and_generations_keeps_the_bounds(steps in steps()) {
-            let mut tracker = Tracker::new();
-            let mut model = Model::default();
-            let mut before = (tracker.generation(), 0);
-            for step in &steps {
-                model.apply(&mut tracker, step);
-                prop_assert_eq!(tracker.inconsistency(), None);
-                let run = model.run();
-                let upto = tracker.watermark().map_or(0, |mark| mark.upto);
-                prop_assert_eq!(upto, u64::try_from(run).unwrap());
-                if run > 0 {
-                    prop_assert_eq!(mark(&tracker), Some((model.first + run - 1).to_string()));
-                }
-                let now = (tracker.generation(), upto);
-                prop_assert!(now >= before, "moved back from {before:?} to {now:?}");
-                before = now;
-                let open = model.tickets.len() - model.first - model.settled.len();
-                prop_assert_eq!(tracker.open(), open);
-                prop_assert_eq!(tracker.held(), open - model.nacked.len());
-                prop_assert_eq!(tracker.oldest_nacked(true).is_some(), !model.nacked.is_empty());
-                prop_assert_eq!(tracker.oldest_nacked(false).is_some(), tracker.held() > 0);
-                prop_assert!(tracker.entries.len() <= 3 * open + 2 * LOOSE + 2);
-            }
-        }
-    }
-}
+mod tests;
