@@ -23,6 +23,7 @@ use crate::{
         tracker::{
             entry::{RecordState, TrackedRecord},
             pin::Pins,
+            undelivered::Undelivered,
         },
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
@@ -32,6 +33,7 @@ mod entry;
 mod pin;
 mod reach;
 mod ticket;
+mod undelivered;
 
 pub(crate) use crate::state::progress::tracker::{
     pin::Pin,
@@ -65,14 +67,6 @@ struct Unconfirmed {
     ceiling: Option<Watermark>,
 }
 
-/// Records that were read and are not delivered yet.
-#[derive(Debug)]
-struct UndeliveredPage {
-    left: usize,
-    /// None of the records arrived before this time, in Unix milliseconds.
-    arrived_at: Option<i64>,
-}
-
 /// The deliveries of one shard.
 #[derive(Debug)]
 pub(crate) struct Tracker {
@@ -80,13 +74,11 @@ pub(crate) struct Tracker {
     next: u64,
     /// Starts at the first open position: the front entry is always open or pinned.
     entries: VecDeque<TrackedRecord>,
-    pages: VecDeque<UndeliveredPage>,
+    undelivered: Undelivered,
     /// By position.
     pins: BTreeMap<u64, Pins>,
     /// How many records are settled here, and wait in an `AckSet` for their verdict.
     in_sets: usize,
-    /// Every record that arrived before this time was read, in Unix milliseconds.
-    read_until: Option<i64>,
     watermark: Option<Watermark>,
     unconfirmed: Option<Unconfirmed>,
     /// No record was passed over from this position on. The span begins here, or a chunk of leftovers might never fill.
@@ -111,12 +103,7 @@ impl Tracker {
     pub(crate) fn deliver(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) -> Ticket {
         let offset = self.next;
         self.next += 1;
-        if let Some(page) = self.pages.front_mut().filter(|page| page.left > 1) {
-            *page = UndeliveredPage { left: page.left - 1, arrived_at };
-        } else {
-            self.pages.pop_front();
-            self.read_until = self.read_until.max(arrived_at);
-        }
+        self.undelivered.pop(arrived_at);
         self.open += 1;
         self.entries.push_back(TrackedRecord {
             last: offset,
@@ -194,10 +181,9 @@ impl Tracker {
             generation: 0,
             next: 0,
             entries: VecDeque::new(),
-            pages: VecDeque::new(),
+            undelivered: Undelivered::default(),
             pins: BTreeMap::new(),
             in_sets: 0,
-            read_until: None,
             watermark: None,
             unconfirmed: None,
             passed_until: 0,
@@ -224,25 +210,25 @@ impl Tracker {
 
     /// Notes a page that was read in this generation: its records, and when the first one arrived.
     pub(crate) fn expect(&mut self, generation: u64, records: usize, arrived_at: Option<i64>) {
-        if generation == self.generation && records > 0 {
-            self.pages.push_back(UndeliveredPage { left: records, arrived_at });
+        if generation == self.generation {
+            self.undelivered.push(records, arrived_at);
         }
     }
 
     /// Whether a record was read and is not delivered yet.
     pub(crate) fn has_undelivered(&self) -> bool {
-        !self.pages.is_empty()
+        !self.undelivered.is_empty()
     }
 
     /// Whether every record that was read is settled.
     pub(crate) fn is_drained(&self) -> bool {
-        self.open() == 0 && self.pages.is_empty()
+        self.open() == 0 && self.undelivered.is_empty()
     }
 
     /// The time since the oldest record arrived that is read and not settled. The service's time is a lower bound, so
     /// the time since the delivery counts where that is longer.
     pub(crate) fn lag(&self, now: Instant, service_time: Option<i64>) -> Option<Duration> {
-        let (since, arrived_at) = self.front_times().or_else(|| Some((now, self.pages.front()?.arrived_at)))?;
+        let (since, arrived_at) = self.front_times().or_else(|| Some((now, self.undelivered.oldest()?.arrived_at)))?;
         let age = service_time.zip(arrived_at).and_then(|(time, at)| u64::try_from(time.saturating_sub(at)).ok());
         Some(Duration::from_millis(age.unwrap_or(0)).max(now - since))
     }
@@ -536,7 +522,7 @@ impl Tracker {
     /// Notes that every record from before this time was read in this generation.
     pub(crate) fn read_until(&mut self, generation: u64, time: i64) {
         if generation == self.generation {
-            self.read_until = self.read_until.max(Some(time));
+            self.undelivered.read_until(time);
         }
     }
 
@@ -546,7 +532,7 @@ impl Tracker {
             RecordState::Open { nacked: true, arrived_at, .. } => Some(arrived_at),
             _ => None,
         });
-        nacked.or(self.pages.front().map(|page| page.arrived_at)).unwrap_or(self.read_until)
+        nacked.unwrap_or_else(|| self.undelivered.delivered_until())
     }
 
     /// The time before which every record is settled or in a set.
