@@ -156,8 +156,8 @@ impl LeaseRenewer {
         self.leave(until);
         self.work_until(|shards| !shards.all().iter().any(|shard| shard.view().is_held())).await;
         // A cancelled call that still computes would write after those of the program's next subscription (B14).
-        self.context.gauges.parallel_polls.close();
-        self.context.gauges.parallel_polls.wait().await;
+        self.context.pipeline.parallel_polls.close();
+        self.context.pipeline.parallel_polls.wait().await;
     }
 
     /// Stops reading every shard. Open deliveries may be settled until then.

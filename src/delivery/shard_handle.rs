@@ -251,12 +251,12 @@ impl ShardHandle {
 
     /// A close waits while this has a token (B14).
     pub(crate) fn parallel_polls(&self) -> &TaskTracker {
-        &self.state.context.gauges.parallel_polls
+        &self.state.context.pipeline.parallel_polls
     }
 
     /// Whether the subscription has not been polled since its last item.
     pub(crate) fn awaits_next_poll(&self) -> bool {
-        self.state.context.gauges.awaits_next_poll.load(Ordering::Relaxed)
+        self.state.context.pipeline.awaits_next_poll.load(Ordering::Relaxed)
     }
 
     /// Ends the subscription with this error, unless it closes already.
@@ -279,13 +279,13 @@ impl ShardHandle {
 
     /// Notes that `split_each` splits this record, and so needs to know which shards later steps have stopped.
     pub(crate) fn note_split(&self) {
-        self.state.context.gauges.is_split.store(true, Ordering::Relaxed);
+        self.state.context.pipeline.is_split.store(true, Ordering::Relaxed);
     }
 
     /// Notes that an error has overtaken parts of this record and of earlier ones.
     pub(crate) fn note_overtaking_error(&self) {
         *lock(&self.state.last_before_error) = Some(self.ticket);
-        self.state.context.gauges.has_overtaken_parts.store(true, Ordering::Relaxed);
+        self.state.context.pipeline.has_overtaken_parts.store(true, Ordering::Relaxed);
     }
 
     /// Whether an error has [overtaken](Self::note_overtaking_error) this record, which still has to be written (B1).

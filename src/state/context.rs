@@ -5,14 +5,13 @@ use std::{
     error::Error,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicU32, Ordering},
     },
     time::Duration,
 };
 
 use futures::FutureExt;
 use tokio::{sync::OnceCell, time::Instant};
-use tokio_util::task::TaskTracker;
 
 use crate::{
     budget::{Budget, CatchUpTurns, ReturnedBytes, ShardCount},
@@ -33,9 +32,9 @@ use crate::{
     lease::{Consistency, LeaseKey, LeaseStore, Leases, StoreFuture},
     position::stop::StopPoint,
     state::{
-        context::advice::GivenAdvice,
+        context::{advice::GivenAdvice, gauges::Gauges, pipeline_state::PipelineState},
         failures::{evidence::Success, sink_watch::SinkWatch, streak::Symptom},
-        lifecycle::{CloseCause, Lifecycle, abandonment::Abandonment, drains::Drains, input_end::InputEnd},
+        lifecycle::{CloseCause, Lifecycle},
         pauses::Pauses,
         progress::{intake::IntakeWatch, stage::Stage},
         queues::{dead_letter_queue::DeadLetterQueue, events::Events, wakeups::Wakeups},
@@ -60,11 +59,12 @@ use crate::{
     util::{
         mutex::lock,
         queued::{Late, within},
-        stopwatch::Stopwatch,
     },
 };
 
 mod advice;
+pub(crate) mod gauges;
+mod pipeline_state;
 
 /// What the tasks, the stream and the deliveries of one subscription share.
 #[derive(Debug)]
@@ -93,6 +93,7 @@ pub(crate) struct SubscriptionContext {
     /// Running, closing, or over: all tasks watch it.
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) gauges: Gauges,
+    pub(crate) pipeline: PipelineState,
     /// Where reading stops. Set before the first reader starts, if it stops at all.
     pub(crate) stop: OnceLock<StopPoint>,
     pub(crate) retention: Retention,
@@ -124,59 +125,6 @@ pub(crate) struct SubscriptionContext {
     /// The first error that has ended the subscription.
     pub(crate) ended_by: OnceLock<KinesisError>,
     given_advice: GivenAdvice,
-}
-
-/// What one task sets for the statistics and for other tasks.
-#[derive(Debug, Default)]
-pub(crate) struct Gauges {
-    /// Shards of the opening that other instances hold and that may still become free (E5).
-    pub(crate) awaited: AtomicUsize,
-    /// Whether another instance holds a live lease, according to the last read of the leases.
-    pub(crate) others_in_sight: AtomicBool,
-    /// Shards that are ready to be read and unowned, and for which this instance has no free lease.
-    pub(crate) unowned: AtomicUsize,
-    /// The bytes of all pages in memory, also of those that were delivered and of which the user keeps a record.
-    pub(crate) page_bytes: Arc<AtomicUsize>,
-    /// The mean bytes of a record on the last page of any shard, or 0 before the first page.
-    pub(crate) record_bytes: AtomicUsize,
-    /// Leases handed over on request, and lost to other instances.
-    pub(crate) handed_over: AtomicU64,
-    pub(crate) lost: AtomicU64,
-    /// Leases given up because reads failed.
-    pub(crate) given_up: AtomicU64,
-    /// The time that the polls of the pipeline's last step have taken.
-    pub(crate) busy_nanos: AtomicU64,
-    /// Runs while some step lacks a slot.
-    pub(crate) saturation: Stopwatch,
-    /// The polls of parallel calls that are under way, which nothing can cancel.
-    pub(crate) parallel_polls: TaskTracker,
-    /// How many holders of records keep a bounded read open.
-    pub(crate) pending_work: AtomicUsize,
-    /// The last lease that was taken ends with the process.
-    pub(crate) leases_in_memory: AtomicBool,
-    /// The pipeline ends in `handle`.
-    pub(crate) is_handled: AtomicBool,
-    pub(crate) abandonment: Abandonment,
-    pub(crate) drains: Drains,
-    pub(crate) input_end: Arc<InputEnd>,
-    /// The pipeline has a `split_each`.
-    pub(crate) is_split: AtomicBool,
-    /// A record was settled that only its error carries.
-    pub(crate) has_skipped_a_record: AtomicBool,
-    /// An error has overtaken parts that `split_each` held back.
-    pub(crate) has_overtaken_parts: AtomicBool,
-    /// The last record went into a batch, and the stream is polled again at once, without code of the user in between.
-    pub(crate) is_filling_batch: AtomicBool,
-    /// The last poll of the stream has yielded an item.
-    pub(crate) awaits_next_poll: AtomicBool,
-    /// The last stage of the pipeline that a delivery has reached.
-    last_stage: AtomicU8,
-    /// The intake of the resequencer that a delivery has reached last.
-    intake: Mutex<Option<IntakeWatch>>,
-    /// The number of the stream's last request to flush.
-    pub(crate) flush_request: AtomicU64,
-    /// The serial number of the shard whose set last moved a checkpoint, and when. None if that shard has failed since.
-    pub(crate) last_commit: Mutex<Option<(usize, Instant)>>,
 }
 
 impl SubscriptionContext {
@@ -226,6 +174,7 @@ impl SubscriptionContext {
             wakeups: Wakeups::default(),
             lifecycle,
             gauges: Gauges::default(),
+            pipeline: PipelineState::default(),
             stop: OnceLock::new(),
             retention: Retention::default(),
             distribution: Distribution::default(),
@@ -375,25 +324,25 @@ impl SubscriptionContext {
     /// Notes that the pipeline has this stage.
     #[inline]
     pub(crate) fn note_stage(&self, stage: Stage) {
-        if self.gauges.last_stage.load(Ordering::Relaxed) < stage.0 {
-            self.gauges.last_stage.fetch_max(stage.0, Ordering::Relaxed);
+        if self.pipeline.last_stage.load(Ordering::Relaxed) < stage.0 {
+            self.pipeline.last_stage.fetch_max(stage.0, Ordering::Relaxed);
         }
     }
 
     /// Notes that deliveries reach a resequencer with this intake.
     pub(crate) fn note_intake(&self, intake: IntakeWatch) {
-        *lock(&self.gauges.intake) = Some(intake);
+        *lock(&self.pipeline.intake) = Some(intake);
     }
 
     pub(crate) fn intake(&self) -> Option<IntakeWatch> {
-        lock(&self.gauges.intake).clone()
+        lock(&self.pipeline.intake).clone()
     }
 
     /// The last stage of the pipeline, as far as it is known. One that stores positions has a stage before any record
     /// has reached it.
     pub(crate) fn last_stage(&self) -> Stage {
         let least = u8::from(self.settings.position_sink != PositionSink::None);
-        Stage(self.gauges.last_stage.load(Ordering::Relaxed).max(least))
+        Stage(self.pipeline.last_stage.load(Ordering::Relaxed).max(least))
     }
 
     /// Warns if the sink is to blame for a failure (B2, B3).
@@ -445,17 +394,17 @@ impl SubscriptionContext {
 
     /// Whether a close or a hand-over waits for dead letters, as for deliveries in flight (A7).
     pub(crate) fn awaits_letters(&self) -> bool {
-        self.settings.sink_decides() || self.gauges.is_handled.load(Ordering::Relaxed)
+        self.settings.sink_decides() || self.pipeline.is_handled.load(Ordering::Relaxed)
     }
 
     /// Whether a record that an error carries stays unsettled until the program has handled the error (Z7).
     pub(crate) fn awaits_errors(&self) -> bool {
-        self.settings.position_sink != PositionSink::None || self.gauges.is_handled.load(Ordering::Relaxed)
+        self.settings.position_sink != PositionSink::None || self.pipeline.is_handled.load(Ordering::Relaxed)
     }
 
     /// Whether no lease row outlives the process. False before the first lease is taken.
     pub(crate) fn has_leases_in_memory(&self) -> bool {
-        self.gauges.leases_in_memory.load(Ordering::Relaxed)
+        self.pipeline.leases_in_memory.load(Ordering::Relaxed)
     }
 
     /// Whether dropping a delivery acknowledges it now (A2).
@@ -469,9 +418,9 @@ impl SubscriptionContext {
         if !self.lifecycle.can_settle() {
             return false;
         }
-        let is_abandoned = self.gauges.abandonment.covers_drop();
+        let is_abandoned = self.pipeline.abandonment.covers_drop();
         // `handle` gives its own account of what it leaves.
-        if is_abandoned && !self.gauges.is_handled.load(Ordering::Relaxed) {
+        if is_abandoned && !self.pipeline.is_handled.load(Ordering::Relaxed) {
             self.warn_of_abandoned_delivery();
         }
         !is_abandoned
@@ -596,7 +545,7 @@ impl SubscriptionContext {
     /// Whether reading has ended, the stream has nothing left to yield, and no handler may still nack a record.
     pub(crate) fn is_finished(&self) -> bool {
         // In this order: a record that is nacked enters a queue first, and only then its work is done.
-        self.gauges.pending_work.load(Ordering::Acquire) == 0 && self.has_yielded_all()
+        self.pipeline.pending_work.load(Ordering::Acquire) == 0 && self.has_yielded_all()
     }
 
     /// Whether reading has ended and the stream has nothing left to yield, not even the error that replaces a rejected

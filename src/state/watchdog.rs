@@ -85,6 +85,6 @@ pub(crate) fn stop(context: &SubscriptionContext, error: KinesisError) {
     // A sink of the user's may have passed the records that were given up, so their dead letters come first. Until then
     // nothing is delivered, and a bounded read stays open.
     context.pauses.set(None, true);
-    context.gauges.pending_work.fetch_add(1, Ordering::Relaxed);
+    context.pipeline.pending_work.fetch_add(1, Ordering::Relaxed);
     lock(&context.watchdog.deferred_stop).get_or_insert(error);
 }

@@ -51,7 +51,7 @@ impl Carried {
     fn advance(&mut self, habits: &mut Habits, shards: &Shards, now: Instant) -> bool {
         // While `handle` closes, it polls on and drops further errors.
         let context = &self.shard.context;
-        if context.gauges.is_handled.load(Ordering::Relaxed) && !context.lifecycle.is_running() {
+        if context.pipeline.is_handled.load(Ordering::Relaxed) && !context.lifecycle.is_running() {
             return false;
         }
         if matches!(self.awaits, Awaits::Program(_)) {
@@ -92,7 +92,7 @@ impl CarriedRecords {
         text: &Arc<str>,
     ) -> bool {
         if !shard.context.awaits_errors() {
-            shard.context.gauges.has_skipped_a_record.store(true, Ordering::Relaxed);
+            shard.context.pipeline.has_skipped_a_record.store(true, Ordering::Relaxed);
             shard.pass_over(ticket, settlement);
             return true;
         }

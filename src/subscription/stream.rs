@@ -195,7 +195,7 @@ impl Subscription {
         if matches!(self.context.lifecycle.cause(), Some(CloseCause::HandleEnded)) {
             self.context.warn_of_read_after_handle();
         }
-        self.context.gauges.awaits_next_poll.store(false, Ordering::Relaxed);
+        self.context.pipeline.awaits_next_poll.store(false, Ordering::Relaxed);
         // A subscription that closes has only its error and its end to yield, and a full step needs both.
         if poll_scope::poll_held_back(cx) && self.context.lifecycle.is_running() {
             return Poll::Pending;
@@ -251,7 +251,8 @@ impl Subscription {
     /// The records of a page that go into a batch in one go share one reading.
     #[inline]
     fn read_clock(&mut self) -> ClockReading {
-        let shared = self.delivered_at.take().filter(|_| self.context.gauges.is_filling_batch.load(Ordering::Relaxed));
+        let shared =
+            self.delivered_at.take().filter(|_| self.context.pipeline.is_filling_batch.load(Ordering::Relaxed));
         shared.map_or_else(|| ClockReading::New(Instant::now()), ClockReading::Shared)
     }
 
@@ -309,7 +310,7 @@ impl Subscription {
     /// Notes an item that the stream yields.
     fn note(&mut self, item: &Poll<Option<Item>>, admitted: Admitted) {
         self.last_verdicts = LastVerdicts::default();
-        self.context.gauges.awaits_next_poll.store(true, Ordering::Relaxed);
+        self.context.pipeline.awaits_next_poll.store(true, Ordering::Relaxed);
         match item {
             Poll::Ready(None) => {
                 self.end = Some(StreamEnd::now(self.context.lifecycle.has_reached_stop()));
@@ -436,7 +437,7 @@ impl FusedStream for Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.context.gauges.abandonment.note_drop(self.end);
+        self.context.pipeline.abandonment.note_drop(self.end);
         // `handle` and `try_for_each_chunk` live on with the last deliveries, so the close has a drain.
         let cause = if self.introduction.is_in_poll_of_ending() {
             CloseCause::InputMovedOn

@@ -119,7 +119,7 @@ impl Opener {
             }
         };
         self.context.succeeded(Work::WriteLeases);
-        self.context.gauges.leases_in_memory.store(lease.in_memory.0, Ordering::Relaxed);
+        self.context.pipeline.leases_in_memory.store(lease.in_memory.0, Ordering::Relaxed);
         shard.begin(&lease, step.acks.as_ref(), sent.with_suspension());
         // Somebody changed the checkpoint and not the counter. The next pass plans with the new one.
         if step.purpose == Purpose::Resume && lease.checkpoint.as_ref() != Some(&step.place.checkpoint) {

@@ -129,7 +129,7 @@ pub(crate) enum Action {
     Start(StartVerdict),
 }
 
-/// See [`Gauges`](crate::state::context::Gauges).
+/// See [`Gauges`](crate::state::context::gauges::Gauges).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FleetGauges {
     pub(crate) awaited: usize,

@@ -122,7 +122,7 @@ impl Hold {
     pub(crate) fn stop_shard(&mut self, shard: &ShardHandle, stopped: &StoppedShards) {
         self.backpressure.get_or_insert_with(|| {
             // Only `split_each` needs the list, so other pipelines do not pay for it.
-            let is_split = shard.state.context.gauges.is_split.load(Ordering::Relaxed);
+            let is_split = shard.state.context.pipeline.is_split.load(Ordering::Relaxed);
             AppliedBackpressure::new(shard, is_split.then(|| stopped.clone()))
         });
     }
@@ -195,14 +195,14 @@ impl OpenRead {
     #[inline]
     pub(super) fn of_subscription(context: &Arc<SubscriptionContext>) -> Option<Self> {
         context.settings.stop_at.as_ref()?;
-        context.gauges.pending_work.fetch_add(1, Ordering::Relaxed);
+        context.pipeline.pending_work.fetch_add(1, Ordering::Relaxed);
         Some(Self(Arc::clone(context)))
     }
 }
 
 impl Drop for OpenRead {
     fn drop(&mut self) {
-        if self.0.gauges.pending_work.fetch_sub(1, Ordering::Release) == 1 {
+        if self.0.pipeline.pending_work.fetch_sub(1, Ordering::Release) == 1 {
             self.0.events.nudge();
         }
     }

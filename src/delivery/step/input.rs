@@ -143,13 +143,13 @@ impl StepInput {
     /// The `drain_timeout` of a close or a hand-over that waits for outcomes. Without one, the next wakes the caller.
     pub(crate) fn poll_drain(&self, cx: &Context<'_>) -> Option<Duration> {
         let draining =
-            self.contexts().find(|context| context.gauges.drains.poll_any(cx) && !context.lifecycle.is_over());
+            self.contexts().find(|context| context.pipeline.drains.poll_any(cx) && !context.lifecycle.is_over());
         draining.map(|context| context.settings.drain_timeout)
     }
 
     /// Whether a record was settled that only its error carries (A7).
     pub(crate) fn has_skipped_a_record(&self) -> bool {
-        self.contexts().any(|context| context.gauges.has_skipped_a_record.load(Relaxed))
+        self.contexts().any(|context| context.pipeline.has_skipped_a_record.load(Relaxed))
     }
 
     #[cold]
@@ -167,7 +167,7 @@ impl StepInput {
     fn add_source(&mut self, context: &Arc<SubscriptionContext>, is_polled: bool) {
         // A sink may outlive any number of subscriptions. Only `handle` needs their reports.
         if self.role == StepRole::Handles {
-            context.gauges.is_handled.store(true, Relaxed);
+            context.pipeline.is_handled.store(true, Relaxed);
         } else {
             self.sources.retain(|source| !source.context.lifecycle.is_over());
         }
@@ -191,12 +191,12 @@ impl StepInput {
     /// Whether a subscription still feeds `handle` through this step, and no earlier step has announced an end.
     #[inline]
     pub(crate) fn is_open(&self) -> bool {
-        !self.has_ended && self.handled().any(|context| !context.gauges.input_end.is_announced())
+        !self.has_ended && self.handled().any(|context| !context.pipeline.input_end.is_announced())
     }
 
     /// Whether an error has overtaken parts that `split_each` held back.
     pub(crate) fn has_overtaken_parts(&self) -> bool {
-        self.contexts().any(|context| context.gauges.has_overtaken_parts.load(Relaxed))
+        self.contexts().any(|context| context.pipeline.has_overtaken_parts.load(Relaxed))
     }
 
     /// Whether a function fails for every record (B3), after an end of the input that may be a request to stop.
@@ -208,7 +208,7 @@ impl StepInput {
     /// Tells the later steps up to `handle` that the input has ended, and how many items this step still has.
     pub(crate) fn announce_end(&mut self, items: usize) {
         for source in self.sources.iter_mut().filter(|source| self.role != StepRole::Handles && source.feeds_handle()) {
-            source.announced_end = Some(AnnouncedEnd::new(&source.context.gauges.input_end, items));
+            source.announced_end = Some(AnnouncedEnd::new(&source.context.pipeline.input_end, items));
         }
     }
 
@@ -236,7 +236,7 @@ impl StepInput {
             return Poll::Pending;
         };
         self.announce_end(items);
-        let polls = self.handled().map(|context| context.gauges.input_end.busy_polls()).fold(0, usize::wrapping_add);
+        let polls = self.handled().map(|context| context.pipeline.input_end.busy_polls()).fold(0, usize::wrapping_add);
         let is_unwatched = mem::replace(&mut self.standstill.busy_polls, polls) == polls;
         // No earlier step has been polled with items since the last check, so only `handle` is left to end the wait.
         if awaited == Awaited::EarlierStep && is_unwatched && self.role == StepRole::Handles {
@@ -278,7 +278,9 @@ impl StepInput {
 
     /// The `items` of this step plus those of the earlier steps, and the subscription that has most of them.
     fn left(&self, items: usize) -> Option<(&SubscriptionContext, usize)> {
-        self.handled().map(|context| (context, items + context.gauges.input_end.items())).max_by_key(|(_, left)| *left)
+        self.handled()
+            .map(|context| (context, items + context.pipeline.input_end.items()))
+            .max_by_key(|(_, left)| *left)
     }
 
     /// Whether the drain of a requested close has run out, no delivery can be settled any more, and no channel may
@@ -347,7 +349,7 @@ impl StepInput {
         self.note_end();
         self.note_saturation(false);
         self.hold_back.release();
-        self.contexts().for_each(|context| context.gauges.abandonment.abandon_all());
+        self.contexts().for_each(|context| context.pipeline.abandonment.abandon_all());
         self.close(&CloseCause::HandleEnded);
     }
 

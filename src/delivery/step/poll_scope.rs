@@ -159,7 +159,7 @@ impl Introduction {
         if let Some(asker) = ASKER.get().filter(|asker| self.0 != Some(*asker)) {
             self.0 = Some(asker);
             // The first item may be an error that carries a record (Z7).
-            context.gauges.is_handled.fetch_or(asker.is_for_handle, Relaxed);
+            context.pipeline.is_handled.fetch_or(asker.is_for_handle, Relaxed);
             LISTS.with_borrow_mut(|lists| lists.answers.push((asker.step, Arc::clone(context))));
         }
     }
@@ -251,7 +251,7 @@ pub(crate) fn total_linger() -> Duration {
 /// behind merged streams knows whose it is.
 pub(crate) fn request_flush(context: &SubscriptionContext) {
     LAST_FLUSH.set(FLUSHES.fetch_add(1, Relaxed) + 1);
-    context.gauges.flush_request.store(LAST_FLUSH.get(), Relaxed);
+    context.pipeline.flush_request.store(LAST_FLUSH.get(), Relaxed);
 }
 
 /// Sees the requests to flush within one poll.
@@ -269,6 +269,6 @@ impl FlushRequests {
 
     /// Whether the subscription of this shard has made one of them.
     pub(crate) fn includes(self, shard: &ShardHandle) -> bool {
-        (self.0 + 1..=LAST_FLUSH.get()).contains(&shard.state.context.gauges.flush_request.load(Relaxed))
+        (self.0 + 1..=LAST_FLUSH.get()).contains(&shard.state.context.pipeline.flush_request.load(Relaxed))
     }
 }

@@ -58,7 +58,7 @@ impl Source {
 
     /// Whether the subscription runs, and the step stands between it and a `handle`.
     pub(super) fn feeds_handle(&self) -> bool {
-        self.is_polled && self.context.lifecycle.is_running() && self.context.gauges.is_handled.load(Relaxed)
+        self.is_polled && self.context.lifecycle.is_running() && self.context.pipeline.is_handled.load(Relaxed)
     }
 
     /// None until the subscription is over.

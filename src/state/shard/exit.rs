@@ -41,7 +41,7 @@ impl Shard {
             let until = exit.deadline(inner, now)?;
             let term = inner.term.as_mut()?;
             term.leave(until);
-            term.drain = Some(self.context.gauges.drains.begin());
+            term.drain = Some(self.context.pipeline.drains.begin());
             inner.aside = None;
             if let Exit::ReaderGaveUp { .. } = exit {
                 inner.gave_up = true;
@@ -58,7 +58,7 @@ impl Shard {
             self.context.wakeups.wake_renewer(&self.id);
         }
         self.wake();
-        self.context.gauges.drains.wake();
+        self.context.pipeline.drains.wake();
         left.is_some()
     }
 }

@@ -45,7 +45,7 @@ impl Shard {
             has_moved
         });
         if has_moved {
-            *lock(&self.context.gauges.last_commit) = Some((self.serial, Instant::now()));
+            *lock(&self.context.pipeline.last_commit) = Some((self.serial, Instant::now()));
         }
     }
 
@@ -54,7 +54,7 @@ impl Shard {
     pub(crate) fn rewind(&self, generation: u64, failure: Option<&Reason>) -> bool {
         let (context, now, mut lasting) = (&self.context, Instant::now(), None);
         let commit = failure.and_then(|_| {
-            let mut commit = lock(&context.gauges.last_commit);
+            let mut commit = lock(&context.pipeline.last_commit);
             commit.take_if(|(shard, _)| *shard == self.serial);
             commit.map(|(_, at)| at)
         });
