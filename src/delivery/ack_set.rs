@@ -96,7 +96,7 @@ impl ShardRange {
     fn ack(self) -> (Arc<Shard>, Vec<Ticket>) {
         let Self { shard, pin, last, records, delivered_at, verdicts, .. } = self;
         drop(verdicts);
-        if shard.context.sink.awaits_success() {
+        if shard.context.breaker.awaits_success() {
             shard.context.sink_succeeded(Success::Ack(delivered_at));
         }
         if let Some(pin) = pin {
@@ -123,7 +123,7 @@ impl ShardRange {
                 is_last: false,
                 pause: Duration::ZERO,
             };
-            context.sink.failed(attempt, &mut None, reason);
+            context.breaker.failed(attempt, &mut None, reason);
             let what = "a set of records was given back: its shard is read again from the checkpoint";
             let reason = reason.redacted();
             let severity = context.warnings.severity(Cause::of_consumer(what).because(&reason));

@@ -115,7 +115,7 @@ impl DeliveredRecord {
             is_regrouped: false,
             pause_kind: PauseKind::Fixed,
             stage: Stage::DELIVERED,
-            delivered_at: handle.state.context.sink.now(),
+            delivered_at: handle.state.context.breaker.now(),
             handle,
             attempts,
             is_redelivery: false,
@@ -156,7 +156,7 @@ impl DeliveredRecord {
         if let RecordHolder::Part(split, _) = &self.record {
             split.change(|stages| stages.remove(self.stage));
         } else if let Some(history) = self.history {
-            self.handle.state.context.sink.recovered(history);
+            self.handle.state.context.breaker.recovered(history);
             self.note_recovery();
         }
         if let Some(settlement) = self.settlement.take() {
@@ -183,10 +183,10 @@ impl DeliveredRecord {
 
     /// Notes what is known of the function that has failed the record, as its next attempt begins.
     pub(super) fn review_history(&mut self) {
-        let sink = &self.handle.state.context.sink;
-        sink.review(&mut self.history);
+        let breaker = &self.handle.state.context.breaker;
+        breaker.review(&mut self.history);
         if let RecordHolder::Part(split, _) = &self.record {
-            sink.review(&mut lock(&split.verdicts).history);
+            breaker.review(&mut lock(&split.verdicts).history);
         }
     }
 
@@ -212,7 +212,7 @@ impl DeliveredRecord {
     #[inline]
     pub(super) fn arrived(&self, stage: Stage) {
         let context = &self.handle.state.context;
-        if context.sink.awaits_success() {
+        if context.breaker.awaits_success() {
             context.sink_succeeded(Success::Arrival(stage, self.delivered_at));
         }
     }
@@ -220,7 +220,7 @@ impl DeliveredRecord {
     /// Notes that the whole record is acknowledged.
     #[inline]
     pub(super) fn acked(&mut self) {
-        if self.handle.state.context.sink.awaits_success() {
+        if self.handle.state.context.breaker.awaits_success() {
             self.report_ack();
         }
     }
@@ -254,7 +254,7 @@ impl DeliveredRecord {
         {
             let context = &self.handle.state.context;
             let retries_help = lock(&context.watchdog.recoveries).has_any(Instant::now());
-            *pause = context.sink.draw_pause(self.attempts, &context.settings.retries, retries_help);
+            *pause = context.breaker.draw_pause(self.attempts, &context.settings.retries, retries_help);
         }
         if let Some(blocked) = self.kept(nack, decided, place).filter(|kept| !kept.is_local()) {
             self.tell_watchdog(nack, decided, &reason, place);
@@ -334,22 +334,22 @@ impl DeliveredRecord {
         let needs_evidence = settings.pause_on_outage || settings.retries.max_attempts.is_some();
         let is_leftover = needs_evidence && shard.is_leftover(*ticket);
         if is_leftover && shard.awaits_listed_records(ticket.generation()) {
-            context.sink.passing_over();
+            context.breaker.passing_over();
         }
         let is_last = !decided.is_retry();
         let mut attempt =
             FailedAttempt { function, symptom, records: 1, is_leftover, of_sibling: None, is_last, pause };
         // The parts of a record count as one. In a step, a part that failed earlier makes no other one suspect.
         let excuse = match record {
-            RecordHolder::Whole(_) => context.sink.failed(attempt, history, reason),
+            RecordHolder::Whole(_) => context.breaker.failed(attempt, history, reason),
             RecordHolder::Part(split, _) if place == RetryPlace::Step => {
                 let mut parts = lock(&split.verdicts);
                 attempt.of_sibling = parts.last_counted;
-                let excuse = context.sink.failed(attempt, history, reason);
+                let excuse = context.breaker.failed(attempt, history, reason);
                 parts.last_counted = parts.last_counted.into_iter().chain(*history).max_by_key(|part| part.last);
                 excuse
             }
-            RecordHolder::Part(split, _) => context.sink.failed(attempt, &mut lock(&split.verdicts).history, reason),
+            RecordHolder::Part(split, _) => context.breaker.failed(attempt, &mut lock(&split.verdicts).history, reason),
         };
         context.warn_if_sink_fails();
         match excuse? {

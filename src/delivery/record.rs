@@ -547,7 +547,7 @@ impl<T> Delivery<T> {
 
     /// Whether the record is probably poison.
     pub(crate) fn is_suspect(&self) -> bool {
-        self.acker.delivered.history.is_some_and(|history| self.handle().state.context.sink.suspects(history))
+        self.acker.delivered.history.is_some_and(|history| self.handle().state.context.breaker.suspects(history))
     }
 
     /// Notes that the record is probably poison, so that its failures spend attempts (B3).

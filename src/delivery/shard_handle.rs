@@ -153,13 +153,13 @@ impl ShardHandle {
     /// A call of this step that begins now.
     #[inline]
     pub(crate) fn begin_call(&self, step: StepId) -> StepCall {
-        StepCall { step, began: self.state.context.sink.now() }
+        StepCall { step, began: self.state.context.breaker.now() }
     }
 
     /// Notes the success of a call, which may end an outage of its step (B2).
     #[inline]
     pub(crate) fn call_succeeded(&self, call: StepCall) {
-        if self.state.context.sink.awaits_success() {
+        if self.state.context.breaker.awaits_success() {
             self.state.context.sink_succeeded(call.into());
         }
     }
@@ -172,10 +172,10 @@ impl ShardHandle {
     /// Takes a turn for a retry. During an outage only probes get one, and this returns the time of the next probe
     /// (B2).
     pub(crate) fn take_retry_turn(&self, now: Instant) -> Result<(), Instant> {
-        let sink = &self.state.context.sink;
-        match sink.admitted(now) {
+        let breaker = &self.state.context.breaker;
+        match breaker.admitted(now) {
             Admitted { next_probe: Some(at), redeliveries: false, .. } => return Err(at),
-            Admitted { next_probe: Some(_), .. } => sink.probed(),
+            Admitted { next_probe: Some(_), .. } => breaker.probed(),
             Admitted { next_probe: None, .. } => {}
         }
         Ok(())

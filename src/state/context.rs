@@ -33,7 +33,7 @@ use crate::{
     position::stop::StopPoint,
     state::{
         context::{advice::GivenAdvice, gauges::Gauges, pipeline_state::PipelineState},
-        failures::{evidence::Success, sink_watch::SinkWatch, streak::Symptom},
+        failures::{evidence::Success, shared_breaker::SharedBreaker, streak::Symptom},
         lifecycle::{CloseCause, Lifecycle},
         pauses::Pauses,
         progress::{intake::IntakeWatch, stage::Stage},
@@ -104,7 +104,7 @@ pub(crate) struct SubscriptionContext {
     /// Whether this instance can read.
     pub(crate) read_health: ReadHealth,
     /// Whether the user's sink works.
-    pub(crate) sink: SinkWatch,
+    pub(crate) breaker: SharedBreaker,
     /// See [`Answers::has_outlived_leases`](crate::position::sink::family::Answers::has_outlived_leases).
     pub(crate) sink_outlived_leases: OnceCell<bool>,
     /// Whether the sink has progress in any shard under this spelling of the stream (S2).
@@ -147,7 +147,7 @@ impl SubscriptionContext {
         let shard_count = ShardCount::default();
         Arc::new(Self {
             meter: Meter::new(&stream, &consumer),
-            sink: SinkWatch::new(&settings, &owner, &stream),
+            breaker: SharedBreaker::new(&settings, &owner, &stream),
             sink_has_begun: OnceCell::new(),
             sink_outlived_leases: OnceCell::new(),
             pauses: Pauses::default(),
@@ -305,10 +305,10 @@ impl SubscriptionContext {
     }
 
     /// Tells the circuit breaker of a success, which may end an outage (B2). Call it only while the breaker
-    /// [awaits one](SinkWatch::awaits_success).
+    /// [awaits one](SharedBreaker::awaits_success).
     #[cold]
     pub(crate) fn sink_succeeded(&self, success: Success) {
-        if let Some(lasted) = self.sink.succeeded(success) {
+        if let Some(lasted) = self.breaker.succeeded(success) {
             self.warnings.drop_repeats("the sink is unavailable");
             tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
             self.events.nudge();
@@ -348,7 +348,7 @@ impl SubscriptionContext {
     /// Warns if the sink is to blame for a failure (B2, B3).
     pub(crate) fn warn_if_sink_fails(&self) {
         // The failures of one batch come before its successes.
-        let lasting = self.sink.failure(false).filter(|(failure, _)| failure.lasted >= ONE_CALL);
+        let lasting = self.breaker.failure(false).filter(|(failure, _)| failure.lasted >= ONE_CALL);
         let Some((failure, symptom)) = lasting else { return };
         if !self.lifecycle.is_running() {
             return;

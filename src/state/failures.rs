@@ -1,6 +1,6 @@
 //! What follows when a function of the user's fails or [`panics`]. [`nack`] decides what becomes of the record, unless
 //! the [`breaker`] excuses the attempt. The breaker keeps a [`streak`] of failures for each function, judges it by
-//! [`evidence`], and admits only [`probes`] during an outage. All deliveries reach it through the [`sink_watch`].
+//! [`evidence`], and admits only [`probes`] during an outage. All deliveries reach it through the [`shared_breaker`].
 //! The retries of `handle` have [`drawn_pauses`].
 
 pub(crate) mod breaker;
@@ -9,5 +9,5 @@ pub(crate) mod evidence;
 pub(crate) mod nack;
 pub(crate) mod panics;
 pub(crate) mod probes;
-pub(crate) mod sink_watch;
+pub(crate) mod shared_breaker;
 pub(crate) mod streak;

@@ -24,10 +24,11 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     });
     let (delivered_until, acked_until) =
         watermarks.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1))).unwrap_or_default();
-    let of_breaker = context.sink.failure(shards.iter().any(|shard| shard.in_flight > 0)).map(|(failure, _)| failure);
+    let of_breaker =
+        context.breaker.failure(shards.iter().any(|shard| shard.in_flight > 0)).map(|(failure, _)| failure);
     // The oldest failure counts: each success of another shard makes the breaker young again.
     let sink_failures = known.iter().filter_map(|shard| shard.sink_failure()).chain(of_breaker);
-    let outage = context.sink.outage();
+    let outage = context.breaker.outage();
     let intended = context.watchdog.intended_waits();
     let denial = known.iter().filter_map(|shard| shard.denial()).max_by_key(|failure| failure.lasted);
     let [archive_bytes, max_archive_bytes] = match &context.settings.position_sink {

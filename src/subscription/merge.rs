@@ -229,7 +229,7 @@ impl Merge {
                 shard.discard_acks(page.generation(), false, "the shard has other records, as after an expiry");
             }
             Permit::PassedOver => {
-                shard.context.sink.passing_over();
+                shard.context.breaker.passing_over();
                 drop(page.peek().and_then(|position| page.take(position)));
                 if page.is_empty() {
                     self.end_turn();

@@ -212,7 +212,7 @@ impl Subscription {
             if self.has_redelivered && !self.merge.has_page() {
                 _ = self.merge.poll_page(now, cx);
             }
-            let admitted = self.context.sink.admitted(now);
+            let admitted = self.context.breaker.admitted(now);
             let mut has_called_the_user = false;
             let mut hides = |error: &KinesisError| {
                 has_called_the_user = true;
@@ -283,7 +283,7 @@ impl Subscription {
         };
         self.context.events.register(cx.waker());
         // An outage that ended just now has woken nobody.
-        if self.context.events.has_news() || admitted != self.context.sink.admitted(now) {
+        if self.context.events.has_news() || admitted != self.context.breaker.admitted(now) {
             return Poll::Ready(None);
         }
         self.busy = BusyRun::default();
@@ -322,7 +322,7 @@ impl Subscription {
             }
             // Leftovers are likely to fail again, so a probe goes on to the first record behind them.
             Poll::Ready(Some(Ok(delivery))) if admitted.next_probe.is_some() && !delivery.is_new_leftover() => {
-                self.context.sink.probed();
+                self.context.breaker.probed();
                 // The shards take turns in a probe.
                 self.merge.set_aside();
             }

@@ -75,7 +75,7 @@ fn survive_in(
     panic: Panic,
 ) -> Reason {
     let context = &shard.state.context;
-    survive(context, PanickedCall { shard: shard.id(), first, last, is_broken: context.sink.is_broken() }, panic)
+    survive(context, PanickedCall { shard: shard.id(), first, last, is_broken: context.breaker.is_broken() }, panic)
 }
 
 /// Drops calls, or lets unwanted ones run out, while their subscription may still run. The deliveries that they drop

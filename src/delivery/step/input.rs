@@ -202,7 +202,7 @@ impl StepInput {
     /// Whether a function fails for every record (B3), after an end of the input that may be a request to stop.
     pub(crate) fn is_stopping_in_outage(&self) -> bool {
         let owes_retries = self.rule.has_length && self.role != StepRole::Handles;
-        !owes_retries && !self.is_open() && self.handled().any(|context| context.sink.fails_all())
+        !owes_retries && !self.is_open() && self.handled().any(|context| context.breaker.fails_all())
     }
 
     /// Tells the later steps up to `handle` that the input has ended, and how many items this step still has.

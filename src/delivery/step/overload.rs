@@ -61,7 +61,7 @@ impl Overload {
         let asked = retry_after.min(LONGEST_RETRY_AFTER);
         self.pauses = self.pauses.saturating_add(1);
         self.reason = reason.clone();
-        let until = now + draw_pause(self.first_pause, self.pauses, asked, &context.sink.jitter);
+        let until = now + draw_pause(self.first_pause, self.pauses, asked, &context.breaker.jitter);
         let record = RefusedRecord { ticket: first.ticket, since: self.since, due_at: until, reason };
         lock(&context.watchdog.overloads).insert(self.id, record);
         OverloadPause { until, turn_at: self.turn_at.max(now + asked) }

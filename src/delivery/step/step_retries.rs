@@ -64,7 +64,7 @@ impl BeforeRetries {
         }
         let delivered = &mut *delivery.acker.delivered;
         if let Some(history) = delivered.history {
-            delivered.handle.state.context.sink.recovered(history);
+            delivered.handle.state.context.breaker.recovered(history);
         }
         (delivered.attempts, delivered.is_redelivery) = (self.attempts, self.is_redelivery);
         delivered.history = self.history;

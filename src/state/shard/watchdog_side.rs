@@ -90,7 +90,7 @@ impl Shard {
 
     /// Notes that an adapter cannot go on until this record has arrived or is settled.
     pub(crate) fn report_wait(&self, record: &Obstacle, waiter: Waiter, now: Instant) {
-        let is_excused = self.is_paused() || self.context.sink.is_open() || self.is_sink_overloaded(now);
+        let is_excused = self.is_paused() || self.context.breaker.is_open() || self.is_sink_overloaded(now);
         self.write(|inner| {
             let is_exhausted = inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted);
             let is_stopped = is_exhausted || !self.is_within_bounds(&inner.tracker);
@@ -197,7 +197,7 @@ impl Shard {
         let around = Circumstances {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_stopped: inner.watch.silence(now) >= SILENCE_LIMIT && (is_at_end || self.reached_bound(inner).is_some()),
-            outage: context.sink.outage(),
+            outage: context.breaker.outage(),
             in_program: if calls_hang { HeldBy::Call } else { HeldBy::Program },
             batch_wait: intended.batches,
             fold_wait: intended.folds,

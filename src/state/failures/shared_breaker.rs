@@ -29,7 +29,7 @@ use crate::{
 
 /// See the module. [`Breaker`] documents the methods.
 #[derive(Debug)]
-pub(crate) struct SinkWatch {
+pub(crate) struct SharedBreaker {
     /// Copies of what the breaker says, which change only under its lock.
     awaits_success: AtomicBool,
     clock: AtomicU64,
@@ -39,7 +39,7 @@ pub(crate) struct SinkWatch {
     pauses: Mutex<DrawnPauses>,
 }
 
-impl SinkWatch {
+impl SharedBreaker {
     /// The names seed the jitter, so that instances probe at different times.
     pub(crate) fn new(settings: &Settings, owner: &str, stream: &str) -> Self {
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one((owner, stream));
