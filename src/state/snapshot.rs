@@ -19,7 +19,7 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     let known = shards.all();
     let shards: Vec<_> = known.iter().map(|shard| shard.stats()).collect();
     let watermarks = known.iter().zip(&shards).filter_map(|(shard, stats)| {
-        let (counts, acked_until) = shard.watermark();
+        let (counts, acked_until) = shard.acked_until();
         counts.then(|| (stats.delivered_until, acked_until.and_then(system_time)))
     });
     let (delivered_until, acked_until) =

@@ -93,7 +93,7 @@ impl CarriedRecords {
     ) -> bool {
         if !shard.context.awaits_errors() {
             shard.context.pipeline.has_skipped_a_record.store(true, Ordering::Relaxed);
-            shard.pass_over(ticket, settlement);
+            shard.skip_carried(ticket, settlement);
             return true;
         }
         shard.await_error(ticket);
@@ -118,7 +118,7 @@ impl CarriedRecords {
             return;
         }
         for handled in self.open.extract_if(.., |open| open.advance(&mut self.habits, shards, now)) {
-            handled.shard.pass_over(handled.ticket, handled.settlement);
+            handled.shard.skip_carried(handled.ticket, handled.settlement);
         }
         self.due_at = (!self.open.is_empty()).then(|| now + ERROR_IN_TRANSIT);
     }

@@ -135,7 +135,7 @@ impl Shard {
     }
 
     /// Settles a record that an error carries, and logs that no start delivers it again.
-    pub(crate) fn pass_over(&self, ticket: Ticket, settlement: Option<Settlement>) {
+    pub(crate) fn skip_carried(&self, ticket: Ticket, settlement: Option<Settlement>) {
         let (number, context) = (self.write(|inner| inner.tracker.number_of(ticket).cloned()), &self.context);
         self.leave_unlisted(ticket);
         self.settle_spent(ticket, settlement);

@@ -75,7 +75,7 @@ impl Shard {
     /// ended here stands in for its children until one of them is ready.
     ///
     /// [`Tracker::acked_until`]: crate::state::progress::tracker::Tracker::acked_until
-    pub(crate) fn watermark(&self) -> (bool, Option<i64>) {
+    pub(crate) fn acked_until(&self) -> (bool, Option<i64>) {
         self.write(|inner| {
             let counts = match inner.state() {
                 ShardState::Elsewhere => false,
