@@ -638,7 +638,7 @@ impl KinesisError {
     }
 
     /// The error for a failed call that concerns the whole stream.
-    pub(crate) fn refused(stream: &str, source: ServiceFailure) -> Self {
+    pub(crate) fn of_stream_call(stream: &str, source: ServiceFailure) -> Self {
         let stream = Arc::from(stream);
         match source.kind() {
             FailureKind::NotFound | FailureKind::NotReady => Self::Stream { stream, source },
@@ -683,7 +683,7 @@ mod tests {
         assert!(debug.starts_with("KinesisError::Record(stream s, shard a, sequence number 5"), "{debug}");
         assert!(debug.len() < 300 && !debug.contains("secret") && !debug.contains("xxx"), "{debug}");
         let source = ServiceFailure::new(Action::GetRecords, FailureKind::Other, "out of order");
-        let refused = KinesisError::refused("s", source);
+        let refused = KinesisError::of_stream_call("s", source);
         assert!(format!("{refused:?}").ends_with("out of order)"), "{refused:?}");
     }
 }

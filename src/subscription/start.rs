@@ -136,7 +136,7 @@ async fn checked_streams(context: &SubscriptionContext, quota: &Describes) -> Re
     let create = context.settings.create_if_missing.map(|shards| StreamSize { shards, max_record_kib: None });
     let first = quota.in_turn(&*context.service, &context.stream).await;
     let described = usable(context, quota, &context.stream, create, first).await;
-    let described = described.map_err(|failure| KinesisError::refused(&context.stream, failure))?;
+    let described = described.map_err(|failure| KinesisError::of_stream_call(&context.stream, failure))?;
     context.distribution.note(&context.stream, &described);
     let Described { arn, created, now, max_record_kib, retention, .. } = described;
     context.arn.get_or_init(|| Arc::clone(&arn));
@@ -240,7 +240,7 @@ async fn check_dead_letter(
             dead_letter: Arc::clone(dead_letter),
             source,
         }),
-        (_, Action::CreateStream) => Err(KinesisError::refused(dead_letter, source)),
+        (_, Action::CreateStream) => Err(KinesisError::of_stream_call(dead_letter, source)),
         _ => {
             tracing::warn!(
                 stream = %context.stream, %dead_letter, error = %Chain(&source),
