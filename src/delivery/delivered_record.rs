@@ -37,6 +37,7 @@ use crate::{
             stage::{Stage, StepId},
         },
         queues::events::Nacked,
+        shard::AfterDiscard,
         verdicts::OpenVerdict,
         watchdog::failed_records::Setback,
     },
@@ -355,7 +356,11 @@ impl DeliveredRecord {
         match excuse? {
             Excuse::Outage(pause) => Some(pause),
             Excuse::NeedsOtherRecords => {
-                shard.discard_acks(ticket.generation(), true, "no other records can show that the sink works");
+                shard.discard_acks(
+                    ticket.generation(),
+                    AfterDiscard::Rewind,
+                    "no other records can show that the sink works",
+                );
                 Some(pause)
             }
             Excuse::NoEvidence(pause) => {

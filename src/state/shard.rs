@@ -53,7 +53,7 @@ pub(crate) use crate::state::shard::{
     counts::ShardCounts,
     exit::Exit,
     inner::{GenerationOver, Shard, ShardOpening},
-    lease_term::GRAIN,
+    lease_term::{GRAIN, remembered_acks::AfterDiscard},
     nacked::Recipient,
     shards::Shards,
     store_op::StoreOp,

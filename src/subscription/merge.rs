@@ -27,7 +27,7 @@ use crate::{
     reading::read_ahead::Pages,
     state::{
         page::{Page, page_entry::PageEntry},
-        shard::{ClockReading, Permit, Shard},
+        shard::{AfterDiscard, ClockReading, Permit, Shard},
     },
 };
 
@@ -226,7 +226,11 @@ impl Merge {
         match permit {
             Permit::NotNow => self.set_aside(),
             Permit::Mismatch => {
-                shard.discard_acks(page.generation(), false, "the shard has other records, as after an expiry");
+                shard.discard_acks(
+                    page.generation(),
+                    AfterDiscard::Continue,
+                    "the shard has other records, as after an expiry",
+                );
             }
             Permit::PassedOver => {
                 shard.context.breaker.passing_over();

@@ -11,7 +11,10 @@ use crate::{
         shard::{
             consumer_side::Permit,
             inner::Shard,
-            lease_term::{LeaseTerm, remembered_acks::RememberedAcks},
+            lease_term::{
+                LeaseTerm,
+                remembered_acks::{AfterDiscard, RememberedAcks},
+            },
         },
     },
     status::warnings::{Cause, log_failure},
@@ -67,7 +70,7 @@ impl Shard {
     pub(crate) fn check_end_of_acks(&self, generation: u64) {
         let next = self.context.settings.remembers_acks().then(|| self.next_ticket(generation));
         if next.flatten().is_some_and(|next| self.is_leftover(next)) {
-            self.discard_acks(generation, false, "reading has ended before their last record");
+            self.discard_acks(generation, AfterDiscard::Continue, "reading has ended before their last record");
         }
     }
 
@@ -77,13 +80,13 @@ impl Shard {
         is_listed && !self.write(|inner| inner.tracker.has_undelivered())
     }
 
-    /// Discards the inherited mark. The shard also `rewinds` if records were passed over that no anchor confirms.
+    /// Discards the inherited mark. The shard always rewinds if records were passed over that no anchor confirms.
     #[cold]
-    pub(crate) fn discard_acks(&self, generation: u64, rewinds: bool, cause: &'static str) {
+    pub(crate) fn discard_acks(&self, generation: u64, then: AfterDiscard, cause: &'static str) {
         let must_rewind = self.write_and_wake(|inner| {
-            let must_rewind = rewinds || inner.tracker.has_unconfirmed();
-            inner.delivering(generation)?.discard_acks(must_rewind);
-            Some(must_rewind)
+            let then = if inner.tracker.has_unconfirmed() { AfterDiscard::Rewind } else { then };
+            inner.delivering(generation)?.discard_acks(then);
+            Some(then == AfterDiscard::Rewind)
         });
         let Some(must_rewind) = must_rewind else { return };
         if must_rewind {

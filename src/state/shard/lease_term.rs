@@ -39,7 +39,7 @@ use crate::{
             lease_term::{
                 checkpointer::Checkpointer,
                 reading_state::{Reading, TermView},
-                remembered_acks::RememberedAcks,
+                remembered_acks::{AfterDiscard, RememberedAcks},
                 sink_ledger::{Settled, SinkLedger},
                 throughput::WeightMeter,
                 write_rate::WriteRate,
@@ -163,10 +163,11 @@ impl LeaseTerm {
         }
     }
 
-    /// Forgets the inherited acks, and owes the row their removal. If the shard `rewinds`, delivery stops.
-    pub(super) fn discard_acks(&mut self, rewinds: bool) {
+    /// Forgets the inherited acks, and owes the row their removal.
+    pub(super) fn discard_acks(&mut self, then: AfterDiscard) {
         let Some(acks) = &mut self.acks else { return };
         **acks = RememberedAcks::default();
+        let rewinds = then == AfterDiscard::Rewind;
         acks.is_void = rewinds;
         self.checkpointer.owe_marks();
         if rewinds {
@@ -253,7 +254,7 @@ impl LeaseTerm {
             self.checkpointer.owe_move(Move { from: self.order(self.next_ticket(tracker)), place: place.clone() });
         }
         if self.read(tracker) == 0 {
-            self.discard_acks(false);
+            self.discard_acks(AfterDiscard::Continue);
         }
         self.checkpointer.begin_at(place, self.read(tracker));
         self.progress.change(|progress| progress.has_begun = self.checkpointer.has_begun());

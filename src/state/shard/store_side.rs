@@ -11,7 +11,7 @@ use crate::{
     position::{Checkpoint, marks::Move},
     state::shard::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
-        lease_term::{LeaseTerm, throughput::WeightMeter},
+        lease_term::{LeaseTerm, remembered_acks::AfterDiscard, throughput::WeightMeter},
         store_op::{StoreOp, StoredProgress},
     },
     util::watched::Watched,
@@ -100,7 +100,7 @@ impl Shard {
                     None
                 }
                 OpenCause::Reset => {
-                    term.discard_acks(false);
+                    term.discard_acks(AfterDiscard::Continue);
                     term.sink.moved_to(&checkpoint);
                     inner.seek = (!checkpoint.is_end()).then(|| term.move_to(checkpoint.clone(), generation));
                     inner.seek.clone()

@@ -10,6 +10,15 @@ use crate::{
     },
 };
 
+/// How a shard goes on once its inherited acks are discarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AfterDiscard {
+    /// Delivery continues with the next record.
+    Continue,
+    /// Delivery stops, and the shard is read again from its checkpoint.
+    Rewind,
+}
+
 /// The state from which a mark was written.
 #[derive(Clone, Copy, Debug, Default)]
 struct Snapshot {
