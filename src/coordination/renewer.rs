@@ -68,7 +68,7 @@ const BOUNDED_CALLS_AT_ONCE: usize = 96;
 /// A call that is done: its shard, the call, when it was sent, and the response of the store.
 type StoreResponse = (Arc<Shard>, InFlightOp, Instant, Result<Write, StoreError>);
 
-/// See the module.
+/// Makes the store calls that the shards say are due, and gives each shard the result.
 pub(crate) struct LeaseRenewer {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,

@@ -25,7 +25,7 @@ impl Move {
     }
 }
 
-/// See the module.
+/// The marks of a lease row, apart from its acks. `QuietMark` is their stored text.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Marks {
     /// No record followed the checkpoint until this time, in Unix milliseconds.

@@ -68,7 +68,7 @@ impl Waiting {
     }
 }
 
-/// See the module.
+/// Yields the records of all shards, one turn at a time, each with a ticket from its shard.
 pub(super) struct Merge {
     /// New shards, from the coordinator.
     opened: UnboundedReceiverStream<Pages>,

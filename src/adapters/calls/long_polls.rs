@@ -84,14 +84,19 @@ impl LongPolls {
     where
         F: Future<Output: Send> + Send + Unpin,
     {
+        // While polls are long, a new call waits here first, so that the calls that have begun get a thread soon.
         let mut entrance = None;
         if self.credit.load(Relaxed) > 0 {
             let _first = self.line.acquire().await;
             entrance = self.entrance.acquire_many(self.fee.load(Relaxed)).await.ok();
         }
         loop {
+            // The credit is read for each poll, because a call can begin with short polls and compute later.
             let thread = if self.credit.load(Relaxed) > 0 { self.wait_for_thread(queued).await } else { None };
+            // The call no longer queues, so it frees the entrance. Its first poll predicts that of the next new call.
             let sets_fee = entrance.take().is_some();
+            // This future is always ready, with the result of one poll: the permit must not be held while the call
+            // waits.
             let polled = poll_fn(|cx| {
                 let _under_way = polls.token();
                 let mut poll = || self.timed(sets_fee, || Pin::new(&mut call).poll(cx));
@@ -110,6 +115,7 @@ impl LongPolls {
                 return output;
             }
             drop(thread);
+            // The call has registered the waker of this task, so the loop goes on when the call can make progress.
             futures::pending!();
         }
     }

@@ -93,7 +93,7 @@ impl FunctionLog {
     }
 }
 
-/// See the module.
+/// Decides from failures and successes whether the sink is down, and whether a failed attempt counts.
 #[derive(Debug)]
 pub(super) struct Breaker {
     /// `pause_on_outage` is set.

@@ -27,7 +27,7 @@ use crate::{
     util::{backoff::Jitter, mutex::lock},
 };
 
-/// See the module. [`Breaker`] documents the methods.
+/// Puts the breaker behind a lock, which an ack takes only after a failure. [`Breaker`] documents the methods.
 #[derive(Debug)]
 pub(crate) struct SharedBreaker {
     /// Copies of what the breaker says, which change only under its lock.

@@ -133,7 +133,7 @@ impl TrackedOutcome {
     }
 }
 
-/// See the module. Dropping a settlement means that its record is lost.
+/// Tells a keyed step the outcome of one record. Dropping a settlement means that its record is lost.
 #[derive(Debug)]
 pub(crate) struct Settlement(Arc<TrackedOutcome>, Option<Box<PartSettlements>>);
 

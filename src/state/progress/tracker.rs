@@ -129,6 +129,7 @@ impl Tracker {
         self.open -= 1;
         self.nacked -= usize::from(nacked);
         self.settled_entries += 1;
+        // The front entry is the one that holds the watermark, so no other record can move it.
         if index == 0 {
             self.advance();
             return true;
@@ -235,7 +236,10 @@ impl Tracker {
 
     /// Numbers the next record, and settles it subject to [`confirm`](Self::confirm).
     pub(crate) fn pass_over(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) {
+        // If the shard has lost records, the mark means another one, and a checkpoint past this one would skip it. So
+        // the watermark gets a ceiling just before the first record in doubt.
         if self.unconfirmed.is_none() {
+            // The record before this one is the last entry, or else the watermark has passed it already.
             let last = self.entries.back().map(|entry| Watermark { upto: self.next, number: entry.number.clone() });
             self.unconfirmed =
                 Some(Unconfirmed { offset: self.next, ceiling: last.or_else(|| self.watermark.clone()) });

@@ -88,7 +88,7 @@ impl Redelivery {
     }
 }
 
-/// See the module.
+/// The errors and redeliveries that wait for the stream to yield them.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     /// Something changed since the stream last looked. The stream checks it for every record, so it is outside the

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, futures::Notified};
 
 use crate::{types::id::ShardId, util::mutex::lock};
 
-/// See the module.
+/// Requests for the renewer and the coordinator. Each is kept until its task takes it, and repeats count as one.
 #[derive(Debug, Default)]
 pub(crate) struct Wakeups {
     /// Shards with a store call that is due.

@@ -14,7 +14,7 @@ use crate::{
 /// it for longer.
 const SAME_SILENCE: Duration = Duration::from_mins(2);
 
-/// See the module.
+/// The counters of one shard, with its last read and its last stored checkpoint. They outlast a lease.
 #[derive(Debug, Default)]
 pub(crate) struct ShardCounts {
     /// Records and bytes of all pages that were read.

@@ -34,15 +34,18 @@ impl Shard {
         (number, arrived_at): (&ExtendedSequenceNumber, Option<i64>),
         now: Instant,
     ) -> Option<Permit> {
+        // The mark counts records, so the record is looked up by its offset. Only an anchor also checks its number.
         let found = term.acks.as_ref()?.inherited.compare(tracker.delivered(), number);
         let Match::Listed { is_settled, is_anchor } = found else { return Some(Permit::Mismatch) };
         if is_settled {
+            // The record takes an offset like a delivered one, so that the later offsets still agree with the mark.
             tracker.pass_over(number.clone(), arrived_at, now);
             term.delivered();
         }
         if is_anchor {
+            // An anchor that matches proves that all those passed over are the ones that the mark means.
             tracker.confirm();
-            // The record may be the last one of its shard.
+            // The record may be the last one of its shard, and then no ack follows that would wake the renewer.
             self.context.wakeups.wake_renewer(&self.id);
         }
         is_settled.then_some(Permit::PassedOver)

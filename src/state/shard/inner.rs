@@ -31,7 +31,7 @@ use crate::{
 /// The serial number of the next shard state in this process.
 static NEXT_SERIAL: AtomicUsize = AtomicUsize::new(0);
 
-/// See [the module](crate::state::shard).
+/// The lease and the progress of one shard. [The module](crate::state::shard) lists the files with its methods.
 #[derive(Debug)]
 pub(crate) struct Shard {
     pub(crate) context: Arc<SubscriptionContext>,

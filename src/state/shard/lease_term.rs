@@ -74,7 +74,7 @@ struct Retry {
     saves: bool,
 }
 
-/// See the module.
+/// A lease that this instance holds: its deadline, what its row is owed, and the store call that is under way.
 #[derive(Debug)]
 pub(crate) struct LeaseTerm {
     pub(crate) held: Held,
@@ -468,22 +468,28 @@ impl LeaseTerm {
         if let StoreOp::Save(..) = store_op {
             self.checkpointer.sent();
         }
+        // A quiet stretch counts from the checkpoint in the row. A save has just made that unknown, so it carries none.
         let quiet_until = self.checkpointer.quiet(self.read(tracker)).map(|(_, until)| until);
         let covered = match store_op {
             StoreOp::Save(_, upto) => Some(*upto),
             _ => self.checkpointer.row().map(|(_, upto)| upto),
         };
+        // The stop says that nothing was left unread, which holds only if the checkpoint covers all that was read.
         let stopped_at = if covered == Some(self.read(tracker)) { self.checkpointer.send_stop() } else { None };
+        // Marks name the checkpoint for which they count: the one that the row has after this call.
         let row = if let StoreOp::Save(to, upto) = store_op { Some((to, *upto)) } else { self.checkpointer.row() };
         let next = |upto| self.order(Ticket::of(tracker.generation(), upto));
         let front = row.and_then(|(checkpoint, upto)| self.sink.front(checkpoint, next(upto), upto == 0));
         let (moved, SinkLedger { began, is_tentative, .. }) = (self.checkpointer.moved().cloned(), &self.sink);
         let marks = if settings.sink_decides() {
+            // An empty front serves only a sink that has no position yet.
             let empty_front = self.sink.empty_front.clone().filter(|_| self.sink.holds() == Order::NONE);
             Marks { quiet_until, stopped_at, front, empty_front, moved, began: *began, is_tentative: *is_tentative }
         } else {
             Marks { quiet_until, stopped_at, ..Marks::default() }
         };
+        // A store can only replace a mark. So every later write sends one, even an empty one, or the checkpoint would
+        // stay tentative after the sink has answered.
         self.had_marks |= marks.is_tentative;
         // Acks change only with their checkpoint, so a plain renewal leaves them in the row.
         let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
@@ -492,6 +498,8 @@ impl LeaseTerm {
         if quiet_until.is_some() {
             self.checkpointer.quiet_sent();
         }
+        // The row has one text for all marks. Acks mean that records follow the checkpoint, so no quiet stretch is
+        // lost.
         self.send_acks(store_op, tracker, now, settings).or(mark)
     }
 

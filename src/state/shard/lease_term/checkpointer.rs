@@ -36,7 +36,7 @@ enum MarkDebt {
     Sent,
 }
 
-/// See the module.
+/// Compares what the lease row holds with what is settled, to find the next checkpoint and whether it is urgent.
 #[derive(Debug, Default)]
 pub(super) struct Checkpointer {
     /// What the row holds. None also while the result of a write is unknown.
@@ -171,7 +171,11 @@ impl Checkpointer {
 
     /// Notes that a checkpoint was sent.
     pub(super) fn sent(&mut self) {
+        // A write whose response is lost may still be applied. If the old checkpoint counted as stored, a seek back to
+        // it would write nothing.
         self.row = None;
+        // This write carries only the marks that are owed by now. A later debt resets the state to `Owed`, so that
+        // `saved` does not count it as paid.
         if self.mark_debt == MarkDebt::Owed {
             self.mark_debt = MarkDebt::Sent;
         }

@@ -29,7 +29,7 @@ struct Snapshot {
     is_last: bool,
 }
 
-/// See the module.
+/// The acks after the checkpoint: those that the last owner has listed, and how many the row lists now.
 #[derive(Debug, Default)]
 pub(crate) struct RememberedAcks {
     /// Empty if there was no mark, or it was discarded.

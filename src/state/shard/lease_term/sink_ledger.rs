@@ -41,7 +41,7 @@ pub(super) struct Settled {
     pub(super) is_last_chance: bool,
 }
 
-/// See the module.
+/// Compares the position that the sink holds with what is settled, to find the next note and the front of the row.
 #[derive(Debug, Default)]
 pub(crate) struct SinkLedger {
     /// The sink has held this position.
