@@ -5,7 +5,7 @@
 //!
 //! - [`concurrent`] runs a future for each delivery, and [`calls`] builds `handle` and `map_retrying` on that.
 //! - [`batches`] collects deliveries, and [`process`] calls a function for each batch. [`chunks`] collects any items.
-//! - [`overload_queue`] has what an overloaded sink has refused in `calls` or `process`.
+//! - [`overload_queue`] has what an overloaded sink has refused in `calls` or `process`, and says what is called next.
 //! - [`split`] turns one delivery into another, many or none, and [`fold`] turns many into one value.
 //! - [`order`] restores the order of a shard, and [`measure`] boxes the user's functions for keys and weights.
 

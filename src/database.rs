@@ -4,8 +4,8 @@
 //! library alone decides what a transaction may write.
 //!
 //! Read in this order: [`SinkDatabase`] (what the user writes), [`row_state`] (the text), [`rows`] (claims and notes),
-//! [`transaction`] (one batch), [`mark`] and [`sink`]. The [`write_loop`] asks [`blame`] what becomes of a batch that
-//! fails, and its [`throttle`] how much to write at once.
+//! [`transaction`] (one batch), [`mark`] and [`sink`]. The [`write_loop`] asks [`fault`] what an error means,
+//! [`blame`] what becomes of its batch, and its [`throttle`] how much to write at once.
 
 use std::{error::Error, time::Duration};
 

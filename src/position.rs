@@ -1,7 +1,7 @@
 //! Where reading begins.
 //!
 //! A user asks for a [`KinesisPosition`]. A lease stores a [`Checkpoint`]. A reader starts at an [`Origin`]. Read
-//! [`start`] first: it derives the other two from the first.
+//! [`start`] first: it derives the other two from the first, and says which rows a seek writes.
 //!
 //! **An expired iterator resumes after the last record that was read,** not after the checkpoint. So the reader does
 //! not have to read, recognise and discard the records in between, and cannot discard one by mistake. A new reader

@@ -2,6 +2,8 @@
 //!
 //! Read in this order: [`table`] (a table of the library, and single statements on it), [`pool`], [`connector`] (how a
 //! connection opens) with [`address`], [`ssl_options`] and `tls`, [`session`], [`failure`] and [`name`].
+//!
+//! [`options`] and [`address`] decide what a connection string says, and [`ssl_options`] whether to encrypt.
 
 pub(crate) mod address;
 #[cfg(test)]

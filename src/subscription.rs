@@ -5,7 +5,7 @@
 //! 1. [`descriptor`]: `KinesisStream`, which stream to read and how; [`start`] turns it into a running subscription.
 //! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records of the [`merge`] of all shards.
 //!    [`tolerant`] hides the errors that the library handles, [`busy_run`] makes the task yield, and [`last_verdicts`]
-//!    ends a bounded read.
+//!    ends a bounded read. [`carried`] decides whether the program has handled an error that carries a record.
 //! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes when a future completes,
 //!    [`signals`] at a request to stop the process, and [`read_control`] is the handle of `batches`.
 //!

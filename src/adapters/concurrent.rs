@@ -2,6 +2,9 @@
 //!
 //! [`KeyedWork`] polls a source and runs the futures. A delivery is [`waiting`] first for its key, in the
 //! [`key_order`], and then for one of the [`slots`]. [`buffer_by`] makes a stream of the results.
+//!
+//! The decisions are pure: [`key_queues`] says which delivery may start, [`slot_turns`] which of the waiting shards
+//! gets the next slot, and [`lead`] how many items a step keeps waiting.
 
 pub(crate) mod buffer_by;
 mod kept_slot;
