@@ -3,9 +3,9 @@
 //! **An implementation only stores a text under a key.** Epochs, fencing and positions are all in that text, so the
 //! library alone decides what a transaction may write.
 //!
-//! Read in this order: [`SinkDatabase`] (what the user writes), [`row_state`] (the text), [`rows`] (claims and notes),
-//! [`transaction`] (one batch), [`mark`] and [`sink`]. The [`write_loop`] asks [`fault`] what an error means,
-//! [`blame`] what becomes of its batch, and its [`throttle`] how much to write at once.
+//! Read in this order: [`SinkDatabase`] (what the user writes), [`row_state`] (the text, and what a claim or a note
+//! changes in it), [`rows`] (their calls), [`transaction`] (one batch), [`mark`] and [`sink`]. The [`write_loop`] asks
+//! [`fault`] what an error means, [`blame`] what becomes of its batch, and its [`throttle`] how much to write at once.
 
 use std::{error::Error, time::Duration};
 

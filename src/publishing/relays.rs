@@ -8,8 +8,8 @@
 //!            └─► given back unsent
 //! ```
 //!
-//! A `source` is one generation of one shard. `policy` has the rules, `failed_keys` the records that wait for a
-//! redelivery, and `successors` watches the leases that were released.
+//! A `source` is one generation of one shard. `policy` decides whether a record is sent, held back or left to the next
+//! owner. `failed_keys` has the records that wait for a redelivery, and `successors` watches the released leases.
 //!
 //! **A record that is held back has no room in the sink,** because the redelivery for which it waits needs that room.
 //! Its bytes count against the bound of its subscription, which stops new records and lets redeliveries pass.

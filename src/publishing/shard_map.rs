@@ -3,7 +3,7 @@
 //! **Pacing needs no listing.** A response names the shard of each stored record. A shard owns one range of hashes, so
 //! it owns everything between two of its records. A split or a merge corrects itself with the next responses.
 //!
-//! Aggregates of several keys need the exact ranges: `listed` has them.
+//! Aggregates of several keys need the exact ranges: `listed` has them, and decides when to list the shards.
 
 use std::{collections::BTreeMap, hash::BuildHasher};
 

@@ -1,7 +1,7 @@
-//! What follows when a function of the user's fails or [`panics`]. [`nack`] decides what becomes of the record, unless
-//! the [`breaker`] excuses the attempt. The breaker keeps a [`streak`] of failures for each function, judges it by
-//! [`evidence`], and admits only [`probes`] during an outage. All deliveries reach it through the [`shared_breaker`].
-//! The retries of `handle` have [`drawn_pauses`].
+//! What follows when a function of the user's fails. [`nack`] decides what becomes of the record, unless the
+//! [`breaker`] excuses the attempt. The breaker keeps a [`streak`] of failures for each function, looks for
+//! [`evidence`] that the function works, and admits only [`probes`] during an outage. All deliveries reach it through
+//! the [`shared_breaker`]. [`panics`] decides whether a panic goes on. The retries of `handle` have [`drawn_pauses`].
 
 pub(crate) mod breaker;
 pub(crate) mod drawn_pauses;

@@ -12,7 +12,7 @@
 //! - `nacked`: a record from its nack to its redelivery or its end,
 //! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
-//! - `set_side`: the steps of sets; `set_retries`: when the shard of a failed one is read again,
+//! - `set_side`: the steps of sets; `set_retries`: when a failed one is read again, and whether its failure lasts,
 //! - `inherited_acks`: the steps of `remember_acks`,
 //! - `sink_side`: the claims and notes of a sink,
 //! - `denial` and `rivalry`: the failures of a sink that need a person,

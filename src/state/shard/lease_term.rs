@@ -498,8 +498,8 @@ impl LeaseTerm {
         if quiet_until.is_some() {
             self.checkpointer.quiet_sent();
         }
-        // The row has one text for all marks. Acks mean that records follow the checkpoint, so no quiet stretch is
-        // lost.
+        // The row has one text, so acks replace the other marks. Those of a sink are safe: no acks are remembered under
+        // a sink that stores positions.
         self.send_acks(store_op, tracker, now, settings).or(mark)
     }
 

@@ -12,7 +12,7 @@ use crate::{
     wire::hash_keys::HashKeys,
 };
 
-/// A copy of what the coordinator, the renewer and the reader ask about a shard.
+/// A copy of what tasks and deliveries ask about a shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ShardView {
     term: Option<TermView>,
