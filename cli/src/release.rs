@@ -104,10 +104,14 @@ fn print(leases: &[Lease], applied: bool, json: bool) -> Result<()> {
     }
     output::print(table)?;
     output::line("With remember_acks(), --apply discards the remembered acks, so those records come again.")?;
-    let count = leases.len();
-    Ok(output::line(&if applied {
-        format!("{count} leases are free. Any instance takes them within seconds.")
-    } else {
-        format!("Nothing was changed. To free these {count} leases, repeat the command with --apply.")
-    })?)
+    Ok(output::line(&summary(leases.len(), applied))?)
+}
+
+fn summary(count: usize, applied: bool) -> String {
+    match (count, applied) {
+        (1, true) => "1 lease is free. Any instance takes it within seconds.".to_owned(),
+        (_, true) => format!("{count} leases are free. Any instance takes them within seconds."),
+        (1, false) => "Nothing was changed. To free this lease, repeat the command with --apply.".to_owned(),
+        (_, false) => format!("Nothing was changed. To free these {count} leases, repeat the command with --apply."),
+    }
 }

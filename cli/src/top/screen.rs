@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     escape,
-    output::{duration, or_nothing, throughput},
+    output::{count, duration, or_nothing, throughput},
     report::{Row, State},
     shard_name,
 };
@@ -140,7 +140,11 @@ impl Screen {
         let furthest = self.rows.iter().filter_map(|(row, _)| row.known_lag()).max();
         let mut title = Line::from(vec![
             stream,
-            Span::from(format!(" consumer {}   {} shards   furthest behind ", self.consumer, open.count())),
+            Span::from(format!(
+                " consumer {}   {}   furthest behind ",
+                self.consumer,
+                count(open.count() as u64, "shard")
+            )),
             Span::styled(furthest.map_or_else(|| "-".to_owned(), duration), lag_style(furthest)),
         ]);
         // A figure that is cut off would be wrong.
@@ -196,7 +200,7 @@ fn draw_instances(frame: &mut Frame<'_>, area: Rect, instances: BTreeMap<&str, (
     }
     let row = |(owner, (shards, lag)): (&str, (usize, Option<Duration>))| {
         let behind = lag.map_or_else(|| "-".to_owned(), |lag| format!("{} behind", duration(lag)));
-        let cells = [Cell::from(escape::line(owner)), Cell::from(format!("{shards} shards"))];
+        let cells = [Cell::from(escape::line(owner)), Cell::from(count(shards as u64, "shard"))];
         TableRow::new(cells.into_iter().chain([Cell::from(behind).style(lag_style(lag))]))
     };
     let widths = [Constraint::Fill(1), Constraint::Length(10), Constraint::Length(14)];

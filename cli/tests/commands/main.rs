@@ -549,6 +549,8 @@ async fn release_frees_the_leases_of_a_dead_instance() {
     assert!(!row.contains_key("leaseOwner") && row["checkpoint"] == before["checkpoint"], "{row:?}");
     let row = site.dynamodb.item(TABLE, "leaseKey", &key("shardId-000000000001")).await;
     assert_eq!(row["leaseOwner"].as_s().unwrap(), "other");
+    assert!(site.run("release 1").await.done().contains("To free this lease,"));
+    assert!(site.run("release 1 --apply").await.done().contains("1 lease is free."));
 }
 
 // A17
