@@ -402,8 +402,7 @@ pub enum KinesisError {
     },
 
     /// The stream was deleted and created again under its name. The library ignores the checkpoints of the old stream
-    /// and reads the new one from its oldest record. A bounded read yields this error last, as it does
-    /// [`CheckpointLost`](Self::CheckpointLost).
+    /// and reads the new one from its oldest record.
     #[error("stream {stream} was deleted and created again; the new one is read from its start")]
     #[non_exhaustive]
     StreamRecreated {

@@ -290,7 +290,8 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     /// # Cancel safety
     ///
     /// Dropping the future cancels the running call, and drops the source and the waiting items. That acknowledges
-    /// nothing, also under `ack_on_drop`, so their records are delivered again.
+    /// nothing, also under `ack_on_drop`, so their records are delivered again. An error of the source that waits for
+    /// the call is dropped too, with any record that it carries, so configure dead letters.
     ///
     /// # Panics
     ///

@@ -157,9 +157,6 @@ pub(crate) struct Planner {
     sharing: Sharing,
     rest: Rest,
     newer_stream: NewerStream,
-    /// The report of `StreamRecreated` at a start, while leases of the old stream have yet to expire. A program that
-    /// exits at the error would never see them do so. No shard opens meanwhile.
-    recreation: Option<Action>,
     resets: Resets,
     listings: ListingSchedule,
     requested_passes: RequestedPasses,
@@ -183,7 +180,6 @@ impl Planner {
             sharing: Sharing::default(),
             rest: Rest::default(),
             newer_stream: NewerStream::default(),
-            recreation: None,
             resets: Resets::new(starts.forced, now + 2 * settings.lease_ttl),
             listings: ListingSchedule::new(settings.list_interval, now),
             requested_passes: RequestedPasses::new(settings.renew_interval / 2, now),
@@ -421,8 +417,7 @@ impl Planner {
         if self.known.stream.open(&self.known.table, listed_at) {
             let error = KinesisError::StreamRecreated { stream };
             tracing::error!(error = %Chain(&error), "ignoring the checkpoints of the old stream; {}", namesake::ADVICE);
-            self.recreation = Some(Action::Report(None, error));
-            self.actions.extend(self.recreation.take_if(|_| self.stage == Stage::Running));
+            self.actions.push_back(Action::Report(None, error));
         }
         if !was_open && self.known.stream.is_open() {
             self.known.table.log_leases_of_others();
@@ -454,9 +449,7 @@ impl Planner {
         let (due, mut succeeded) = (self.resets.due(scene, now), BTreeSet::new());
         if let Some(verdicts) = self.verdicts(local) {
             takes.add_resets(scene, &verdicts, due);
-            if self.recreation.is_none() || !removed::awaits_old_owner(scene) {
-                takes.add_ready(scene, &verdicts, &self.resets);
-            }
+            takes.add_ready(scene, &verdicts, &self.resets);
             let is_ready = |shard: &ShardId| matches!(verdicts.get(shard), Some(ShardVerdict::Ready(_)));
             let ready = self.known.stream.shards.takeable().filter(|shard| is_ready(&shard.id));
             seen.extend(ready.map(|shard| (shard.clone(), self.known.table.row(&shard.id).cloned())));
@@ -533,9 +526,6 @@ impl Planner {
         if !self.notes.has_unconfirmed && !self.has_asked && local.count(ShardView::is_held) == 0 {
             self.actions.push_back(Action::Idle(Work::WriteLeases));
             self.actions.extend(local.pause.is_none().then_some(Action::Idle(Work::ReadShards)));
-        }
-        if let Some(report) = self.recreation.take_if(|_| !removed::awaits_old_owner(scene)) {
-            self.actions.extend([Action::Delete(removed::stale_rows(scene)), report]);
         }
         if self.known.settings.stop_at.is_some() {
             let is_waiting = self.has_asked || self.listings.is_in_flight() || self.misses_children(local, now);

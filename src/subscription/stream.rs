@@ -93,7 +93,7 @@ pub struct Subscription {
     /// settled record, which a pipeline that ends at the first error would lose.
     last_error: Option<ErrorClass>,
     /// The losses that a bounded read yields after its records, one for each shard (H7).
-    last_losses: BTreeMap<Option<ShardId>, KinesisError>,
+    last_losses: BTreeMap<ShardId, KinesisError>,
     busy: BusyRun,
     /// When the last item was delivered, if that was a record of the current page.
     delivered_at: Option<Instant>,
@@ -349,14 +349,12 @@ impl Subscription {
             match event {
                 // It was logged when it happened.
                 Event::Error(error) if hides(&error) => {}
-                Event::Error(lost) if lost.class() == ErrorClass::Loss && self.context.settings.yields_loss_last() => {
-                    let shard = match &lost {
-                        KinesisError::CheckpointLost { shard, .. } | KinesisError::ShardGone { shard, .. } => {
-                            Some(shard)
-                        }
-                        _ => None,
-                    };
-                    self.last_losses.entry(shard.cloned()).or_insert(lost);
+                // `StreamRecreated` must precede the records, because a program may clear its state at that error.
+                Event::Error(
+                    ref lost @ (KinesisError::CheckpointLost { ref shard, .. }
+                    | KinesisError::ShardGone { ref shard, .. }),
+                ) if self.context.settings.yields_loss_last() => {
+                    self.last_losses.entry(shard.clone()).or_insert_with(|| lost.clone());
                 }
                 Event::Error(error) => return Poll::Ready(Some(Err(error))),
                 Event::Redelivery(redelivery) => {

@@ -4,6 +4,7 @@
 mod answers;
 mod losses;
 mod publishing;
+mod recreations;
 mod threads;
 
 use tokio::time::Duration;

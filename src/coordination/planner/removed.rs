@@ -40,13 +40,12 @@ pub(super) fn leave(scene: Scene<'_>, removed: &RemovedShard) -> Option<Vec<Acti
 pub(super) fn end(Scene { stream, table, .. }: Scene<'_>) -> Action {
     let rows = stream.removed.iter().filter(|gone| gone.was_inferred).filter_map(|gone| table.row(&gone.shard));
     let free = rows.filter(|row| !table.is_anothers(row) || table.is_expired(&row.key.shard));
-    Action::End(free.filter(|row| row.is_of_stream(stream.created) && !row.is_ended()).cloned().collect())
-}
-
-/// Whether a row of an older stream has an owner that may be dead, and whose lease has yet to expire.
-pub(super) fn awaits_old_owner(Scene { stream, table, .. }: Scene<'_>) -> bool {
-    let mut old = table.rows().filter(|row| !row.is_of_stream(stream.created)).map(|row| &row.key.shard);
-    old.any(|shard| !table.holder(shard).is_free() && !table.is_elsewhere(shard))
+    let unread = free.filter(|row| row.is_of_stream(stream.created) && !row.is_ended());
+    // A row without a creation time may be of an older stream. If this stream has yet to reach its id, an end in that
+    // row would skip a future shard.
+    let is_past =
+        |row: &&Lease| row.stream_created.is_some() || stream.shards.takeable().any(|listed| listed.id > row.key.shard);
+    Action::End(unread.filter(is_past).cloned().collect())
 }
 
 /// The rows of ended shards that were removed from the stream, once every child has a checkpoint, and the rows of an

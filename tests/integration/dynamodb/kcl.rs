@@ -6,7 +6,7 @@ use kinesis_stream::{
     Checkpoint, DynamoDbLeaseStore, Held, KinesisError, KinesisPosition, KinesisStream, Lease, LeaseKey, LeaseStore,
     QuietMark, Seen, StoreErrorKind, Take, Write,
 };
-use kinesis_stream_support::Emulator;
+use kinesis_stream_support::{AwsError, Emulator, Op};
 
 use super::lease_table::{CONSUMER, LeaseTable, STREAM, after, n, names, s, ss, user_record};
 use crate::wire::reading;
@@ -261,9 +261,14 @@ async fn a_quiet_mark_is_an_attribute_beside_the_checkpoint_and_a_malformed_one_
 #[tokio::test]
 async fn an_expired_shard_that_the_kcl_left_unread_fails_only_one_run() {
     let (table, store) = bare().await;
-    table.put("shardId-000000000007", [("leaseCounter", n(41)), ("checkpoint", s("4959"))]).await;
+    table.put(SHARD, [("leaseCounter", n(41)), ("checkpoint", s("4959"))]).await;
     let kinesis = Emulator::start();
     kinesis.create_stream(STREAM, 1).await;
+    kinesis.split(STREAM, SHARD).await;
+    let _unlisted = kinesis.faults().on(Op::ListShards).edit(|listing| {
+        listing["Shards"].as_array_mut().unwrap().retain(|shard| shard["ShardId"] != SHARD);
+    });
+    let _denied = kinesis.faults().on(Op::GetShardIterator).shard(SHARD).fail(AwsError::NOT_FOUND);
     for expected in [&["record", "gone"][..], &["record"]] {
         kinesis.put_all(STREAM, [("key", "payload".to_owned())]).await;
         let mut job = reading(

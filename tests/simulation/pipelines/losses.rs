@@ -31,15 +31,6 @@ enum Loss {
 }
 
 impl Loss {
-    const ALL: [Self; 6] = [
-        Self::Expiry,
-        Self::Split,
-        Self::TwoSplits,
-        Self::Recreation,
-        Self::RecreationAndSplit,
-        Self::RecreationWithOtherShards,
-    ];
-
     /// Returns the unread records that Kinesis still has.
     fn happen(self, Harness { kinesis, .. }: &Harness) -> Vec<String> {
         kinesis.put("a", 10);
@@ -108,7 +99,7 @@ async fn run(harness: &Harness, stream: KinesisStream, program: Program) -> (Vec
             }
             Err(error) => {
                 assert_eq!(error.class(), ErrorClass::Loss, "{error}");
-                if matches!(error, KinesisError::StreamRecreated { .. }) && program != Program::Job {
+                if matches!(error, KinesisError::StreamRecreated { .. }) {
                     assert!(records.is_empty(), "a program may clear its state at this error");
                 }
                 losses += 1;
@@ -142,9 +133,9 @@ async fn stopped(has_crashed: bool) -> Harness {
 
 // H6, H7
 #[tokio::test(start_paused = true)]
-async fn a_loss_fails_one_start_and_a_job_gets_it_last() {
+async fn a_lost_shard_or_checkpoint_fails_one_start_and_a_job_gets_it_last() {
     let mut wrong = Vec::new();
-    for loss in Loss::ALL {
+    for loss in [Loss::Expiry, Loss::Split, Loss::TwoSplits] {
         for program in [Program::Job, Program::Service, Program::Tolerant] {
             for has_crashed in [false, true] {
                 let harness = stopped(has_crashed).await;
@@ -154,10 +145,38 @@ async fn a_loss_fails_one_start_and_a_job_gets_it_last() {
                     runs.push(run(&harness, latest(), program).await);
                 }
                 let (records, losses): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
-                // The child keeps the row of the old stream until a start has seen that its parent has begun.
-                let again = usize::from((loss, program) == (Loss::RecreationAndSplit, Program::Service));
-                let starts = if program == Program::Service { 2 + again } else { 1 };
-                if records[..starts].concat() != kept || losses != [1, again, 0, 0] {
+                let starts = if program == Program::Service { 2 } else { 1 };
+                if records[..starts].concat() != kept || losses != [1, 0, 0, 0] {
+                    wrong.push(format!("{loss:?}, {program:?}, crashed: {has_crashed}: {losses:?}, {records:?}"));
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+// H7
+#[tokio::test(start_paused = true)]
+async fn a_recreation_precedes_the_records_and_is_reported_until_the_old_rows_are_replaced() {
+    let mut wrong = Vec::new();
+    for loss in [Loss::Recreation, Loss::RecreationAndSplit, Loss::RecreationWithOtherShards] {
+        for program in [Program::Job, Program::Service, Program::Tolerant] {
+            for has_crashed in [false, true] {
+                let harness = stopped(has_crashed).await;
+                let kept = loss.happen(&harness);
+                let mut runs = Vec::new();
+                for program in [program, program, Program::Tolerant, program] {
+                    runs.push(run(&harness, latest(), program).await);
+                }
+                let (records, losses): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
+                let expected = match (program, has_crashed, loss) {
+                    // A program that exits at the error never sees the old leases expire.
+                    (Program::Job | Program::Service, true, _) => [1, 1, 1, 0],
+                    // The child keeps the row of the old stream until a start has seen that its parent has begun.
+                    (Program::Job | Program::Service, false, Loss::RecreationAndSplit) => [1, 1, 0, 0],
+                    _ => [1, 0, 0, 0],
+                };
+                if records.concat() != kept || losses != expected {
                     wrong.push(format!("{loss:?}, {program:?}, crashed: {has_crashed}: {losses:?}, {records:?}"));
                 }
             }
