@@ -3,11 +3,20 @@
 
 mod answers;
 mod losses;
+mod postgres;
 mod publishing;
 mod recreations;
+mod services;
 mod threads;
 
+use std::env;
+
 use tokio::time::Duration;
+
+/// The value for the library of this build, where today's differs on purpose.
+fn corrected<T>(release: T, today: T) -> T {
+    if env::var("KINESIS_STREAM_LIBRARY").is_ok_and(|library| library != "today") { release } else { today }
+}
 
 fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)

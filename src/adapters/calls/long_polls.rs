@@ -39,7 +39,7 @@ const FIRST_CREDIT: u32 = 256;
 /// For how many short polls a step remembers its long ones.
 const MOST_CREDIT: u32 = 100_000;
 
-/// For how many milliseconds the first polls of the new calls that queue together may compute.
+/// For how many milliseconds the new calls that queue together may compute.
 const ENTRANCE_MILLIS: u32 = 16;
 
 /// What the calls of one step share.
@@ -52,7 +52,7 @@ pub(super) struct LongPolls {
     /// Limits the new calls that queue for a thread, so that the calls that have begun do not wait behind all. Quick
     /// ones enter together, or each would wait for a round of the long polls.
     entrance: Semaphore,
-    /// The permits that the next new call needs: the milliseconds of the last first poll.
+    /// The permits that the next new call needs: about the milliseconds that recent calls have computed.
     fee: AtomicU32,
     /// Only the first of the waiting calls reads the fee, which would be outdated at the turn of the others.
     line: Semaphore,
@@ -90,16 +90,18 @@ impl LongPolls {
             let _first = self.line.acquire().await;
             entrance = self.entrance.acquire_many(self.fee.load(Relaxed)).await.ok();
         }
+        let sets_fee = entrance.is_some();
+        let mut computed = Duration::ZERO;
         loop {
             // The credit is read for each poll, because a call can begin with short polls and compute later.
             let thread = if self.credit.load(Relaxed) > 0 { self.wait_for_thread(queued).await } else { None };
-            // The call no longer queues, so it frees the entrance. Its first poll predicts that of the next new call.
-            let sets_fee = entrance.take().is_some();
+            // The call no longer queues, so it frees the entrance.
+            drop(entrance.take());
             // This future is always ready, with the result of one poll: the permit must not be held while the call
             // waits.
             let polled = poll_fn(|cx| {
                 let _under_way = polls.token();
-                let mut poll = || self.timed(sets_fee, || Pin::new(&mut call).poll(cx));
+                let mut poll = || self.timed(&mut computed, || Pin::new(&mut call).poll(cx));
                 if thread.is_none() || !self.has_workers {
                     return Poll::Ready(poll());
                 }
@@ -108,6 +110,10 @@ impl LongPolls {
                 Poll::Ready(block_in_place(|| Handle::current().block_on(async { poll() })))
             });
             if let Poll::Ready(output) = polled.await {
+                if sets_fee {
+                    // All polls count, because a call may await a lookup before it computes.
+                    self.fee.store(fee_after(self.fee.load(Relaxed), computed), Relaxed);
+                }
                 if thread.is_none() && self.has_workers {
                     // The calls that are queued on this worker then end together, which wakes their step less often.
                     yield_now().await;
@@ -133,13 +139,11 @@ impl LongPolls {
         thread
     }
 
-    fn timed<R>(&self, sets_fee: bool, poll: impl FnOnce() -> R) -> R {
+    fn timed<R>(&self, computed: &mut Duration, poll: impl FnOnce() -> R) -> R {
         let began = Instant::now();
         let polled = poll();
         let took = began.elapsed();
-        if sets_fee {
-            self.fee.store(u32::try_from(took.as_millis()).unwrap_or(u32::MAX).clamp(1, ENTRANCE_MILLIS), Relaxed);
-        }
+        *computed += took;
         if !self.has_workers {
             *lock(&self.busy_for) += took;
         }
@@ -160,6 +164,12 @@ fn wake_idle_workers(runtime: &Handle, step: &Weak<LongPolls>) {
     }
 }
 
+/// The fee rises at once and falls by one for each call, so that a few quick calls let no crowd of heavy ones in.
+fn fee_after(fee: u32, computed: Duration) -> u32 {
+    let millis = u32::try_from(computed.as_millis()).unwrap_or(u32::MAX);
+    millis.max(fee - 1).clamp(1, ENTRANCE_MILLIS)
+}
+
 /// Each poll spends one unit and earns one for each millisecond. So polls count as long while their mean is above a
 /// millisecond, and the hand-overs cost a small part of the time of the long ones.
 fn credit_after(credit: u32, took: Duration) -> u32 {
@@ -177,6 +187,14 @@ mod tests {
         let table = [(0, 50, 0), (5, 50, 4), (5, 1_500, 5), (0, 2_000, 1), (3, 500_000, 502), (9, u64::MAX, 100_000)];
         for (credit, micros, expected) in table {
             assert_eq!(credit_after(credit, Duration::from_micros(micros)), expected, "{credit}, {micros} µs");
+        }
+    }
+
+    // B14
+    #[test]
+    fn the_fee_rises_at_once_and_falls_slowly() {
+        for row @ (fee, millis, after) in [(1, 0, 1), (1, 5, 5), (1, 900, 16), (16, 0, 15), (8, 8, 8)] {
+            assert_eq!(fee_after(fee, Duration::from_millis(millis)), after, "{row:?}");
         }
     }
 }

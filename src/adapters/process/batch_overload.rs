@@ -80,7 +80,7 @@ impl BatchOverload {
                 } else if retry_after.is_zero() {
                     self.size.refused(sent, *known);
                 } else if self.overload.is_some() {
-                    self.size.refused_after_pause(sent, *known);
+                    self.size.refused_after_pause(sent, known);
                 } else {
                     self.size.refused_before_pause(sent, *known);
                 }

@@ -40,6 +40,7 @@ pub(super) struct KnownFit {
     /// The accepted calls between two probes. None until a fallback has got through, and zero while probes do.
     probe_interval: Option<u32>,
     calls_until_probe: u32,
+    accepted_calls: u64,
 }
 
 /// What the answers to the calls for one batch have shown.
@@ -53,6 +54,8 @@ pub(super) struct CallSize {
     has_accepted_part: bool,
     /// The last call that the sink has accepted went [alone](Fallback::Alone).
     has_accepted_alone: bool,
+    /// The step's `accepted_calls` at the last refusal with `Retry-After`.
+    accepted_before_pause: u64,
 }
 
 /// The small call, with its size.
@@ -79,6 +82,7 @@ impl CallSize {
         refusals: 0,
         has_accepted_part: false,
         has_accepted_alone: false,
+        accepted_before_pause: 0,
     };
 
     /// The most items of the next call.
@@ -97,11 +101,12 @@ impl CallSize {
     /// Notes that the sink has `accepted` at least one of the `sent` items of a call.
     pub(super) fn accepted(&mut self, accepted: usize, sent: usize, known: &mut KnownFit) {
         self.refusals = 0;
+        known.accepted_calls += 1;
         let is_fallback = matches!(self.fallback, Fallback::Now { .. } | Fallback::Alone { .. });
         known.calls_until_probe = known.calls_until_probe.saturating_sub(1);
         if known.items < Some(sent) {
             let probe_interval = (is_fallback || known.probe_interval.is_some()).then_some(0);
-            *known = KnownFit { items: Some(sent), probe_interval, calls_until_probe: 0 };
+            *known = KnownFit { items: Some(sent), probe_interval, calls_until_probe: 0, ..*known };
         } else if is_fallback && known.calls_until_probe == 0 {
             known.calls_until_probe = (2 * known.probe_interval.unwrap_or(0)).clamp(1, LONGEST_PROBE_INTERVAL);
             known.probe_interval = Some(known.calls_until_probe);
@@ -139,6 +144,7 @@ impl CallSize {
 
     /// Notes the first refusal with `Retry-After`. The call had no pause, so its refusal shows nothing of its size.
     pub(super) fn refused_before_pause(&mut self, sent: usize, known: KnownFit) {
+        self.accepted_before_pause = known.accepted_calls;
         let Some(fit) = known.items.filter(|fit| *fit < sent) else { return };
         self.large = match known.probe_interval {
             None => return,
@@ -151,10 +157,17 @@ impl CallSize {
 
     /// Notes a later refusal with `Retry-After`, which makes a fallback wait too. The success of such a fallback would
     /// not show that the size was the cause, so a size that has fitted is kept.
-    pub(super) fn refused_after_pause(&mut self, sent: usize, known: KnownFit) {
-        self.refused(sent, known);
-        if self.follows_at_once() && known.items >= Some(sent) {
-            self.refused(self.items(), known);
+    pub(super) fn refused_after_pause(&mut self, sent: usize, known: &mut KnownFit) {
+        let has_fitted = known.items >= Some(sent);
+        // No other batch has used the limit during the pause. So that was too short, and small calls are no remedy.
+        if has_fitted && known.accepted_calls == self.accepted_before_pause && known.probe_interval.is_some() {
+            known.probe_interval = None;
+            self.large = usize::MAX;
+        }
+        self.accepted_before_pause = known.accepted_calls;
+        self.refused(sent, *known);
+        if self.follows_at_once() && has_fitted {
+            self.refused(self.items(), *known);
         }
     }
 

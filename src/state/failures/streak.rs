@@ -129,7 +129,9 @@ impl Streak {
 
     /// Whether it takes other records than those at hand to tell poison from an outage (A17).
     pub(super) fn needs_other_records(&self) -> bool {
-        self.symptom != Symptom::Declared && self.failed_at - self.grew_at >= self.grace.min(LEFTOVER_PATIENCE)
+        // Ten new records have failed too, so this is probably an outage, which repeats would not end.
+        let patience = if self.is_long() { self.grace } else { self.grace.min(LEFTOVER_PATIENCE) };
+        self.symptom != Symptom::Declared && self.failed_at - self.grew_at >= patience
     }
 
     /// Whether the process is broken. The calls that ran at the tenth panic, and some probes, have had their time.
