@@ -59,7 +59,7 @@ pub struct CloudWatchMetrics {
 }
 
 impl CloudWatchMetrics {
-    /// Metrics in this namespace, written to standard output.
+    /// Metrics in this namespace, written to standard output. Give each environment in an account its own namespace.
     ///
     /// A namespace has 1 to 255 ASCII letters, digits, spaces and `.-_/#:`. If it is blank, begins with `:` or `AWS/`,
     /// or has other characters, [`connect`](crate::KinesisBroker::connect) returns [`KinesisError::Invalid`].

@@ -88,6 +88,8 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     /// - `Ok(None)` if Glue does not know the id (`EntityNotFoundException`);
     /// - [`HandlerError::reject`] for a schema that your program can never use, such as one of another format;
     /// - any other error if Glue is down, throttles or denies the call.
+    ///
+    /// To give it a client, pass a plain closure such as `move |id| look_up(client.clone(), id)`.
     pub fn new<F, Fut, E>(lookup: F) -> Self
     where
         F: Fn(SchemaVersionId) -> Fut + Send + Sync + 'static,
@@ -107,6 +109,7 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     ///
     /// Pass the error on with `?` in `handle`, `map_retrying` or `process`. Its source names Glue and the cause.
     /// In `process`, return this error, a `Box` or an `anyhow::Error`: another type can [hide it](HandlerError).
+    /// Elsewhere it is an ordinary error that ends the pipeline, so before chunks, call this in `map_retrying`.
     ///
     /// | the lookup | the error |
     /// |---|---|
@@ -115,7 +118,8 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     /// | rejects the schema | [rejects](HandlerError::reject) the record |
     ///
     /// Keep the `timeout` of the step above 3 s, or a hung lookup spends attempts. If an earlier lookup of the id has
-    /// failed, callers get that failure after the 3 s.
+    /// failed, callers get that failure after the 3 s. `map_retrying` spends five attempts in about 3 s, so it soon
+    /// gives up the records of an unknown id.
     ///
     /// # Cancel safety
     ///

@@ -271,7 +271,10 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     ///
     /// - **It settles nothing and retries nothing.** A record that `f` nacks comes again after the chunks that are
     ///   already waiting. To outlast an outage of the sink, call [`Batch::unavailable`](crate::Batch::unavailable) and
-    ///   return `Ok`.
+    ///   return `Ok`. A nack spends an attempt of each record, so use [`process`](crate::Batches::process) to find one
+    ///   bad row.
+    /// - **The future of `f` cannot borrow state mutably.** Keep a connection or a file in a `tokio::sync::Mutex`, and
+    ///   let `f` borrow that.
     /// - **Backpressure:** once the next chunk is full, the subscription delivers no more, and only the lookups that
     ///   have begun run on. A channel cannot be held back, so up to 10,000 further items are taken from it.
     /// - **A close or a hand-over** flushes the open chunk, except through a channel. Neither cancels a call, so give
@@ -279,10 +282,10 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     ///
     /// # Errors
     ///
-    /// An error of `f` is returned at once. At an error of the source, the subscription delivers no more. The items
-    /// before the error get their calls, which can still commit them, and then the error is returned. If one of those
-    /// calls fails, its error takes that place, unless the subscription has [skipped](crate::ErrorClass::Record) a
-    /// record.
+    /// An error of `f` is returned at once, even a [`HandlerError`](crate::HandlerError). At an error of the source,
+    /// the subscription delivers no more. The items before the error get their calls, which can still commit them, and
+    /// then the error is returned. If one of those calls fails, its error takes that place, unless the subscription has
+    /// [skipped](crate::ErrorClass::Record) a record.
     ///
     /// Items that get no call are never acknowledged. But under [`ack_on_drop`](crate::KinesisStream::ack_on_drop), a
     /// `?` in `f` drops the chunk that `f` owns, and so acknowledges it. Nack that chunk first.

@@ -15,7 +15,8 @@ type AnyError = Box<dyn Error + Send + Sync>;
 ///
 /// A `HandlerError` keeps its meaning as a [`source`](Error::source) of another error, and as a context of `anyhow`.
 /// `process` can only display an error. So return a wrapped `HandlerError` from there as an `anyhow::Error`, which
-/// displays its sources, and not as a `Box<dyn Error>` or a type of your own.
+/// displays its sources, and not as a `Box<dyn Error>`. A type of your own has to display the `HandlerError`, as
+/// `#[error(transparent)]` does.
 ///
 /// ```
 /// use std::io::ErrorKind::ConnectionRefused;
