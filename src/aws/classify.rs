@@ -26,6 +26,9 @@ where
         kind = FailureKind::InvalidPosition;
     }
     let mut failure = ServiceFailure::new(action, kind, detail);
+    if let Some(response) = error.raw_response() {
+        failure = failure.with_status(response.status().as_u16());
+    }
     if lost_the_connection(&error) {
         failure = failure.on_a_lost_connection();
     }
@@ -319,6 +322,16 @@ mod tests {
             failure(Action::PutRecord, gateway).to_string(),
             "kinesis:PutRecord failed: HTTP 502 with an answer that cannot be read"
         );
+    }
+
+    // P4
+    #[test]
+    fn only_408_and_504_are_timeouts_of_a_gateway() {
+        for (status, expected) in [(408, true), (500, false), (503, false), (504, true)] {
+            let page = Failed::response_error("unexpected token '<'", response(status));
+            assert_eq!(failure(Action::PutRecords, page).is_gateway_timeout(), expected, "{status}");
+            assert_eq!(answered(status, ErrorMetadata::builder().build()).is_gateway_timeout(), expected, "{status}");
+        }
     }
 
     #[test]

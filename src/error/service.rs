@@ -2,7 +2,7 @@
 //!
 //! [`KinesisError`]: crate::KinesisError
 
-use std::{error::Error, fmt, iter, sync::Arc};
+use std::{error::Error, fmt, iter, num::NonZeroU16, sync::Arc};
 
 use crate::util::cut::{LONGEST, cut, cut_at};
 
@@ -94,6 +94,8 @@ pub struct ServiceFailure {
     says_all: bool,
     lost_connection: bool,
     unknown_credentials: bool,
+    /// The HTTP status, if a response came.
+    status: Option<NonZeroU16>,
     target: Option<Arc<CallTarget>>,
 }
 
@@ -125,6 +127,7 @@ impl ServiceFailure {
             says_all: false,
             lost_connection: false,
             unknown_credentials: false,
+            status: None,
             target: None,
         }
     }
@@ -162,6 +165,15 @@ impl ServiceFailure {
     /// Whether the connection broke before a response began. Connections may do so at any time.
     pub(crate) fn is_lost_connection(&self) -> bool {
         self.lost_connection
+    }
+
+    pub(crate) fn with_status(self, status: u16) -> Self {
+        Self { status: NonZeroU16::new(status), ..self }
+    }
+
+    /// Whether a gateway has ended the call because it took too long.
+    pub(crate) fn is_gateway_timeout(&self) -> bool {
+        matches!(self.status.map(NonZeroU16::get), Some(408 | 504))
     }
 
     /// Notes that the service does not accept the credentials, whatever the call.

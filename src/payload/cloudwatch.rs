@@ -83,7 +83,8 @@ struct Event {
 /// # Errors
 ///
 /// Returns the errors of [`decompress`], and [`PayloadError::Malformed`] if the content has another format, or if
-/// the values of its `extractedFields` hold over 1 MiB of arrays and objects in all. CloudWatch Logs sends strings.
+/// the values inside `extractedFields` or unknown fields hold over 1 MiB of arrays and objects in all. CloudWatch Logs
+/// sends strings.
 pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogEvent>, PayloadError> {
     let mut text = decompress(payload)?;
     if Codec::of(&text).is_some() {

@@ -2,10 +2,13 @@
 //! these files may use only what the last release has.
 
 mod answers;
+mod lineage;
+mod loss_order;
 mod losses;
 mod postgres;
 mod publishing;
 mod recreations;
+mod resharding;
 mod services;
 mod threads;
 

@@ -22,6 +22,12 @@ pub(super) struct Upload {
     pub(super) took: Duration,
 }
 
+/// Whether the bytes `under_way` may be why a gateway has timed a request out, although the bytes `beside` it got
+/// through. Otherwise the server behind the gateway is slow, and a narrow window would only add to the delay.
+pub(super) fn may_exceed_line(under_way: usize, beside: usize) -> bool {
+    under_way > SMALL && under_way > beside
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct UploadWindow {
@@ -87,6 +93,15 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(30);
+
+    // P4
+    #[test]
+    fn a_gateway_blames_the_line_only_for_many_bytes_that_others_have_not_overtaken() {
+        for row @ (under_way, beside, expected) in [(200, 0, false), (201, 0, true), (900, 9, true), (900, 900, false)]
+        {
+            assert_eq!(may_exceed_line(under_way << 10, beside << 10), expected, "{row:?}");
+        }
+    }
 
     // P4
     #[test]

@@ -1,10 +1,10 @@
-//! Producers that meet a stray timeout, or cancel a call.
+//! Producers that meet a stray timeout or slow failures, or cancel a call.
 
 use kinesis_stream::{MemoryLeaseStore, PublishSink, PublishTo, prelude::*};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use self::Fate::{Hangs, Refused, Takes};
+use self::Fate::{Hangs, Refused, Takes, Unavailable};
 use super::{millis, seconds};
 use crate::{play, service};
 
@@ -14,6 +14,8 @@ enum Fate {
     Takes(u64),
     Hangs,
     Refused,
+    /// Kinesis itself fails the call, after six seconds.
+    Unavailable,
 }
 
 fn to() -> PublishTo {
@@ -33,6 +35,7 @@ async fn sink(to: PublishTo, fate: impl Fn(u64) -> Fate + Send + Sync + 'static)
         let (time, response) = match fate(began.elapsed().as_secs()) {
             Takes(time) => (time, (200, json!({ "FailedRecordCount": 0, "Records": results }))),
             Refused => (200, service::error(400, "ValidationException", "the record is malformed")),
+            Unavailable => (6_000, service::error(503, "ServiceUnavailable", "try again")),
             Hangs => return future::pending().boxed(),
         };
         sleep(millis(time)).map(|()| response).boxed()
@@ -90,6 +93,29 @@ async fn a_backlog_after_a_blackout_is_stored_in_time_although_responses_are_slo
 async fn no_record_expires_in_a_queue_that_moves() {
     let sink = sink(to().max_requests(1).request_records(1).delivery_timeout(seconds(300)), |_| Takes(1_000)).await;
     assert_eq!(burst(&sink, 600, 10).await, (0, 600));
+}
+
+/// Publishes four records a second for a minute. Returns how many have failed, and the seconds until the last result.
+async fn steady(sink: &PublishSink) -> (usize, u64) {
+    let began = Instant::now();
+    let publish = |key: u8| sleep(millis(250) * key.into()).then(move |()| sink.publish(record(key.into(), 100)));
+    let results = future::join_all((0..240).map(publish)).await;
+    (results.iter().filter(|result| result.is_err()).count(), began.elapsed().as_secs())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_catches_up_after_slow_failures_although_responses_stay_slow() {
+    let fate = |second| if second < 40 { Unavailable } else { Takes(6_000) };
+    let (failed, took) = steady(&sink(to(), fate).await).await;
+    assert!(failed == 0 && took <= 75, "{failed} have failed after {took} s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_call_that_fails_slowly_twice_does_not_delay_other_keys() {
+    let mut sink = sink(to(), |second| if second < 8 { Unavailable } else { Takes(50) }).await;
+    sink.feed(record(1, 100)).await.unwrap();
+    sleep(seconds(8)).await;
+    assert_eq!(burst(&sink, 1, 100).await, (0, 0));
 }
 
 /// A sink, and a clone whose `send` was cancelled before its record failed.

@@ -4,8 +4,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use tokio::time::{Duration, Instant, sleep};
 
-use crate::FailureKind;
-
 /// The default of `call_timeout`.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -28,9 +26,8 @@ impl Line {
         self.has_gateway.store(true, Relaxed);
     }
 
-    /// How a request fails that has not arrived in time.
-    pub(super) fn timeout_kind(&self) -> FailureKind {
-        if self.has_gateway.load(Relaxed) { FailureKind::Unavailable } else { FailureKind::Unreachable }
+    pub(super) fn has_gateway(&self) -> bool {
+        self.has_gateway.load(Relaxed)
     }
 
     /// Sends a request. Returns whether it has arrived before its timeout.

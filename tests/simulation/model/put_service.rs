@@ -181,7 +181,10 @@ impl PutService {
         if let Some(line) = line
             && !line.carry(entries.iter().map(|entry| entry.data.len()).sum()).await
         {
-            return Err(failure(line.timeout_kind()));
+            if line.has_gateway() {
+                return Err(failure(FailureKind::Unavailable).with_status(504));
+            }
+            return Err(failure(FailureKind::Unreachable));
         }
         sleep(self.round_trip).await;
         let fails = match &outcome {
