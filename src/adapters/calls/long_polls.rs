@@ -197,4 +197,18 @@ mod tests {
             assert_eq!(fee_after(fee, Duration::from_millis(millis)), after, "{row:?}");
         }
     }
+
+    // B14
+    #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "the call has to block its thread")]
+    async fn after_a_call_that_computes_behind_a_lookup_new_calls_enter_one_by_one() {
+        let polls = LongPolls::of_current_runtime();
+        polls.fee.store(1, Relaxed);
+        let call = Box::pin(async {
+            yield_now().await;
+            thread::sleep(Duration::from_millis(20));
+        });
+        polls.run(call, &TaskTracker::new(), None).await;
+        assert_eq!(polls.fee.load(Relaxed), ENTRANCE_MILLIS);
+    }
 }

@@ -160,23 +160,3 @@ async fn a_leftover_that_panics_in_a_job_repeats_the_list_at_most_once() {
     world.run(Handle, remembering().stop_at_tip(), 60, |rows, at| poison(rows, at).map_err(|_| panic!("a bug"))).await;
     world.assert_lag(1, corrected(0, 300));
 }
-
-/// A call's own timeout runs while it waits for a thread. This test counts calls, because its clock is the real one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::disallowed_methods, reason = "the thread has to be blocked")]
-async fn few_parallel_calls_begin_at_once_if_they_compute_after_a_lookup() {
-    static RUNNING: Mutex<(usize, usize)> = Mutex::new((0, 0));
-    let call = |_: &Delivery| async {
-        RUNNING.lock().unwrap().0 += 1;
-        tokio::task::yield_now().await;
-        std::thread::sleep(millis(20));
-        let (now, sum) = &mut *RUNNING.lock().unwrap();
-        *sum += *now;
-        *now -= 1;
-        io::Result::Ok(())
-    };
-    let records = service::with_backlog(1, 100).await.subscribe(service::job()).await.unwrap();
-    records.handle(100, call).parallel().await.unwrap();
-    let mean = RUNNING.lock().unwrap().1 / 100;
-    assert!(mean <= 6, "{mean} calls at once");
-}
