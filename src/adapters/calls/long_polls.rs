@@ -39,8 +39,11 @@ const FIRST_CREDIT: u32 = 256;
 /// For how many short polls a step remembers its long ones.
 const MOST_CREDIT: u32 = 100_000;
 
-/// For how many milliseconds the new calls that queue together may compute.
-const ENTRANCE_MILLIS: u32 = 16;
+/// A call that computes for less than this in all is quick.
+const QUICK_CALL: Duration = Duration::from_millis(1);
+
+/// How many new calls may queue together after a run of quick ones.
+const ENTRANCE_PERMITS: u32 = 16;
 
 /// What the calls of one step share.
 #[derive(Debug)]
@@ -52,7 +55,7 @@ pub(super) struct LongPolls {
     /// Limits the new calls that queue for a thread, so that the calls that have begun do not wait behind all. Quick
     /// ones enter together, or each would wait for a round of the long polls.
     entrance: Semaphore,
-    /// The permits that the next new call needs: about the milliseconds that recent calls have computed.
+    /// The permits that the next new call needs: all after a heavy call, and one less after each quick one.
     fee: AtomicU32,
     /// Only the first of the waiting calls reads the fee, which would be outdated at the turn of the others.
     line: Semaphore,
@@ -66,8 +69,8 @@ impl LongPolls {
         let runtime = Handle::current();
         let has_workers = runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
         let threads = Semaphore::new(runtime.metrics().num_workers());
-        let entrance = Semaphore::new(ENTRANCE_MILLIS as usize);
-        let fee = ENTRANCE_MILLIS.into();
+        let entrance = Semaphore::new(ENTRANCE_PERMITS as usize);
+        let fee = ENTRANCE_PERMITS.into();
         let line = Semaphore::new(1);
         let busy_for = Mutex::default();
         let polls = Arc::new(Self { credit: FIRST_CREDIT.into(), threads, entrance, fee, line, has_workers, busy_for });
@@ -90,7 +93,7 @@ impl LongPolls {
             let _first = self.line.acquire().await;
             entrance = self.entrance.acquire_many(self.fee.load(Relaxed)).await.ok();
         }
-        let sets_fee = entrance.is_some();
+        let mut sets_fee = entrance.is_some();
         let mut computed = Duration::ZERO;
         loop {
             // The credit is read for each poll, because a call can begin with short polls and compute later.
@@ -109,10 +112,17 @@ impl LongPolls {
                 // resources are always ready would never be pending, and so never time out.
                 Poll::Ready(block_in_place(|| Handle::current().block_on(async { poll() })))
             });
-            if let Poll::Ready(output) = polled.await {
+            let polled = polled.await;
+            // All polls count, because a call may await a lookup before it computes. A call raises the fee only once,
+            // so that quick ones can lower it beside a long one.
+            if sets_fee && computed >= QUICK_CALL {
+                sets_fee = false;
+                self.fee.store(ENTRANCE_PERMITS, Relaxed);
+            }
+            if let Poll::Ready(output) = polled {
                 if sets_fee {
-                    // All polls count, because a call may await a lookup before it computes.
-                    self.fee.store(fee_after(self.fee.load(Relaxed), computed), Relaxed);
+                    // The fee falls slowly, so that a few quick calls let no crowd of heavy ones in.
+                    _ = self.fee.fetch_update(Relaxed, Relaxed, |fee| (fee > 1).then_some(fee - 1));
                 }
                 if thread.is_none() && self.has_workers {
                     // The calls that are queued on this worker then end together, which wakes their step less often.
@@ -164,12 +174,6 @@ fn wake_idle_workers(runtime: &Handle, step: &Weak<LongPolls>) {
     }
 }
 
-/// The fee rises at once and falls by one for each call, so that a few quick calls let no crowd of heavy ones in.
-fn fee_after(fee: u32, computed: Duration) -> u32 {
-    let millis = u32::try_from(computed.as_millis()).unwrap_or(u32::MAX);
-    millis.max(fee - 1).clamp(1, ENTRANCE_MILLIS)
-}
-
 /// Each poll spends one unit and earns one for each millisecond. So polls count as long while their mean is above a
 /// millisecond, and the hand-overs cost a small part of the time of the long ones.
 fn credit_after(credit: u32, took: Duration) -> u32 {
@@ -191,14 +195,6 @@ mod tests {
     }
 
     // B14
-    #[test]
-    fn the_fee_rises_at_once_and_falls_slowly() {
-        for row @ (fee, millis, after) in [(1, 0, 1), (1, 5, 5), (1, 900, 16), (16, 0, 15), (8, 8, 8)] {
-            assert_eq!(fee_after(fee, Duration::from_millis(millis)), after, "{row:?}");
-        }
-    }
-
-    // B14
     #[tokio::test]
     #[expect(clippy::disallowed_methods, reason = "the call has to block its thread")]
     async fn after_a_call_that_computes_behind_a_lookup_new_calls_enter_one_by_one() {
@@ -206,9 +202,9 @@ mod tests {
         polls.fee.store(1, Relaxed);
         let call = Box::pin(async {
             yield_now().await;
-            thread::sleep(Duration::from_millis(20));
+            thread::sleep(Duration::from_millis(4));
         });
         polls.run(call, &TaskTracker::new(), None).await;
-        assert_eq!(polls.fee.load(Relaxed), ENTRANCE_MILLIS);
+        assert_eq!(polls.fee.load(Relaxed), ENTRANCE_PERMITS);
     }
 }

@@ -22,12 +22,6 @@ pub(super) struct Upload {
     pub(super) took: Duration,
 }
 
-/// Whether the bytes `under_way` may be why a gateway has timed a request out, although the bytes `beside` it got
-/// through. Otherwise the server behind the gateway is slow, and a narrow window would only add to the delay.
-pub(super) fn may_exceed_line(under_way: usize, beside: usize) -> bool {
-    under_way > SMALL && under_way > beside
-}
-
 /// See the module.
 #[derive(Debug)]
 pub(super) struct UploadWindow {
@@ -36,11 +30,13 @@ pub(super) struct UploadWindow {
     target: Duration,
     /// No response has widened the window since the last timeout.
     is_narrowed: bool,
+    /// The last timeout was that of a gateway.
+    is_by_gateway: bool,
 }
 
 impl UploadWindow {
     pub(super) fn new() -> Self {
-        Self { window: usize::MAX, target: SLOW, is_narrowed: false }
+        Self { window: usize::MAX, target: SLOW, is_narrowed: false, is_by_gateway: false }
     }
 
     /// The most bytes that may be under way.
@@ -66,6 +62,16 @@ impl UploadWindow {
         self.window = if self.is_narrowed || has_few_calls { SMALL.clamp(under_way.div_ceil(16), half) } else { half };
         self.target = SLOW.max(took / 2);
         self.is_narrowed = true;
+        self.is_by_gateway = false;
+    }
+
+    /// Notes that a gateway has timed a call out, while the bytes `beside` it got through. If few bytes are under way,
+    /// or as many got through, the server behind the gateway is slow, and a narrow window would only add to the delay.
+    pub(super) fn gateway_timed_out(&mut self, under_way: usize, beside: usize, took: Duration, timeout: Duration) {
+        if took >= SLOW && under_way > SMALL.max(beside) {
+            self.unanswered(under_way, took, timeout);
+            self.is_by_gateway = true;
+        }
     }
 
     /// Notes a response, while `demand` bytes are under way or wait for a request.
@@ -80,6 +86,9 @@ impl UploadWindow {
             if self.has_room(demand) {
                 proven = proven.max(self.window.saturating_mul(2));
             }
+        } else if self.is_by_gateway {
+            // If the server is slow, no response is ever quick enough to prove a rate.
+            proven = proven.max(self.window.saturating_add(bytes / 4));
         }
         if proven > self.window {
             self.window = proven;
@@ -99,7 +108,9 @@ mod tests {
     fn a_gateway_blames_the_line_only_for_many_bytes_that_others_have_not_overtaken() {
         for row @ (under_way, beside, expected) in [(200, 0, false), (201, 0, true), (900, 9, true), (900, 900, false)]
         {
-            assert_eq!(may_exceed_line(under_way << 10, beside << 10), expected, "{row:?}");
+            let mut line = UploadWindow::new();
+            line.gateway_timed_out(under_way << 10, beside << 10, TIMEOUT, DELIVERY_TIMEOUT);
+            assert_eq!(line.window() < usize::MAX, expected, "{row:?}");
         }
     }
 

@@ -4,7 +4,7 @@ use kinesis_stream::{MemoryLeaseStore, PublishSink, PublishTo, prelude::*};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use self::Fate::{Hangs, Refused, Takes, Unavailable};
+use self::Fate::{GatewayTimeout, Hangs, Refused, Takes, Unavailable};
 use super::{millis, seconds};
 use crate::{play, service};
 
@@ -16,6 +16,8 @@ enum Fate {
     Refused,
     /// Kinesis itself fails the call, after six seconds.
     Unavailable,
+    /// A gateway ends the call after ten seconds.
+    GatewayTimeout,
 }
 
 fn to() -> PublishTo {
@@ -35,6 +37,7 @@ async fn sink(to: PublishTo, fate: impl Fn(u64) -> Fate + Send + Sync + 'static)
         let (time, response) = match fate(began.elapsed().as_secs()) {
             Takes(time) => (time, (200, json!({ "FailedRecordCount": 0, "Records": results }))),
             Refused => (200, service::error(400, "ValidationException", "the record is malformed")),
+            GatewayTimeout => (10_000, (504, json!({}))),
             Unavailable => (6_000, service::error(503, "ServiceUnavailable", "try again")),
             Hangs => return future::pending().boxed(),
         };
@@ -96,9 +99,9 @@ async fn no_record_expires_in_a_queue_that_moves() {
 }
 
 /// Publishes four records a second for a minute. Returns how many have failed, and the seconds until the last result.
-async fn steady(sink: &PublishSink) -> (usize, u64) {
+async fn steady(sink: &PublishSink, bytes: usize) -> (usize, u64) {
     let began = Instant::now();
-    let publish = |key: u8| sleep(millis(250) * key.into()).then(move |()| sink.publish(record(key.into(), 100)));
+    let publish = |key: u8| sleep(millis(250) * key.into()).then(move |()| sink.publish(record(key.into(), bytes)));
     let results = future::join_all((0..240).map(publish)).await;
     (results.iter().filter(|result| result.is_err()).count(), began.elapsed().as_secs())
 }
@@ -106,7 +109,14 @@ async fn steady(sink: &PublishSink) -> (usize, u64) {
 #[tokio::test(start_paused = true)]
 async fn a_service_catches_up_after_slow_failures_although_responses_stay_slow() {
     let fate = |second| if second < 40 { Unavailable } else { Takes(6_000) };
-    let (failed, took) = steady(&sink(to(), fate).await).await;
+    let (failed, took) = steady(&sink(to(), fate).await, 100).await;
+    assert!(failed == 0 && took <= 75, "{failed} have failed after {took} s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_catches_up_after_the_timeout_of_a_gateway_although_responses_stay_slow() {
+    let fate = |second| if second == 10 { GatewayTimeout } else { Takes(6_000) };
+    let (failed, took) = steady(&sink(to(), fate).await, 12_000).await;
     assert!(failed == 0 && took <= 75, "{failed} have failed after {took} s");
 }
 
