@@ -314,7 +314,7 @@ mod tests {
         let lines = drawn(&screen);
         assert_eq!(lines[0], " quakes  consumer archive   2 shards   furthest behind 10m");
         let cells = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        assert_eq!(cells(&lines[2]), ["│worker-a", "1", "shards", "0s", "behind", "│"]);
+        assert_eq!(cells(&lines[2]), ["│worker-a", "1", "shard", "0s", "behind", "│"]);
         assert_eq!(
             cells(&lines[7]),
             ["│shardId-2", "silent", "worker-b", "340kB/s", "10m", "█▄▇", "3.0x", "5m", "9s", "250", "│"]
