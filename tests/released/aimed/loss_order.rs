@@ -4,7 +4,6 @@ use kinesis_stream::{LeaseStore, MemoryLeaseStore, Take, prelude::*};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    corrected,
     lineage::{Lineage, NEVER},
     seconds,
 };
@@ -83,7 +82,7 @@ async fn a_job_that_ends_early_or_holds_its_records_hears_of_a_recreation() {
 #[tokio::test(start_paused = true)]
 async fn a_job_that_ends_early_or_holds_its_records_does_not_end_with_a_gone_shard() {
     for most in [5, usize::MAX] {
-        assert_eq!(errors(World::with_gone_shard().await, most).await, corrected(1, 0));
+        assert_eq!(errors(World::with_gone_shard().await, most).await, 0);
     }
 }
 

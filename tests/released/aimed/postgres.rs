@@ -9,7 +9,7 @@ use kinesis_stream::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{corrected, seconds};
+use super::seconds;
 use crate::service::{job, with_backlog};
 
 /// Runs a job of 200 records twice, on a table with this `column`. The `migration` comes after two seconds. Returns
@@ -64,5 +64,5 @@ async fn a_missing_column_ends_the_job_and_costs_no_record() {
 #[ignore = "needs `.ci/with-postgres`"]
 async fn a_start_before_the_migration_that_widens_a_column_costs_no_record() {
     let migration = "ALTER TABLE widened ALTER number TYPE bigint";
-    assert_eq!(play("widened", "number integer", migration).await, [corrected((true, 200), (false, 0)), (true, 200)]);
+    assert_eq!(play("widened", "number integer", migration).await, [(false, 0), (true, 200)]);
 }

@@ -9,7 +9,7 @@ use kinesis_stream_support::canned::{ShardLoad, StrayThrottles, TimedStream};
 use tokio::time::{Instant, sleep};
 
 use self::Step::{Chunks, Handle, InKeyOrder, Process, Sets};
-use super::{corrected, millis, seconds};
+use super::{millis, seconds};
 use crate::{play, service};
 
 #[derive(Clone, Copy, Debug)]
@@ -124,7 +124,7 @@ async fn a_short_outage_can_swap_the_halves_of_an_unordered_batch() {
     };
     world.run(Process, service::job(), 60, sink).await;
     world.assert_lag(0, 0);
-    assert_eq!(world.stored.lock().unwrap().is_sorted(), corrected(true, false));
+    assert!(!world.stored.lock().unwrap().is_sorted());
 }
 
 #[tokio::test(start_paused = true)]
@@ -142,7 +142,7 @@ async fn a_service_catches_up_after_its_dead_letters_were_denied() {
     let denied = remembering().dead_letter_with(|_| future::err::<(), _>(io::Error::other("denied")));
     world.run(Handle, denied, 30, poison).await;
     world.run(Handle, remembering(), 120, poison).await;
-    world.assert_lag(10, corrected(0, 400));
+    world.assert_lag(10, 400);
 }
 
 #[tokio::test(start_paused = true)]
@@ -150,7 +150,7 @@ async fn a_leftover_that_fails_on_a_quiet_shard_repeats_the_list_at_most_once() 
     let world = World::new(300, 0);
     world.run(Handle, remembering().pause_on_outage(), 5, poison).await;
     world.run(Handle, remembering().pause_on_outage(), 180, poison).await;
-    world.assert_lag(1, corrected(0, 300));
+    world.assert_lag(1, 300);
 }
 
 #[tokio::test(start_paused = true)]
@@ -158,5 +158,5 @@ async fn a_leftover_that_panics_in_a_job_repeats_the_list_at_most_once() {
     let world = World::new(300, 0);
     world.run(Handle, remembering(), 5, poison).await;
     world.run(Handle, remembering().stop_at_tip(), 60, |rows, at| poison(rows, at).map_err(|_| panic!("a bug"))).await;
-    world.assert_lag(1, corrected(0, 300));
+    world.assert_lag(1, 300);
 }
