@@ -17,8 +17,7 @@ use kinesis_stream::prelude::*;
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let broker = KinesisBroker::new().consumer("quake-printer").close_on_signals().connect().await?;
-    let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-    let quakes = broker.subscribe(quakes).await?.tolerant(); // Drops the errors that the library logs and handles.
+    let quakes = broker.subscribe(KinesisStream::reliable("quakes")).await?;
     let mut batches = quakes.batches(500)?;
     while let Some(batch) = batches.try_next().await? {
         for payload in batch.payloads() {

@@ -40,7 +40,7 @@ async fn run(Options { strong, mut kinesis }: Options) -> Result<(), Failure> {
     let published = Published::new(&broker, kinesis.stream(), earthquakes::by_network()).await?;
 
     // `stop_at_tip` ends both streams once they have read everything. A service leaves that out.
-    let quakes = KinesisStream::new(kinesis.stream()).initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let quakes = KinesisStream::reliable(kinesis.stream()).stop_at_tip();
     let file = scratch.file("earthquakes.ndjson");
     // A consumer is a name, and one store can hold the leases of many. Two programs can do the same with a store that
     // both can reach.
@@ -68,7 +68,7 @@ async fn run(Options { strong, mut kinesis }: Options) -> Result<(), Failure> {
 async fn archive(quakes: Subscription, path: &Path) -> Result<Vec<String>, Failure> {
     let mut file = File::create(path).await?;
     let mut archived = Vec::new();
-    let mut batches = quakes.tolerant().batches(500)?;
+    let mut batches = quakes.batches(500)?;
     while let Some(batch) = batches.try_next().await? {
         let lines: Vec<&[u8]> = batch.payloads().flat_map(|quake| [quake.as_ref(), b"\n"]).collect();
         file.write_all(&lines.concat()).await?;
@@ -102,7 +102,7 @@ async fn alert(quakes: Subscription, strong: f64) -> Result<Vec<(String, bool)>,
         }
         Ok((id, true))
     };
-    let looked_at = quakes.tolerant().map_ok(look).try_buffer_unordered(16).try_collect().await;
+    let looked_at = quakes.map_ok(look).try_buffer_unordered(16).try_collect().await;
     looked_at.map_err(|error: KinesisError| error.into())
 }
 

@@ -66,8 +66,7 @@ async fn main() -> anyhow::Result<()> {
     let schemas = GlueSchemas::new(move |id| look_up(glue.clone(), id));
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("glue").lease_store(leases).close_on_signals().connect().await?;
-    let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-    let quakes = quakes.max_attempts(5).dead_letter("quakes-dead").pause_on_outage().remember_acks();
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").remember_acks();
     let quakes = broker.subscribe(quakes).await?.decode_each(payload::glue);
     quakes.handle(32, async |quake| print(&schemas, quake.payload()).await).timeout(Duration::from_secs(10)).await?;
     Ok(())

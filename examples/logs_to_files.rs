@@ -35,10 +35,9 @@ async fn main() -> anyhow::Result<()> {
     let archive = Archive::new(Arc::new(LocalFileSystem::new_with_prefix("archive")?.with_fsync(true)), "logs");
     let files = Files::new(JsonLines::gzip)
         .partition_by("log_group", |event: &Delivery<LogEvent>| event.payload().log_group.to_string());
-    let logs = KinesisStream::new("logs").initial_position(KinesisPosition::horizon()).deaggregate();
-    let logs = logs.dead_letter("logs-dead").dead_letter_if_missing(1).stop_after_rejections(100);
-    let logs = broker.subscribe(archive.resume(logs)).await?;
-    let written = archive.write(logs.tolerant().split_each(payload::cloudwatch_logs), files).await;
+    let logs = KinesisStream::reliable("logs").dead_letter("logs-dead").dead_letter_if_missing(1);
+    let logs = broker.subscribe(archive.resume(logs.stop_after_rejections(100))).await?;
+    let written = archive.write(logs.split_each(payload::cloudwatch_logs), files).await;
     broker.shutdown().await;
     Ok(written?)
 }

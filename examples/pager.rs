@@ -10,8 +10,8 @@
 //! tracing-subscriber = "0.3"
 //! ```
 //!
-//! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints. Once the log
-//! says "opened the shard", run `echo '{"place": "Anchorage"}' | kinesis-stream put`: older records are skipped.
+//! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints, and run
+//! `echo '{"place": "Anchorage"}' | kinesis-stream put`.
 
 use std::{io::Write, time::Duration};
 
@@ -36,9 +36,7 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("pager").lease_store(leases).close_on_signals().connect().await?;
-    let quakes = KinesisStream::new("quakes").deaggregate(); // Unpacks the records of the Kinesis Producer Library.
-    let quakes = quakes.max_attempts(5).dead_letter("quakes-dead"); // Sets a record aside that keeps failing.
-    let quakes = quakes.pause_on_outage(); // Waits while every record fails, instead of setting good ones aside.
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside records that keep failing.
     let quakes = quakes.remember_acks(); // Keeps a deploy from repeating the records behind one that is retried.
     let quakes = broker.subscribe(quakes).await?.decode_each(payload::json);
     quakes.handle(32, notify).timeout(Duration::from_secs(10)).await?; // Cancels and retries a call that hangs.

@@ -41,10 +41,9 @@ async fn main() -> anyhow::Result<()> {
     let (sink, leases) = (PostgresSink::new(&url, "positions")?, PostgresLeaseStore::new(&url, "leases")?);
     let broker = KinesisBroker::new().consumer("order-table").lease_store(leases.create_if_missing());
     let broker = broker.close_on_signals().connect().await?;
-    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).deaggregate();
-    let orders = orders.max_attempts(5).pause_on_outage().dead_letter("orders-dead").dead_letter_if_missing(1);
+    let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").dead_letter_if_missing(1);
     let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?;
-    let written = sink.write(orders.tolerant().decode_each(payload::json).map_retrying(64, look_up), insert).await;
+    let written = sink.write(orders.decode_each(payload::json).map_retrying(64, look_up), insert).await;
     broker.shutdown().await;
     Ok(written?)
 }

@@ -20,10 +20,8 @@ use tokio::time::{Duration, timeout};
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
-    let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-    let quakes = broker.subscribe(quakes).await?;
+    let quakes = broker.subscribe(KinesisStream::reliable("quakes")).await?;
     let consumed = quakes
-        .tolerant()
         .map(async |quake| {
             let quake = quake?;
             let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;

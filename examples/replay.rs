@@ -49,7 +49,7 @@ async fn run(Options { pause, mut kinesis }: Options) -> Result<(), Failure> {
     let second = Published::new(&broker, name, earthquakes::by_network().skip(half)).await?;
 
     // `stop_at_tip` ends a subscription once it has read everything.
-    let quakes = KinesisStream::new(name).initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let quakes = KinesisStream::reliable(name).stop_at_tip();
     let all = read_to_tip(broker.subscribe(quakes.clone()).await?, first.ids().len() + second.ids().len()).await?;
     println!("{} + {} records published, {} consumed", first.ids().len(), second.ids().len(), all.len());
 
@@ -62,7 +62,7 @@ async fn run(Options { pause, mut kinesis }: Options) -> Result<(), Failure> {
 
     // `stop_at` reads up to a time. The consumer has a name of its own, so it can run beside a live one.
     let stop = KinesisPosition::timestamp(between.as_millisecond());
-    let quakes = KinesisStream::new(name).consumer("audit").initial_position(KinesisPosition::horizon()).stop_at(stop);
+    let quakes = KinesisStream::reliable(name).consumer("audit").stop_at(stop);
     let quakes = broker.subscribe(quakes).await?;
     let closer = quakes.closer();
     let before = read_to_tip(quakes, first.ids().len()).await?;
@@ -84,12 +84,11 @@ async fn run(Options { pause, mut kinesis }: Options) -> Result<(), Failure> {
 type Read = HashMap<String, Option<SystemTime>>;
 
 /// Consumes up to the end of the stream, and shows the progress. `expected` is the number of records.
-async fn read_to_tip(quakes: Subscription, expected: usize) -> Result<Read, Failure> {
+async fn read_to_tip(mut quakes: Subscription, expected: usize) -> Result<Read, Failure> {
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} {msg}")?;
     let bar = ProgressBar::new(u64::try_from(expected)?).with_style(style);
     let stats = quakes.stats_handle();
     let mut read = Read::new();
-    let mut quakes = quakes.tolerant();
     while let Some(quake) = quakes.try_next().await? {
         if read.len().is_multiple_of(100) {
             // How far the slowest shard is behind its tip. Show this where the number of records is unknown.

@@ -112,10 +112,9 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     let sink = DatabaseSink::new(connect().await?);
     let broker = KinesisBroker::new().consumer("order-table").close_on_signals().connect().await?;
-    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).deaggregate();
-    let orders = orders.max_attempts(5).dead_letter("orders-dead").dead_letter_if_missing(1);
+    let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").dead_letter_if_missing(1);
     let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?;
-    let written = sink.write(orders.tolerant().decode_each(payload::json), insert).await;
+    let written = sink.write(orders.decode_each(payload::json), insert).await;
     broker.shutdown().await;
     Ok(written?)
 }

@@ -41,10 +41,9 @@ async fn main() -> ExitCode {
 async fn run(mut options: Options) -> Result<(), Failure> {
     let _emulator = options.kinesis.emulate().await;
     let (broker, name) = (options.kinesis.broker().close_on_signals().connect().await?, options.kinesis.stream());
-    let stream = KinesisStream::new(name).start_at(options.from).ack_on_drop();
+    let stream = KinesisStream::reliable(name).start_at(options.from).ack_on_drop();
     let subscription = broker.subscribe(stream).await?;
     let printing = subscription
-        .tolerant()
         .take(options.limit.unwrap_or(usize::MAX))
         .map_err(Failure::from)
         // This drops the delivery, which acknowledges it.

@@ -37,8 +37,7 @@ async fn main() -> anyhow::Result<()> {
     let leases = EmbeddedLeaseStore::open("leases.redb")?;
     let broker = KinesisBroker::new().consumer("event-log").lease_store(leases).owner_id("only");
     let broker = broker.close_on_signals().connect().await?;
-    let events = KinesisStream::new("events").initial_position(KinesisPosition::horizon()).deaggregate();
-    let events = events.max_attempts(5).pause_on_outage().stop_after_rejections(100);
+    let events = KinesisStream::reliable("events").stop_after_rejections(100);
     let events = events.dead_letter("events-dead").dead_letter_if_missing(1);
     let events = broker.subscribe(events).await?.decode_each(payload::json);
     let traced = events.handle(64, async |event| work(event).instrument(continue_trace(event)).await);

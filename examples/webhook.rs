@@ -54,7 +54,6 @@ async fn main() -> anyhow::Result<()> {
     };
     let leases = kinesis_stream::DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("webhook").lease_store(leases).close_on_signals().connect().await?;
-    let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-    let quakes = quakes.max_attempts(5).dead_letter("quakes-dead").pause_on_outage().remember_acks();
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").remember_acks();
     post_all(broker.subscribe(quakes).await?, url).await
 }

@@ -1,8 +1,9 @@
 //! Read Amazon Kinesis Data Streams as one stream of records.
 //!
 //! The library merges all shards into one [`futures::Stream`]. It keeps the order of each shard, also through splits
-//! and merges. You settle each record separately; the checkpoint of its shard follows, and never passes an unsettled
-//! record.
+//! and merges. You settle each record separately, and the checkpoint of its shard follows. With
+//! [`KinesisStream::reliable`], the checkpoint passes a record only after you have acknowledged it, or its dead letter
+//! is written.
 //!
 //! # A loop over batches
 //!
@@ -18,8 +19,7 @@
 //! async fn main() -> anyhow::Result<()> {
 //!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
 //!     let broker = KinesisBroker::new().consumer("quake-printer").close_on_signals().connect().await?;
-//!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-//!     let quakes = broker.subscribe(quakes).await?.tolerant(); // Drops the errors that the library logs and handles.
+//!     let quakes = broker.subscribe(KinesisStream::reliable("quakes")).await?;
 //!     let mut batches = quakes.batches(500)?;
 //!     while let Some(batch) = batches.try_next().await? {
 //!         for payload in batch.payloads() {
@@ -53,10 +53,8 @@
 //! async fn main() -> anyhow::Result<()> {
 //!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
 //!     let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
-//!     let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-//!     let quakes = broker.subscribe(quakes).await?;
+//!     let quakes = broker.subscribe(KinesisStream::reliable("quakes")).await?;
 //!     let consumed = quakes
-//!         .tolerant()
 //!         .map(async |quake| {
 //!             let quake = quake?;
 //!             let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;
@@ -95,11 +93,10 @@
 //! # async fn example(broker: ConnectedKinesisBroker) -> Result<(), KinesisError> {
 //! async fn notify(quake: &Delivery) -> anyhow::Result<()> {
 //!     let place = str::from_utf8(quake.payload()).map_err(HandlerError::reject)?; // A dead letter at once.
-//!     page(place).await // After any other error, the record is retried.
+//!     page(place).await // After any other error, the record is retried, for five attempts in all.
 //! }
 //!
-//! let quakes = KinesisStream::new("quakes").deaggregate();
-//! let quakes = quakes.max_attempts(5).dead_letter("quakes-dead").pause_on_outage();
+//! let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead");
 //! broker.subscribe(quakes).await?.handle(32, notify).timeout(Duration::from_secs(10)).await
 //! # }
 //! ```

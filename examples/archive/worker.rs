@@ -38,7 +38,6 @@ async fn archive(
     let events = broker
         .subscribe(archive.resume(logs))
         .await?
-        .tolerant()
         .split_each(payload::cloudwatch_logs)
         .filter_acking(|event| !event.payload().message.starts_with("DEBUG"));
     let files = format
@@ -72,7 +71,7 @@ pub(crate) async fn run(work: Work) -> Result<(), Failure> {
     let leases = DynamoDbLeaseStore::new("leases")?.endpoint(dynamodb).test_credentials().create_if_missing();
     let broker = KinesisBroker::new().endpoint(kinesis).test_credentials().owner_id(owner).lease_store(leases);
     let broker = broker.connect().await?;
-    let logs = short_times(KinesisStream::new(STREAM)).initial_position(KinesisPosition::horizon());
+    let logs = short_times(KinesisStream::reliable(STREAM));
     let logs = if stop_at_tip { logs.stop_at_tip() } else { logs };
     let target = Archive::new(place.open()?, place.prefix);
     let archived = match place.parquet {

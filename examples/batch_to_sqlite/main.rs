@@ -63,8 +63,8 @@ async fn consume(kinesis: &Kinesis, db: &Path, inserted: impl Fn(usize)) -> Resu
     let broker = kinesis.broker().consumer("sqlite").owner_id("sqlite").lease_store(leases).connect().await?;
 
     // `stop_at_tip` ends the stream once it has read everything. A service leaves that out.
-    let quakes = KinesisStream::new(kinesis.stream()).initial_position(KinesisPosition::horizon()).stop_at_tip();
-    let mut batches = broker.subscribe(quakes).await?.tolerant().batches(100)?;
+    let quakes = KinesisStream::reliable(kinesis.stream()).stop_at_tip();
+    let mut batches = broker.subscribe(quakes).await?.batches(100)?;
     // One batch at a time: SQLite has one writer, and the rows keep the order of the shards. The library reads ahead.
     while let Some(batch) = batches.try_next().await? {
         // SQLite blocks the thread.

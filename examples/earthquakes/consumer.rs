@@ -23,7 +23,6 @@ type Line = Delivery<Vec<u8>>;
 pub(crate) async fn archive(quakes: Subscription, run: &str, to: &Path, journal: &Journal) -> Result<(), Failure> {
     let file = Arc::new(reopen(to).map_err(|error| format!("{}: {error}", to.display()))?);
     quakes
-        .tolerant()
         .filter_acking(|quake| quake.headers().get(RUN).is_some_and(|value| value == run))
         // Decode up to 64 events at a time, and keep their order.
         .map(async |quake| decode(quake?))

@@ -85,7 +85,7 @@ async fn run(options: Options) -> Result<(), Failure> {
     // The leases stay with the broker, so each subscription resumes at the checkpoint of the previous one.
     let consume = async |journal: &Journal| {
         // `stop_at_tip` ends the stream once it has read everything. A service leaves that out.
-        let quakes = KinesisStream::new(kinesis.stream()).initial_position(KinesisPosition::horizon()).stop_at_tip();
+        let quakes = KinesisStream::reliable(kinesis.stream()).stop_at_tip();
         let quakes = broker.subscribe(quakes).await?.close_on(stop.clone().cancelled_owned());
         let closer = quakes.closer();
         consumer::archive(quakes, &run, &out, journal).await?;
@@ -108,7 +108,7 @@ async fn run(options: Options) -> Result<(), Failure> {
 async fn publish(kinesis: &Kinesis, run: &str) -> Result<(), Failure> {
     let broker = kinesis.broker().lease_store(MemoryLeaseStore::new()).connect().await?;
     // A subscription can create its stream.
-    broker.subscribe(KinesisStream::new(kinesis.stream()).create_if_missing(4)).await?.closer().close().await;
+    broker.subscribe(KinesisStream::reliable(kinesis.stream()).create_if_missing(4)).await?.closer().close().await;
     let sink = broker.publisher().sink(kinesis.stream())?;
     let record = |(network, event)| Outgoing::new(network, event).header(consumer::RUN, run.to_owned());
     let records: Vec<Outgoing> = earthquakes::by_network().map(record).collect();

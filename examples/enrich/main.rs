@@ -82,10 +82,10 @@ async fn run(Options { at_once, mut kinesis, dead_letter }: Options) -> Result<(
         emulator.create_stream(dead_letter, 1).await;
     }
     let broker = kinesis.broker().consumer("enrich").connect().await?;
-    let quakes = KinesisStream::new(kinesis.stream())
+    let quakes = KinesisStream::reliable(kinesis.stream())
+        .initial_position(KinesisPosition::latest())
         .retry_backoff(Duration::from_millis(200)..=Duration::from_secs(2))
         .max_attempts(ATTEMPTS)
-        .pause_on_outage()
         .dead_letter(dead_letter)
         .stop_after_rejections(100);
     // The subscription reads every record that is published after `subscribe` returned.
@@ -94,8 +94,7 @@ async fn run(Options { at_once, mut kinesis, dead_letter }: Options) -> Result<(
     let published = Published::new(&broker, kinesis.stream(), by_square()).await?;
 
     let (service, table) = (Gazetteer::default(), Table::default());
-    let mut results =
-        pin!(quakes.tolerant().buffer_by_key(at_once, async |quake| enrich(quake, &service, &table).await));
+    let mut results = pin!(quakes.buffer_by_key(at_once, async |quake| enrich(quake, &service, &table).await));
     let (mut open, mut given_back) = (published.ids().collect::<HashSet<_>>(), 0);
     while !open.is_empty()
         && let Some(result) = results.try_next().await?
@@ -112,7 +111,7 @@ async fn run(Options { at_once, mut kinesis, dead_letter }: Options) -> Result<(
         sleep(Duration::from_millis(20)).await;
     }
     clean(&closer.close().await)?;
-    let letters = KinesisStream::new(dead_letter).initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let letters = KinesisStream::reliable(dead_letter).stop_at_tip();
     let mut dead = read_dead_letters(broker.subscribe(letters).await?).await?;
     broker.shutdown().await;
 
@@ -137,5 +136,5 @@ async fn read_dead_letters(letters: Subscription) -> Result<HashMap<String, Stri
         delivery.ack();
         Ok((record_id(record.shard(), record.sequence_number(), record.partition_key().unwrap_or_default()), reason))
     };
-    letters.tolerant().and_then(read).try_collect().await
+    letters.and_then(read).try_collect().await
 }

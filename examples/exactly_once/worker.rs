@@ -32,15 +32,11 @@ pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
     let leases = leases(tables, work.dynamodb.as_deref())?;
     let broker = KinesisBroker::new().endpoint(&work.kinesis).test_credentials().close_on_signals();
     let broker = broker.owner_id(&*work.owner).lease_store(leases).connect().await?;
-    let events = short_times(KinesisStream::new(STREAM)).initial_position(KinesisPosition::horizon());
-    let subscribe = async |events: KinesisStream| {
-        let events = broker.subscribe(events).await?;
-        Ok::<_, KinesisError>(looked_up(events.tolerant()))
-    };
+    let events = short_times(KinesisStream::reliable(STREAM));
     let written = if tables.is_postgres() {
         let (sink, insert) =
             (sink(tables)?, format!("INSERT INTO {}.events SELECT $1, unnest($2::text[])", tables.schema));
-        let events = subscribe(sink.resume(events)).await?;
+        let events = looked_up(broker.subscribe(sink.resume(events)).await?);
         let writing = sink.write(events, async |transaction, events| {
             let texts = events.iter().map(|event| str::from_utf8(event.payload())).collect::<Result<Vec<_>, _>>()?;
             transaction.execute(&insert, &[&events[0].shard().as_str(), &texts]).await?;
@@ -49,7 +45,7 @@ pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
         writing.await
     } else {
         let sink = DatabaseSink::new(Sqlite::open(&tables.database)?).batch_size(50)?.max_connections(1)?;
-        let events = subscribe(sink.resume(events)).await?;
+        let events = looked_up(broker.subscribe(sink.resume(events)).await?);
         let writing = sink.write(events, async |transaction, events| {
             let mut insert = transaction.0.prepare("INSERT INTO events VALUES (?1, CAST(?2 AS TEXT))")?;
             events.iter().try_for_each(|event| insert.execute((event.shard().as_str(), &event.payload()[..])).map(drop))

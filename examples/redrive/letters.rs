@@ -41,7 +41,7 @@ pub(crate) async fn pass(
     publisher: Option<&Publisher>,
 ) -> Result<Summary, Failure> {
     let mut summary = Summary::default();
-    let letters = letters.tolerant().err_into::<Failure>();
+    let letters = letters.err_into::<Failure>();
     // Keeps the order of each key: a dead letter has the key of its record.
     let passed = letters.buffer_by_key(AT_ONCE, async |letter| pass_one(letter, filter, publisher).await);
     let mut passed = pin!(passed);

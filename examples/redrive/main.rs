@@ -71,7 +71,7 @@ async fn redrive(
         broker.lease_store(copy(leases, &consumer, stream).await?)
     };
     let broker = broker.connect().await?;
-    let letters = KinesisStream::new(stream).initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let letters = KinesisStream::reliable(stream).stop_at_tip();
     let letters = broker.subscribe(letters).await?;
     let publisher = publish.then(|| broker.publisher());
     let summary = letters::pass(letters, filter, publisher.as_ref()).await;

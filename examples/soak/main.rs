@@ -54,7 +54,7 @@ async fn run(options: Options) -> Result<(), Failure> {
     let (_process, kinesis) = soak::server().await?;
     kinesis.create_stream(STREAM, options.shards).await;
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().connect().await?;
-    let records = broker.subscribe(KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon())).await?;
+    let records = broker.subscribe(KinesisStream::reliable(STREAM)).await?;
     let (stats, closer) = (records.stats_handle(), records.closer());
 
     let soak = Arc::new(Soak::new(options.rate, Duration::try_from_secs_f64(options.minutes * 60.0)?)?);
@@ -69,7 +69,7 @@ async fn run(options: Options) -> Result<(), Failure> {
 
 /// Consumes 64 records at a time, until the subscription is closed.
 async fn consume(subscription: Subscription, soak: Arc<Soak>) -> Result<(), KinesisError> {
-    subscription.tolerant().try_for_each_concurrent(64, |delivery| treat(delivery, &soak)).await
+    subscription.try_for_each_concurrent(64, |delivery| treat(delivery, &soak)).await
 }
 
 /// Handles a record as the current phase demands.

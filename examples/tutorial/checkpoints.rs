@@ -25,8 +25,7 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("shipping").lease_store(leases).close_on_signals().connect().await?;
-    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon());
-    let orders = orders.max_attempts(3).dead_letter("orders-dead").pause_on_outage().deaggregate();
+    let orders = KinesisStream::reliable("orders").max_attempts(3).dead_letter("orders-dead");
     let orders = broker.subscribe(orders).await?;
     orders.decode_each(payload::json).handle(32, ship).timeout(Duration::from_secs(10)).await?;
     Ok(())

@@ -38,10 +38,9 @@ async fn main() -> anyhow::Result<()> {
     let sink = DatabaseSink::new(Sqlite(Arc::clone(&connection))).max_connections(1)?;
 
     let broker = KinesisBroker::new().consumer("totals").close_on_signals().connect().await?;
-    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon());
-    let orders = orders.max_attempts(3).dead_letter("orders-dead").pause_on_outage().deaggregate().stop_at_tip();
+    let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").stop_at_tip();
     let orders = broker.subscribe(sink.resume(orders)).await?;
-    let written = sink.write(orders.tolerant().decode_each(payload::json), add).await;
+    let written = sink.write(orders.decode_each(payload::json), add).await;
     broker.shutdown().await;
     written?;
 

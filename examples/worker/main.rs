@@ -100,7 +100,8 @@ async fn consume(
             Ok(()) => left = left.saturating_sub(1),
             Err(error) if error.class() == ErrorClass::Fatal => return Err(error.into()),
             Err(error) => {
-                // A person has to act, or a record cannot be read. The others continue.
+                // An operator has to act. Without `--dead-letter`, an unreadable record stalls its shard.
+                // The other shards continue.
                 tracing::error!(error = chain(&error), "the stream has an error");
                 journal.error(&error);
             }

@@ -10,9 +10,6 @@ use crate::{handler::Handler, timings::Timings};
 
 const SHARDS: u32 = 4;
 
-/// How often a record is delivered at most, if there is a dead-letter stream.
-const ATTEMPTS: u32 = 5;
-
 /// One of several instances of a consumer, with its leases in DynamoDB or PostgreSQL.
 ///
 /// Without `--stream`, `--endpoint`, `--dynamodb-endpoint`, `--postgres` and `--region`, emulators in this process have
@@ -101,12 +98,9 @@ impl Options {
     }
 
     pub(crate) fn descriptor(&self) -> KinesisStream {
-        let mut stream = KinesisStream::new(self.kinesis.stream())
-            .create_if_missing(SHARDS)
-            .initial_position(KinesisPosition::horizon());
+        let mut stream = KinesisStream::reliable(self.kinesis.stream()).create_if_missing(SHARDS);
         if let Some(dead_letter) = &self.dead_letter {
-            stream = stream.max_attempts(ATTEMPTS).pause_on_outage().stop_after_rejections(100);
-            stream = stream.dead_letter(&**dead_letter).dead_letter_if_missing(1);
+            stream = stream.dead_letter(&**dead_letter).dead_letter_if_missing(1).stop_after_rejections(100);
         }
         if self.balance_by_throughput {
             stream = stream.balance_by_throughput();

@@ -1,5 +1,6 @@
 //! A pipeline of plain combinators that nacks what fails, as many programs do. A test can disturb its lookup and its
-//! write. The file `ack-on-drop` selects that setting.
+//! write. The file `ack-on-drop` selects that setting. It uses `KinesisStream::new`, under which a restart skips a
+//! malformed record.
 mod trouble;
 
 use std::io::Write;

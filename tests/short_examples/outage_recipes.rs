@@ -47,9 +47,8 @@ impl Traffic {
 
     /// A subscription that closes after so many seconds.
     async fn read_for(&self, seconds: u64) -> Subscription {
-        let stream = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-        let stream = stream.max_attempts(5).dead_letter_with(async |_| std::io::Result::Ok(()));
-        let records = self.broker.subscribe(stream.pause_on_outage().remember_acks()).await.unwrap();
+        let stream = KinesisStream::reliable("quakes").dead_letter_with(async |_| std::io::Result::Ok(()));
+        let records = self.broker.subscribe(stream.remember_acks()).await.unwrap();
         self.runs.borrow_mut().push(records.stats_handle());
         records.close_on(sleep(Duration::from_secs(seconds)))
     }
@@ -101,7 +100,7 @@ mod restart {
     }
 
     async fn run(traffic: &Traffic, error: io::ErrorKind) -> anyhow::Result<()> {
-        let rows = traffic.read_for(85).await.tolerant().map(async |quake| {
+        let rows = traffic.read_for(85).await.map(async |quake| {
             sleep(Duration::from_millis(40)).await;
             Ok(quake?.map(|payload| index(&payload).to_string()))
         });

@@ -58,7 +58,6 @@ impl Client {
 async fn archive(quakes: Subscription, client: &Client) -> anyhow::Result<()> {
     let closer = quakes.closer();
     let consumed = quakes
-        .tolerant()
         .map(async |quake| {
             let quake = quake?;
             let row =
@@ -79,7 +78,7 @@ async fn archive(quakes: Subscription, client: &Client) -> anyhow::Result<()> {
 }
 
 fn backlog() -> testing::TestSubscription {
-    testing::subscription((0..RECORDS).map(|number| number.to_string()))
+    testing::subscription((0..RECORDS).map(|number| number.to_string())).stream(KinesisStream::reliable("quakes"))
 }
 
 /// Returns how many seconds it takes.
@@ -118,7 +117,7 @@ async fn lookups_and_writes_share_a_pool() {
 async fn map_retrying_and_the_writes_share_a_pool() {
     let (quakes, verdicts) = backlog().await;
     let client = Client { slow_writes: 1, ..Client::new(10) };
-    let rows = quakes.tolerant().map_retrying(64, async |quake| client.look_up(quake).await).err_into();
+    let rows = quakes.map_retrying(64, async |quake| client.look_up(quake).await).err_into();
     let written = rows.try_chunks_timeout(500, Duration::from_millis(50)).try_for_each_chunk(async |chunk| {
         let rows = Batch::from_iter(chunk);
         client.write(&rows).await.map(|()| rows.ack())
@@ -131,7 +130,7 @@ async fn map_retrying_and_the_writes_share_a_pool() {
 #[tokio::test(start_paused = true)]
 async fn under_ack_on_drop_only_the_first_failed_lookup_acknowledges_its_record() {
     for (connections, slow_writes) in [(100, 0), (10, 0), (10, usize::MAX)] {
-        let (quakes, verdicts) = backlog().stream(KinesisStream::new("quakes").ack_on_drop()).await;
+        let (quakes, verdicts) = backlog().stream(KinesisStream::reliable("quakes").ack_on_drop()).await;
         let client = Client { fails_from: 1_000, slow_writes, ..Client::new(connections) };
         let error = timeout(Duration::from_mins(5), archive(quakes, &client)).await.unwrap().unwrap_err();
         assert_eq!(error.to_string(), "no such place");

@@ -43,7 +43,7 @@ mod bulk {
     // B13
     #[tokio::test(start_paused = true)]
     async fn only_a_malformed_item_becomes_a_dead_letter() {
-        let stream = KinesisStream::new("quakes").max_attempts(1).dead_letter_with(async |_| io::Result::Ok(()));
+        let stream = KinesisStream::reliable("quakes").max_attempts(1).dead_letter_with(async |_| io::Result::Ok(()));
         let (quakes, _) = testing::subscription(["a", "b", "c"]).stream(stream).await;
         let stats = quakes.stats_handle();
         let answers = [(429, vec![]), (200, vec![400, 201, 429]), (503, vec![]), (200, vec![201])];
@@ -79,7 +79,7 @@ mod with_backon {
     // B13
     #[tokio::test(start_paused = true)]
     async fn refusals_use_no_attempt_and_do_not_prevent_a_close() {
-        let stream = KinesisStream::new("quakes").max_attempts(1);
+        let stream = KinesisStream::reliable("quakes").max_attempts(1);
         let (quakes, _) = testing::subscription(["late", "never"]).stream(stream).await;
         let stats = quakes.stats_handle();
         let closer = quakes.closer();
@@ -131,7 +131,7 @@ mod by_drop {
     // A2, B3
     #[tokio::test(start_paused = true)]
     async fn filtered_records_do_not_hide_an_outage() {
-        let stream = quakes().max_attempts(5).dead_letter("quakes-dead").pause_on_outage();
+        let stream = quakes().dead_letter("quakes-dead");
         // Small reads spread the records over the outage.
         let records = ["strong", "weak"].repeat(996);
         let (quakes, verdicts) = testing::subscription(records).stream(stream.read_limit(4)).await;
@@ -149,7 +149,7 @@ mod by_drop {
     #[tokio::test(start_paused = true)]
     async fn a_question_mark_acknowledges_the_record_that_failed() {
         let (quakes, verdicts) = testing::subscription(["no number"]).stream(quakes()).await;
-        let parsed = quakes.tolerant().err_into().try_for_each_concurrent(64, async |quake| {
+        let parsed = quakes.err_into().try_for_each_concurrent(64, async |quake| {
             str::from_utf8(quake.payload())?.parse::<u32>()?;
             anyhow::Ok(())
         });
@@ -228,7 +228,7 @@ mod chunks {
     #[tokio::test(start_paused = true)]
     async fn a_failed_write_ends_the_loop_and_acknowledges_only_the_chunks_before_it() {
         for on_drop in [OnDrop::Redeliver, OnDrop::Ack] {
-            let stream = KinesisStream::new("quakes").on_drop(on_drop);
+            let stream = KinesisStream::reliable("quakes").on_drop(on_drop);
             let (quakes, verdicts) = testing::subscription(["quake"; 502]).stream(stream).await;
             let is_first = Cell::new(true);
             let insert =
@@ -251,7 +251,7 @@ mod chunks {
         let leases = DynamoDbLeaseStore::new("leases").unwrap().endpoint(table.endpoint()).region("us-east-1");
         let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
         let broker = broker.lease_store(leases.test_credentials()).connect().await.unwrap();
-        let stream = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).stop_at_tip();
+        let stream = KinesisStream::reliable("quakes").stop_at_tip();
 
         // The table refuses all writes from the first chunk to the second, so the first commit has to fail.
         let rows = Cell::new(0);
@@ -286,7 +286,7 @@ mod own_sink {
     // A1
     #[tokio::test(start_paused = true)]
     async fn each_record_is_flushed_and_acknowledged() {
-        let (quakes, verdicts) = testing::subscription(["1", "2"]).await;
+        let (quakes, verdicts) = testing::subscription(["1", "2"]).stream(KinesisStream::reliable("quakes")).await;
         let mut output = Vec::new();
         copy(quakes, BufWriter::new(&mut output)).await.unwrap();
         assert_eq!(output, b"12");
@@ -296,7 +296,7 @@ mod own_sink {
     // A2
     #[tokio::test(start_paused = true)]
     async fn a_failed_write_ends_the_pipeline_and_acknowledges_nothing_also_with_ack_on_drop() {
-        let stream = KinesisStream::new("quakes").ack_on_drop();
+        let stream = KinesisStream::reliable("quakes").ack_on_drop();
         let (quakes, verdicts) = testing::subscription(["1", "2"]).stream(stream).await;
         let (output, reader) = duplex(1);
         drop(reader);
@@ -308,7 +308,7 @@ mod own_sink {
     // A2
     #[tokio::test(start_paused = true)]
     async fn a_record_in_the_sink_is_not_acknowledged_when_the_pipeline_is_dropped() {
-        let stream = KinesisStream::new("quakes").ack_on_drop();
+        let stream = KinesisStream::reliable("quakes").ack_on_drop();
         let (quakes, verdicts) = testing::subscription(["more than fits"]).stream(stream).await;
         let (output, _reader) = duplex(1);
         timeout(Duration::from_secs(5), copy(quakes, output)).await.unwrap_err();

@@ -178,7 +178,7 @@ mod windows {
     }
 
     fn spawn(records: Subscription, stats: StatsHandle, client: super::Client) {
-        tokio::spawn(async move { count_by_minute(records.tolerant(), stats, &client).await });
+        tokio::spawn(async move { count_by_minute(records, stats, &client).await });
     }
 }
 

@@ -6,7 +6,7 @@ use kinesis_stream::prelude::*;
 use tokio::time::sleep;
 
 fn stream(name: &str) -> KinesisStream {
-    KinesisStream::new(name).initial_position(KinesisPosition::horizon())
+    KinesisStream::reliable(name)
 }
 
 async fn slow(_: &Delivery) -> Result<(), Infallible> {

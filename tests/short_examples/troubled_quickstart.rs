@@ -14,10 +14,8 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let table = kinesis_stream::DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("quake-archive").lease_store(table).close_on_signals().connect().await?;
-    let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
-    let quakes = broker.subscribe(quakes).await?;
+    let quakes = broker.subscribe(KinesisStream::reliable("quakes")).await?;
     let consumed = quakes
-        .tolerant()
         .map(async |quake| {
             let quake = quake?;
             let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;

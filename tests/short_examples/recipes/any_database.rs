@@ -10,8 +10,7 @@ async fn write_orders<D: SinkDatabase>(
     table: &impl Table<D>,
 ) -> Result<(), KinesisError> {
     let sink = DatabaseSink::new(database);
-    let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon());
-    let orders = orders.dead_letter("orders-dead").stop_after_rejections(100);
-    let orders = broker.subscribe(sink.resume(orders)).await?.tolerant();
+    let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").stop_after_rejections(100);
+    let orders = broker.subscribe(sink.resume(orders)).await?;
     sink.write(orders, async |transaction, rows| table.insert(transaction, rows).await).await
 }

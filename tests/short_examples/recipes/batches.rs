@@ -5,5 +5,5 @@ trait Table {
 }
 
 async fn insert_all(quakes: Subscription, table: &impl Table) -> Result<(), KinesisError> {
-    quakes.tolerant().batches(500)?.process(8, async |batch| table.insert(&batch).await).await
+    quakes.batches(500)?.process(8, async |batch| table.insert(&batch).await).await
 }

@@ -14,7 +14,7 @@ trait Index {
 }
 
 async fn index_all(quakes: Subscription, client: &impl Index) -> Result<(), KinesisError> {
-    let work = quakes.tolerant().batches(500)?.process(8, async |batch| {
+    let work = quakes.batches(500)?.process(8, async |batch| {
         let sent = timeout(Duration::from_secs(30), client.send(&batch)).await;
         let sent = sent.map_err(|_| HandlerError::unavailable("the request timed out"))?;
         let response = sent.map_err(HandlerError::unavailable)?;

@@ -1,7 +1,7 @@
 use kinesis_stream::prelude::*;
 
 fn quakes() -> KinesisStream {
-    KinesisStream::new("quakes").ack_on_drop()
+    KinesisStream::reliable("quakes").ack_on_drop()
 }
 
 trait Pager {
@@ -10,7 +10,6 @@ trait Pager {
 
 async fn alert_all(quakes: Subscription, pager: &impl Pager) -> Result<(), KinesisError> {
     quakes
-        .tolerant()
         .filter_acking(|quake| quake.payload().starts_with(b"strong"))
         .map_ok(async |quake| {
             if let Err(error) = pager.alert(quake.payload()).await {

@@ -7,7 +7,7 @@ trait Table {
 }
 
 async fn archive(quakes: Subscription, table: &impl Table) -> anyhow::Result<()> {
-    let chunks = quakes.tolerant().err_into().try_chunks_timeout(500, Duration::from_millis(50));
+    let chunks = quakes.err_into().try_chunks_timeout(500, Duration::from_millis(50));
     let work = chunks.try_for_each_chunk(async |chunk| {
         if let Err(error) = table.insert(&chunk).await {
             Batch::from_iter(chunk).nack_because(&error);

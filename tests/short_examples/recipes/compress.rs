@@ -10,7 +10,7 @@ async fn upload_all(
     compress: fn(&[Bytes]) -> Vec<u8>,
     bucket: &impl Bucket,
 ) -> Result<(), KinesisError> {
-    let uploads = orders.tolerant().batches(500)?.process(8, async |batch| {
+    let uploads = orders.batches(500)?.process(8, async |batch| {
         let payloads: Vec<Bytes> = batch.payloads().cloned().collect();
         let file = spawn_blocking(move || compress(&payloads)).await?;
         bucket.upload(file).await

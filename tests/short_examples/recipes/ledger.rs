@@ -21,7 +21,7 @@ async fn book_all(entries: Subscription, ledger: &impl Ledger) -> Result<(), Kin
             Ok(None)
         }
     };
-    let checked = entries.tolerant().decode_each(payload::json).buffer_by(16, account, check_one);
+    let checked = entries.decode_each(payload::json).buffer_by(16, account, check_one);
     let work = checked.try_filter_map(future::ok).batches(500)?.process(4, async |batch| {
         let mut failures = BatchFailures::none();
         for (index, row) in ledger.insert(&batch).await?.into_iter().enumerate() {

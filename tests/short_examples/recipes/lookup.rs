@@ -5,5 +5,5 @@ trait Atlas {
 }
 
 fn located(quakes: Subscription, atlas: &impl Atlas) -> impl Stream<Item = Result<Delivery<String>, KinesisError>> {
-    quakes.tolerant().map_retrying(64, async move |quake| atlas.locate(quake.payload()).await)
+    quakes.map_retrying(64, async move |quake| atlas.locate(quake.payload()).await)
 }

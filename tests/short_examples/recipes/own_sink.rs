@@ -16,5 +16,5 @@ async fn copy(quakes: Subscription, output: impl AsyncWrite + Unpin) -> anyhow::
         quake.ack();
         anyhow::Ok(output)
     }));
-    quakes.tolerant().err_into().forward(&mut sink).await
+    quakes.err_into().forward(&mut sink).await
 }

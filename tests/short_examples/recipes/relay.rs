@@ -7,8 +7,8 @@ trait Catalog {
 }
 
 async fn relay(broker: &ConnectedKinesisBroker, catalog: &impl Catalog) -> Result<(), KinesisError> {
-    let orders = KinesisStream::new("orders").deaggregate().remember_acks();
-    let orders = broker.subscribe(orders.max_attempts(5).dead_letter("orders-dead").pause_on_outage()).await?;
+    let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").remember_acks();
+    let orders = broker.subscribe(orders).await?;
     // With the default timeout, an outage of two minutes would end the relay.
     let sink = |stream| broker.publisher().sink(PublishTo::new(stream).delivery_timeout(Duration::from_hours(6)));
     let mut sinks = [sink("invoices")?, sink("audit")?];
@@ -19,7 +19,7 @@ async fn relay(broker: &ConnectedKinesisBroker, catalog: &impl Catalog) -> Resul
             Ok::<_, KinesisError>(None)
         }
     };
-    let mut priced = std::pin::pin!(orders.tolerant().buffer_by_key(32, price_one).try_filter_map(future::ok));
+    let mut priced = std::pin::pin!(orders.buffer_by_key(32, price_one).try_filter_map(future::ok));
     while let Some((invoice, order)) = priced.try_next().await? {
         let key = order.partition_key().unwrap_or("none");
         let records = [Outgoing::new(key, invoice), Outgoing::new(key, order.payload().clone())];

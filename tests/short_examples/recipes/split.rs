@@ -5,9 +5,8 @@ trait Table {
 }
 
 async fn load(logs: Subscription, table: &impl Table) -> Result<(), KinesisError> {
-    logs.tolerant()
-        // An error rejects the record.
-        .split_each(|text| str::from_utf8(text).map(|text| text.lines().map(String::from).collect::<Vec<_>>()))
+    // A decoding error rejects the record.
+    logs.split_each(|text| str::from_utf8(text).map(|text| text.lines().map(String::from).collect::<Vec<_>>()))
         .filter_acking(|line| !line.payload().starts_with("DEBUG"))
         .batches(500)?
         .max_weight(1 << 20, |line| line.payload().len())

@@ -38,8 +38,7 @@ async fn consume<T: serde::de::DeserializeOwned>(
     service: &impl Service<T>,
 ) -> Result<(), KinesisError> {
     let _guard = stop.clone().drop_guard(); // Cancels the token when this function returns, also after an error.
-    let stream = KinesisStream::new(name).deaggregate().remember_acks();
-    let stream = stream.max_attempts(5).dead_letter(format!("{name}-dead")).pause_on_outage();
+    let stream = KinesisStream::reliable(name).dead_letter(format!("{name}-dead")).remember_acks();
     let records = broker.subscribe(stream).await?.close_on(stop.clone().cancelled_owned());
     let call = async |record: &Delivery<T>| service.call(record.payload()).await;
     records.decode_each(payload::json).handle(32, call).timeout(Duration::from_secs(10)).await
