@@ -31,6 +31,7 @@ use tokio::time::{sleep, timeout};
 
 mod empty_sink;
 pub(crate) mod fixed_stream;
+pub(crate) mod gone_parent;
 pub(crate) mod marks;
 pub(crate) mod recreated;
 pub(crate) mod sinks;

@@ -12,7 +12,7 @@ use super::{PATIENCE, Site, key, taken, url};
 use crate::releases::{
     self,
     fixed_stream::{self, Shards},
-    marks, recreated,
+    gone_parent, marks, recreated,
     sinks::{MISSING_BY_THE_MARKS, RecordId, missing_from_the_sink},
     split,
 };
@@ -191,6 +191,15 @@ async fn a_lease_table_keeps_its_remembered_acks_and_stops() {
     let site = Site::new().await;
     restore(&site, marks::RELEASE, "leases", "{table}").await;
     marks::check(site.store, "postgres-leases.sql").await;
+}
+
+// A17, H6
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_lease_table_resumes_after_a_gone_parent_and_a_skipped_record() {
+    let site = Site::new().await;
+    restore(&site, gone_parent::RELEASE, "leases", "{table}").await;
+    gone_parent::check(site.store, "postgres-leases.sql").await;
 }
 
 // H7, Z1

@@ -10,12 +10,17 @@ use std::{
 };
 
 use aws_smithy_types::{DateTime, base64, date_time::Format};
-use axum::{Router, http::HeaderMap, routing::post};
+use axum::{
+    Router,
+    http::{HeaderMap, StatusCode},
+    routing::post,
+};
 use futures::{TryStreamExt, future::join_all};
 use kinesis_stream::{
     EmbeddedLeaseStore, KinesisBroker, KinesisPosition, KinesisStream, LeaseStore, SinkPosition, WireFormat,
 };
 use kinesis_stream_support::{Op, Server, canned::aggregate};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -28,10 +33,10 @@ use super::{
 pub(crate) const RELEASE: &str = "02fb13e";
 
 /// The digit of the shard follows, and four of the record.
-const NUMBER_PREFIX: &str = "495903382714902566085596925383615710959215759891365";
+pub(super) const NUMBER_PREFIX: &str = "495903382714902566085596925383615710959215759891365";
 
 /// In minutes.
-const RETENTION: u64 = 24 * 60;
+pub(super) const RETENTION: u64 = 24 * 60;
 
 /// One of the three streams, so many minutes after its creation. Only the first of its two shards has records.
 #[derive(Clone, Copy)]
@@ -115,24 +120,36 @@ impl Served {
             _ => panic!("the stream does not serve {op:?}"),
         }
     }
+}
 
-    /// What a run of this consumer gets. Fails at any error, such as a loss.
-    async fn delivered(self, store: Arc<dyn LeaseStore>, consumer: &str, stream: KinesisStream) -> Vec<u32> {
-        let handler = async move |headers: HeaderMap, body: String| {
-            let op = Op::named(headers["x-amz-target"].to_str().unwrap());
-            let date = DateTime::from(UNIX_EPOCH + self.now()).fmt(Format::HttpDate).unwrap();
-            ([("date", date)], self.answer(op, &serde_json::from_str(&body).unwrap()).to_string())
+/// A response, or the type of an error.
+pub(super) type Answer = Result<Value, &'static str>;
+
+/// What a run of this consumer gets from a service whose clock shows `now`. Fails at any error, such as a loss.
+pub(super) async fn delivered<T: DeserializeOwned + Copy + Send>(
+    now: Duration,
+    answer: impl Fn(Op, &Value) -> Answer + Copy + Send + Sync + 'static,
+    store: Arc<dyn LeaseStore>,
+    consumer: &str,
+    stream: KinesisStream,
+) -> Vec<T> {
+    let handler = move |headers: HeaderMap, body: String| {
+        let op = Op::named(headers["x-amz-target"].to_str().unwrap());
+        let date = DateTime::from(UNIX_EPOCH + now).fmt(Format::HttpDate).unwrap();
+        let (status, body) = match answer(op, &serde_json::from_str(&body).unwrap()) {
+            Ok(response) => (StatusCode::OK, response),
+            Err(error) => (StatusCode::BAD_REQUEST, json!({ "__type": error })),
         };
-        let server = Server::start("marked-stream", Router::new().route("/", post(handler))).unwrap();
-        let broker = KinesisBroker::new().endpoint(server.endpoint()).region("us-east-1").test_credentials();
-        let broker =
-            broker.wire_format(WireFormat::Json).consumer(consumer).lease_store(store).connect().await.unwrap();
-        let records = broker.subscribe(stream.ack_on_drop()).await.unwrap();
-        let numbers = records.map_ok(|record| *record.json::<u32>().unwrap().payload()).try_collect();
-        let numbers = timeout(PATIENCE, numbers).await.expect(consumer).expect(consumer);
-        broker.shutdown().await;
-        numbers
-    }
+        ready((status, [("date", date)], body.to_string()))
+    };
+    let server = Server::start("marked-stream", Router::new().route("/", post(handler))).unwrap();
+    let broker = KinesisBroker::new().endpoint(server.endpoint()).region("us-east-1").test_credentials();
+    let broker = broker.wire_format(WireFormat::Json).consumer(consumer).lease_store(store).connect().await.unwrap();
+    let records = broker.subscribe(stream.ack_on_drop()).await.unwrap();
+    let payloads = records.map_ok(|record| *record.json::<T>().unwrap().payload()).try_collect();
+    let payloads = timeout(PATIENCE, payloads).await.expect(consumer).expect(consumer);
+    broker.shutdown().await;
+    payloads
 }
 
 /// Runs each consumer on the leases from this file.
@@ -155,8 +172,10 @@ pub(crate) async fn check(store: impl LeaseStore, file: &str) {
         ("own", "stream", RETENTION + 63, with_sink, (7..=20).collect()),
     ];
     let runs = consumers.map(|(consumer, name, minute, stream, expected)| {
-        let delivered = Box::pin(Served { name, minute }.delivered(Arc::clone(&store), consumer, stream));
-        async move { assert_eq!(delivered.await, expected, "{consumer}") }
+        let served = Served { name, minute };
+        let answer = move |op, request: &Value| Ok(served.answer(op, request));
+        let run = Box::pin(delivered::<u32>(served.now(), answer, Arc::clone(&store), consumer, stream));
+        async move { assert_eq!(run.await, expected, "{consumer}") }
     });
     join_all(runs).await;
 }
