@@ -16,5 +16,6 @@ mod v0_1_4;
 mod v0_1_5;
 mod v0_1_7;
 mod v0_1_8;
+mod v0_1_9;
 
 fn main() {}
