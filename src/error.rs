@@ -274,8 +274,8 @@ pub enum KinesisError {
     },
 
     /// A record in which the Kinesis Producer Library aggregated several user records. The library does not deliver it
-    /// as data. This error takes its place in the order of the shard, and the record is settled as with
-    /// [`AttemptsSpent`](Self::AttemptsSpent).
+    /// as data. This error takes its place in the order of the shard, and the rules of
+    /// [`AttemptsSpent`](Self::AttemptsSpent) say whether it settles the record.
     ///
     /// [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate) delivers the user records instead. With it,
     /// this error means that a user record refers to a key that the aggregated record lacks: its producer is faulty.
@@ -311,10 +311,14 @@ pub enum KinesisError {
     /// [rejected](crate::Delivery::reject), and it cannot become a dead letter.
     /// The library does not redeliver it. This error takes its place and carries the record.
     ///
-    /// Before [`handle`](crate::DeliveryStreamExt::handle) or a sink that stores positions, the record is settled only
-    /// once your program has handled the error and polls the stream again. If the error ends the program instead, the
-    /// next start delivers the record again. In any other pipeline, yielding the error settles the record, so a restart
-    /// does not deliver it again once the checkpoint has passed it. The text of the error says which is the case.
+    /// Under [`reliable`](crate::KinesisStream::reliable), the error never settles the record. The next start delivers
+    /// the record again, and if your program ignores the error, the shard stalls.
+    ///
+    /// With [`new`](crate::KinesisStream::new), that depends on the pipeline. Before
+    /// [`handle`](crate::DeliveryStreamExt::handle) or a sink that stores positions, the record is settled only once
+    /// your program has handled the error and polls the stream again. If the error ends the program instead, the next
+    /// start delivers the record again. In any other pipeline, yielding the error settles the record, so a restart does
+    /// not deliver it again once the checkpoint has passed it. The text of the error says which is the case.
     #[error(
         "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}; {}. {}",
         record.stream(), record.shard(), record.sequence_number(),

@@ -207,6 +207,10 @@ impl Coordinator {
                 self.first_read.begin(Instant::now());
                 self.rows = Some(read_rows(Arc::clone(context), consistency).boxed());
             }
+            Action::LookUp(shards) => {
+                let lookups = listing::look_up(context, shards).await;
+                self.tell(Input::LookedUp(lookups));
+            }
             Action::Open(steps) => {
                 let outcomes = self.opener.open_all(steps).await;
                 self.tell(Input::Opened(outcomes));

@@ -15,6 +15,7 @@
 //!
 //! - [`takes`]: which shards to open, and where.
 //! - [`sharing`]: which shards to hand over, and which to ask for.
+//! - [`first_start`]: where a shard without a row opens under `latest` and `ago`.
 //! - [`removed`]: which shards and rows no longer belong to the stream.
 //! - [`unreadable`], [`namesake`] and [`unowned`]: what to say about shards that nobody reads.
 //! - [`schedule`] and [`requested_passes`]: when to list, and how soon a requested pass may follow.
@@ -56,6 +57,7 @@ use crate::{
     types::id::ShardId,
 };
 
+mod first_start;
 mod io;
 mod namesake;
 mod ownership;
@@ -106,6 +108,8 @@ enum Pass {
     /// The rows took so long that the last listing is out of date for a shard without a row. Without waiting for
     /// another one, a table that is always slow could miss the young listings again and again.
     AwaitsListing(Leases, Instant),
+    /// Kinesis is being asked about shards that the last listing lacks.
+    LookingUp,
     /// Shards are being opened. These are the ones that this instance would take from others.
     Opening(BTreeSet<ShardId>),
     Ending,
@@ -243,6 +247,11 @@ impl Planner {
         let is_listing = matches!(input, Input::Listed(_));
         let is_wanted = match input {
             Input::Rows(rows) => return self.rows_came(rows, local, now),
+            Input::LookedUp(lookups) => {
+                let removed = self.known.stream.shards.apply_lookups(lookups, now);
+                self.known.stream.removed.extend(removed);
+                return self.act_on_rows(local, now);
+            }
             Input::Opened(outcomes) => return self.opened(outcomes, local, now),
             Input::PassEnded => return self.pass_ended(local, now),
             Input::Seek(to) => return self.seek(to, local, now),
@@ -301,7 +310,12 @@ impl Planner {
         self.has_new_shards |= self.known.stream.shards.changes() != before;
         let is_awaited =
             self.listings.is_awaited(now) || !self.known.stream.is_open() || self.known.settings.stop_at.is_some();
-        is_awaited || self.has_new_shards || local.count(|view| view.gave_up() && !view.is_held()) > 0
+        let has_given_up = local.count(|view| view.gave_up() && !view.is_held()) > 0;
+        is_awaited || self.has_new_shards || has_given_up || !self.to_look_up(local).is_empty()
+    }
+
+    fn to_look_up(&self, local: &Local) -> Vec<ShardId> {
+        removed::to_look_up(self.known.scene(local), &self.resets)
     }
 
     fn misses_children(&self, local: &Local, now: Instant) -> bool {
@@ -364,7 +378,7 @@ impl Planner {
         let is_quiet = self.stage == Stage::Running && self.resets.is_idle() && rest::is_undisturbed(scene);
         let Some(verdicts) = is_quiet.then(|| self.verdicts(local)).flatten() else { return false };
         takes.add_ready(scene, &verdicts, &self.resets);
-        takes.is_empty() && self.sharing.asks(scene, &takes.would_take).is_empty()
+        takes.is_empty() && self.sharing.asks(scene, &takes.would_take).is_empty() && self.to_look_up(local).is_empty()
     }
 
     fn rows_came(&mut self, rows: Result<Leases, StoreError>, local: &Local, now: Instant) {
@@ -414,14 +428,26 @@ impl Planner {
         // A listing older than the pass says nothing about a row that appeared since.
         let listed_at = Some(self.listings.completed_at()).filter(|at| *at >= self.notes.begun_at).unwrap_or(now);
         let was_open = self.known.stream.is_open();
-        if self.known.stream.open(&self.known.table, listed_at) {
+        if self.known.stream.open(&self.known.table, &self.known.settings, listed_at) {
             let error = KinesisError::StreamRecreated { stream };
             tracing::error!(error = %Chain(&error), "ignoring the checkpoints of the old stream; {}", namesake::ADVICE);
             self.actions.push_back(Action::Report(None, error));
         }
+        let unlisted = self.to_look_up(local);
         if !was_open && self.known.stream.is_open() {
             self.known.table.log_leases_of_others();
+            self.known.stream.shards.forget_unlisted_parents(&unlisted);
         }
+        if unlisted.is_empty() {
+            self.act_on_rows(local, now);
+        } else {
+            self.pass = Pass::LookingUp;
+            self.actions.push_back(Action::LookUp(unlisted));
+        }
+    }
+
+    /// The part of a pass that follows the lookups: it leaves removed shards, hands shards over, and opens shards.
+    fn act_on_rows(&mut self, local: &Local, now: Instant) {
         self.actions.push_back(removed::end(self.known.scene(local)));
         for shard in mem::take(&mut self.known.stream.removed) {
             match removed::leave(self.known.scene(local), &shard) {

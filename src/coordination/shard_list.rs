@@ -4,12 +4,12 @@
 //! exists. A shard that a parent's last page names exists before any listing shows it, and so does the parent of a new
 //! shard.
 //!
-//! **When a shard is removed.** Two complete listings at least 10 s apart lack it, or one listing lacks it and the
-//! service denied that this shard exists (H6). Until then the shard stays here unchanged and its children wait for it.
+//! **When a shard is removed.** One listing lacks it and the service denied that this shard exists (H6). Or two
+//! complete listings at least 10 s apart lack it, and no [`Lookup`] has found it in between. Until then the shard stays
+//! here unchanged and its children wait for it.
 //!
-//! **Inferred shards.** A shard can be known before any listing shows it: from the last page of its parent, from its
-//! lease row, or as the parent of a shard that is newer than the first listing. In the first listing, a parent that is
-//! not listed was removed long ago.
+//! **Inferred shards.** A shard can be known before any listing shows it: from its lease row, or as the parent of a
+//! listed shard. It can be read once a listing, the last page of its parent or a lookup has shown that it exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,15 @@ use crate::{kinesis::ListedShard, lease::Lease, position::Checkpoint, types::id:
 
 /// How far apart two listings that lack a shard must be for the shard to count as removed.
 const MISSING_FOR: Duration = Duration::from_secs(10);
+
+/// What Kinesis has answered about a shard that a listing lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lookup {
+    Found,
+    NotFound,
+    /// Kinesis refuses the call, as when a consumer with enhanced fan-out lacks the permission.
+    Refused,
+}
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -32,22 +41,35 @@ pub(crate) struct ShardList {
 #[derive(Debug)]
 struct KnownShard {
     shard: ListedShard,
-    /// When the page of a listing that shows it came, or when the last page of its parent named it. None for an
-    /// inferred shard.
+    source: ShardSource,
+    /// When a listing, the last page of its parent or a lookup last showed it. None for an inferred shard.
     seen_at: Option<Instant>,
-    /// When the first of the consecutive listings that lack it was done.
+    /// When the first of the consecutive listings that lack it was done. A lookup that finds it resets this.
     missing_since: Option<Instant>,
+}
+
+/// Where the description of a shard comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ShardSource {
+    /// A listing, or the last page of its parent.
+    Kinesis,
+    /// Its lease row.
+    Row,
+    /// A child names it, so its own parents are unknown.
+    Child,
+    /// As `Child`, in the first listing. Such a parent has usually expired long ago.
+    FirstListingChild,
 }
 
 impl KnownShard {
     fn new(shard: ListedShard, seen_at: Instant) -> Self {
-        Self { shard, seen_at: Some(seen_at), missing_since: None }
+        Self { shard, source: ShardSource::Kinesis, seen_at: Some(seen_at), missing_since: None }
     }
 
     /// A shard that only its lease row or its children show.
-    fn inferred(id: &ShardId, parents: &[ShardId], missing_since: Instant) -> Self {
+    fn inferred(id: &ShardId, parents: &[ShardId], source: ShardSource, missing_since: Instant) -> Self {
         let shard = ListedShard { id: id.clone(), parents: parents.to_vec(), closed: true, hash_keys: None };
-        Self { shard, seen_at: None, missing_since: Some(missing_since) }
+        Self { shard, source, seen_at: None, missing_since: Some(missing_since) }
     }
 
     fn is_inferred(&self) -> bool {
@@ -78,6 +100,18 @@ impl ShardList {
     /// The shards that only a lease row or a child shows.
     pub(crate) fn inferred(&self) -> impl Iterator<Item = &ListedShard> {
         self.shards.values().filter(|known| known.is_inferred()).map(|known| &known.shard)
+    }
+
+    /// The shards that the last listing lacks, and that no lookup has found since.
+    pub(crate) fn missing(&self) -> impl Iterator<Item = &ShardId> {
+        self.shards.iter().filter(|(_, known)| known.missing_since.is_some()).map(|(id, _)| id)
+    }
+
+    /// The shards that only their children describe, so that their parents are unknown.
+    pub(crate) fn with_unknown_parents(&self) -> impl Iterator<Item = &ShardId> {
+        let is_named_by_child =
+            |known: &KnownShard| matches!(known.source, ShardSource::Child | ShardSource::FirstListingChild);
+        self.shards.iter().filter(move |(_, known)| is_named_by_child(known)).map(|(id, _)| id)
     }
 
     /// What is known of this shard.
@@ -134,7 +168,8 @@ impl ShardList {
         let mut parents = Vec::new();
         for (shard, at) in listing {
             let mut known = KnownShard::new(shard, at);
-            if let Some(before) = missing.remove(&known.shard.id).filter(|before| !before.is_inferred()) {
+            if let Some(before) = missing.remove(&known.shard.id).filter(|before| before.source == ShardSource::Kinesis)
+            {
                 self.changes += u64::from(before.shard.closed != known.shard.closed);
                 // Its parent may have named it while the listing was under way.
                 known.seen_at = known.seen_at.max(before.seen_at);
@@ -160,11 +195,60 @@ impl ShardList {
         removed
     }
 
+    /// Applies the results of lookups, and returns the shards that they prove removed.
+    pub(crate) fn apply_lookups(&mut self, lookups: Vec<(ShardId, Lookup)>, now: Instant) -> Vec<RemovedShard> {
+        let parents: BTreeSet<ShardId> = self.shards().flat_map(|shard| shard.parents.iter().cloned()).collect();
+        let mut removed = Vec::new();
+        for (id, lookup) in lookups {
+            let Some(known) = self.shards.get_mut(&id) else { continue };
+            let is_removed = match lookup {
+                Lookup::Found => {
+                    // An inferred shard has only been assumed to be closed.
+                    let is_listed_as_closed = known.source == ShardSource::Kinesis && known.shard.closed;
+                    known.shard.closed = is_listed_as_closed || parents.contains(&id);
+                    known.seen_at = Some(now);
+                    known.missing_since = None;
+                    false
+                }
+                // A listed shard is also denied after the stream was recreated. Its reader has that checked first.
+                Lookup::NotFound => known.is_inferred(),
+                Lookup::Refused => known.is_inferred() && known.source == ShardSource::FirstListingChild,
+            };
+            if is_removed {
+                self.shards.remove(&id);
+                self.removed.insert(id.clone());
+                removed.push(RemovedShard { shard: id, was_inferred: true });
+            }
+        }
+        removed
+    }
+
+    /// Adds the parents that the `first` listing, made at that time, names and lacks, unless they have `rows`.
+    pub(crate) fn add_unlisted_parents(
+        &mut self,
+        first: &[ListedShard],
+        rows: &BTreeSet<&ShardId>,
+        listed_at: Instant,
+    ) {
+        for id in first.iter().flat_map(|shard| &shard.parents).filter(|parent| !rows.contains(parent)) {
+            let inferred = || KnownShard::inferred(id, &[], ShardSource::FirstListingChild, listed_at);
+            self.shards.entry(id.clone()).or_insert_with(inferred);
+        }
+    }
+
+    /// Forgets the parents that the first listing lacks and that are not `needed`, as if it had not named them.
+    pub(crate) fn forget_unlisted_parents(&mut self, needed: &[ShardId]) {
+        let needed: BTreeSet<&ShardId> = needed.iter().collect();
+        self.shards.retain(|id, known| known.source != ShardSource::FirstListingChild || needed.contains(id));
+    }
+
     /// Adds the parents of new shards: the listings missed those that they did not show.
     fn add_parents(&mut self, parents: impl IntoIterator<Item = ShardId>, now: Instant) {
         for id in parents {
             if !self.removed.contains(&id) {
-                self.shards.entry(id.clone()).or_insert_with(|| KnownShard::inferred(&id, &[], now));
+                self.shards
+                    .entry(id.clone())
+                    .or_insert_with(|| KnownShard::inferred(&id, &[], ShardSource::Child, now));
             }
         }
     }
@@ -172,7 +256,7 @@ impl ShardList {
     /// Adds shards that the last page of their parent named, before any listing shows them.
     pub(crate) fn add_children(&mut self, children: &[ListedShard], now: Instant) {
         for shard in children {
-            if self.shards.get(&shard.id).is_none_or(KnownShard::is_inferred) {
+            if self.shards.get(&shard.id).is_none_or(|known| known.source != ShardSource::Kinesis) {
                 self.shards.insert(shard.id.clone(), KnownShard::new(shard.clone(), now));
                 self.add_parents(shard.parents.iter().cloned(), now);
             }
@@ -185,7 +269,7 @@ impl ShardList {
         let read = rows.iter().filter(|row| !matches!(row.checkpoint, None | Some(Checkpoint::Since(_))));
         let passed: BTreeSet<&ShardId> = read.flat_map(|row| &row.parents).collect();
         for row in rows.iter().filter(|row| row.is_ended() || !passed.contains(&row.key.shard)) {
-            let inferred = || KnownShard::inferred(&row.key.shard, &row.parents, listed_at);
+            let inferred = || KnownShard::inferred(&row.key.shard, &row.parents, ShardSource::Row, listed_at);
             self.shards.entry(row.key.shard.clone()).or_insert_with(inferred);
         }
     }
@@ -193,7 +277,7 @@ impl ShardList {
     /// Adds the shards of rows that exist and are malformed, if the first listing, made at that time, lacks them.
     pub(crate) fn add_unreadable<'a>(&mut self, shards: impl Iterator<Item = &'a ShardId>, listed_at: Instant) {
         for id in shards {
-            self.shards.entry(id.clone()).or_insert_with(|| KnownShard::inferred(id, &[], listed_at));
+            self.shards.entry(id.clone()).or_insert_with(|| KnownShard::inferred(id, &[], ShardSource::Row, listed_at));
         }
     }
 }
@@ -269,7 +353,7 @@ mod tests {
 
     // H6
     #[test]
-    fn children_wait_for_a_parent_that_a_listing_lacks_unless_it_is_the_first_listing() {
+    fn a_listing_after_the_first_infers_the_parents_that_it_lacks() {
         let (mut shard_list, start) = (ShardList::default(), Instant::now());
         let child = |id: &str, parent: &str| ListedShard { parents: vec![parent.into()], ..shard(id) };
         shard_list.list(at(start, vec![child("b", "a")]), (start, start), |_| false);
@@ -292,6 +376,35 @@ mod tests {
             |_| false,
         );
         assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: true }] if shard.as_str() == "c"));
+    }
+
+    // H6
+    #[test]
+    fn a_lookup_decides_at_once_about_a_shard_that_no_listing_has_shown() {
+        use Lookup::{Found, NotFound, Refused};
+        // The shard and the result; whether the shard is then known, whether it is takeable, and whether it is missing.
+        let table = [
+            ("row", Found, (true, true, false)),
+            ("row", NotFound, (false, false, false)),
+            ("row", Refused, (true, false, true)),
+            ("parent", Found, (true, true, false)),
+            ("parent", NotFound, (false, false, false)),
+            ("parent", Refused, (false, false, false)),
+            ("listed", Found, (true, true, false)),
+            ("listed", NotFound, (true, true, true)),
+        ];
+        for (id, lookup, expected) in table {
+            let (mut shard_list, now, id) = (ShardList::default(), Instant::now(), ShardId::from(id));
+            let first = vec![shard("listed"), ListedShard { parents: vec!["parent".into()], ..shard("child") }];
+            shard_list.list(at(now, first.clone()), (now, now), |_| false);
+            shard_list.add_unreadable([ShardId::from("row")].iter(), now);
+            shard_list.add_unlisted_parents(&first, &BTreeSet::new(), now);
+            shard_list.list(at(now, first[1..].to_vec()), (now, now), |_| false);
+            let removed = shard_list.apply_lookups(vec![(id.clone(), lookup)], now);
+            let is_missing = shard_list.missing().any(|missing| *missing == id);
+            assert_eq!((shard_list.has(&id), shard_list.is_takeable(&id), is_missing), expected, "{id}, {lookup:?}");
+            assert_eq!(removed.is_empty(), shard_list.has(&id), "{id}, {lookup:?}");
+        }
     }
 
     // H4

@@ -181,7 +181,7 @@ impl DeadLetterWriter {
         let (sequence_number, error) = (spent.record.extended_sequence_number(), failure.to_string());
         match shard.nack(Nacked { refusal: Some(Box::new(failure)), ..spent }, Nack::LetterRefused) {
             Disposition::Stale => shard.log_lost(1),
-            // Before `handle` or a sink that stores positions, the record stays unsettled (Z7).
+            // Under `reliable`, `handle` or a sink that stores positions, the record stays unsettled (L12, Z7).
             Disposition::Error if !shard.context.awaits_errors() => tracing::error!(
                 shard = %shard.id, %sequence_number, %error,
                 "a record cannot become a dead letter and is skipped: only the error of the stream carries it"

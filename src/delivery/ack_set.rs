@@ -121,6 +121,7 @@ impl ShardRange {
                 is_leftover: false,
                 of_sibling: None,
                 is_last: false,
+                blocks_end: false,
                 pause: Duration::ZERO,
             };
             context.breaker.failed(attempt, &mut None, reason);

@@ -338,8 +338,10 @@ impl DeliveredRecord {
             context.breaker.passing_over();
         }
         let is_last = !decided.is_retry();
+        // Without a limit on attempts, counting them would only lengthen the pauses.
+        let blocks_end = settings.is_reliable && settings.retries.max_attempts.is_some() && shard.is_ending();
         let mut attempt =
-            FailedAttempt { function, symptom, records: 1, is_leftover, of_sibling: None, is_last, pause };
+            FailedAttempt { function, symptom, records: 1, is_leftover, of_sibling: None, is_last, blocks_end, pause };
         // The parts of a record count as one. In a step, a part that failed earlier makes no other one suspect.
         let excuse = match record {
             RecordHolder::Whole(_) => context.breaker.failed(attempt, history, reason),
@@ -353,6 +355,9 @@ impl DeliveredRecord {
             RecordHolder::Part(split, _) => context.breaker.failed(attempt, &mut lock(&split.verdicts).history, reason),
         };
         context.warn_if_sink_fails();
+        if blocks_end && excuse.is_none() && context.breaker.is_open() {
+            context.warn_of_attempts_in_outage(&shard.id, reason);
+        }
         match excuse? {
             Excuse::Outage(pause) => Some(pause),
             Excuse::NeedsOtherRecords => {

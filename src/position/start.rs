@@ -100,6 +100,19 @@ impl Start {
         }
     }
 
+    /// Whether this start is `latest` or `ago`, which count from the consumer's first start (R5).
+    pub(crate) fn counts_from_first_start(&self) -> bool {
+        matches!(self.time, StartTime::Tip(_) | StartTime::Relative(_)) && self.record.is_none()
+    }
+
+    /// Adapts `latest` or `ago` to a consumer that has started before. `first` is the time at which that start began to
+    /// read, if it is still known. Any closed shard may have records since then, so none is passed over.
+    pub(crate) fn after_first_start(self, first: Option<i64>) -> Self {
+        let (StartTime::Tip(own) | StartTime::Relative(own)) = self.time else { return self };
+        let time = first.map_or(StartTime::Fixed(0), |first| StartTime::Relative(first.min(own)));
+        Self { time, ..self }
+    }
+
     /// The shard whose record this start names.
     pub(crate) fn named_shard(&self) -> Option<&ShardId> {
         self.record.as_ref().map(|(shard, _)| shard)
@@ -181,6 +194,9 @@ mod tests {
             "after" => new(Position::After("a".into(), "7".into()), false),
             "elsewhere" => new(Position::After("z".into(), "7".into()), false),
             "recreated" => Start::RECREATED,
+            "restarted" => start("latest").after_first_start(Some(3)),
+            "joined" => start("ago").after_first_start(Some(7)),
+            "forgotten" => start("latest").after_first_start(None),
             _ => panic!("{name}"),
         }
     }
@@ -204,6 +220,9 @@ mod tests {
             ("record", ["at 7", "at 7", "at 7"], [false; 3], false),
             ("elsewhere", ["9/Latest", "0", "0"], [true, false, false], true),
             ("recreated", ["0", "0", "0"], [true; 3], false),
+            ("restarted", ["3", "3", "0"], [true; 3], false),
+            ("joined", ["5", "5", "0"], [true; 3], false),
+            ("forgotten", ["0", "0", "0"], [false; 3], false),
         ];
         let a = ShardId::new("a");
         for (name, places, stored, passes_over) in table {

@@ -384,6 +384,19 @@ impl SubscriptionContext {
         );
     }
 
+    /// Warns that the records which block the end of a shard use their attempts during an inferred outage (L12).
+    pub(crate) fn warn_of_attempts_in_outage(&self, shard: &ShardId, reason: &Reason) {
+        let what = "failures use attempts again: no new record has failed for the grace period, and the failing \
+                    records block a closed shard or the end of a bounded read. If the sink is down, report that with \
+                    `unavailable`, or good records are given up";
+        let error = reason.redacted();
+        log_failure!(
+            self.warnings.severity(Cause::of_consumer(what).because(&error)),
+            stream = %self.stream, consumer = %self.consumer, %shard, grace = ?self.settings.outage_grace(), ?error,
+            "{what}"
+        );
+    }
+
     /// Warns of calls that a step or a sink cancels, unless the close has warned of their records (L9).
     pub(crate) fn warn_of_cancelled_calls(&self) {
         tracing::warn!(
@@ -397,9 +410,12 @@ impl SubscriptionContext {
         self.settings.sink_decides() || self.pipeline.is_handled.load(Ordering::Relaxed)
     }
 
-    /// Whether a record that an error carries stays unsettled until the program has handled the error (Z7).
+    /// Whether a record that an error carries stays unsettled: for good (L12), or until the program has handled the
+    /// error (Z7).
     pub(crate) fn awaits_errors(&self) -> bool {
-        self.settings.position_sink != PositionSink::None || self.pipeline.is_handled.load(Ordering::Relaxed)
+        self.settings.is_reliable
+            || self.settings.position_sink != PositionSink::None
+            || self.pipeline.is_handled.load(Ordering::Relaxed)
     }
 
     /// Whether no lease row outlives the process. False before the first lease is taken.

@@ -10,6 +10,7 @@
 //! - `reader_side`: the steps of the reader and its pages,
 //! - `consumer_side`: the steps of the stream and its deliveries: `deliver`, `ack` and `commit`,
 //! - `nacked`: a record from its nack to its redelivery or its end,
+//! - `unresolved`: the records that a reliable subscription has yielded in an error,
 //! - `exit`: how the shard is left,
 //! - `order_side`: the steps of resequencers, and of sinks that store positions,
 //! - `set_side`: the steps of sets; `set_retries`: when a failed one is read again, and whether its failure lasts,
@@ -45,6 +46,7 @@ mod sink_side;
 mod status_side;
 mod store_op;
 mod store_side;
+mod unresolved;
 mod view;
 mod watchdog_side;
 

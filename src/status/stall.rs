@@ -42,6 +42,8 @@ pub(crate) enum HeldBy {
     Overload,
     /// The library, until the dead letter is written.
     DeadLetter,
+    /// Nobody: a reliable subscription has yielded the record in an error, which does not settle it (L12).
+    Error,
     /// A fold whose position the sink stores.
     Fold,
     /// Any other set.
@@ -70,6 +72,10 @@ impl fmt::Display for HeldBy {
             Self::DeadLetter => {
                 f.write_str("the record was given up, and its dead letter is not written. Restore the destination")
             }
+            Self::Error => f.write_str(
+                "the record has no dead letter, and its error does not settle it. Set `dead_letter` or \
+                 `dead_letter_with` to a destination that accepts the record, and restart",
+            ),
             Self::Fold => f.write_str("the fold with the record is due and not settled. Check the write of the fold"),
             Self::Set => f.write_str("an `AckSet` holds the record. Settle the set sooner"),
         }
@@ -110,6 +116,8 @@ pub(crate) struct Circumstances {
     pub(crate) outage: Option<OutageKind>,
     /// Who has a record that is with the program: [`HeldBy::Program`], or [`HeldBy::Call`] if the calls seem to hang.
     pub(crate) in_program: HeldBy,
+    /// Who has a record that gets no more attempts: [`HeldBy::DeadLetter`] or [`HeldBy::Error`].
+    pub(crate) given_up: HeldBy,
     /// How long batches and chunks, and folds, hold a record on purpose.
     pub(crate) batch_wait: Duration,
     pub(crate) fold_wait: Duration,
@@ -147,7 +155,7 @@ pub(crate) fn judge(record: WatchedRecord, around: &Circumstances) -> Judgement 
     let intended = if may_be_in_set { around.batch_wait + around.fold_wait } else { around.batch_wait };
     let late = record.idle.saturating_sub(intended);
     let held_up = match record.holder {
-        HeldBy::DeadLetter => record.idle,
+        HeldBy::DeadLetter | HeldBy::Error => record.idle,
         // Only the user knows how long such a set stays open.
         HeldBy::Set => Duration::ZERO,
         _ if around.is_exactly_once => late,
@@ -216,7 +224,8 @@ impl Judgement {
 
 impl fmt::Display for Judgement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_retried = self.record.holder != HeldBy::DeadLetter && self.record.failure.is_some();
+        let is_given_up = matches!(self.record.holder, HeldBy::DeadLetter | HeldBy::Error);
+        let is_retried = !is_given_up && self.record.failure.is_some();
         let outage = if is_retried { self.outage } else { None };
         if outage == Some(OutageKind::Inferred) {
             write!(f, "the record is retried until any record succeeds. {SINK_OR_RECORDS}")
@@ -234,7 +243,7 @@ impl fmt::Display for Judgement {
 mod tests {
     use super::{
         Alarm::{EndSubscription, WarnOfAge, WarnOfStall},
-        HeldBy::{Call, DeadLetter, Fold, NextLease, Overload, Program, Retry, Set, Sink, Step},
+        HeldBy::{Call, DeadLetter, Error, Fold, NextLease, Overload, Program, Retry, Set, Sink, Step},
         *,
     };
 
@@ -243,6 +252,7 @@ mod tests {
         is_stopped: false,
         outage: None,
         in_program: Program,
+        given_up: DeadLetter,
         batch_wait: Duration::ZERO,
         fold_wait: Duration::ZERO,
         patience: Duration::from_mins(2),
@@ -281,6 +291,7 @@ mod tests {
             (Retry, PLAIN, FAILED_ONCE, 300, WarnOfAge, false),
             (Retry, EXACT, FAILED_ONCE, 25, WarnOfStall, true),
             (DeadLetter, PLAIN, IDLE, 25, WarnOfStall, true),
+            (Error, BATCHES, IDLE, 25, WarnOfStall, true),
             (Step, EXACT, IDLE, 25, WarnOfStall, true),
             (Step, EXACT, OLD, 5, WarnOfAge, false),
             (Step, FOLDS, IDLE, 25, WarnOfStall, true),

@@ -7,6 +7,8 @@
 //! 1. The program has dropped the error before its next poll, or has kept it for a while and polls on.
 //! 2. The records that were delivered until then have come through the program's steps, as the error would have.
 //! 3. A moment later, the sink still takes input, and `handle` has not begun to close.
+//!
+//! A reliable subscription needs no signs, because it never settles such a record (L12).
 
 use std::sync::{Arc, Weak, atomic::Ordering};
 
@@ -91,6 +93,10 @@ impl CarriedRecords {
         settlement: Option<Settlement>,
         text: &Arc<str>,
     ) -> bool {
+        if shard.context.settings.is_reliable {
+            shard.leave_unresolved(ticket, settlement);
+            return false;
+        }
         if !shard.context.awaits_errors() {
             shard.context.pipeline.has_skipped_a_record.store(true, Ordering::Relaxed);
             shard.skip_carried(ticket, settlement);

@@ -26,7 +26,11 @@ use crate::{
 /// The longest pause between two reads of an idle shard: a shard iterator expires after five minutes.
 const LONGEST_POLL_INTERVAL: Duration = Duration::from_mins(4);
 
-/// A stream to subscribe to, and how to read it. A `&str` converts to one with every setting at its default.
+/// The `max_attempts` of a reliable subscription that has dead letters and sets no limit.
+const RELIABLE_MAX_ATTEMPTS: u32 = 5;
+
+/// A stream to subscribe to, and how to read it. Start with [`reliable`](Self::reliable). The setters state the
+/// defaults of [`new`](Self::new), which a `&str` also converts to.
 ///
 /// `subscribe` checks all settings before it sends anything. A setting outside of its limits is a
 /// [`KinesisError::Invalid`] that names the setting, the limit and the value.
@@ -54,10 +58,10 @@ const LONGEST_POLL_INTERVAL: Duration = Duration::from_mins(4);
 /// ```
 /// use std::time::Duration;
 ///
-/// use kinesis_stream::{KinesisPosition, KinesisStream};
+/// use kinesis_stream::KinesisStream;
 ///
-/// let quakes = KinesisStream::new("quakes")
-///     .initial_position(KinesisPosition::horizon())
+/// let quakes = KinesisStream::reliable("quakes")
+///     .dead_letter("quakes-dead")
 ///     .poll_interval(Duration::from_millis(500))
 ///     .max_in_flight(2_000);
 /// # let _ = quakes;
@@ -72,8 +76,51 @@ pub struct KinesisStream {
 }
 
 impl KinesisStream {
-    /// The stream with this name: 1 to 128 characters, each a letter, a digit, `_`, `.` or `-`. Or the stream with this
-    /// ARN, which may belong to another account:
+    /// The stream with this [name or ARN](Self::new), with safe defaults: **the checkpoint passes a record only after
+    /// you have acknowledged it, or its dead letter is written.** The exceptions are
+    /// [`ack_on_drop`](Self::ack_on_drop), and the settings that skip records on purpose, such as
+    /// [`start_at`](Self::start_at) and [`max_age`](Self::max_age).
+    ///
+    /// ```no_run
+    /// # use kinesis_stream::prelude::*;
+    /// # async fn example(broker: ConnectedKinesisBroker) -> Result<(), KinesisError> {
+    /// let quakes = broker.subscribe(KinesisStream::reliable("quakes").dead_letter("quakes-dead")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// It differs from [`new`](Self::new) only in these ways:
+    ///
+    /// | | `new` | `reliable` |
+    /// |---|---|---|
+    /// | A consumer without checkpoints starts at | [`latest`](KinesisPosition::latest) | [`horizon`](KinesisPosition::horizon) |
+    /// | [`deaggregate`](Self::deaggregate) and [`pause_on_outage`](Self::pause_on_outage) are | off | on |
+    /// | Errors that the library handles are | yielded | hidden, as by [`tolerant`](crate::Subscription::tolerant) |
+    /// | An error that carries a record | settles the record | leaves the record unsettled |
+    /// | With dead letters, [`max_attempts`](Self::max_attempts) is | unlimited | 5 |
+    /// | An inferred outage blocks a closed shard or a bounded read | until a record succeeds | at most until no new record has failed for 2 min |
+    ///
+    /// The setters still override these defaults, and [`tolerant_with`](crate::Subscription::tolerant_with) still sees
+    /// the hidden errors. Both constructors store the same formats, so a rolling deploy can switch between them.
+    ///
+    /// **Set dead letters if your program can give a record up.** Without them, such a record is yielded in
+    /// [`KinesisError::AttemptsSpent`], and every start delivers it again. If your program ignores the error, the shard
+    /// stalls, and the log and [`health`](crate::SubscriptionStats::health) say so. To discard such records, use a
+    /// [`dead_letter_with`](Self::dead_letter_with) that stores nothing.
+    ///
+    /// `pause_on_outage` has a price, because a run of poison records looks like an outage: behind 500 in a row, a good
+    /// record is 45 s late instead of 1 s. [`reject`](crate::Delivery::reject) avoids that delay.
+    pub fn reliable(stream: impl Into<String>) -> Self {
+        let mut stream = Self::new(stream).initial_position(KinesisPosition::horizon()).deaggregate().pause_on_outage();
+        stream.settings.is_reliable = true;
+        stream
+    }
+
+    /// The stream with every setting at its default. **New programs should use [`reliable`](Self::reliable),** because
+    /// these defaults can skip records. Its documentation lists the differences.
+    ///
+    /// A name has 1 to 128 characters, each a letter, a digit, `_`, `.` or `-`. You can give an ARN instead, which may
+    /// belong to another account:
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
@@ -129,9 +176,12 @@ impl KinesisStream {
     }
 
     /// Where to begin in a shard without a checkpoint; a shard with a checkpoint continues there. The default is
-    /// [`latest`](KinesisPosition::latest), so that a new consumer is not flooded with old records. The children of a
-    /// split or merge are read from their first record, or from the timestamp if that is later. A timestamp that is
-    /// ahead of the service's clock by a minute or more is refused.
+    /// [`horizon`](KinesisPosition::horizon) under [`reliable`](Self::reliable), and otherwise
+    /// [`latest`](KinesisPosition::latest). The children of a split or merge are read from their first record, or from
+    /// the timestamp if that is later. A timestamp that is ahead of the service's clock by a minute or more is refused.
+    ///
+    /// `latest` and [`ago`](KinesisPosition::ago) count from the consumer's first start. If a later start finds a shard
+    /// without a checkpoint, and no lease row has that time any more, the shard opens at its oldest record.
     pub fn initial_position(mut self, position: KinesisPosition) -> Self {
         self.settings.initial_position = Some(position);
         self
@@ -248,8 +298,8 @@ impl KinesisStream {
     }
 
     /// Delivers the user records of aggregated records, for streams to which the Kinesis Producer Library (KPL) writes.
-    /// By default the stream yields [`KinesisError::AggregatedRecord`] for each aggregated record, because a consumer
-    /// that does not expect them would handle several records as one.
+    /// [`reliable`](Self::reliable) sets it. Without it, the stream yields [`KinesisError::AggregatedRecord`] for each
+    /// aggregated record, because a consumer that does not expect them would handle several records as one.
     ///
     /// Each user record is a [`Delivery`](crate::Delivery) of its own. It has its own partition key,
     /// [`explicit_hash_key`](crate::Delivery::explicit_hash_key) and
@@ -292,9 +342,9 @@ impl KinesisStream {
     }
 
     /// Treats ten different records that fail in a row, with no success between them, as an outage of your sink: a
-    /// circuit breaker for handlers that cannot tell an outage from a poison record. Off by default. Set it together
-    /// with [`max_attempts`](Self::max_attempts), unless your handler calls
-    /// [`unavailable`](crate::Delivery::unavailable).
+    /// circuit breaker for handlers that cannot tell an outage from a poison record. [`reliable`](Self::reliable) sets
+    /// it. With [`new`](Self::new), set it together with [`max_attempts`](Self::max_attempts), unless your handler
+    /// calls [`unavailable`](crate::Delivery::unavailable).
     ///
     /// During an outage, failures spend no attempts and only probes are delivered, at least every 4 s: up to 64 failed
     /// or new records, in turns. A probe that succeeds ends it. Records that still fail then are poison, and spend
@@ -304,6 +354,9 @@ impl KinesisStream {
     /// the same function succeeds in a call that began after its first failure, or until no record has begun to fail
     /// for twice the longest pause of [`retry_backoff`](Self::retry_backoff): 2 minutes by default. A warning says so,
     /// and the record is retried after growing pauses meanwhile.
+    ///
+    /// Under `reliable`, that grace period also limits an outage for the records that block a closed shard or the end of
+    /// a bounded read, since no later record could end the outage. They then use their attempts.
     ///
     /// ```
     /// let quakes = kinesis_stream::KinesisStream::new("quakes");
@@ -426,7 +479,8 @@ impl KinesisStream {
         self
     }
 
-    /// The most attempts of a record: at least 1. There is no limit by default, because a record that is given up is a
+    /// The most attempts of a record: at least 1. Under [`reliable`](Self::reliable) with dead letters, the default is 5,
+    /// and `u32::MAX` lifts that limit. Otherwise there is no limit by default, because a record that is given up is a
     /// decision for you to make.
     ///
     /// A record can be delivered more often than this, because a failure during an outage spends no attempt: see
@@ -437,7 +491,7 @@ impl KinesisStream {
     /// The attempts of a record are spent once it was nacked this often, by [`nack`](crate::Delivery::nack) or by a
     /// drop that redelivers. [`reject`](crate::Delivery::reject) spends them at once, also without a limit. It then
     /// goes to the [`dead_letter`](Self::dead_letter) stream. Without one, the stream yields
-    /// [`KinesisError::AttemptsSpent`], which carries the record and settles it. That error is of the class
+    /// [`KinesisError::AttemptsSpent`], which carries the record. That error is of the class
     /// [`Record`](crate::ErrorClass::Record), so it ends a `try_` pipeline unless the pipeline matches on it.
     ///
     /// [`attempt`](crate::Delivery::attempt) counts the attempts: in this process, under this lease. Attempts start at
@@ -460,13 +514,13 @@ impl KinesisStream {
     /// `kinesis:PutRecord` on it, and for this check `kinesis:DescribeStreamSummary`. Without the second permission,
     /// `subscribe` logs a warning and starts without the check.
     ///
-    /// Attempts are spent by [`reject`](crate::Delivery::reject), or if [`max_attempts`](Self::max_attempts) is set.
-    /// Without `max_attempts`, the stream gets rejected records only.
+    /// Attempts are spent by [`reject`](crate::Delivery::reject), or at [`max_attempts`](Self::max_attempts), which is 5
+    /// under [`reliable`](Self::reliable). With [`new`](Self::new) and no `max_attempts`, the stream gets rejected
+    /// records only.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
-    /// let quakes = KinesisStream::new("quakes").max_attempts(5).pause_on_outage();
-    /// let quakes = quakes.dead_letter("quakes-dead");
+    /// let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead");
     /// # let _ = quakes;
     /// ```
     ///
@@ -538,8 +592,7 @@ impl KinesisStream {
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
-    /// let quakes = KinesisStream::new("quakes").max_attempts(5).pause_on_outage();
-    /// let quakes = quakes.dead_letter("quakes-dead").dead_letter_if_missing(1);
+    /// let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").dead_letter_if_missing(1);
     /// # let _ = quakes;
     /// ```
     pub fn dead_letter_if_missing(mut self, shards: u32) -> Self {
@@ -882,8 +935,12 @@ impl KinesisStream {
         &self.name
     }
 
-    /// The name and the settings, if each of them is within its limits.
-    pub(crate) fn checked(self) -> Result<(String, Settings), KinesisError> {
+    /// The name and the settings, if each of them is within its limits. Fills in the defaults that depend on other
+    /// settings.
+    pub(crate) fn checked(mut self) -> Result<(String, Settings), KinesisError> {
+        if self.settings.is_reliable && self.settings.retries.has_dead_letters() {
+            self.settings.retries.max_attempts.get_or_insert(RELIABLE_MAX_ATTEMPTS);
+        }
         check_stream(&self.name)?;
         check_name("consumer", self.consumer.as_deref().unwrap_or("default"))?;
         let settings = &self.settings;
@@ -1051,5 +1108,23 @@ mod tests {
         assert!(KinesisStream::from("quakes").checked().is_ok());
         assert!(KinesisStream::from("quakes").max_attempts(1).dead_letter("quakes-dead").checked().is_ok());
         assert!(KinesisStream::from("quakes").dead_letter("quakes-dead").checked().is_ok());
+    }
+
+    // L12
+    #[test]
+    fn only_a_reliable_stream_with_dead_letters_limits_the_attempts_by_default() {
+        let reliable = || KinesisStream::reliable("s");
+        let table = [
+            (reliable(), None),
+            (reliable().dead_letter("dead"), Some(5)),
+            (reliable().dead_letter_with(async |_| Err("down")), Some(5)),
+            (reliable().max_attempts(2).dead_letter("dead"), Some(2)),
+            (reliable().dead_letter("dead").max_attempts(u32::MAX), Some(u32::MAX)),
+            (KinesisStream::new("s").dead_letter("dead"), None),
+        ];
+        for (stream, expected) in table {
+            let (_, settings) = stream.checked().unwrap();
+            assert_eq!(settings.retries.max_attempts, expected, "{settings:?}");
+        }
     }
 }

@@ -54,7 +54,7 @@ use crate::{
 /// - **It yields** a [`Delivery`] or an error. Deliveries keep the order of their shard. Shards take turns: the
 ///   records of one read come one after another, for at most 100 ms if another shard has records ready.
 /// - **An error does not end the stream.** [`KinesisError::class`] says whether the library already handles it.
-///   [`tolerant`](Self::tolerant) hides the errors that it handles.
+///   A [`reliable`](crate::KinesisStream::reliable) or [`tolerant`](Self::tolerant) subscription hides those errors.
 /// - **It ends** once the subscription was closed, once the broker was shut down, after an error of class
 ///   [`Fatal`](crate::ErrorClass::Fatal), or once everything was read if
 ///   [`stop_at_tip`](crate::KinesisStream::stop_at_tip) is set. A subscription that currently holds no shard is
@@ -418,7 +418,8 @@ impl Stream for Subscription {
     type Item = Item;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item>> {
-        self.get_mut().poll_item(cx, |_| false)
+        let is_tolerant = self.context.settings.is_reliable;
+        self.get_mut().poll_item(cx, |error| is_tolerant && error.is_handled())
     }
 
     /// Nothing more once the stream has yielded the error that ends it.

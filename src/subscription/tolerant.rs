@@ -31,12 +31,16 @@ impl Subscription {
     /// [`Loss`](crate::ErrorClass::Loss)), so that a `try_` pipeline ends only on errors that need you. The library has
     /// logged each of them when it happened, and [`SubscriptionStats::errors`](crate::SubscriptionStats::errors) counts
     /// them.
+    ///
+    /// A [`reliable`](crate::KinesisStream::reliable) subscription hides these errors already, so this call changes
+    /// nothing there.
     pub fn tolerant(self) -> Tolerant {
         Tolerant { subscription: self, hidden: |_| () }
     }
 
     /// Like [`tolerant`](Self::tolerant), and `hidden` sees each error that it hides: to count, to alert, to take note
-    /// of a loss. It is called while the stream is polled, so it must not block.
+    /// of a loss. It is called while the stream is polled, so it must not block. It sees the errors of a
+    /// [`reliable`](crate::KinesisStream::reliable) subscription too.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -61,7 +65,7 @@ impl<F> Tolerant<F> {
         &self.subscription
     }
 
-    /// The subscription, which yields all its errors again.
+    /// The subscription, which yields all its errors again unless it is [`reliable`](crate::KinesisStream::reliable).
     pub fn into_inner(self) -> Subscription {
         self.subscription
     }

@@ -17,6 +17,7 @@ mod positions;
 mod publishing;
 mod random;
 mod reading;
+mod reliable;
 mod service_rules;
 mod settling;
 mod sinks;

@@ -1,4 +1,4 @@
-//! Listing the shards, and checking whether the stream is still the same.
+//! Listing the shards, looking up those that a listing lacks, and checking whether the stream is still the same.
 //!
 //! **A shard that ends during a listing triggers another listing,** because the one under way was requested before the
 //! end. Two kinds of children need no listing: those that the last page of the parent named, and those whose other
@@ -10,20 +10,46 @@
 
 use std::sync::{Arc, Mutex};
 
-use tokio::time::Instant;
+use futures::{StreamExt, future::ready, stream};
+use tokio::time::{Duration, Instant, timeout};
 
+use super::CALLS_AT_ONCE;
 use crate::{
-    coordination::planner::ListingResult,
+    coordination::{planner::ListingResult, shard_list::Lookup},
     error::{
         ErrorClass, KinesisError,
+        chain::Chain,
         service::{FailureKind, ServiceFailure},
         work::Work,
     },
     kinesis::listing_pages::{ListedAt, ListingPages},
+    position::Origin,
     state::context::SubscriptionContext,
     types::id::ShardId,
     util::mutex::lock,
 };
+
+/// How long a pass waits for all its lookups. It opens no shard meanwhile, and `subscribe` waits only 5 s (L5).
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Asks Kinesis whether it has these shards. A shard has no result if its call fails transiently or takes too long, and
+/// the next pass asks again.
+pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>) -> Vec<(ShardId, Lookup)> {
+    let look_up = |shard: ShardId| async move {
+        let failure = match context.service.place(&context.stream, &shard, &Origin::Latest).await {
+            Ok(_) => return Some((shard, Lookup::Found)),
+            Err(failure) => failure,
+        };
+        tracing::debug!(%shard, error = %Chain(&failure), "the lookup of an unlisted shard has failed");
+        match failure.kind() {
+            FailureKind::NotFound => Some((shard, Lookup::NotFound)),
+            FailureKind::Denied | FailureKind::Rejected => Some((shard, Lookup::Refused)),
+            _ => None,
+        }
+    };
+    let lookups = stream::iter(shards).map(look_up).buffer_unordered(CALLS_AT_ONCE).filter_map(ready);
+    lookups.take_until(timeout(LOOKUP_TIMEOUT, context.lifecycle.closing())).collect().await
+}
 
 /// Lists the shards, and checks the stream's creation time first if a failed call requested that. Reports a failure.
 pub(super) async fn list(context: Arc<SubscriptionContext>, sightings: Sightings, begun: Instant) -> ListingResult {

@@ -205,6 +205,8 @@ impl Opener {
             reader = reader.after_sink(plan.sink);
         } else if *purpose == Purpose::Resume && moved.is_none() {
             reader.resumes_earlier_start();
+        } else if *purpose == Purpose::Begin && plan.is_first_start_unknown {
+            self.context.warn_of_unknown_first_start(&shard.id);
         } else if *purpose == Purpose::Begin
             && place.checkpoint != Checkpoint::Since(0)
             && !self.context.has_leases_in_memory()

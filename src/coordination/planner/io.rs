@@ -8,6 +8,7 @@ use std::{
 use tokio::time::{Duration, Instant};
 
 use crate::{
+    coordination::shard_list::Lookup,
     error::{
         KinesisError,
         service::{ServiceFailure, StoreError},
@@ -39,6 +40,8 @@ pub(crate) enum Input {
     Listed(ListingResult),
     /// The result of [`Action::ReadRows`].
     Rows(Result<Leases, StoreError>),
+    /// The results of [`Action::LookUp`]. A shard is missing if its call has failed and is worth repeating.
+    LookedUp(Vec<(ShardId, Lookup)>),
     /// The results of [`Action::Open`]. A step is missing if the subscription closes.
     Opened(Vec<(Step, StepOutcome)>),
     /// All actions up to [`Action::EndPass`] are done.
@@ -91,6 +94,8 @@ impl Local {
 pub(crate) enum Action {
     List,
     ReadRows(Consistency),
+    /// Ask Kinesis whether it has these shards, which the last listing lacks.
+    LookUp(Vec<ShardId>),
     /// Take or move these shards, concurrently.
     Open(Vec<Step>),
     /// Ask the holders of these rows for their shards.
@@ -186,6 +191,8 @@ pub(crate) struct ReaderPlan {
     pub(crate) stopped_at: Option<i64>,
     /// `subscribe` has not returned, and waits for the first iterator until this time (L5).
     pub(crate) awaited_until: Option<Instant>,
+    /// Without a checkpoint, the shard opens at its oldest record instead of at the consumer's first start (R5).
+    pub(crate) is_first_start_unknown: bool,
 }
 
 /// What became of a step.

@@ -2,16 +2,36 @@
 //!
 //! **When a row is deleted.** The row of an ended shard is deleted only once the shard is gone (two complete listings
 //! at least 10 s apart lack it, or the service says so) and each of its children has a checkpoint.
+//!
+//! **When Kinesis is asked.** A listing lacks both a shard that has expired and a shard that it has merely missed. If
+//! the consumer may still need records of such a shard, a lookup tells the two apart before any shard is opened.
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{io::Action, scene::Scene};
+use super::{io::Action, resets::Resets, scene::Scene};
 use crate::{
-    coordination::shard_list::RemovedShard,
+    coordination::{lineage::ShardVerdict, shard_list::RemovedShard},
     error::{KinesisError, chain::Chain},
     lease::Lease,
     types::id::ShardId,
 };
+
+/// The shards that the last listing lacks, and of which the consumer may still need records.
+pub(super) fn to_look_up(scene: Scene<'_>, resets: &Resets) -> Vec<ShardId> {
+    let Scene { stream, table, local, settings, .. } = scene;
+    if stream.shards.missing().next().is_none() {
+        return Vec::new();
+    }
+    let verdicts = stream.verdicts(table, local, resets.progress(scene)).unwrap_or_default();
+    let is_needed = |shard: &&ShardId| match verdicts.get(*shard) {
+        Some(ShardVerdict::Ready(_) | ShardVerdict::Waits(_)) => true,
+        // A sink may lack the end of a shard without a row (Z1), and a reset reads finished shards again.
+        Some(ShardVerdict::PassedOver) => settings.sink_decides() || resets.has_unplanned(),
+        Some(ShardVerdict::Done) => resets.has_unplanned(),
+        Some(ShardVerdict::Unreadable) | None => false,
+    };
+    stream.shards.missing().filter(is_needed).cloned().collect()
+}
 
 /// What to do about a shard that was removed from the stream. None until a later pass shows whether its owner lives.
 pub(super) fn leave(scene: Scene<'_>, removed: &RemovedShard) -> Option<Vec<Action>> {

@@ -112,6 +112,11 @@ impl Resets {
         self.unplanned.is_empty() && self.changes.is_empty() && self.sent.is_empty() && self.seek.is_none()
     }
 
+    /// Whether a seek or a forced start has yet to choose its shards.
+    pub(super) fn has_unplanned(&self) -> bool {
+        !self.unplanned.is_empty()
+    }
+
     pub(super) fn is_seeking(&self) -> bool {
         self.seek.is_some()
     }

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 
-use super::{io::Local, table::LeaseTable};
+use super::{first_start::FirstStart, io::Local, table::LeaseTable};
 use crate::{
+    config::settings::Settings,
     coordination::{
         lineage::{self, InitialShards, Progress, ShardVerdict},
         shard_list::{RemovedShard, ShardList},
@@ -30,6 +31,8 @@ pub(super) struct StreamState {
     pub(super) created: Option<i64>,
     /// Where shards without a checkpoint open.
     pub(super) start: Start,
+    /// None before the opening, and if `start` does not depend on it.
+    pub(super) first_start: Option<FirstStart>,
     pub(super) shards: ShardList,
     /// Shards that listings proved removed since the last pass. The rows tell whether the stream must report them.
     pub(super) removed: Vec<RemovedShard>,
@@ -56,6 +59,7 @@ impl StreamState {
         Self {
             created,
             start,
+            first_start: None,
             shards,
             removed: Vec::new(),
             held_by_others,
@@ -83,11 +87,21 @@ impl StreamState {
 
     /// Decides the opening when shards and rows are known for the first time. Shards that have a row and are not listed
     /// count as missing since `listed_at`. Returns whether that shows rows of an older stream.
-    pub(super) fn open(&mut self, table: &LeaseTable, listed_at: Instant) -> bool {
+    pub(super) fn open(&mut self, table: &LeaseTable, settings: &Settings, listed_at: Instant) -> bool {
         let Phase::Listed(first) = &self.phase else { return false };
         let (rows, foreign): (Vec<&Lease>, Vec<&Lease>) = table.rows().partition(|row| row.is_of_stream(self.created));
         if !foreign.is_empty() {
             self.start = Start::RECREATED;
+        }
+        // A sink that stores positions has its own record of the first start (Z1).
+        if self.start.counts_from_first_start() && !settings.sink_decides() {
+            let first_start = FirstStart::from_rows(&rows, table, table.read_at + settings.lease_ttl);
+            self.start = match first_start {
+                FirstStart::Now => self.start.clone(),
+                FirstStart::At(time) => self.start.clone().after_first_start(Some(time)),
+                FirstStart::Unknown { .. } => self.start.clone().after_first_start(None),
+            };
+            self.first_start = Some(first_start);
         }
         let unreadable = || table.unreadable.iter().map(|row| &row.key.shard);
         self.shards.add_from_rows(&rows, listed_at);
@@ -96,6 +110,7 @@ impl StreamState {
         self.held_by_others = others.chain(unreadable()).cloned().collect();
         // The rows may show shards as closed that were open when the subscription began, so the first listing decides.
         let known = rows.iter().map(|row| &row.key.shard).collect();
+        self.shards.add_unlisted_parents(first, &known, listed_at);
         let initial = InitialShards::new(&self.start, first.iter().chain(self.shards.inferred()));
         self.phase = Phase::Open(initial.with_rows(first, &known));
         !foreign.is_empty()
@@ -134,7 +149,28 @@ impl StreamState {
         let reopened = self.reopened.iter().filter(is_unread).map(|(shard, _)| (shard, Progress::Open));
         let progress =
             rows.chain(reopened).chain(newer).chain(spoilt).map(|(shard, progress)| (shard.clone(), progress));
-        Some(lineage::verdicts(self.shards.shards(), &progress.collect(), initial))
+        let mut verdicts = lineage::verdicts(self.shards.shards(), &progress.collect(), initial);
+        self.hold_back_unknown_lineage(&mut verdicts, table);
+        Some(verdicts)
+    }
+
+    /// Makes each new shard with unknown parents wait for the closed shards that are being read, since any of them may
+    /// be its ancestor (H1). Its own descendants are not among them, because they wait for it.
+    fn hold_back_unknown_lineage(&self, verdicts: &mut Verdicts, table: &LeaseTable) {
+        let is_ready = |shard: &ShardId| matches!(verdicts.get(shard), Some(ShardVerdict::Ready(_)));
+        let unknown = self.shards.with_unknown_parents().filter(|shard| is_ready(shard) && table.row(shard).is_none());
+        let unknown: BTreeSet<&ShardId> = unknown.collect();
+        if unknown.is_empty() {
+            return;
+        }
+        let closed = self.shards.takeable().filter(|shard| shard.closed).map(|shard| &shard.id);
+        let ancestors = closed.filter(|shard| is_ready(shard) && !unknown.contains(shard));
+        let ancestors: BTreeSet<ShardId> = ancestors.cloned().collect();
+        if !ancestors.is_empty() {
+            for shard in unknown {
+                verdicts.insert(shard.clone(), ShardVerdict::Waits(ancestors.clone()));
+            }
+        }
     }
 
     /// The shards with a child that is ready or done. They hold no watermark back any more (B8).

@@ -14,6 +14,7 @@ use std::{cell::LazyCell, collections::BTreeSet, sync::Arc};
 use tokio::time::{Duration, Instant};
 
 use super::{
+    first_start::FirstStart,
     io::{Purpose, ReaderPlan, Step},
     resets::Resets,
     scene::Scene,
@@ -69,6 +70,7 @@ impl Takes {
                 self.would_take.insert(shard.id.clone());
             } else if !resets.has(&shard.id)
                 && !leaves_to_others(scene, &shard.id, pause)
+                && !awaits_first_start(scene, &shard.id, *ancestry)
                 && self.is_fresh(scene, shard)
             {
                 self.candidates.push(ready(scene, shard, *ancestry, &family));
@@ -91,8 +93,13 @@ impl Takes {
             let may_read =
                 if view.is_held() { view.can_move() } else { !view.gave_up() && !leaves_to_others(scene, &id, pause) };
             let is_ready = matches!(verdicts.get(&id), Some(ShardVerdict::Ready(_))) && !place.checkpoint.is_end();
-            let reader =
-                ReaderPlan { sink: SinkDecides::Nothing, quiet_until: None, stopped_at: None, awaited_until: None };
+            let reader = ReaderPlan {
+                sink: SinkDecides::Nothing,
+                quiet_until: None,
+                stopped_at: None,
+                awaited_until: None,
+                is_first_start_unknown: false,
+            };
             let step = Step {
                 shard: shard.clone(),
                 take: (!view.is_held()).then(|| scene.take(shard, Some(&place.checkpoint))),
@@ -162,6 +169,8 @@ fn ready(
         quiet_until: quiet_until.filter(|_| !asks_sink),
         stopped_at,
         awaited_until: None,
+        is_first_start_unknown: ancestry != Ancestry::KnownLine
+            && matches!(stream.first_start, Some(FirstStart::Unknown { .. })),
     };
     let purpose = match checkpoint {
         Some(_) => Purpose::Resume,
@@ -181,6 +190,12 @@ fn ready(
     };
     let must_be_stored = checkpoint.is_none() && stream.start.must_be_stored(id, ancestry);
     Candidate { step, is_preferred: table.holder(id) == Holder::Mine, must_be_stored }
+}
+
+/// Whether the shard has no row, and is left to an instance that may know the time of the first start (R5).
+fn awaits_first_start(Scene { stream, table, .. }: Scene<'_>, shard: &ShardId, ancestry: Ancestry) -> bool {
+    let is_deferred = stream.first_start.is_some_and(|first_start| first_start.defers_at(table.read_at));
+    is_deferred && ancestry != Ancestry::KnownLine && table.row(shard).is_none()
 }
 
 /// Whether this instance, which could not read, leaves a free lease to those that can (R10).

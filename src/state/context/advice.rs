@@ -33,6 +33,7 @@ pub(super) struct GivenAdvice {
     cut_off: AtomicBool,
     overload: AtomicBool,
     no_checkpoint: AtomicBool,
+    unknown_first_start: AtomicBool,
 }
 
 /// Whether this is the first time that this advice is due.
@@ -59,6 +60,15 @@ impl SubscriptionContext {
                  its lease store, and whether it gave the stream by name or by ARN (logged once)"
             );
         }
+    }
+
+    /// Warns, once per subscription, that a shard opens at its oldest record despite `latest` or `ago` (R5).
+    pub(crate) fn warn_of_unknown_first_start(&self, shard: &ShardId) {
+        log_once!(
+            self.unknown_first_start => warn, %shard,
+            "a shard has no checkpoint although its consumer has started before, so it opens at its oldest record: no \
+             lease row has the time of the first start any more (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that a shard lags because its reads ask for few records (R7).

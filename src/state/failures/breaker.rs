@@ -38,6 +38,9 @@ pub(crate) struct FailedAttempt {
     pub(crate) of_sibling: Option<FailureHistory>,
     /// The record is given up if this attempt counts.
     pub(crate) is_last: bool,
+    /// The record keeps a closed shard or a bounded read from ending, so an outage excuses it only for the grace period
+    /// (L12). The records that could end the outage may be waiting for this record.
+    pub(crate) blocks_end: bool,
     /// The usual pause before the next attempt.
     pub(crate) pause: Duration,
 }
@@ -135,7 +138,7 @@ impl Breaker {
         reason: &Reason,
         now: Instant,
     ) -> Option<Excuse> {
-        let FailedAttempt { function, symptom, records, is_leftover, of_sibling, is_last, pause } = attempt;
+        let FailedAttempt { function, symptom, records, is_leftover, of_sibling, is_last, blocks_end, pause } = attempt;
         let at = self.remember(function);
         let log = &mut self.functions[at];
         // A record that fails in one function after another would otherwise wait for new evidence each time.
@@ -173,6 +176,8 @@ impl Breaker {
             None
         } else if is_leftover && streak.needs_other_records() {
             Some(Excuse::NeedsOtherRecords)
+        } else if blocks_end && streak.has_outlasted_grace() {
+            None
         } else if streak.is_outage() {
             Some(Excuse::Outage(pause.max(until_probe).min(LONGEST_OUTAGE_PAUSE)))
         } else if is_last {
@@ -310,6 +315,7 @@ mod tests {
         is_leftover: false,
         of_sibling: None,
         is_last: false,
+        blocks_end: false,
         pause: Duration::from_secs(1),
     };
     const LAST: FailedAttempt = FailedAttempt { is_last: true, ..NACK };
@@ -340,6 +346,9 @@ mod tests {
             (false, 9, None, 119, TIMEOUT, false, false),
             (false, 9, None, 120, TIMEOUT, true, false),
             (true, 9, None, 999, TIMEOUT, false, true),
+            (true, 9, None, 119, FailedAttempt { blocks_end: true, ..LAST }, false, true),
+            (true, 9, None, 120, FailedAttempt { blocks_end: true, ..LAST }, true, true),
+            (true, 9, None, 999, FailedAttempt { blocks_end: true, ..DECLARED }, false, true),
         ];
         for row @ (infers, others, success, seconds, attempt, counts, is_open) in table {
             let (mut breaker, mut history, start) = (Breaker::new(infers, GRACE, 1), None, Instant::now());

@@ -49,8 +49,8 @@ pub(super) struct Streak {
     failed_at: Instant,
     reason: Reason,
     pub(super) symptom: Symptom,
-    /// A handler has said that the sink is unavailable.
-    is_declared: bool,
+    /// When a handler last said that the sink is unavailable.
+    declared_at: Option<Instant>,
     /// A record kept its last attempt, because nothing showed that the function works.
     has_spared: bool,
     /// The failure that has opened the circuit breaker.
@@ -70,7 +70,7 @@ impl Streak {
             failed_at: now,
             reason: Reason::Nacked,
             symptom: Symptom::Error,
-            is_declared: false,
+            declared_at: None,
             has_spared: false,
             opened: None,
         }
@@ -81,7 +81,9 @@ impl Streak {
         self.failed_at = now;
         self.reason = reason.clone();
         self.symptom = symptom;
-        self.is_declared |= symptom == Symptom::Declared;
+        if symptom == Symptom::Declared {
+            self.declared_at = Some(now);
+        }
         if new_records > 0 {
             self.records += new_records;
             self.grew_at = now;
@@ -107,7 +109,7 @@ impl Streak {
 
     /// Why the streak has opened the circuit breaker, if it has.
     pub(super) fn outage(&self) -> Option<OutageKind> {
-        self.is_open().then_some(if self.is_declared { OutageKind::Declared } else { OutageKind::Inferred })
+        self.is_open().then_some(if self.declared_at.is_some() { OutageKind::Declared } else { OutageKind::Inferred })
     }
 
     /// Whether the function is taken to be down. Timeouts alone do not pause delivery: the slots limit such calls.
@@ -115,6 +117,13 @@ impl Streak {
     pub(super) fn is_outage(&self) -> bool {
         let is_in_grace = self.failed_at - self.grew_at < self.grace;
         self.is_open() || self.symptom == Symptom::Timeout && self.is_long() && is_in_grace
+    }
+
+    /// Whether the grace period has passed without a new sign of an outage: no record has begun to fail, and no handler
+    /// has declared the sink unavailable. A streak of panics never expires, because it ends the process (A15).
+    pub(super) fn has_outlasted_grace(&self) -> bool {
+        let last_sign = self.declared_at.map_or(self.grew_at, |declared_at| declared_at.max(self.grew_at));
+        self.failed_at - last_sign >= self.grace && self.panics < OUTAGE_RECORDS
     }
 
     /// Whether so many records have failed in a row that they are hardly all bad.
@@ -228,6 +237,30 @@ mod tests {
             let mut streak = Streak::new(Tick(1), Duration::from_secs(grace), start);
             streak.add(symptom, new_records, &Reason::Nacked, start + Duration::from_secs(second));
             assert_eq!(streak.needs_other_records(), is_needed, "{row:?}");
+        }
+    }
+
+    // B3
+    #[test]
+    fn the_grace_period_counts_from_the_last_new_record_or_declaration() {
+        use Symptom::{Declared, Error, Panic, Timeout};
+        let start = Instant::now();
+        // A failure at 60 s with its new records, and the second of a further failure of a known record.
+        for row @ ((symptom, new_records), second, has_outlasted) in [
+            ((Error, 0), 119, false),
+            ((Error, 0), 120, true),
+            ((Timeout, 0), 120, true),
+            ((Error, 1), 179, false),
+            ((Error, 1), 180, true),
+            ((Declared, 0), 179, false),
+            ((Declared, 0), 180, true),
+            ((Panic, 10), 999, false),
+        ] {
+            let mut streak = Streak::new(Tick(1), Duration::from_mins(2), start);
+            streak.add(Error, 10, &Reason::Nacked, start);
+            streak.add(symptom, new_records, &Reason::Nacked, start + Duration::from_mins(1));
+            streak.add(Error, 0, &Reason::Nacked, start + Duration::from_secs(second));
+            assert_eq!(streak.has_outlasted_grace(), has_outlasted, "{row:?}");
         }
     }
 

@@ -461,9 +461,10 @@ impl Tracker {
         self.entries.iter().filter(is_open).any(|entry| entry.number.sequence_number() == number)
     }
 
-    /// The offset of the first unsettled record that gets no more attempts.
-    pub(crate) fn first_given_up(&self) -> Option<u64> {
-        Some(self.entries.iter().find(|entry| matches!(entry.state, RecordState::Open { is_given_up: true, .. }))?.last)
+    /// The unsettled records that get no more attempts, oldest first.
+    pub(crate) fn given_up(&self) -> impl Iterator<Item = Ticket> {
+        let is_given_up = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { is_given_up: true, .. });
+        self.entries.iter().filter(is_given_up).map(|entry| self.ticket(entry.last))
     }
 
     /// Whether a record is held for its dead letter.

@@ -20,7 +20,10 @@ use crate::{
             stage::SinkId,
             tracker::{Ticket, Tracker},
         },
-        shard::{counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries},
+        shard::{
+            counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries,
+            unresolved::UnresolvedRecords,
+        },
         watchdog::{calls::CallCounts, watch::ShardWatch},
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId, sink_position::Order},
@@ -71,6 +74,7 @@ pub(super) struct ShardInner {
     pub(super) tracker: Tracker,
     /// The rest of a page: the shard reached its bound or the end of its turn while the page was being delivered.
     pub(super) aside: Option<Page>,
+    pub(super) unresolved: UnresolvedRecords,
     pub(super) watch: ShardWatch,
     /// This subscription has begun to read the shard.
     pub(super) was_opened: bool,
@@ -160,6 +164,7 @@ impl Shard {
             service: ServiceStatus::default(),
             tracker: Tracker::new(),
             aside: None,
+            unresolved: UnresolvedRecords::default(),
             watch: ShardWatch::default(),
             was_opened: false,
             inquiry: Inquiry::default(),

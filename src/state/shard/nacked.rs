@@ -1,8 +1,8 @@
 //! A record from its nack to its redelivery or its end. [`decide`] says what becomes of it, and this carries that out.
 //!
 //! **A spent or rejected record without a dead-letter stream is reported like an aggregated one.** It counts as settled
-//! once the stream has yielded its error, or under Z7 once the program has handled that. Each spent record yields an
-//! error that carries it, and no newer error replaces it.
+//! once the stream has yielded its error, or under Z7 once the program has handled that. Under `reliable` it stays
+//! unsettled. Each spent record yields an error that carries it, and no newer error replaces it.
 
 use tokio::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use crate::{
         shard::{
             consumer_side::Permit,
             inner::{Shard, ShardInner},
+            lease_term::LeaseTerm,
         },
     },
     status::warnings::{Cause, log_failure},
@@ -124,6 +125,37 @@ impl Shard {
         });
     }
 
+    /// Leaves a record unsettled for the rest of its generation, because the stream yields it in an error (L12).
+    pub(crate) fn leave_unresolved(&self, ticket: Ticket, settlement: Option<Settlement>) {
+        self.await_error(ticket);
+        let (number, is_current) = self.write(|inner| {
+            inner.unresolved.insert(ticket, settlement);
+            (inner.tracker.number_of(ticket).cloned(), inner.assignment(ticket.generation()).redelivers())
+        });
+        // The generation may have ended, and its records been dropped, just before.
+        if !is_current {
+            self.drop_waiting();
+        }
+        let Some(number) = number else { return };
+        let context = &self.context;
+        let what = "a record stays unsettled, because it has no dead letter: the checkpoint stops before the record, \
+                    and the next start delivers it again. Set `dead_letter` or `dead_letter_with` to continue past it";
+        log_failure!(
+            context.warnings.severity(Cause::of_consumer(what)),
+            stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number, "{what}"
+        );
+    }
+
+    /// Whether the shard's unsettled records keep it from ending, or keep a bounded read from ending (L12). That is not
+    /// so while a bounded read waits for new records before a stop time in the future.
+    pub(crate) fn is_ending(&self) -> bool {
+        let is_bounded = self.context.settings.stop_at.is_some();
+        self.write(|inner| {
+            let is_exhausted = inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted);
+            inner.service.is_closed || is_exhausted || is_bounded && inner.tracker.has_undelivered()
+        })
+    }
+
     /// Whether a record of the current generation is unsettled.
     pub(crate) fn is_open(&self, ticket: Ticket) -> bool {
         self.write(|inner| inner.tracker.is_open(ticket))
@@ -172,6 +204,7 @@ impl Shard {
             self.log_lost(unwritten);
         }
         self.context.events.forget(&self.id, over);
+        drop(self.write(|inner| inner.unresolved.remove_through(over)));
     }
 
     /// Says that records were given up, and that nobody has them: with `resume_from`, the next holder begins behind the

@@ -124,7 +124,7 @@ impl Shard {
 
     /// Whether a record was given up, and its dead letter or its error is still to come.
     pub(crate) fn has_given_up(&self) -> bool {
-        self.write(|inner| inner.tracker.first_given_up().is_some())
+        self.write(|inner| inner.tracker.given_up().any(|ticket| !inner.unresolved.contains(ticket)))
     }
 
     /// The first step of a check.
@@ -194,18 +194,25 @@ impl Shard {
         let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
         let is_at_end = inner.term.as_ref().is_some_and(|term| term.is_exhausted() && term.view().reading.is_at_end());
         let calls_hang = inner.watch.are_calls_silent(now) && context.watchdog.is_held_up.load(Ordering::Relaxed);
+        let is_yielded_in_error = context.settings.is_reliable && !context.settings.retries.has_dead_letters();
         let around = Circumstances {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_stopped: inner.watch.silence(now) >= SILENCE_LIMIT && (is_at_end || self.reached_bound(inner).is_some()),
             outage: context.breaker.outage(),
             in_program: if calls_hang { HeldBy::Call } else { HeldBy::Program },
+            given_up: if is_yielded_in_error { HeldBy::Error } else { HeldBy::DeadLetter },
             batch_wait: intended.batches,
             fold_wait: intended.folds,
             patience: context.settings.patience,
         };
         let of_waits = inner.watch.judge(&inner.tracker, &around, context.last_stage(), now);
         let of_overload = self.longest_refused(inner, now).map(|record| judge(record, &around));
-        of_overload.into_iter().chain(of_waits).max_by_key(Judgement::gravity)
+        let gravest = of_overload.into_iter().chain(of_waits).max_by_key(Judgement::gravity);
+        if gravest.as_ref().is_some_and(|judgement| judgement.alarm == Alarm::EndSubscription) {
+            return gravest;
+        }
+        // An unresolved record never goes away, and other records may only wait because of it.
+        inner.oldest_unresolved(now).map(|record| judge(record, &around)).or(gravest)
     }
 
     /// The record that an overloaded sink has refused for the longest time.
@@ -265,6 +272,21 @@ impl ShardInner {
     /// The run of rejections, if this instance holds the shard.
     pub(super) fn rejection_run(&self, now: Instant) -> Option<&RejectionRun> {
         self.watch.rejection_run(&self.tracker, now).filter(|_| self.term.is_some())
+    }
+
+    /// The oldest record that a reliable subscription has yielded in an error (L12).
+    fn oldest_unresolved(&self, now: Instant) -> Option<WatchedRecord> {
+        let ticket = self.unresolved.first()?;
+        let (_, delivered_at) = self.tracker.unsettled(ticket)?;
+        let age = now - delivered_at;
+        Some(WatchedRecord {
+            number: self.tracker.number_of(ticket)?.clone(),
+            holder: HeldBy::Error,
+            age,
+            idle: age,
+            awaited: Duration::ZERO,
+            failure: self.watch.failed.of(ticket, now),
+        })
     }
 
     /// Ends the generation: every ticket becomes stale. Returns the next one.

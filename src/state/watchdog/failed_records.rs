@@ -269,19 +269,19 @@ impl FailedRecords {
             .then(|| LastFailure { reason: history.reason.clone(), repeated_for: Some(now - history.since) })
     }
 
-    pub(super) fn of(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
+    pub(crate) fn of(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
         let (_, history) = self.gravest(ticket)?;
         let since =
             self.relieved_at.filter(|at| history.failed_at < *at).map_or(history.since, |at| at.max(history.since));
         Some(LastFailure { reason: history.reason.clone(), repeated_for: history.is_repeated().then(|| now - since) })
     }
 
-    /// The record that has failed under an earlier lease.
-    pub(super) fn carried(&self, now: Instant) -> Option<WatchedRecord> {
+    /// The record that has failed under an earlier lease. `given_up` holds it if it has exhausted its attempts.
+    pub(super) fn carried(&self, given_up: HeldBy, now: Instant) -> Option<WatchedRecord> {
         let carried = self.carried.as_ref()?;
         let FailedAttempts { since, failed_at, is_given_up, letter_owed_since, .. } = carried.history;
         let (holder, idle) = match (is_given_up, carried.is_of_sets) {
-            (true, _) => (HeldBy::DeadLetter, now - letter_owed_since.unwrap_or(failed_at)),
+            (true, _) => (given_up, now - letter_owed_since.unwrap_or(failed_at)),
             (false, false) => (HeldBy::NextLease, now - since),
             // The next set may stay open for long before it shows whether it fails, too.
             (false, true) => (HeldBy::NextLease, Duration::ZERO),
@@ -354,7 +354,7 @@ mod tests {
             failed.row_seen(epoch, has_moved, at(10));
             failed.sample(&tracker, false, at(second));
             assert_eq!(
-                seconds(failed.carried(at(second)).and_then(|carried| carried.failure)),
+                seconds(failed.carried(HeldBy::DeadLetter, at(second)).and_then(|carried| carried.failure)),
                 expected,
                 "{epoch}, {second}"
             );

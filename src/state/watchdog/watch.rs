@@ -151,7 +151,7 @@ impl ShardWatch {
             let last_failure = self.failed.of_just_given_up(ticket, now);
             let holder = match record.stage {
                 _ if last_failure.is_some() => HeldBy::Retry,
-                _ if record.is_given_up => HeldBy::DeadLetter,
+                _ if record.is_given_up => around.given_up,
                 _ if record.is_nacked || self.failed.awaits_retry(ticket, now) => HeldBy::Retry,
                 _ if awaited.is_some_and(|awaited| awaited.is_for_set) => HeldBy::Set,
                 None if record.sink.is_some_and(|sink| sink != SinkId::default()) => HeldBy::Fold,
@@ -181,7 +181,8 @@ impl ShardWatch {
             self.first_open.ticket(),
             self.first_in_set.ticket(),
         ];
-        let records = self.failed.carried(now).into_iter().chain(tickets.into_iter().flatten().filter_map(watched));
+        let records = self.failed.carried(around.given_up, now).into_iter();
+        let records = records.chain(tickets.into_iter().flatten().filter_map(watched));
         let records = records.filter(|record| !(is_fold_held_up && record.holder == HeldBy::Fold));
         records.map(|record| judge(record, around)).max_by_key(Judgement::gravity)
     }

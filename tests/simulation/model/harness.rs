@@ -218,6 +218,11 @@ pub(crate) fn horizon() -> KinesisStream {
     latest().initial_position(KinesisPosition::horizon())
 }
 
+/// The harness's stream, with the defaults of `reliable`.
+pub(crate) fn reliable() -> KinesisStream {
+    KinesisStream::reliable(STREAM)
+}
+
 /// The next item, which must be a record.
 pub(crate) async fn next(subscription: &mut Subscription) -> Delivery {
     match item(subscription).await {

@@ -8,9 +8,10 @@ use kinesis_stream_seeds::Rng;
 
 use super::worker::Worker;
 use crate::{
+    position::KinesisPosition,
     simulation::{
         model::{
-            harness::{horizon, latest, millis, seconds},
+            harness::{horizon, latest, millis, reliable, seconds},
             kinesis::Kinesis,
         },
         random::oracle::Oracle,
@@ -18,6 +19,9 @@ use crate::{
     subscription::descriptor::KinesisStream,
     util::mutex::lock,
 };
+
+/// The attempts of a record under `reliable` with dead letters.
+const RELIABLE_MAX_ATTEMPTS: u32 = 5;
 
 /// The settings that all consumers of a run share.
 pub(crate) struct Consumers {
@@ -28,6 +32,7 @@ pub(crate) struct Consumers {
     ttls: &'static [u64],
     max_attempts: Option<u32>,
     has_dead_letters: bool,
+    is_reliable: bool,
 }
 
 impl Consumers {
@@ -40,15 +45,45 @@ impl Consumers {
             ttls: rng.pick::<&[u64]>(&[&[10], &[10], &[10, 15, 30]]),
             max_attempts,
             has_dead_letters: rng.one_in(2),
+            is_reliable: false,
         }
+    }
+
+    /// Makes the consumers use `KinesisStream::reliable`.
+    pub(crate) fn make_reliable(&mut self, oracle: &Mutex<Oracle>) {
+        self.is_reliable = true;
+        let mut oracle = lock(oracle);
+        oracle.may_repeat_attempts = true;
+        if self.has_dead_letters {
+            oracle.max_attempts = self.max_attempts.or(Some(RELIABLE_MAX_ATTEMPTS));
+        }
+    }
+
+    /// The constructor and the settings that depend on it.
+    fn descriptor(&self, rng: &mut Rng) -> KinesisStream {
+        let mut stream = if self.from_the_tip { latest() } else { horizon() }.deaggregate();
+        // With dead letters, some instances still use `new`, as during a rolling deploy.
+        if self.is_reliable && self.has_dead_letters && rng.one_in(4) {
+            stream = stream.max_attempts(RELIABLE_MAX_ATTEMPTS);
+        } else if self.is_reliable && self.from_the_tip {
+            stream = reliable().initial_position(KinesisPosition::latest());
+        } else if self.is_reliable {
+            stream = reliable();
+        }
+        if let Some(attempts) = self.max_attempts {
+            stream = stream.max_attempts(attempts);
+        }
+        if self.has_dead_letters && (self.max_attempts.is_some() || self.is_reliable) {
+            stream = stream.dead_letter("dead");
+        }
+        stream
     }
 
     /// The subscription of one instance, and how long its leases live.
     pub(crate) fn stream(&self, rng: &mut Rng) -> (KinesisStream, Duration) {
-        let stream = if self.from_the_tip { latest() } else { horizon() };
+        let stream = self.descriptor(rng);
         let ttl = seconds(*rng.pick(self.ttls));
         let mut stream = stream
-            .deaggregate()
             .lease_ttl(ttl)
             .read_limit(1 + u32::try_from(rng.below(20)).unwrap())
             .max_buffered_bytes(*rng.pick(&[4 << 10, 64 << 20, 64 << 20]))
@@ -56,12 +91,6 @@ impl Consumers {
             .checkpoint_interval(*rng.pick(&[millis(100), seconds(1), seconds(20)]));
         if !rng.one_in(5) {
             stream = stream.remember_acks();
-        }
-        if let Some(attempts) = self.max_attempts {
-            stream = stream.max_attempts(attempts);
-        }
-        if self.has_dead_letters && self.max_attempts.is_some() {
-            stream = stream.dead_letter("dead");
         }
         (stream, ttl)
     }

@@ -137,6 +137,10 @@ impl Fleet {
             gone: BTreeSet::new(),
             started: 0,
         };
+        // A generator of its own lets a seed be compared under both constructors.
+        if Rng(!seed).one_in(3) {
+            fleet.consumers.make_reliable(&fleet.oracle);
+        }
         lock(&fleet.oracle).skew = clock_rates.skew(fleet.consumers.longest_ttl());
         if fleet.consumers.from_the_tip {
             fleet.begin_at_the_tip();

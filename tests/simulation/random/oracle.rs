@@ -8,7 +8,7 @@
 //! - A checkpoint never moves back and never passes a record that is not settled. A released lease covers every record
 //!   that was settled. A record whose commit returned `Stored` is covered, under one epoch.
 //! - A record counts as settled, too, once it is a dead letter or an error carried it. Then it was given back as often
-//!   as the subscription allows.
+//!   as the subscription allows. Under `reliable`, an error settles nothing.
 //! - A checkpoint is reported as lost only if the service no longer keeps it, and only once under each lease.
 //! - Epochs grow by one, and an old epoch writes nothing. An instance takes a lease from another one only after the
 //!   lease stood still for its time to live. From then on the old owner delivers nothing.
@@ -57,6 +57,10 @@ pub(crate) struct Oracle {
     pub(crate) skew: ClockSkew,
     /// How many attempts a record has.
     pub(crate) max_attempts: Option<u32>,
+    /// A failed attempt may be repeated without counting, as under `pause_on_outage`.
+    pub(crate) may_repeat_attempts: bool,
+    /// The instances with a shard that is stalled at a record which an error has carried (L12).
+    pub(crate) stalled_owners: BTreeSet<String>,
     /// Owner ids under which two instances run.
     pub(crate) duplicate_owners: BTreeSet<String>,
     models: BTreeMap<String, ShardModel>,
@@ -184,6 +188,8 @@ impl Oracle {
             clock,
             skew: ClockSkew::default(),
             max_attempts: None,
+            may_repeat_attempts: false,
+            stalled_owners: BTreeSet::new(),
             duplicate_owners: BTreeSet::new(),
             log: Vec::new(),
             violations: Vec::new(),
@@ -293,7 +299,9 @@ impl Oracle {
         let Some(current) = model.epochs.get_mut(&epoch) else {
             return self.violations.push(format!("{what}: no such lease"));
         };
-        if attempt == 1 {
+        if self.may_repeat_attempts && current.open.get(index) == Some(&(attempt, true)) {
+            self.counts.redeliveries += 1;
+        } else if attempt == 1 {
             self.counts.repeats += usize::from(!first_time);
             self.counts.handed_over_twice += usize::from(!first_time && current.handed_over);
             if *index < current.next || *index > current.next_owed() && !may_skip || current.ended {

@@ -4,6 +4,7 @@
 //!
 //! 1. Every item is in the sink or in a dead letter, or was filtered. An exactly-once sink has it once, seeks aside.
 //!    That holds from the first start on, whatever a later one finds ([`starts`]), or that start fails and says why.
+//!    With `new`, an error may carry the record instead. Under `reliable`, it may not.
 //! 2. After the last fault the pipeline finishes. A chunk that cannot fill is reported, and repairing the program
 //!    loses nothing.
 //! 3. `is_complete()` and an `Ok` of a bounded write imply the first rule.

@@ -40,7 +40,20 @@ impl Worker {
     pub(crate) async fn work(mut self, subscription: Subscription) {
         let (oracle, table) = (Arc::clone(&self.oracle), self.table.clone());
         let owner = subscription.stats().owner;
-        let observed = subscription.inspect(move |item| observe(&oracle, &owner, table.as_deref(), item));
+        let is_reliable = subscription.context().settings.is_reliable;
+        let observe = move |item: Result<&Delivery, &KinesisError>| match item {
+            Err(KinesisError::AttemptsSpent { record, .. }) if is_reliable => {
+                lock(&oracle).left_unsettled(&owner, &record_ref(record.shard(), &record.extended_sequence_number()));
+            }
+            item => observe(&oracle, &owner, table.as_deref(), item),
+        };
+        let items = if is_reliable {
+            let observe = observe.clone();
+            subscription.tolerant_with(move |error| observe(Err(error))).boxed()
+        } else {
+            subscription.boxed()
+        };
+        let observed = items.inspect(move |item| observe(item.as_ref()));
         let mut batches = match self.batches {
             None => observed.map_ok(|delivery| Batch::from_iter([delivery])).boxed(),
             Some(size) => observed.batches(size).unwrap().boxed(),
@@ -134,7 +147,12 @@ async fn commit(oracle: &Mutex<Oracle>, batch: Batch) {
 }
 
 /// Tells the oracle what the subscription of this owner yields.
-fn observe(oracle: &Mutex<Oracle>, owner: &str, table: Option<&NetworkedTable>, item: &Result<Delivery, KinesisError>) {
+fn observe(
+    oracle: &Mutex<Oracle>,
+    owner: &str,
+    table: Option<&NetworkedTable>,
+    item: Result<&Delivery, &KinesisError>,
+) {
     let mut oracle = lock(oracle);
     match item {
         Ok(delivery) => {

@@ -15,6 +15,7 @@ use crate::{
 };
 
 mod listings;
+mod lookups;
 
 /// Everything that arrives in this time: the names of the records, each acknowledged, and the shards reported as gone.
 async fn settle(subscription: &mut Subscription, time: Duration) -> (Vec<String>, Vec<String>) {

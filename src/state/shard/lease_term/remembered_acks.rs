@@ -69,7 +69,8 @@ impl RememberedAcks {
         runs.extend_from_slice(self.inherited.runs_from(tracker.end_before_sets()));
         self.carried = self.carried.split_off(&tracker.watermark().map_or(0, |mark| mark.upto));
         // The key of a record that is given up can go on. If that record comes again, the later ones must follow it.
-        let given_up = self.carried.first().copied().into_iter().chain(tracker.first_given_up()).min();
+        let first_given_up = tracker.given_up().next().map(Ticket::offset);
+        let given_up = self.carried.first().copied().into_iter().chain(first_given_up).min();
         runs.retain(|run| given_up.is_none_or(|offset| run.end <= offset));
         runs
     }

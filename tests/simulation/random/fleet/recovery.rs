@@ -37,10 +37,23 @@ impl Fleet {
                 (missing, since) = (left, self.clock.millis());
             }
             assert!(self.clock.millis() < since + STUCK_AFTER.max(DEAD_END), "stuck: {missing:?}");
+            self.restart_stalled();
             self.make_room();
             self.pass(500);
         }
         self.clock.millis() - begun
+    }
+
+    /// Kills the instances that have ignored an error under `reliable`, as an operator would restart them (L12).
+    fn restart_stalled(&mut self) {
+        let stalled = std::mem::take(&mut lock(&self.oracle).stalled_owners);
+        let killed: Vec<Node> = self.nodes.extract_if(.., |node| stalled.contains(&node.owner)).collect();
+        for node in killed {
+            self.note(&format!("{} is replaced, because it has stalled", node.owner));
+            self.gone.insert(node.owner.clone());
+            drop(node);
+            self.join();
+        }
     }
 
     /// How many shards each instance reads, and how many it may read.

@@ -72,6 +72,16 @@ impl Oracle {
         model.settle(*index);
     }
 
+    /// Notes that a reliable subscription has yielded a record in an error, which leaves the record unsettled.
+    pub(crate) fn left_unsettled(&mut self, by: &str, (shard, index): &RecordRef) {
+        self.note(&format!("{by} yields {shard}{index} in an error"));
+        self.stalled_owners.insert(by.to_owned());
+        let mut attempts = self.models[shard].epochs.values().filter_map(|term| term.open.get(index));
+        if !attempts.any(|(attempt, is_back)| *is_back && Some(*attempt) == self.max_attempts) {
+            self.violations.push(format!("{shard}{index} is given up before its last attempt has failed"));
+        }
+    }
+
     /// Notes that an instance reported a checkpoint as lost (H7).
     ///
     /// It may die before it has stored where reading went on. Then the next one reports the loss again.

@@ -210,6 +210,8 @@ pub(super) enum Recipe {
 
 #[derive(Clone, Debug)]
 pub(super) struct Source {
+    /// The subscriptions are made by `KinesisStream::reliable`.
+    pub(super) is_reliable: bool,
     pub(super) streams: usize,
     pub(super) max_in_flight: usize,
     pub(super) max_attempts: Option<u32>,
@@ -284,6 +286,9 @@ impl Plan {
                 // A generator of its own lets a seed be compared with and without `parallel()`.
                 let mut coins = Rng(!rng.0);
                 plan.parallel = plan.parallel.map(|_| coins.one_in(2));
+                if coins.one_in(3) {
+                    plan.source.make_reliable();
+                }
                 return plan;
             }
         }
@@ -468,6 +473,7 @@ impl Source {
             (Setting::StopAfterRejections, 3),
         ];
         let mut source = Self {
+            is_reliable: false,
             streams: 1 + usize::from(rng.one_in(5)),
             max_in_flight: *rng.pick(&[4, 12, 40, 10_000]),
             max_attempts: *rng.pick(&[None, None, None, None, Some(1), Some(3)]),
@@ -484,9 +490,24 @@ impl Source {
         source
     }
 
+    fn make_reliable(&mut self) {
+        self.is_reliable = true;
+        self.options.retain(|setting| *setting != Setting::PauseOnOutage);
+        self.options.push(Setting::PauseOnOutage);
+    }
+
+    fn has_dead_letters(&self) -> bool {
+        matches!(self.letters, Letters::Stream | Letters::Function)
+    }
+
+    /// Whether a record that is given up stays unsettled until an operator deploys dead letters (L12).
+    pub(super) fn needs_dead_letters(&self) -> bool {
+        self.is_reliable && !self.has_dead_letters()
+    }
+
     /// Whether a panic is a failure of its call (A15).
     pub(super) fn survives_panics(&self) -> bool {
-        self.max_attempts.is_some() && matches!(self.letters, Letters::Stream | Letters::Function)
+        (self.max_attempts.is_some() || self.is_reliable) && self.has_dead_letters()
     }
 
     /// Panics are rare if each one ends the program.

@@ -41,12 +41,13 @@ pub(super) fn settings(
 ) -> KinesisStream {
     let source = &world.plan.source;
     let initial = match world.plan.starts.initial {
-        Initial::Latest if !world.reads_history.load(Ordering::Relaxed) => KinesisPosition::latest(),
-        Initial::Ago if !world.reads_history.load(Ordering::Relaxed) => KinesisPosition::ago(millis(AGO)),
-        _ => KinesisPosition::horizon(),
+        Initial::Latest if !world.reads_history.load(Ordering::Relaxed) => Some(KinesisPosition::latest()),
+        Initial::Ago if !world.reads_history.load(Ordering::Relaxed) => Some(KinesisPosition::ago(millis(AGO))),
+        _ if source.is_reliable => None,
+        _ => Some(KinesisPosition::horizon()),
     };
-    let mut stream = KinesisStream::new(STREAMS[index])
-        .initial_position(initial)
+    let constructor = if source.is_reliable { KinesisStream::reliable } else { KinesisStream::new };
+    let mut stream = constructor(STREAMS[index])
         .max_in_flight(source.max_in_flight)
         .retry_backoff(millis(200)..=seconds(4))
         .read_limit(if world.below(3) == 0 { 5 } else { 100 })
@@ -54,6 +55,9 @@ pub(super) fn settings(
         .max_buffered_bytes(if world.below(3) == 0 { 32 << 10 } else { 64 << 20 })
         .checkpoint_interval(if world.below(4) == 0 { seconds(20) } else { seconds(1) })
         .drain_timeout(if world.fails(3) { seconds(2) } else { seconds(20) });
+    if let Some(initial) = initial {
+        stream = stream.initial_position(initial);
+    }
     if world.plan.starts.adopts && !world.reads_history.load(Ordering::Relaxed) {
         stream = stream.adopt_checkpoints();
     }
@@ -64,6 +68,7 @@ pub(super) fn settings(
         stream = match setting {
             Setting::FanOut => stream.fan_out(FanOut::registered("pipelines")),
             Setting::Bounded => stream.stop_at(KinesisPosition::timestamp(EPOCH + i64::try_from(STOP).unwrap())),
+            Setting::Aggregates | Setting::PauseOnOutage if source.is_reliable => stream,
             Setting::Aggregates => stream.deaggregate(),
             Setting::PauseOnOutage => stream.pause_on_outage(),
             Setting::AckOnDrop => stream.ack_on_drop(),
@@ -79,6 +84,9 @@ pub(super) fn settings(
     stream = match source.letters {
         Letters::Stream => stream.dead_letter("dead"),
         Letters::Function => with_dead_letters(Arc::clone(world), index, stream),
+        _ if source.needs_dead_letters() && world.faults_are_over.load(Ordering::Relaxed) => {
+            with_dead_letters(Arc::clone(world), index, stream)
+        }
         Letters::FilteredErrors | Letters::Errors => stream,
     };
     match archive {
@@ -117,7 +125,8 @@ fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream) -> Kinesi
 pub(super) fn flow(world: &Arc<World>, index: usize, subscription: Subscription) -> Flow {
     let owner = subscription.stats().owner;
     let mut watch = Watch { world: Arc::clone(world), index, owner, held: BTreeMap::new(), carried: Vec::new() };
-    let mut results = subscription.tolerant();
+    let mut results =
+        if world.plan.source.is_reliable { subscription.boxed() } else { subscription.tolerant().boxed() };
     let observe = move |cx: &mut std::task::Context<'_>| {
         watch.polled();
         results.poll_next_unpin(cx).map(|result| {
@@ -196,6 +205,11 @@ impl Watch {
         if let KinesisError::AttemptsSpent { record, reason, .. } = error {
             let (world, record) = (&self.world, RecordId::new(self.index, &record.extended_sequence_number()));
             world.oracle().check_blame(record, reason);
+            if world.plan.source.is_reliable {
+                // The record is still owed to the sink or to the dead letters, whatever becomes of its error.
+                world.oracle().note(&format!("{} yields {record:?} in an error", self.owner));
+                return world.plan.source.letters != Letters::FilteredErrors;
+            }
             // A malformed record ends every start, until the program is given a filter.
             let is_mended = world.plan.resumes() && world.faults_are_over.load(Ordering::Relaxed);
             let passes = world.plan.source.letters != Letters::FilteredErrors && !is_mended;

@@ -1,0 +1,140 @@
+//! Kinesis is asked about a shard that a listing lacks (H6).
+
+use tokio::time::{sleep, timeout};
+
+use super::{settle, split, vec_of};
+use crate::{
+    FailureKind, FanOut, KinesisPosition, KinesisStream,
+    simulation::model::{
+        harness::{CapturedLogs, Harness, horizon, latest, range, reliable, seconds},
+        script::{Fault, Rule},
+        scripted_service::ServiceOp,
+    },
+};
+
+/// A stream whose shard `a` has 30 records and is split. Listings omit `a`.
+fn with_omitted_parent() -> Harness {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 30);
+    split(&harness);
+    harness.kinesis.hide("a");
+    harness
+}
+
+fn parent_and_children() -> Vec<String> {
+    [range("a", 0..30), vec_of(["b0", "c0"])].concat()
+}
+
+// H6
+#[tokio::test(start_paused = true)]
+async fn a_job_that_ends_after_five_idle_seconds_gets_past_an_expired_shard() {
+    for (stream, expected_errors) in [(latest(), vec_of(["a"])), (reliable(), Vec::new())] {
+        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        harness.instance("job").subscribe(stream.clone()).await.close().await;
+        split(&harness);
+        harness.kinesis.forget("a");
+        let mut runs = Vec::new();
+        for _ in 0..3 {
+            sleep(seconds(3_600)).await;
+            let mut subscription = harness.instance("job").subscribe(stream.clone()).await;
+            runs.push(settle(&mut subscription, seconds(5)).await);
+            subscription.close().await;
+        }
+        assert_eq!(runs, [(vec_of(["b0", "c0"]), expected_errors), Default::default(), Default::default()]);
+        assert_eq!(logs.with("a shard is gone").len(), 1);
+    }
+}
+
+// H6, H1
+#[tokio::test(start_paused = true)]
+async fn a_parent_that_listings_omit_from_the_first_on_is_read_before_its_children() {
+    let replay = latest().start_at(KinesisPosition::horizon());
+    for stream in [horizon(), reliable(), reliable().fan_out(FanOut::registered("c")), replay] {
+        let harness = with_omitted_parent();
+        harness.kinesis.name_children();
+        let mut subscription = harness.instance("me").subscribe(stream.clone()).await;
+        assert_eq!(settle(&mut subscription, seconds(5)).await, (parent_and_children(), Vec::new()), "{stream:?}");
+    }
+}
+
+// H6, R6
+#[tokio::test(start_paused = true)]
+async fn a_replay_includes_a_finished_parent_that_the_listing_omits() {
+    let harness = with_omitted_parent();
+    for stream in [horizon(), latest().start_at(KinesisPosition::horizon())] {
+        let mut subscription = harness.instance("me").subscribe(stream).await;
+        assert_eq!(settle(&mut subscription, seconds(5)).await, (parent_and_children(), Vec::new()));
+        subscription.close().await;
+    }
+}
+
+// H6, H1
+#[tokio::test(start_paused = true)]
+async fn an_omitted_shard_waits_for_a_closed_shard_that_may_be_its_parent() {
+    let harness = Harness::new(&["z"]);
+    harness.kinesis.put("z", 2);
+    harness.kinesis.merge(["z", "z"], "a");
+    harness.kinesis.put("a", 1);
+    split(&harness);
+    harness.kinesis.hide("a");
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
+    assert_eq!(settle(&mut subscription, seconds(5)).await.0, ["z0", "z1", "a0", "b0", "c0"]);
+}
+
+// H6
+#[tokio::test(start_paused = true)]
+async fn a_shard_that_kinesis_still_has_is_not_gone_however_long_the_listings_omit_it() {
+    for is_ever_listed in [true, false] {
+        let harness = with_omitted_parent();
+        if is_ever_listed {
+            harness.kinesis.show_all();
+        }
+        let mut subscription = harness.instance("me").subscribe(horizon().max_in_flight(1)).await;
+        harness.kinesis.hide("a");
+        sleep(seconds(300)).await;
+        assert_eq!(settle(&mut subscription, seconds(5)).await, (parent_and_children(), Vec::new()));
+    }
+}
+
+// H6, L5
+#[tokio::test(start_paused = true)]
+async fn an_expired_parent_costs_a_new_consumer_one_call_and_no_time() {
+    // A consumer that starts at the tip has no use for the parent.
+    for (stream, calls) in [(horizon(), 1), (latest(), 0)] {
+        let harness = with_omitted_parent();
+        harness.kinesis.forget("a");
+        for expected in [calls, 0] {
+            let me = harness.instance("me");
+            let mut subscription = me.subscribe(stream.clone()).await;
+            assert_eq!([harness.owner("b").await, harness.owner("c").await], ["me", "me"]);
+            assert_eq!(settle(&mut subscription, seconds(60)).await.1, Vec::<String>::new());
+            assert_eq!(me.service.places("a").len(), expected);
+            subscription.close().await;
+        }
+    }
+}
+
+// H6
+#[tokio::test(start_paused = true)]
+async fn the_children_wait_while_the_lookup_of_their_parent_is_retried() {
+    for fault in [Fault::Fail(FailureKind::Throttled), Fault::Hang] {
+        let harness = with_omitted_parent();
+        let me = harness.instance("me");
+        me.service.script.plan(Rule::on(ServiceOp::GetShardIterator).of("a").times(2), fault);
+        let mut subscription = timeout(seconds(5), me.subscribe(horizon())).await.unwrap();
+        assert_eq!(settle(&mut subscription, seconds(10)).await, (parent_and_children(), Vec::new()));
+    }
+}
+
+// H6: enhanced fan-out needs no permission for the lookup.
+#[tokio::test(start_paused = true)]
+async fn without_the_permission_for_the_lookup_a_new_consumer_does_not_wait_for_an_expired_parent() {
+    let harness = with_omitted_parent();
+    harness.kinesis.forget("a");
+    let me = harness.instance("me");
+    me.service.fail(Rule::on(ServiceOp::GetShardIterator).always(), FailureKind::Denied);
+    let stream: KinesisStream = horizon().fan_out(FanOut::registered("c"));
+    let mut subscription = me.subscribe(stream).await;
+    assert_eq!(settle(&mut subscription, seconds(1)).await, (vec_of(["b0", "c0"]), Vec::new()));
+    assert!(subscription.stats().health().is_ok());
+}
