@@ -211,6 +211,7 @@ impl Coordinator {
                 let lookups = listing::look_up(context, shards).await;
                 self.tell(Input::LookedUp(lookups));
             }
+            Action::KeepFirstStart(time) => *lock(&context.unstored_first_start) = time,
             Action::Open(steps) => {
                 let outcomes = self.opener.open_all(steps).await;
                 self.tell(Input::Opened(outcomes));
@@ -248,6 +249,10 @@ impl Coordinator {
                 Some(shard) => shard.report(error),
                 None => context.report(shard, error),
             },
+            Action::ReportDeferred(at, error) => {
+                context.note_loss(&error);
+                context.events.deferred_error(at, error);
+            }
             Action::HeldBack(error) => context.held_back(error),
             Action::Fail(error) => context.fail(error),
             Action::Gauges(FleetGauges { awaited, unowned, others_in_sight }) => {

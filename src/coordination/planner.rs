@@ -495,6 +495,9 @@ impl Planner {
             self.listings.due_by(now + TRY_AGAIN_AFTER);
         }
         self.listings.enter_stale_sightings(takes.stale_sightings > 0, self.notes.after_listing, now);
+        if self.known.stream.first_start.is_some() {
+            self.actions.push_back(Action::KeepFirstStart(first_start::written_by(&steps)));
+        }
         self.pass = Pass::Opening(takes.would_take);
         self.open(steps);
     }
@@ -545,6 +548,9 @@ impl Planner {
         let scene = self.known.scene(local);
         let asks = self.sharing.asks(scene, would_take);
         self.has_asked = !asks.is_empty();
+        if !self.notes.has_unconfirmed {
+            self.actions.push_back(Action::KeepFirstStart(None));
+        }
         self.actions.push_back(Action::Ask(asks));
         if local.is_trial_due && local.count(ShardView::is_working) == 0 {
             self.actions.extend(would_take.first().cloned().map(Action::Trial));

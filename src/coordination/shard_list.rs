@@ -83,6 +83,8 @@ pub(crate) struct RemovedShard {
     pub(crate) shard: ShardId,
     /// The shard was never listed: only its row or its children showed it.
     pub(crate) was_inferred: bool,
+    /// If a lookup has removed the shard, the time from which the listings alone would have removed it.
+    pub(crate) report_at: Option<Instant>,
 }
 
 impl ShardList {
@@ -185,7 +187,7 @@ impl ShardList {
             if begun >= since + MISSING_FOR || denied(&id) {
                 self.changes += 1;
                 self.removed.insert(id.clone());
-                removed.push(RemovedShard { shard: id, was_inferred: known.is_inferred() });
+                removed.push(RemovedShard { shard: id, was_inferred: known.is_inferred(), report_at: None });
             } else {
                 self.shards.insert(id, known);
             }
@@ -215,9 +217,10 @@ impl ShardList {
                 Lookup::Refused => known.is_inferred() && known.source == ShardSource::FirstListingChild,
             };
             if is_removed {
+                let report_at = known.missing_since.map(|since| since + MISSING_FOR);
                 self.shards.remove(&id);
                 self.removed.insert(id.clone());
-                removed.push(RemovedShard { shard: id, was_inferred: true });
+                removed.push(RemovedShard { shard: id, was_inferred: true, report_at });
             }
         }
         removed
@@ -347,7 +350,7 @@ mod tests {
         let (mut shard_list, start) = (ShardList::default(), Instant::now());
         list(&mut shard_list, &["a", "b"], start);
         let removed = shard_list.list(at(start, vec![shard("b")]), (start, start), |id| id.as_str() == "a");
-        assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: false }] if shard.as_str() == "a"));
+        assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: false, .. }] if shard.as_str() == "a"));
         assert!(shard_list.list(at(start, vec![shard("b")]), (start, start), |_| true).is_empty());
     }
 
@@ -375,7 +378,7 @@ mod tests {
             (start + seconds(11), start + seconds(11)),
             |_| false,
         );
-        assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: true }] if shard.as_str() == "c"));
+        assert!(matches!(&removed[..], [RemovedShard { shard, was_inferred: true, .. }] if shard.as_str() == "c"));
     }
 
     // H6

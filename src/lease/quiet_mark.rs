@@ -6,7 +6,7 @@
 //! | `sink/1 EPOCH.DELIVERY` | A sink at this position lacks nothing up to that checkpoint. |
 //! | `move/1 EPOCH.DELIVERY CHECKPOINT` | A sink with an earlier position resumes at this checkpoint (Z1). |
 //! | `front/1 EPOCH.DELIVERY CHECKPOINT` | As `sink/1`, without a quiet stretch. The checkpoint may be `SHARD_END`. |
-//! | `began/1 MILLISECONDS` | A sink without a position is owed the records from this time on. |
+//! | `began/1 MILLISECONDS` | A sink without a position, or a shard without a row (R5), begins at this time. |
 //! | `tentative/1 CHECKPOINT` | That checkpoint holds only if the sink does not know the shard. |
 //!
 //! The parts share one text, so that no store needs another column and 0.1.2 still reads the row. A release ignores a

@@ -96,6 +96,8 @@ pub(crate) struct SubscriptionContext {
     pub(crate) pipeline: PipelineState,
     /// Where reading stops. Set before the first reader starts, if it stops at all.
     pub(crate) stop: OnceLock<StopPoint>,
+    /// The time of the consumer's first start, while the coordinator has yet to write it into some lease row (R5).
+    pub(crate) unstored_first_start: Mutex<Option<i64>>,
     pub(crate) retention: Retention,
     pub(crate) distribution: Distribution,
     pub(crate) service_clock: ServiceClock,
@@ -176,6 +178,7 @@ impl SubscriptionContext {
             gauges: Gauges::default(),
             pipeline: PipelineState::default(),
             stop: OnceLock::new(),
+            unstored_first_start: Mutex::default(),
             retention: Retention::default(),
             distribution: Distribution::default(),
             service_clock: ServiceClock::new(),

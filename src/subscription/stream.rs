@@ -5,7 +5,7 @@
 //! all of them before it returns pending.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     fmt,
     pin::Pin,
     sync::{Arc, atomic::Ordering},
@@ -94,6 +94,8 @@ pub struct Subscription {
     last_error: Option<ErrorClass>,
     /// The losses that a bounded read yields after its records, one for each shard (H7).
     last_losses: BTreeMap<ShardId, KinesisError>,
+    /// The losses that a start has found, each with the time at which it is yielded (H6).
+    deferred_losses: VecDeque<(Instant, KinesisError)>,
     busy: BusyRun,
     /// When the last item was delivered, if that was a record of the current page.
     delivered_at: Option<Instant>,
@@ -121,6 +123,7 @@ impl Subscription {
             has_redelivered: false,
             last_error: None,
             last_losses: BTreeMap::new(),
+            deferred_losses: VecDeque::new(),
             busy: BusyRun::default(),
             delivered_at: None,
             last_verdicts: LastVerdicts::default(),
@@ -348,7 +351,8 @@ impl Subscription {
         while let Some(event) = self.context.events.take(now, may_redeliver) {
             match event {
                 // It was logged when it happened.
-                Event::Error(error) if hides(&error) => {}
+                Event::Error(error) | Event::DeferredError(_, error) if hides(&error) => {}
+                Event::DeferredError(at, error) => self.deferred_losses.push_back((at, error)),
                 // `StreamRecreated` must precede the records, because a program may clear its state at that error.
                 Event::Error(
                     ref lost @ (KinesisError::CheckpointLost { ref shard, .. }
@@ -369,8 +373,12 @@ impl Subscription {
                 }
             }
         }
+        if let Some((_, lost)) = self.deferred_losses.pop_front_if(|(at, _)| *at <= now) {
+            return Poll::Ready(Some(Err(lost)));
+        }
         let next_due = if may_redeliver { self.context.events.next_due() } else { Some(now) };
-        self.check_events_at = next_due.into_iter().chain(self.merge.carried.due_at()).min();
+        let next_loss = self.deferred_losses.front().map(|(at, _)| *at);
+        self.check_events_at = [next_due, next_loss, self.merge.carried.due_at()].into_iter().flatten().min();
         Poll::Pending
     }
 

@@ -5,6 +5,7 @@ mod answers;
 mod lineage;
 mod loss_order;
 mod losses;
+mod missing_shards;
 mod postgres;
 mod publishing;
 mod recreations;

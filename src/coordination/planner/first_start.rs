@@ -3,14 +3,12 @@
 //! The first start writes its time into the row of every shard, and a row keeps that time until the shard has a record.
 //! If one row is missing at a later start, opening its shard at the tip would skip a backlog. So the shard opens at the
 //! time that another row still has, or else at its oldest record.
+//!
+//! **While an instance has such rows left to write, its other rows keep the time in the mark `began/1`.** Otherwise the
+//! first records of busy shards would erase the time, and an instance that joins just then would read old records.
 
-use tokio::time::Instant;
-
-use super::table::LeaseTable;
-use crate::{
-    lease::{Lease, marks},
-    position::Checkpoint,
-};
+use super::io::{Purpose, Step};
+use crate::lease::{Lease, marks};
 
 /// When the consumer first started, as far as the rows tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,74 +18,67 @@ pub(super) enum FirstStart {
     /// The first start began to read at this time, in Unix milliseconds.
     At(i64),
     /// No row has the time any more.
-    Unknown {
-        /// Until then, a shard without a row is left to the other instances. An instance that is still at its first
-        /// start knows the time and is retrying the write, so taking the shard would flood a new fleet with old records.
-        deferred_until: Option<Instant>,
-    },
+    Unknown,
 }
 
 impl FirstStart {
-    /// Judges the rows of the stream. `deadline` is the time by which a live instance has written a missing row.
-    pub(super) fn from_rows(rows: &[&Lease], table: &LeaseTable, deadline: Instant) -> Self {
+    pub(super) fn from_rows(rows: &[&Lease]) -> Self {
         if rows.iter().all(|row| row.checkpoint.is_none()) {
             return Self::Now;
         }
-        // The time in a row that was repositioned is that of the reset, and 0 stands for the oldest record.
-        let unmoved = rows.iter().filter(|row| marks(row).moved.is_none());
-        let times = unmoved.filter_map(|row| row.checkpoint.as_ref()?.time());
-        if let Some(time) = times.filter(|time| *time > 0).min() {
-            return Self::At(time);
+        let mut times = Vec::new();
+        for row in rows {
+            let marks = marks(row);
+            times.extend(marks.began);
+            // The time in a row that was repositioned is that of the reset.
+            if marks.moved.is_none() {
+                times.extend(row.checkpoint.as_ref().and_then(|checkpoint| checkpoint.time()));
+            }
         }
-        // A first start under `latest` or `ago` writes neither of these checkpoints.
-        let is_established =
-            rows.iter().any(|row| matches!(row.checkpoint, Some(Checkpoint::Since(_) | Checkpoint::ShardEnd)));
-        let may_be_starting = !is_established && rows.iter().any(|row| table.is_anothers(row));
-        Self::Unknown { deferred_until: may_be_starting.then_some(deadline) }
+        earliest(times).map_or(Self::Unknown, Self::At)
     }
+}
 
-    /// Whether a shard without a row is still left to the other instances.
-    pub(super) fn defers_at(self, now: Instant) -> bool {
-        matches!(self, Self::Unknown { deferred_until: Some(until) } if now < until)
-    }
+/// The time of the first start, if one of these steps is to write it into a row.
+pub(super) fn written_by(steps: &[Step]) -> Option<i64> {
+    let first_places = steps.iter().filter(|step| step.purpose == Purpose::Begin);
+    earliest(first_places.filter_map(|step| step.place.checkpoint.time()))
+}
+
+/// The earliest time other than 0, which stands for the oldest record, as in the row of a child shard.
+fn earliest(times: impl IntoIterator<Item = i64>) -> Option<i64> {
+    times.into_iter().filter(|time| *time > 0).min()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        config::settings::Settings,
         lease::{LeaseKey, Seen},
+        position::Checkpoint,
     };
 
     // R5
     #[test]
     fn the_first_start_is_the_earliest_time_that_a_row_still_has() {
-        let now = Instant::now();
-        let table = LeaseTable::new("me".into(), &Settings::default(), now);
-        let unknown = FirstStart::Unknown { deferred_until: None };
-        let deferred = FirstStart::Unknown { deferred_until: Some(now) };
-        // The checkpoints, their owner, and the result.
-        let cases: [(&[&str], _, _); 9] = [
-            (&[], None, FirstStart::Now),
-            (&[""], Some("peer"), FirstStart::Now),
-            (&["since 7 ms", "since 5 ms", "after 1"], Some("peer"), FirstStart::At(5)),
-            (&["since 0 ms", "since 5 ms"], None, FirstStart::At(5)),
-            (&["after 1", ""], None, unknown),
-            (&["after 1"], Some("me"), unknown),
-            (&["after 1", "at 2"], Some("peer"), deferred),
-            (&["after 1", "since 0 ms"], Some("peer"), unknown),
-            (&["after 1", "end"], Some("peer"), unknown),
+        // The rows, each as its checkpoint and its mark.
+        let table: [(&[(&str, &str)], _); 8] = [
+            (&[], FirstStart::Now),
+            (&[("", "")], FirstStart::Now),
+            (&[("since 7 ms", ""), ("since 5 ms", ""), ("after 1", "")], FirstStart::At(5)),
+            (&[("since 0 ms", ""), ("since 5 ms", "")], FirstStart::At(5)),
+            (&[("at 1", "began/1 5")], FirstStart::At(5)),
+            (&[("after 1", ""), ("", "")], FirstStart::Unknown),
+            (&[("since 0 ms", "")], FirstStart::Unknown),
+            (&[("since 9 ms", "move/1 2.0 since 9 ms")], FirstStart::Unknown),
         ];
-        for (checkpoints, owner, expected) in cases {
-            let row = |text: &&str| {
-                let checkpoint = if *text == "end" { Some(Checkpoint::ShardEnd) } else { Checkpoint::parse(text) };
+        for (texts, expected) in table {
+            let row = |(checkpoint, mark): &(&str, &str)| {
                 let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(1, 1));
-                row.with_owner(owner.map(Into::into)).with_checkpoint(checkpoint)
+                row.with_checkpoint(Checkpoint::parse(checkpoint)).with_quiet(Some((*mark).into()))
             };
-            let rows: Vec<Lease> = checkpoints.iter().map(row).collect();
-            let first_start = FirstStart::from_rows(&Vec::from_iter(&rows), &table, now);
-            assert_eq!(first_start, expected, "{checkpoints:?}, {owner:?}");
+            let rows: Vec<Lease> = texts.iter().map(row).collect();
+            assert_eq!(FirstStart::from_rows(&Vec::from_iter(&rows)), expected, "{texts:?}");
         }
     }
 }

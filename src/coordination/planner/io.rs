@@ -96,6 +96,8 @@ pub(crate) enum Action {
     ReadRows(Consistency),
     /// Ask Kinesis whether it has these shards, which the last listing lacks.
     LookUp(Vec<ShardId>),
+    /// Keep the time of the consumer's first start in the held rows, or stop keeping it (R5).
+    KeepFirstStart(Option<i64>),
     /// Take or move these shards, concurrently.
     Open(Vec<Step>),
     /// Ask the holders of these rows for their shards.
@@ -121,6 +123,8 @@ pub(crate) enum Action {
     HandOver(Lease, Arc<str>),
     Forget(ShardId),
     Report(Option<ShardId>, KinesisError),
+    /// Report a loss that a subscription which is not tolerant yields only at this time.
+    ReportDeferred(Instant, KinesisError),
     /// The error about a shard that its lease row holds back, if there is one.
     HeldBack(Option<KinesisError>),
     Fail(KinesisError),

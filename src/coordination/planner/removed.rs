@@ -50,7 +50,12 @@ pub(super) fn leave(scene: Scene<'_>, removed: &RemovedShard) -> Option<Vec<Acti
     let loss = (was_opened && is_unread && !table.is_elsewhere(shard)).then(|| {
         let error = KinesisError::ShardGone { stream: Arc::clone(&scene.identity.stream), shard: shard.clone() };
         tracing::error!(error = %Chain(&error), "a shard is gone");
-        Action::Report(Some(shard.clone()), error)
+        match removed.report_at {
+            // A job that exits at the error must get the remaining records first, or they expire too. A bounded read
+            // has its own rule for that (H7).
+            Some(at) if scene.settings.stop_at.is_none() => Action::ReportDeferred(at, error),
+            _ => Action::Report(Some(shard.clone()), error),
+        }
     });
     Some(loss.into_iter().chain([Action::Leave(shard.clone())]).collect())
 }

@@ -95,11 +95,11 @@ impl StreamState {
         }
         // A sink that stores positions has its own record of the first start (Z1).
         if self.start.counts_from_first_start() && !settings.sink_decides() {
-            let first_start = FirstStart::from_rows(&rows, table, table.read_at + settings.lease_ttl);
+            let first_start = FirstStart::from_rows(&rows);
             self.start = match first_start {
                 FirstStart::Now => self.start.clone(),
                 FirstStart::At(time) => self.start.clone().after_first_start(Some(time)),
-                FirstStart::Unknown { .. } => self.start.clone().after_first_start(None),
+                FirstStart::Unknown => self.start.clone().after_first_start(None),
             };
             self.first_start = Some(first_start);
         }

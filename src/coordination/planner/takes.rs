@@ -70,7 +70,6 @@ impl Takes {
                 self.would_take.insert(shard.id.clone());
             } else if !resets.has(&shard.id)
                 && !leaves_to_others(scene, &shard.id, pause)
-                && !awaits_first_start(scene, &shard.id, *ancestry)
                 && self.is_fresh(scene, shard)
             {
                 self.candidates.push(ready(scene, shard, *ancestry, &family));
@@ -169,8 +168,7 @@ fn ready(
         quiet_until: quiet_until.filter(|_| !asks_sink),
         stopped_at,
         awaited_until: None,
-        is_first_start_unknown: ancestry != Ancestry::KnownLine
-            && matches!(stream.first_start, Some(FirstStart::Unknown { .. })),
+        is_first_start_unknown: ancestry != Ancestry::KnownLine && stream.first_start == Some(FirstStart::Unknown),
     };
     let purpose = match checkpoint {
         Some(_) => Purpose::Resume,
@@ -190,12 +188,6 @@ fn ready(
     };
     let must_be_stored = checkpoint.is_none() && stream.start.must_be_stored(id, ancestry);
     Candidate { step, is_preferred: table.holder(id) == Holder::Mine, must_be_stored }
-}
-
-/// Whether the shard has no row, and is left to an instance that may know the time of the first start (R5).
-fn awaits_first_start(Scene { stream, table, .. }: Scene<'_>, shard: &ShardId, ancestry: Ancestry) -> bool {
-    let is_deferred = stream.first_start.is_some_and(|first_start| first_start.defers_at(table.read_at));
-    is_deferred && ancestry != Ancestry::KnownLine && table.row(shard).is_none()
 }
 
 /// Whether this instance, which could not read, leaves a free lease to those that can (R10).

@@ -10,7 +10,7 @@
 //! **Dropping nacked records when a generation ends:** see `state/progress/settlement.rs`.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
     mem,
     sync::{Mutex, atomic::Ordering},
     task::Waker,
@@ -102,6 +102,8 @@ pub(crate) struct Events {
 struct EventQueue {
     /// At most one error per shard and rank, and one for the whole stream (no shard).
     errors: BTreeMap<(Option<ShardId>, Rank), KinesisError>,
+    /// Errors, each with the time before which the stream does not yield it.
+    deferred_errors: VecDeque<(Instant, KinesisError)>,
     /// Ordered by due time, then by arrival.
     waiting: ShardQueue<(Instant, u64), Redelivery>,
     arrivals: u64,
@@ -139,6 +141,8 @@ impl Rank {
 pub(crate) enum Event {
     /// An error to yield.
     Error(KinesisError),
+    /// An error to yield at this time. A tolerant stream hides it at once.
+    DeferredError(Instant, KinesisError),
     /// A record that is due.
     Redelivery(Redelivery),
     /// The subscription is over.
@@ -155,6 +159,11 @@ impl Events {
                 entry => drop(entry.insert_entry(error)),
             }
         });
+    }
+
+    /// Adds an error that the stream does not yield before this time.
+    pub(crate) fn deferred_error(&self, at: Instant, error: KinesisError) {
+        self.change(|contents| contents.deferred_errors.push_back((at, error)));
     }
 
     /// Sets the last error: the subscription ends after it. The first one counts.
@@ -236,6 +245,9 @@ impl Events {
         }
         if let Some((_, error)) = contents.errors.pop_first() {
             return Some(Event::Error(error));
+        }
+        if let Some((at, error)) = contents.deferred_errors.pop_front() {
+            return Some(Event::DeferredError(at, error));
         }
         let _due = contents.waiting.first_key().filter(|(at, _)| redelivers && *at <= now)?;
         contents.waiting.pop_first().map(Event::Redelivery)

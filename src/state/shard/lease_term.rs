@@ -94,6 +94,8 @@ pub(crate) struct LeaseTerm {
     pub(super) acks: Option<Box<RememberedAcks>>,
     /// When the stream was created.
     created: Option<i64>,
+    /// The time of the consumer's first start, while the row of another shard still lacks it (R5).
+    pub(super) first_start: Option<i64>,
     /// The row may hold acks, or marks for a sink. Each write replaces those, so none outlives its cause.
     had_marks: bool,
     saved_at: Instant,
@@ -129,6 +131,7 @@ impl LeaseTerm {
             sink: SinkLedger::of_row(&marks),
             acks: settings.remembers_acks().then(Box::default),
             created: row.stream_created,
+            first_start: None,
             had_marks: ack_mark::is_in(row)
                 || Marks { quiet_until: None, stopped_at: None, ..marks } != Marks::default(),
             saved_at: sent_at,
@@ -481,18 +484,20 @@ impl LeaseTerm {
         let next = |upto| self.order(Ticket::of(tracker.generation(), upto));
         let front = row.and_then(|(checkpoint, upto)| self.sink.front(checkpoint, next(upto), upto == 0));
         let (moved, SinkLedger { began, is_tentative, .. }) = (self.checkpointer.moved().cloned(), &self.sink);
+        // Acks change only with their checkpoint, so a plain renewal leaves them in the row.
+        let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
         let marks = if settings.sink_decides() {
             // An empty front serves only a sink that has no position yet.
             let empty_front = self.sink.empty_front.clone().filter(|_| self.sink.holds() == Order::NONE);
             Marks { quiet_until, stopped_at, front, empty_front, moved, began: *began, is_tentative: *is_tentative }
         } else {
-            Marks { quiet_until, stopped_at, ..Marks::default() }
+            let began = if keeps_acks { None } else { self.first_start };
+            self.had_marks |= began.is_some();
+            Marks { quiet_until, stopped_at, began, ..Marks::default() }
         };
         // A store can only replace a mark. So every later write sends one, even an empty one, or the checkpoint would
         // stay tentative after the sink has answered.
         self.had_marks |= marks.is_tentative;
-        // Acks change only with their checkpoint, so a plain renewal leaves them in the row.
-        let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
         let mark = (self.had_marks && !keeps_acks || marks != Marks::default())
             .then(|| QuietMark::new(self.held.epoch, row.map(|(checkpoint, _)| checkpoint), &marks));
         if quiet_until.is_some() {

@@ -14,7 +14,7 @@ use crate::{
         lease_term::{LeaseTerm, remembered_acks::AfterDiscard, throughput::WeightMeter},
         store_op::{StoreOp, StoredProgress},
     },
-    util::watched::Watched,
+    util::{mutex::lock, watched::Watched},
 };
 
 /// A store call that the renewer makes, with the lease under which it makes it.
@@ -191,6 +191,7 @@ impl Shard {
     /// The store call that is due now, noted as sent. With `is_busy`, a bounded call is sent only if it is late.
     pub(crate) fn next_op(&self, now: Instant, is_busy: bool) -> NextOp {
         let (settings, mut rate) = (&self.context.settings, None);
+        let first_start = *lock(&self.context.unstored_first_start);
         let next = self.write(|inner| {
             self.notice_suspension(inner, now);
             let Some(term) = inner.term.as_mut() else { return NextOp::None };
@@ -203,6 +204,7 @@ impl Shard {
                 return NextOp::WaitsUntil(until);
             }
             rate = term.count_commit(&store_op, &inner.tracker, now);
+            term.first_start = first_start;
             let mark = term.send(&store_op, &inner.tracker, now, settings);
             let generation = inner.tracker.generation();
             // A shard that drains reads nothing, so its row keeps the weight from before.

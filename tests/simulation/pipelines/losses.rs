@@ -224,15 +224,13 @@ async fn an_exactly_once_sink_gets_one_loss_and_all_that_is_kept() {
 // H6
 #[tokio::test(start_paused = true)]
 async fn a_parent_that_kinesis_has_not_denied_is_read_once_it_is_listed_again() {
-    for failure in [None, Some(FailureKind::Throttled), Some(FailureKind::Denied)] {
+    for failure in [FailureKind::Throttled, FailureKind::Denied] {
         let harness = stopped(false).await;
         harness.kinesis.put("a", 2);
         harness.kinesis.split("a", ["b", "c"]);
         harness.kinesis.hide("a");
         let instance = harness.instance("misled");
-        if let Some(kind) = failure {
-            instance.service.fail(Rule::on(ServiceOp::GetShardIterator).always(), kind);
-        }
+        instance.service.fail(Rule::on(ServiceOp::GetShardIterator).always(), failure);
         let items: Vec<_> = instance.subscribe(latest()).await.close_on(sleep(seconds(30))).collect().await;
         assert!(items.iter().any(|item| matches!(item, Err(KinesisError::ShardGone { .. }))));
         harness.kinesis.show("a");

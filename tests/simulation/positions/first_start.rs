@@ -1,14 +1,13 @@
 //! `latest` and `ago` count from the consumer's first start, also for a shard that has no lease row (R5).
 
-use std::collections::BTreeSet;
-
+use futures::future::join;
 use tokio::time::{Duration, sleep};
 
 use crate::{
-    KinesisPosition, KinesisStream, Subscription,
+    KinesisPosition, KinesisStream, StoreError, Subscription,
     simulation::model::{
-        harness::{CapturedLogs, Harness, horizon, latest, name, range, seconds, within},
-        script::Rule,
+        harness::{CapturedLogs, Harness, horizon, latest, millis, name, range, seconds, within},
+        script::{Fault, Rule},
         scripted_table::TableOp,
     },
 };
@@ -40,10 +39,10 @@ async fn read(subscription: &mut Subscription, shard: &str, time: Duration) -> V
 // R5
 #[tokio::test(start_paused = true)]
 async fn a_failed_take_and_a_crash_skip_no_backlog() {
-    // The row of an idle shard keeps the time of the first start. That of a busy shard names a record instead.
-    for (is_other_shard_idle, expected) in [(true, 5..50), (false, 0..50)] {
+    // The row of an idle shard has the time of the first start as its checkpoint, and that of a busy shard in a mark.
+    for is_other_shard_idle in [true, false] {
         for stream in relative_starts() {
-            let (harness, logs) = (with_history(&["a", "b"]).await, CapturedLogs::new());
+            let harness = with_history(&["a", "b"]).await;
             let first = harness.instance("first");
             first.table.fail(Rule::on(TableOp::Take).of("b").always());
             let subscription = first.subscribe(stream.clone()).await;
@@ -53,8 +52,8 @@ async fn a_failed_take_and_a_crash_skip_no_backlog() {
             first.die(subscription);
             sleep(seconds(60)).await;
             let mut subscription = harness.instance("second").subscribe(stream).await;
-            assert_eq!(read(&mut subscription, "b", seconds(30)).await, range("b", expected.clone()));
-            assert_eq!(logs.with("so it opens at its oldest record").len(), usize::from(!is_other_shard_idle));
+            assert_eq!(read(&mut subscription, "b", seconds(30)).await, range("b", 5..50));
+            assert!(!harness.row("a").await.unwrap().quiet.is_some_and(|mark| mark.as_str().contains("began")));
         }
     }
 }
@@ -95,9 +94,15 @@ async fn a_child_that_the_listings_of_a_whole_run_omit_keeps_its_backlog() {
 // R5, E6
 #[tokio::test(start_paused = true)]
 async fn deleting_one_row_skips_no_backlog_and_deleting_all_rows_makes_a_new_consumer() {
-    for (deleted, expected) in [(&["b"][..], 5..8), (&["a", "b"], 0..0)] {
-        let harness = with_history(&["a", "b"]).await;
-        harness.instance("me").subscribe(latest()).await.close().await;
+    // The deleted rows, the new records of `a`, the records of `b` that are read, and the warnings.
+    for (deleted, records, expected, warnings) in
+        [(&["b"][..], 0, 5..8, 0), (&["b"], 1, 0..8, 1), (&["a", "b"], 1, 0..0, 0)]
+    {
+        let (harness, logs) = (with_history(&["a", "b"]).await, CapturedLogs::new());
+        let mut subscription = harness.instance("me").subscribe(latest()).await;
+        harness.kinesis.put("a", records);
+        read(&mut subscription, "a", seconds(5)).await;
+        subscription.close().await;
         harness.kinesis.put("b", 3);
         sleep(seconds(60)).await;
         for shard in deleted {
@@ -106,6 +111,7 @@ async fn deleting_one_row_skips_no_backlog_and_deleting_all_rows_makes_a_new_con
         }
         let mut subscription = harness.instance("me").subscribe(latest()).await;
         assert_eq!(read(&mut subscription, "b", seconds(1)).await, range("b", expected));
+        assert_eq!(logs.with("so it opens at its oldest record").len(), warnings);
     }
 }
 
@@ -127,26 +133,25 @@ async fn a_restart_does_not_go_back_to_a_parent_that_was_closed_before_the_first
 // R5
 #[tokio::test(start_paused = true)]
 async fn a_fleet_whose_instances_start_together_gets_no_history() {
-    // The second instance starts while the first is still retrying the take of `b`.
-    for is_other_shard_idle in [true, false] {
-        for stream in relative_starts() {
+    // The second instance starts while the first is still writing the row of `b`, and `a` has had a record.
+    let slow_take = (Rule::on(TableOp::Take).of("b"), Fault::Delay(millis(2_500)));
+    let failed_takes = (Rule::on(TableOp::Take).of("b").times(2), Fault::Fail(StoreError::new("throttled")));
+    for (rule, fault) in [slow_take, failed_takes] {
+        for stream in [latest(), latest().remember_acks(), latest().initial_position(KinesisPosition::ago(seconds(10)))]
+        {
             let harness = with_history(&["a", "b"]).await;
             let first = harness.instance("first");
-            first.table.fail(Rule::on(TableOp::Take).of("b").times(2));
-            let mut first = first.subscribe(stream.clone()).await.tolerant();
-            harness.kinesis.put("a", usize::from(!is_other_shard_idle));
-            harness.kinesis.put("b", 3);
-            sleep(seconds(4)).await;
-            let second = harness.instance("second").subscribe(stream).await.tolerant();
-            let mut records = futures::stream::select(&mut first, second);
-            let mut names = BTreeSet::new();
-            while let Ok(record) = tokio::time::timeout(seconds(60), futures::StreamExt::next(&mut records)).await {
-                let record = record.unwrap().unwrap();
-                names.insert(name(&record).to_owned());
-                record.ack();
-            }
-            names.remove("a5");
-            assert_eq!(Vec::from_iter(names), range("b", 5..8));
+            first.table.script.plan(rule.clone(), fault.clone());
+            let join_later = async {
+                sleep(millis(100)).await;
+                harness.kinesis.put("a", 1);
+                harness.kinesis.put("b", 3);
+                sleep(seconds(2)).await;
+                assert_eq!((&*harness.checkpoint("a").await, harness.row("b").await), ("at a5", None));
+                harness.instance("second").subscribe(stream.clone()).await
+            };
+            let (_first, mut second) = join(first.subscribe(stream.clone()), join_later).await;
+            assert_eq!(read(&mut second, "b", seconds(1)).await, range("b", 5..8), "{fault:?}");
         }
     }
 }
@@ -155,6 +160,7 @@ async fn a_fleet_whose_instances_start_together_gets_no_history() {
 #[tokio::test(start_paused = true)]
 async fn an_instance_that_joins_a_consumer_which_began_at_the_horizon_does_not_wait() {
     let harness = Harness::new(&["a", "b"]);
+    harness.kinesis.put("a", 1);
     harness.kinesis.put("b", 3);
     let _first = harness.instance("first").subscribe(horizon().max_leases(1)).await;
     sleep(seconds(60)).await;

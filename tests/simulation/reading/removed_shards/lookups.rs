@@ -1,12 +1,13 @@
 //! Kinesis is asked about a shard that a listing lacks (H6).
 
+use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
 use super::{settle, split, vec_of};
 use crate::{
-    FailureKind, FanOut, KinesisPosition, KinesisStream,
+    ErrorClass, FailureKind, FanOut, KinesisPosition, KinesisStream,
     simulation::model::{
-        harness::{CapturedLogs, Harness, horizon, latest, range, reliable, seconds},
+        harness::{CapturedLogs, Harness, horizon, latest, millis, range, reliable, seconds},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
     },
@@ -21,6 +22,16 @@ fn with_omitted_parent() -> Harness {
     harness
 }
 
+/// A stream whose shard `a` was split and has expired, although the consumer has not read it to its end.
+async fn with_expired_parent() -> Harness {
+    let harness = Harness::new(&["a"]);
+    harness.instance("first").subscribe(latest()).await.close().await;
+    split(&harness);
+    harness.kinesis.forget("a");
+    sleep(seconds(3_600)).await;
+    harness
+}
+
 fn parent_and_children() -> Vec<String> {
     [range("a", 0..30), vec_of(["b0", "c0"])].concat()
 }
@@ -28,21 +39,37 @@ fn parent_and_children() -> Vec<String> {
 // H6
 #[tokio::test(start_paused = true)]
 async fn a_job_that_ends_after_five_idle_seconds_gets_past_an_expired_shard() {
-    for (stream, expected_errors) in [(latest(), vec_of(["a"])), (reliable(), Vec::new())] {
-        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
-        harness.instance("job").subscribe(stream.clone()).await.close().await;
-        split(&harness);
-        harness.kinesis.forget("a");
+    for stream in [latest(), reliable()] {
+        let (harness, logs) = (with_expired_parent().await, CapturedLogs::new());
         let mut runs = Vec::new();
         for _ in 0..3 {
-            sleep(seconds(3_600)).await;
             let mut subscription = harness.instance("job").subscribe(stream.clone()).await;
-            runs.push(settle(&mut subscription, seconds(5)).await);
+            runs.push(settle(&mut subscription, seconds(5)).await.0);
             subscription.close().await;
+            sleep(seconds(3_600)).await;
         }
-        assert_eq!(runs, [(vec_of(["b0", "c0"]), expected_errors), Default::default(), Default::default()]);
+        assert_eq!(runs, [vec_of(["b0", "c0"]), Vec::new(), Vec::new()]);
         assert_eq!(logs.with("a shard is gone").len(), 1);
     }
+}
+
+// H6
+#[tokio::test(start_paused = true)]
+async fn a_program_that_exits_at_the_loss_has_ten_seconds_for_the_remaining_records() {
+    let harness = with_expired_parent().await;
+    let mut subscription = harness.instance("me").subscribe(latest()).await;
+    assert_eq!(settle(&mut subscription, millis(9_999)).await, (vec_of(["b0", "c0"]), Vec::new()));
+    assert_eq!(subscription.stats().errors.loss, 1);
+    assert_eq!(settle(&mut subscription, millis(2)).await, (Vec::new(), vec_of(["a"])));
+}
+
+// H6, X2
+#[tokio::test(start_paused = true)]
+async fn tolerant_with_sees_the_loss_at_once() {
+    let (harness, mut seen) = (with_expired_parent().await, Vec::new());
+    let subscription = harness.instance("me").subscribe(latest()).await;
+    subscription.tolerant_with(|error| seen.push(error.class())).next().await.unwrap().unwrap().ack();
+    assert_eq!(seen, [ErrorClass::Loss]);
 }
 
 // H6, H1
