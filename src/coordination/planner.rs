@@ -449,8 +449,9 @@ impl Planner {
     /// The part of a pass that follows the lookups: it leaves removed shards, hands shards over, and opens shards.
     fn act_on_rows(&mut self, local: &Local, now: Instant) {
         self.actions.push_back(removed::end(self.known.scene(local)));
+        let defers_losses = removed::defers_losses(self.known.scene(local), &self.resets);
         for shard in mem::take(&mut self.known.stream.removed) {
-            match removed::leave(self.known.scene(local), &shard) {
+            match removed::leave(self.known.scene(local), &shard, defers_losses) {
                 Some(actions) => self.actions.extend(actions),
                 None => self.known.stream.removed.push(shard),
             }

@@ -89,27 +89,27 @@ impl KinesisStream {
     /// # }
     /// ```
     ///
-    /// It differs from [`new`](Self::new) only in these ways:
-    ///
-    /// | | `new` | `reliable` |
-    /// |---|---|---|
-    /// | A consumer without checkpoints starts at | [`latest`](KinesisPosition::latest) | [`horizon`](KinesisPosition::horizon) |
-    /// | [`deaggregate`](Self::deaggregate) and [`pause_on_outage`](Self::pause_on_outage) are | off | on |
-    /// | Errors that the library handles are | yielded | hidden, as by [`tolerant`](crate::Subscription::tolerant) |
-    /// | An error that carries a record | settles the record | leaves the record unsettled |
-    /// | With dead letters, [`max_attempts`](Self::max_attempts) is | unlimited | 5 |
-    /// | An inferred outage blocks a closed shard or a bounded read | until a record succeeds | at most until no new record has failed for 2 min |
-    ///
-    /// The setters still override these defaults, and [`tolerant_with`](crate::Subscription::tolerant_with) still sees
-    /// the hidden errors. Both constructors store the same formats, so a rolling deploy can switch between them.
+    /// Unlike [`new`](Self::new), it starts at the [`horizon`](KinesisPosition::horizon), sets
+    /// [`deaggregate`](Self::deaggregate) and [`pause_on_outage`](Self::pause_on_outage), and is
+    /// [`tolerant`](crate::Subscription::tolerant). With dead letters, a record gets five
+    /// [attempts](Self::max_attempts). The setters override the start and the attempts, and
+    /// [`tolerant_with`](crate::Subscription::tolerant_with) still sees the hidden errors. "Reliable subscriptions" in
+    /// `docs/semantics.md` has the table of all differences. A rolling deploy can switch between the two constructors.
     ///
     /// **Set dead letters if your program can give a record up.** Without them, such a record is yielded in
-    /// [`KinesisError::AttemptsSpent`], and every start delivers it again. If your program ignores the error, the shard
-    /// stalls, and the log and [`health`](crate::SubscriptionStats::health) say so. To discard such records, use a
-    /// [`dead_letter_with`](Self::dead_letter_with) that stores nothing.
+    /// [`KinesisError::AttemptsSpent`], which does not settle it, so every start delivers it again. If your program
+    /// ignores the error, the shard stalls, and the log and [`health`](crate::SubscriptionStats::health) say so. To
+    /// discard such records, use a [`dead_letter_with`](Self::dead_letter_with) that stores nothing. A sink with a
+    /// [`resume_from`](Self::resume_from) of your own resumes at the position that it has stored, even if that passes a
+    /// record which it has rejected.
     ///
-    /// `pause_on_outage` has a price, because a run of poison records looks like an outage: behind 500 in a row, a good
-    /// record is 45 s late instead of 1 s. [`reject`](crate::Delivery::reject) avoids that delay.
+    /// Inferring outages from failures has two prices:
+    ///
+    /// - A run of poison records looks like an outage: behind 500 in a row, a good record is about 45 s late instead of
+    ///   1 s. [`reject`](crate::Delivery::reject) avoids that delay.
+    /// - So that bad records cannot block a closed shard or a bounded read forever, their failures use attempts again
+    ///   once no new record has failed for 2 min. A longer outage can then make dead letters of good records, even of a
+    ///   whole job. [`unavailable`](crate::Delivery::unavailable) avoids that.
     pub fn reliable(stream: impl Into<String>) -> Self {
         let mut stream = Self::new(stream).initial_position(KinesisPosition::horizon()).deaggregate().pause_on_outage();
         stream.settings.is_reliable = true;
@@ -117,7 +117,7 @@ impl KinesisStream {
     }
 
     /// The stream with every setting at its default. **New programs should use [`reliable`](Self::reliable),** because
-    /// these defaults can skip records. Its documentation lists the differences.
+    /// these defaults can skip records.
     ///
     /// A name has 1 to 128 characters, each a letter, a digit, `_`, `.` or `-`. You can give an ARN instead, which may
     /// belong to another account:
@@ -355,8 +355,8 @@ impl KinesisStream {
     /// for twice the longest pause of [`retry_backoff`](Self::retry_backoff): 2 minutes by default. A warning says so,
     /// and the record is retried after growing pauses meanwhile.
     ///
-    /// Under `reliable`, that grace period also limits an outage for the records that block a closed shard or the end of
-    /// a bounded read, since no later record could end the outage. They then use their attempts.
+    /// Under `reliable`, that grace period also limits an outage for the records that block a closed shard or the end
+    /// of a bounded read, since no later record could end the outage. They then use their attempts.
     ///
     /// ```
     /// let quakes = kinesis_stream::KinesisStream::new("quakes");
@@ -479,9 +479,9 @@ impl KinesisStream {
         self
     }
 
-    /// The most attempts of a record: at least 1. Under [`reliable`](Self::reliable) with dead letters, the default is 5,
-    /// and `u32::MAX` lifts that limit. Otherwise there is no limit by default, because a record that is given up is a
-    /// decision for you to make.
+    /// The most attempts of a record: at least 1. Under [`reliable`](Self::reliable) with dead letters, the default is
+    /// 5, and `u32::MAX` lifts that limit. Otherwise there is no limit by default, because a record that is given up is
+    /// a decision for you to make.
     ///
     /// A record can be delivered more often than this, because a failure during an outage spends no attempt: see
     /// [`unavailable`](crate::Delivery::unavailable). With [`pause_on_outage`](Self::pause_on_outage), the last attempt
@@ -514,8 +514,8 @@ impl KinesisStream {
     /// `kinesis:PutRecord` on it, and for this check `kinesis:DescribeStreamSummary`. Without the second permission,
     /// `subscribe` logs a warning and starts without the check.
     ///
-    /// Attempts are spent by [`reject`](crate::Delivery::reject), or at [`max_attempts`](Self::max_attempts), which is 5
-    /// under [`reliable`](Self::reliable). With [`new`](Self::new) and no `max_attempts`, the stream gets rejected
+    /// Attempts are spent by [`reject`](crate::Delivery::reject), or at [`max_attempts`](Self::max_attempts), which is
+    /// 5 under [`reliable`](Self::reliable). With [`new`](Self::new) and no `max_attempts`, the stream gets rejected
     /// records only.
     ///
     /// ```

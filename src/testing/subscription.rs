@@ -37,6 +37,9 @@ impl TestSubscription {
     /// Settings of where to begin and where to stop do not apply: the subscription yields every record from the first
     /// on, and it ends after the last one. It polls, even if the stream has [`fan_out`](KinesisStream::fan_out).
     /// Dead-letter streams need not exist: [`Verdicts::dead_letters`] has what is written.
+    ///
+    /// Since the subscription ends, it counts as a bounded read. So under [`reliable`](KinesisStream::reliable), an
+    /// outage that you do not report with `unavailable` uses attempts after 2 min.
     pub fn stream(self, stream: impl Into<KinesisStream>) -> Self {
         Self { stream: stream.into(), ..self }
     }

@@ -33,8 +33,26 @@ pub(super) fn to_look_up(scene: Scene<'_>, resets: &Resets) -> Vec<ShardId> {
     stream.shards.missing().filter(is_needed).cloned().collect()
 }
 
+/// Whether the subscription yields the losses that a lookup has found only later (H6).
+///
+/// A loss normally precedes the records of the lost shard's children. But a job that exits at the error must first get
+/// the records of the other shards, or they expire too. A bounded read has its own rule for that (H7).
+pub(super) fn defers_losses(scene: Scene<'_>, resets: &Resets) -> bool {
+    let Scene { stream, table, local, settings, .. } = scene;
+    if stream.removed.is_empty() || settings.stop_at.is_some() {
+        return false;
+    }
+    let removed = stream.removed.iter().map(|removed| &removed.shard);
+    let lost: BTreeSet<&ShardId> =
+        removed.filter(|shard| table.row(shard).is_some_and(|row| !row.is_ended())).collect();
+    let verdicts = stream.verdicts(table, local, resets.progress(scene)).unwrap_or_default();
+    let mut ready =
+        stream.shards.takeable().filter(|shard| matches!(verdicts.get(&shard.id), Some(ShardVerdict::Ready(_))));
+    ready.any(|shard| !shard.parents.iter().any(|parent| lost.contains(parent)))
+}
+
 /// What to do about a shard that was removed from the stream. None until a later pass shows whether its owner lives.
-pub(super) fn leave(scene: Scene<'_>, removed: &RemovedShard) -> Option<Vec<Action>> {
+pub(super) fn leave(scene: Scene<'_>, removed: &RemovedShard, defers_loss: bool) -> Option<Vec<Action>> {
     let (Scene { stream, table, .. }, shard) = (scene, &removed.shard);
     let (row, view) = (table.row(shard), scene.local.of(shard));
     let is_anothers = row.is_some_and(|row| table.is_anothers(row));
@@ -51,9 +69,7 @@ pub(super) fn leave(scene: Scene<'_>, removed: &RemovedShard) -> Option<Vec<Acti
         let error = KinesisError::ShardGone { stream: Arc::clone(&scene.identity.stream), shard: shard.clone() };
         tracing::error!(error = %Chain(&error), "a shard is gone");
         match removed.report_at {
-            // A job that exits at the error must get the remaining records first, or they expire too. A bounded read
-            // has its own rule for that (H7).
-            Some(at) if scene.settings.stop_at.is_none() => Action::ReportDeferred(at, error),
+            Some(at) if defers_loss => Action::ReportDeferred(at, error),
             _ => Action::Report(Some(shard.clone()), error),
         }
     });

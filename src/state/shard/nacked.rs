@@ -138,8 +138,13 @@ impl Shard {
         }
         let Some(number) = number else { return };
         let context = &self.context;
-        let what = "a record stays unsettled, because it has no dead letter: the checkpoint stops before the record, \
-                    and the next start delivers it again. Set `dead_letter` or `dead_letter_with` to continue past it";
+        let what = if context.settings.position_sink == PositionSink::User {
+            "a record stays unsettled, because it has no dead letter: it is lost if your sink has stored a later \
+             position, and otherwise the next start delivers it again. Set `dead_letter` or `dead_letter_with`"
+        } else {
+            "a record stays unsettled, because it has no dead letter: the checkpoint stops before the record, and the \
+             next start delivers it again. Set `dead_letter` or `dead_letter_with` to continue past it"
+        };
         log_failure!(
             context.warnings.severity(Cause::of_consumer(what)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number, "{what}"

@@ -22,7 +22,7 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The settings of `examples/postgres.rs`.
+/// Five attempts, dead letters, and the guards against outages and runs of rejections.
 fn example() -> KinesisStream {
     horizon().max_attempts(5).pause_on_outage().dead_letter("dead").stop_after_rejections(100)
 }

@@ -1,11 +1,11 @@
 //! Kinesis is asked about a shard that a listing lacks (H6).
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use tokio::time::{sleep, timeout};
 
 use super::{settle, split, vec_of};
 use crate::{
-    ErrorClass, FailureKind, FanOut, KinesisPosition, KinesisStream,
+    ErrorClass, FailureKind, FanOut, KinesisError, KinesisPosition, KinesisStream,
     simulation::model::{
         harness::{CapturedLogs, Harness, horizon, latest, millis, range, reliable, seconds},
         script::{Fault, Rule},
@@ -22,9 +22,9 @@ fn with_omitted_parent() -> Harness {
     harness
 }
 
-/// A stream whose shard `a` was split and has expired, although the consumer has not read it to its end.
-async fn with_expired_parent() -> Harness {
-    let harness = Harness::new(&["a"]);
+/// A stream of these shards, of which `a` was split and has expired before the consumer had read it to its end.
+async fn with_expired_parent(shards: &[&str]) -> Harness {
+    let harness = Harness::new(shards);
     harness.instance("first").subscribe(latest()).await.close().await;
     split(&harness);
     harness.kinesis.forget("a");
@@ -40,7 +40,7 @@ fn parent_and_children() -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn a_job_that_ends_after_five_idle_seconds_gets_past_an_expired_shard() {
     for stream in [latest(), reliable()] {
-        let (harness, logs) = (with_expired_parent().await, CapturedLogs::new());
+        let (harness, logs) = (with_expired_parent(&["a"]).await, CapturedLogs::new());
         let mut runs = Vec::new();
         for _ in 0..3 {
             let mut subscription = harness.instance("job").subscribe(stream.clone()).await;
@@ -55,10 +55,20 @@ async fn a_job_that_ends_after_five_idle_seconds_gets_past_an_expired_shard() {
 
 // H6
 #[tokio::test(start_paused = true)]
-async fn a_program_that_exits_at_the_loss_has_ten_seconds_for_the_remaining_records() {
-    let harness = with_expired_parent().await;
+async fn the_loss_precedes_the_children_if_no_other_shard_can_be_read() {
+    let harness = with_expired_parent(&["a"]).await;
     let mut subscription = harness.instance("me").subscribe(latest()).await;
-    assert_eq!(settle(&mut subscription, millis(9_999)).await, (vec_of(["b0", "c0"]), Vec::new()));
+    assert!(matches!(subscription.next().now_or_never(), Some(Some(Err(KinesisError::ShardGone { .. })))));
+    assert_eq!(settle(&mut subscription, seconds(60)).await, (vec_of(["b0", "c0"]), Vec::new()));
+}
+
+// H6
+#[tokio::test(start_paused = true)]
+async fn a_program_that_exits_at_the_loss_has_ten_seconds_for_its_other_shards() {
+    let harness = with_expired_parent(&["a", "z"]).await;
+    harness.kinesis.put("z", 1);
+    let mut subscription = harness.instance("me").subscribe(latest()).await;
+    assert_eq!(settle(&mut subscription, millis(9_999)).await, (vec_of(["b0", "c0", "z0"]), Vec::new()));
     assert_eq!(subscription.stats().errors.loss, 1);
     assert_eq!(settle(&mut subscription, millis(2)).await, (Vec::new(), vec_of(["a"])));
 }
@@ -66,7 +76,7 @@ async fn a_program_that_exits_at_the_loss_has_ten_seconds_for_the_remaining_reco
 // H6, X2
 #[tokio::test(start_paused = true)]
 async fn tolerant_with_sees_the_loss_at_once() {
-    let (harness, mut seen) = (with_expired_parent().await, Vec::new());
+    let (harness, mut seen) = (with_expired_parent(&["a", "z"]).await, Vec::new());
     let subscription = harness.instance("me").subscribe(latest()).await;
     subscription.tolerant_with(|error| seen.push(error.class())).next().await.unwrap().unwrap().ack();
     assert_eq!(seen, [ErrorClass::Loss]);
