@@ -11,7 +11,7 @@
 //! the first pass waits for it. Only a listing that shows something new triggers a pass.
 //!
 //! Read [`io`] first, then this file. What the planner knows is in [`stream`], [`table`] with [`ownership`], and
-//! [`resets`]. A pass looks at all of it through a [`scene`], and asks:
+//! [`resets`]. A [`pass`] looks at all of it through a [`scene`], and asks:
 //!
 //! - [`takes`]: which shards to open, and where.
 //! - [`sharing`]: which shards to hand over, and which to ask for.
@@ -35,6 +35,7 @@ pub(crate) use self::io::{
 };
 use self::{
     namesake::Namesake,
+    pass::{Pass, PassNotes},
     requested_passes::RequestedPasses,
     resets::{RESET_LIMIT, Resets},
     rest::Rest,
@@ -61,6 +62,7 @@ mod first_start;
 mod io;
 mod namesake;
 mod ownership;
+mod pass;
 mod removed;
 mod requested_passes;
 mod resets;
@@ -99,22 +101,6 @@ enum Stage {
     Running,
 }
 
-/// How far the pass is.
-#[derive(Debug)]
-enum Pass {
-    /// The next one begins at this time.
-    Due(Instant),
-    Reading(Consistency),
-    /// The rows took so long that the last listing is out of date for a shard without a row. Without waiting for
-    /// another one, a table that is always slow could miss the young listings again and again.
-    AwaitsListing(Leases, Instant),
-    /// Kinesis is being asked about shards that the last listing lacks.
-    LookingUp,
-    /// Shards are being opened. These are the ones that this instance would take from others.
-    Opening(BTreeSet<ShardId>),
-    Ending,
-}
-
 /// Where the subscription begins.
 #[derive(Debug)]
 pub(crate) struct Starts {
@@ -122,26 +108,6 @@ pub(crate) struct Starts {
     pub(crate) created: Option<i64>,
     pub(crate) initial: Start,
     pub(crate) forced: Option<Start>,
-}
-
-/// What the last pass, or the one under way, has met.
-#[derive(Debug)]
-struct PassNotes {
-    /// When the pass was triggered, and when it asked for the rows.
-    begun_at: Instant,
-    asked_at: Instant,
-    /// A listing ended since the pass before.
-    after_listing: bool,
-    /// A take has no response.
-    has_unconfirmed: bool,
-    /// A row had changed and may still be free.
-    is_repeated: bool,
-}
-
-impl PassNotes {
-    fn new(begun_at: Instant, asked_at: Instant) -> Self {
-        Self { begun_at, asked_at, after_listing: false, has_unconfirmed: false, is_repeated: false }
-    }
 }
 
 /// See the module.

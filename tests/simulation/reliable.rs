@@ -63,7 +63,9 @@ async fn run(instance: &Instance, stream: KinesisStream, sink: &Sink, time: Dura
         record
     };
     let write = async |chunk: Vec<Delivery>| {
-        chunk.into_iter().for_each(|record| sink.write_and_settle(record));
+        for record in chunk {
+            sink.write_and_settle(record);
+        }
         Ok(())
     };
     let records = subscription.close_on(sleep(time)).map(look_up).buffer_unordered(64);

@@ -36,9 +36,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// the next pass asks again.
 pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>) -> Vec<(ShardId, Lookup)> {
     let look_up = |shard: ShardId| async move {
-        let failure = match context.service.place(&context.stream, &shard, &Origin::Latest).await {
-            Ok(_) => return Some((shard, Lookup::Found)),
-            Err(failure) => failure,
+        let Err(failure) = context.service.place(&context.stream, &shard, &Origin::Latest).await else {
+            return Some((shard, Lookup::Found));
         };
         tracing::debug!(%shard, error = %Chain(&failure), "the lookup of an unlisted shard has failed");
         match failure.kind() {

@@ -8,7 +8,10 @@
 //! first records of busy shards would erase the time, and an instance that joins just then would read old records.
 
 use super::io::{Purpose, Step};
-use crate::lease::{Lease, marks};
+use crate::{
+    lease::{Lease, marks},
+    position::Checkpoint,
+};
 
 /// When the consumer first started, as far as the rows tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +35,7 @@ impl FirstStart {
             times.extend(marks.began);
             // The time in a row that was repositioned is that of the reset.
             if marks.moved.is_none() {
-                times.extend(row.checkpoint.as_ref().and_then(|checkpoint| checkpoint.time()));
+                times.extend(row.checkpoint.as_ref().and_then(Checkpoint::time));
             }
         }
         earliest(times).map_or(Self::Unknown, Self::At)
@@ -53,10 +56,7 @@ fn earliest(times: impl IntoIterator<Item = i64>) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        lease::{LeaseKey, Seen},
-        position::Checkpoint,
-    };
+    use crate::lease::{LeaseKey, Seen};
 
     // R5
     #[test]

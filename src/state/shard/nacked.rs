@@ -147,7 +147,8 @@ impl Shard {
         };
         log_failure!(
             context.warnings.severity(Cause::of_consumer(what)),
-            stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number, "{what}"
+            stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number,
+            "{what}"
         );
     }
 

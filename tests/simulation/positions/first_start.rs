@@ -19,7 +19,9 @@ fn relative_starts() -> [KinesisStream; 2] {
 /// A stream whose shards each have five records from long before the consumer's first start.
 async fn with_history(shards: &[&str]) -> Harness {
     let harness = Harness::new(shards);
-    shards.iter().for_each(|shard| harness.kinesis.put(shard, 5));
+    for shard in shards {
+        harness.kinesis.put(shard, 5);
+    }
     sleep(seconds(600)).await;
     harness
 }

@@ -43,9 +43,9 @@ fn through_channel(mut subscription: Subscription) -> Records {
 async fn settle_by_hand(records: Records) -> Result<(), KinesisError> {
     let settle = |record: Delivery| {
         if name(&record) == "a1" {
-            record.reject("malformed")
+            record.reject("malformed");
         } else {
-            record.ack()
+            record.ack();
         }
         ready(Ok(()))
     };

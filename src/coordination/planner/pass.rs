@@ -1,0 +1,46 @@
+//! The state of one pass over the lease rows.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+
+use crate::{
+    lease::{Consistency, Leases},
+    types::id::ShardId,
+};
+
+/// How far the pass is.
+#[derive(Debug)]
+pub(super) enum Pass {
+    /// The next one begins at this time.
+    Due(Instant),
+    Reading(Consistency),
+    /// The rows took so long that the last listing is out of date for a shard without a row. Without waiting for
+    /// another one, a table that is always slow could miss the young listings again and again.
+    AwaitsListing(Leases, Instant),
+    /// Kinesis is being asked about shards that the last listing lacks.
+    LookingUp,
+    /// Shards are being opened. These are the ones that this instance would take from others.
+    Opening(BTreeSet<ShardId>),
+    Ending,
+}
+
+/// What the last pass, or the one under way, has met.
+#[derive(Debug)]
+pub(super) struct PassNotes {
+    /// When the pass was triggered, and when it asked for the rows.
+    pub(super) begun_at: Instant,
+    pub(super) asked_at: Instant,
+    /// A listing ended since the pass before.
+    pub(super) after_listing: bool,
+    /// A take has no response.
+    pub(super) has_unconfirmed: bool,
+    /// A row had changed and may still be free.
+    pub(super) is_repeated: bool,
+}
+
+impl PassNotes {
+    pub(super) fn new(begun_at: Instant, asked_at: Instant) -> Self {
+        Self { begun_at, asked_at, after_listing: false, has_unconfirmed: false, is_repeated: false }
+    }
+}
