@@ -55,8 +55,10 @@ enum ShardSource {
     Kinesis,
     /// Its lease row.
     Row,
-    /// A child names it, so its own parents are unknown.
+    /// A new child names it, so its own parents are unknown. It is probably new too, and about to be listed.
     Child,
+    /// As `Child`, after a lookup has found it.
+    ChildAndLookup,
     /// As `Child`, in the first listing. Such a parent has usually expired long ago.
     FirstListingChild,
 }
@@ -111,8 +113,7 @@ impl ShardList {
 
     /// The shards that only their children describe, so that their parents are unknown.
     pub(crate) fn with_unknown_parents(&self) -> impl Iterator<Item = &ShardId> {
-        let is_named_by_child =
-            |known: &KnownShard| matches!(known.source, ShardSource::Child | ShardSource::FirstListingChild);
+        let is_named_by_child = |known: &KnownShard| !matches!(known.source, ShardSource::Kinesis | ShardSource::Row);
         self.shards.iter().filter(move |(_, known)| is_named_by_child(known)).map(|(id, _)| id)
     }
 
@@ -204,6 +205,13 @@ impl ShardList {
         for (id, lookup) in lookups {
             let Some(known) = self.shards.get_mut(&id) else { continue };
             let is_removed = match lookup {
+                // The last listing may still show the parents of a new shard as open. So the shard is read only if
+                // another listing lacks it too.
+                Lookup::Found if known.source == ShardSource::Child => {
+                    known.source = ShardSource::ChildAndLookup;
+                    known.missing_since = None;
+                    false
+                }
                 Lookup::Found => {
                     // An inferred shard has only been assumed to be closed.
                     let is_listed_as_closed = known.source == ShardSource::Kinesis && known.shard.closed;
@@ -212,8 +220,10 @@ impl ShardList {
                     known.missing_since = None;
                     false
                 }
-                // A listed shard is also denied after the stream was recreated. Its reader has that checked first.
-                Lookup::NotFound => known.is_inferred(),
+                // Kinesis may deny a new shard for a moment, and a listed shard after the stream was recreated.
+                Lookup::NotFound => {
+                    known.is_inferred() && matches!(known.source, ShardSource::Row | ShardSource::FirstListingChild)
+                }
                 Lookup::Refused => known.is_inferred() && known.source == ShardSource::FirstListingChild,
             };
             if is_removed {
@@ -408,6 +418,22 @@ mod tests {
             assert_eq!((shard_list.has(&id), shard_list.is_takeable(&id), is_missing), expected, "{id}, {lookup:?}");
             assert_eq!(removed.is_empty(), shard_list.has(&id), "{id}, {lookup:?}");
         }
+    }
+
+    // H1, H6
+    #[test]
+    fn one_lookup_neither_removes_nor_opens_the_unlisted_parent_of_a_new_child() {
+        let (mut shard_list, now, parent) = (ShardList::default(), Instant::now(), ShardId::from("parent"));
+        list(&mut shard_list, &["a"], now);
+        shard_list.add_children(&[ListedShard { parents: vec!["a".into(), parent.clone()], ..shard("child") }], now);
+        for lookup in [Lookup::NotFound, Lookup::Refused, Lookup::Found] {
+            assert!(shard_list.apply_lookups(vec![(parent.clone(), lookup)], now).is_empty(), "{lookup:?}");
+            assert!(shard_list.has(&parent) && !shard_list.is_takeable(&parent), "{lookup:?}");
+        }
+        assert_eq!(shard_list.missing().count(), 0);
+        list(&mut shard_list, &["a", "child"], now);
+        shard_list.apply_lookups(vec![(parent.clone(), Lookup::Found)], now);
+        assert!(shard_list.is_takeable(&parent));
     }
 
     // H4
