@@ -38,9 +38,9 @@
 //!
 //! # A pipeline
 //!
-//! Chain the combinators that you know, and settle the records at the end.
-//! [`try_for_each_chunk`](TryChunksTimeout::try_for_each_chunk) keeps the lookups running during a write. This pipeline
-//! ends at its first error:
+//! Chain the combinators that you know, and end in [`process_chunks`](TryChunksTimeout::process_chunks), which keeps
+//! the lookups running during a write. It acknowledges a chunk that is written, and halves one that fails to find the
+//! bad row. A failed lookup ends this pipeline:
 //!
 //! ```no_run
 //! use std::io::Write;
@@ -52,8 +52,9 @@
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
 //!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-//!     let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
-//!     let quakes = broker.subscribe(KinesisStream::reliable("quakes")).await?;
+//!     let broker = KinesisBroker::new().consumer("archive").close_on_signals().connect().await?;
+//!     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside rows that keep failing.
+//!     let quakes = broker.subscribe(quakes).await?;
 //!     let consumed = quakes
 //!         .map(async |quake| {
 //!             let quake = quake?;
@@ -62,12 +63,8 @@
 //!         })
 //!         .buffer_unordered(64)
 //!         .try_chunks_timeout(500, Duration::from_millis(50))
-//!         .try_for_each_chunk(async |chunk| {
-//!             let rows = Batch::from_iter(chunk);
-//!             write(&rows).await?;
-//!             rows.ack();
-//!             Ok(())
-//!         })
+//!         .process_chunks(async |rows| write(&rows).await)
+//!         .timeout(Duration::from_secs(30)) // Cancels and retries a write that hangs.
 //!         .await;
 //!     broker.shutdown().await; // Stores the progress, also after an error.
 //!     consumed
@@ -78,6 +75,7 @@
 //! }
 //!
 //! async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
+//!     // For a database, return `HandlerError::unavailable` while it is down, and `overloaded` at its rate limit.
 //!     Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
 //! }
 //! ```
@@ -273,7 +271,7 @@ pub use crate::{
         delivery_stream_ext::DeliveryStreamExt,
         fold::{FoldByShard, shard_folds::Folded},
         order::Resequence,
-        process::{Process, batch_failures::BatchFailures},
+        process::{Process, batch_failures::BatchFailures, process_chunks::ProcessChunks},
         split::{
             DecodeEach, FilterAcking, SplitEach,
             parallel::{ParallelDecodeEach, ParallelSplitEach},

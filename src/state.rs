@@ -5,6 +5,7 @@
 //!   [`pauses`], and what is known of the [`service`].
 //! - A [`shard`] has its lease, its [`page`] and the [`progress`] of its deliveries, behind one lock.
 //! - [`failures`] decides what follows a nack, and the [`watchdog`] whether a shard stalls.
+//! - [`waiting_shards`] tells the steps that fill chunks when a shard is waiting for their records.
 //! - [`sink_calls`] limits the calls on a sink that stores positions.
 //! - [`snapshot`] takes the statistics, [`traces`] makes spans, and [`verdicts`] serves the tests of consumers.
 
@@ -23,4 +24,5 @@ pub(crate) mod sink_calls;
 pub(crate) mod snapshot;
 pub(crate) mod traces;
 pub(crate) mod verdicts;
+pub(crate) mod waiting_shards;
 pub(crate) mod watchdog;

@@ -9,7 +9,7 @@
 //! keeps its key busy. Only the [`refused_items`] of an overloaded sink keep their slots, which slows the step down.
 
 mod call_tasks;
-mod call_timeout;
+pub(super) mod call_timeout;
 pub(crate) mod handle;
 pub(crate) mod handler_error;
 mod long_polls;
@@ -135,7 +135,7 @@ fn panicked<T>(delivery: &Delivery<T>, panic: Panic) -> (Meaning, Reason) {
     (Meaning::Nack(Nack::Panicked), reason_of_panic(delivery, None, panic))
 }
 
-fn too_slow(limit: Duration) -> (Meaning, Reason) {
+pub(super) fn too_slow(limit: Duration) -> (Meaning, Reason) {
     let reason = Reason::because(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
     (Meaning::Nack(Nack::TimedOut), reason)
 }

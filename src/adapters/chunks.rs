@@ -1,16 +1,21 @@
 //! Chunks of any stream, with a time limit: for what a pipeline made of deliveries.
 //!
 //! [`batches`](super::batches) are for deliveries. These adapters take any items, so they stand after a `map`.
-//! Each fills an [`open_chunk`], and [`for_each`] ends a pipeline with a call for each chunk.
+//! Each fills an [`open_chunk`], which the [`flush_schedule`] cuts short when a shard is waiting. [`for_each`] and
+//! [`process_chunks`](super::process::process_chunks) end a pipeline with a call for each chunk, and keep the next
+//! chunks in a [`buffer`].
 //!
 //! **The item is a type parameter.** With `S::Item` in a field, the compiler cannot prove that a stream over an async
 //! closure is `Send`, and nobody could spawn a pipeline with these adapters behind one.
 
+pub(super) mod buffer;
+mod flush_schedule;
 pub(crate) mod for_each;
 mod open_chunk;
 
 use std::{
     fmt,
+    ops::ControlFlow,
     pin::Pin,
     task::{Context, Poll, ready},
     time::Duration,
@@ -20,11 +25,12 @@ use futures::{Stream, TryFuture, stream::FusedStream};
 use pin_project::pin_project;
 
 use self::{
+    buffer::ChunkBuffer,
     for_each::{ChunkCalls, ForEachChunk, TryForEachChunk},
     open_chunk::OpenChunk,
 };
 use crate::{
-    delivery::step::{FlushRequests, poll_scope},
+    delivery::step::{FlushRequests, StepInput, StepRole, poll_scope},
     util::yielding::YieldPoint,
 };
 
@@ -61,6 +67,9 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///
     /// - **It yields** vectors of at least 1 and at most `n` items; an `n` of 0 counts as 1. There is no limit for
     ///   `timeout`; with zero, a vector holds only the items that are ready now.
+    /// - **A vector goes out early** if a shard is waiting for its records: the shard is at
+    ///   [`max_in_flight`](crate::KinesisStream::max_in_flight), has ended, or is being handed over or closed. That does
+    ///   not work through a channel.
     /// - **It ends** with the source. Items that are left are yielded before that, at once.
     /// - **Errors** are items like all others. [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout) yields
     ///   them as such. Prefer it to collecting a chunk into a `Result`, which drops the good items with the error.
@@ -78,7 +87,8 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///
     /// [`DeliveryStreamExt::batches`]: crate::DeliveryStreamExt::batches
     fn chunks_timeout(self, n: usize, timeout: Duration) -> ChunksTimeout<Self, T> {
-        ChunksTimeout { source: self, chunk: OpenChunk::new(n, timeout), ended: false }
+        let input = StepInput::new(StepRole::FillsChunks);
+        ChunksTimeout { source: self, input, chunk: OpenChunk::new(n, timeout), ended: false }
     }
 }
 
@@ -119,7 +129,8 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     ///
     /// Polling panics outside of a tokio runtime.
     fn try_chunks_timeout(self, n: usize, timeout: Duration) -> TryChunksTimeout<Self, T, E> {
-        TryChunksTimeout { source: self, chunk: OpenChunk::new(n, timeout), error: None, ended: false }
+        let input = StepInput::new(StepRole::FillsChunks);
+        TryChunksTimeout { source: self, input, chunk: OpenChunk::new(n, timeout), error: None, ended: false }
     }
 }
 
@@ -133,6 +144,7 @@ pub struct ChunksTimeout<S, T> {
     // also under `ack_on_drop`.
     #[pin]
     source: S,
+    input: StepInput,
     chunk: OpenChunk<T>,
     ended: bool,
 }
@@ -176,7 +188,8 @@ impl<S, T> ChunksTimeout<S, T> {
         F: FnMut(Vec<T>) -> Fut,
         Fut: Future<Output = ()>,
     {
-        ForEachChunk { calls: ChunkCalls::new(self.source, self.chunk, None, self.ended), f }
+        let buffer = ChunkBuffer::new(StepRole::WritesChunks, self.chunk, None, self.ended);
+        ForEachChunk { calls: ChunkCalls::new(self.source, buffer), f }
     }
 }
 
@@ -184,22 +197,31 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
     type Item = Vec<T>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut this = self.project();
-        let (flush, _lingering) = (FlushRequests::from_now(), poll_scope::linger(this.chunk.timeout));
-        let mut yield_point = YieldPoint::within_poll();
-        while !*this.ended {
-            ready!(yield_point.poll_proceed(cx));
-            match this.source.as_mut().poll_next(cx) {
-                Poll::Ready(Some(item)) => {
-                    if let Some(chunk) = this.chunk.add(item) {
-                        return Poll::Ready(Some(chunk));
+        let this = self.project();
+        let (mut source, chunk, ended) = (this.source, this.chunk, this.ended);
+        let requests = FlushRequests::from_now();
+        let _lingering = poll_scope::linger(chunk.timeout);
+        let filled = this.input.poll(false, cx, |cx| {
+            let mut yield_point = YieldPoint::within_poll();
+            while !*ended {
+                ready!(yield_point.poll_proceed(cx));
+                match source.as_mut().poll_next(cx) {
+                    Poll::Ready(Some(item)) => {
+                        if let Some(full) = chunk.add(item) {
+                            return Poll::Ready(ControlFlow::Break(Some(full)));
+                        }
                     }
+                    Poll::Ready(None) => *ended = true,
+                    Poll::Pending => return Poll::Ready(ControlFlow::Continue(())),
                 }
-                Poll::Ready(None) => *this.ended = true,
-                Poll::Pending => return this.chunk.poll_due(cx, flush),
             }
+            Poll::Ready(ControlFlow::Break(chunk.take()))
+        });
+        if let ControlFlow::Break(next) = ready!(filled) {
+            return Poll::Ready(next);
         }
-        Poll::Ready(this.chunk.take())
+        chunk.note_requests(requests);
+        chunk.poll_due(this.input, cx)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -232,6 +254,7 @@ pub struct TryChunksTimeout<S, T, E> {
     // The first field: see `ChunksTimeout`.
     #[pin]
     source: S,
+    input: StepInput,
     chunk: OpenChunk<T>,
     // Comes next, after the chunk in front of it was yielded.
     error: Option<E>,
@@ -271,8 +294,8 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     ///
     /// - **It settles nothing and retries nothing.** A record that `f` nacks comes again after the chunks that are
     ///   already waiting. To outlast an outage of the sink, call [`Batch::unavailable`](crate::Batch::unavailable) and
-    ///   return `Ok`. A nack spends an attempt of each record, so use [`process`](crate::Batches::process) to find one
-    ///   bad row.
+    ///   return `Ok`. A nack spends an attempt of each record, so use [`process_chunks`](Self::process_chunks) to find
+    ///   one bad row.
     /// - **The future of `f` cannot borrow state mutably.** Keep a connection or a file in a `tokio::sync::Mutex`, and
     ///   let `f` borrow that.
     /// - **Backpressure:** once the next chunk is full, the subscription delivers no more, and only the lookups that
@@ -304,7 +327,13 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
         F: FnMut(Vec<T>) -> Fut,
         Fut: TryFuture<Ok = (), Error = E>,
     {
-        TryForEachChunk { calls: ChunkCalls::new(self.source, self.chunk, self.error, self.ended), f }
+        let (source, buffer) = self.into_buffer(StepRole::WritesChunks);
+        TryForEachChunk { calls: ChunkCalls::new(source, buffer), f }
+    }
+
+    /// The source and the items so far, for a step that makes a call for each chunk.
+    pub(super) fn into_buffer(self, role: StepRole) -> (S, ChunkBuffer<T, E>) {
+        (self.source, ChunkBuffer::new(role, self.chunk, self.error, self.ended))
     }
 }
 
@@ -312,30 +341,41 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
     type Item = Result<Vec<T>, E>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut this = self.project();
+        let this = self.project();
         if let Some(error) = this.error.take() {
             return Poll::Ready(Some(Err(error)));
         }
-        let (flush, _lingering) = (FlushRequests::from_now(), poll_scope::linger(this.chunk.timeout));
-        let mut yield_point = YieldPoint::within_poll();
-        while !*this.ended {
-            ready!(yield_point.poll_proceed(cx));
-            match this.source.as_mut().poll_next(cx) {
-                Poll::Ready(Some(Ok(item))) => {
-                    if let Some(chunk) = this.chunk.add(item) {
-                        return Poll::Ready(Some(Ok(chunk)));
+        let (mut source, chunk, next_error, ended) = (this.source, this.chunk, this.error, this.ended);
+        let requests = FlushRequests::from_now();
+        let _lingering = poll_scope::linger(chunk.timeout);
+        let filled = this.input.poll(false, cx, |cx| {
+            let mut yield_point = YieldPoint::within_poll();
+            while !*ended {
+                ready!(yield_point.poll_proceed(cx));
+                match source.as_mut().poll_next(cx) {
+                    Poll::Ready(Some(Ok(item))) => {
+                        if let Some(full) = chunk.add(item) {
+                            return Poll::Ready(ControlFlow::Break(Some(Ok(full))));
+                        }
                     }
+                    Poll::Ready(Some(Err(error))) => {
+                        let Some(earlier) = chunk.take() else {
+                            return Poll::Ready(ControlFlow::Break(Some(Err(error))));
+                        };
+                        *next_error = Some(error);
+                        return Poll::Ready(ControlFlow::Break(Some(Ok(earlier))));
+                    }
+                    Poll::Ready(None) => *ended = true,
+                    Poll::Pending => return Poll::Ready(ControlFlow::Continue(())),
                 }
-                Poll::Ready(Some(Err(error))) => {
-                    let Some(chunk) = this.chunk.take() else { return Poll::Ready(Some(Err(error))) };
-                    *this.error = Some(error);
-                    return Poll::Ready(Some(Ok(chunk)));
-                }
-                Poll::Ready(None) => *this.ended = true,
-                Poll::Pending => return this.chunk.poll_due(cx, flush).map(|chunk| chunk.map(Ok)),
             }
+            Poll::Ready(ControlFlow::Break(chunk.take().map(Ok)))
+        });
+        if let ControlFlow::Break(next) = ready!(filled) {
+            return Poll::Ready(next);
         }
-        Poll::Ready(this.chunk.take().map(Ok))
+        chunk.note_requests(requests);
+        chunk.poll_due(this.input, cx).map(|due| due.map(Ok))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {

@@ -56,6 +56,8 @@ pub(super) struct DeliveredRecord {
     /// An adapter has taken the delivery out of the order of its shard.
     pub(super) is_regrouped: bool,
     pub(super) pause_kind: PauseKind,
+    /// What has failed, if the delivery is nacked next.
+    pub(super) failure_scope: FailureScope,
     /// How many resequencers the delivery has reached.
     pub(super) stage: Stage,
     /// When the subscription delivered the record. A retry in place does not pass the earlier steps again.
@@ -75,6 +77,13 @@ pub(super) struct DeliveredRecord {
 pub(super) enum PauseKind {
     Fixed,
     Drawn,
+}
+
+/// Whether a record fails by itself, or with its whole batch (L10).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FailureScope {
+    Record,
+    Batch,
 }
 
 /// Where a record waits for its next attempt.
@@ -115,6 +124,7 @@ impl DeliveredRecord {
         Self {
             is_regrouped: false,
             pause_kind: PauseKind::Fixed,
+            failure_scope: FailureScope::Record,
             stage: Stage::DELIVERED,
             delivered_at: handle.state.context.breaker.now(),
             handle,
@@ -292,11 +302,12 @@ impl DeliveredRecord {
     }
 
     /// Reports a failed attempt.
-    fn tell_watchdog(&self, nack: Nack, decided: Disposition, reason: &Reason, place: RetryPlace) {
+    fn tell_watchdog(&mut self, nack: Nack, decided: Disposition, reason: &Reason, place: RetryPlace) {
+        let is_in_batch = mem::replace(&mut self.failure_scope, FailureScope::Record) == FailureScope::Batch;
         if nack.symptom().is_some() || nack == Nack::Reject {
             let pause = if let Disposition::Redeliver(pause) = decided { pause } else { Duration::ZERO };
             let part = if place == RetryPlace::Stream { None } else { self.part_id() };
-            let setback = Setback { reason, pause, is_deferral: nack.pause().is_some(), part };
+            let setback = Setback { reason, pause, is_deferral: nack.pause().is_some(), part, is_in_batch };
             self.handle.state.attempt_failed(self.handle.ticket, &setback, nack == Nack::Reject);
         }
     }

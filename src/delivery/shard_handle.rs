@@ -293,7 +293,7 @@ impl ShardHandle {
         lock(&self.state.last_before_error).is_some_and(|last| self.ticket <= last)
     }
 
-    #[cfg(feature = "object-store")]
+    #[inline]
     pub(crate) fn shares_subscription(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.state.context, &other.state.context)
     }

@@ -27,6 +27,7 @@
 
 mod buffered;
 mod end_rule;
+mod failed_batch;
 mod gap_watch;
 mod guarded;
 mod hold_back;
@@ -49,6 +50,7 @@ pub(crate) use crate::{
         step::{
             buffered::{Buffered, BufferedDelivery, Hold, OpenRead},
             end_rule::Awaited,
+            failed_batch::{report_batch_halving, report_batch_nack},
             gap_watch::{GapWatch, next_recheck, wait_at_the_end},
             guarded::{OwningCall, Panicked, cancel_calls, guarded, nack_untaken, reason_of_panic},
             hold_back::{MOST_WAITING, StoppedShards},
@@ -61,11 +63,7 @@ pub(crate) use crate::{
         },
     },
     state::{
-        failures::{
-            evidence::{StepCall, Tick},
-            nack::Nack,
-            panics::Panic,
-        },
+        failures::{evidence::StepCall, nack::Nack, panics::Panic},
         progress::{
             assignment::{Assignment, ShardStanding},
             intake::Intake,

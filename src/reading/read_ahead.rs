@@ -108,15 +108,21 @@ async fn read(reader: Reader, not_before: Option<Instant>) -> Option<(Reader, Pa
 /// The next page: the rest of the previous one if it was set aside, or the one that was read ahead.
 async fn step(mut ahead: ReadAhead) -> Option<((Arc<Shard>, Page), ReadAhead)> {
     let shard = Arc::clone(&ahead.shard);
+    let waiting_shards = &shard.context.pipeline.waiting_shards;
     if shard.has_aside() {
+        waiting_shards.add_if_blocked(&shard);
         ahead.room_for_the_rest().await.ok()?;
         let page = shard.take_aside()?;
         return Some(((shard, page), ahead));
     }
     ahead.arrival().await;
-    let NextPage::Ready(read) = ahead.next else { return None };
+    let NextPage::Ready(read) = ahead.next else {
+        waiting_shards.add_if_blocked(&shard);
+        return None;
+    };
     let (reader, mut page) = *read;
     if !shard.try_room(ahead.generation, Instant::now()).ok()? {
+        waiting_shards.add_if_blocked(&shard);
         page.park();
         shard.room(ahead.generation).await.ok()?;
     }

@@ -410,7 +410,7 @@ impl SubscriptionContext {
 
     /// Whether a close or a hand-over waits for dead letters, as for deliveries in flight (A7).
     pub(crate) fn awaits_letters(&self) -> bool {
-        self.settings.sink_decides() || self.pipeline.is_handled.load(Ordering::Relaxed)
+        self.settings.sink_decides() || self.pipeline.protects_given_up_records()
     }
 
     /// Whether a record that an error carries stays unsettled: for good (L12), or until the program has handled the
@@ -418,7 +418,7 @@ impl SubscriptionContext {
     pub(crate) fn awaits_errors(&self) -> bool {
         self.settings.is_reliable
             || self.settings.position_sink != PositionSink::None
-            || self.pipeline.is_handled.load(Ordering::Relaxed)
+            || self.pipeline.protects_given_up_records()
     }
 
     /// Whether no lease row outlives the process. False before the first lease is taken.

@@ -1,9 +1,7 @@
 //! The lifecycle of a subscription: running, closing for a [`CloseCause`], over. Before a close, [`input_end`] tells
 //! `handle` that one is due. After it, [`abandonment`] says which drops of deliveries acknowledge nothing.
-//! [`drains`] counts the shards that wait for their last outcomes.
 
 pub(crate) mod abandonment;
-pub(crate) mod drains;
 pub(crate) mod input_end;
 
 use std::{
@@ -49,12 +47,12 @@ pub(crate) enum CloseCause {
     Signal,
     /// A bounded read has delivered all its records (B6).
     ReachedStop,
-    /// The input of `handle` has yielded an error (B9).
+    /// The input of `handle` has yielded an error (B9), or that of `process_chunks` behind a channel (B17).
     InputFailed,
     /// `handle` is done, as at the end of its input.
     HandleEnded,
-    /// A combinator such as `chain` has dropped the subscription while `handle` or `try_for_each_chunk` polled it, and
-    /// may go on to another.
+    /// A combinator such as `chain` has dropped the subscription while `handle`, `process_chunks` or
+    /// `try_for_each_chunk` polled it, and may go on to another.
     InputMovedOn,
     /// Any other drop, which has left so many records unsettled. There is no drain.
     Dropped { unsettled: usize },

@@ -51,7 +51,7 @@ mod view;
 mod watchdog_side;
 
 pub(crate) use crate::state::shard::{
-    consumer_side::{ClockReading, PendingCommit, Permit, Unsettled},
+    consumer_side::{Blockage, ClockReading, DeliveryCounts, PendingCommit, Permit, Unsettled},
     counts::ShardCounts,
     exit::Exit,
     inner::{GenerationOver, Shard, ShardOpening},

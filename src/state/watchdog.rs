@@ -17,7 +17,7 @@ use std::sync::{Arc, atomic::Ordering};
 use tokio::time::{Instant, timeout};
 use tracing::Instrument;
 
-use self::waits::Advanced;
+use self::{calls::CallSilences, waits::Advanced};
 use crate::{
     config::{
         position_sink::PositionSink,
@@ -48,19 +48,22 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     let watch = async move {
         // A failed assertion must not leave the subscription running unwatched.
         let _ends = EndsTheSubscription(Arc::clone(&context));
+        let mut chunk_calls = CallSilences::default();
         while timeout(WATCHDOG_INTERVAL, context.lifecycle.closing()).await.is_err() {
-            check(&context, &shards);
+            check(&context, &shards, &mut chunk_calls);
         }
     };
     tokio::spawn(watch.instrument(span));
 }
 
 /// Checks every shard.
-fn check(context: &SubscriptionContext, shards: &Shards) {
+fn check(context: &SubscriptionContext, shards: &Shards, chunk_calls: &mut CallSilences) {
     let (shards, now) = (shards.all(), Instant::now());
     let progress = shards.iter().map(|shard| shard.sample(now)).fold(Advanced::default(), Advanced::merge);
     let is_held_up = shards.iter().any(|shard| shard.is_held_up(now));
     context.watchdog.is_held_up.store(is_held_up, Ordering::Relaxed);
+    chunk_calls.sample(context.pipeline.chunk_calls.progress(), now);
+    context.watchdog.does_chunk_call_hang.store(chunk_calls.is_unusual(now), Ordering::Relaxed);
     for shard in &shards {
         shard.act_on_waits(progress, now);
     }

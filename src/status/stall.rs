@@ -16,6 +16,10 @@ use crate::{
 pub(crate) const SINK_OR_RECORDS: &str =
     "If the sink is down, restore it. If the records are bad, reject them, as with `HandlerError::reject`";
 
+/// Keeps an operator from skipping a record that only shares its batch with a bad record.
+const FAILS_IN_BATCH: &str = "The record fails with its whole batch, so any record of that batch may be the cause. \
+                              `process` and `process_chunks` halve a batch until the bad record fails alone";
+
 /// Why the circuit breaker is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OutageKind {
@@ -30,7 +34,8 @@ pub(crate) enum OutageKind {
 pub(crate) enum HeldBy {
     /// A step or a handler, of a pipeline that shows no stages.
     Program,
-    /// As `Program`, while calls without a timeout run for the shard, none ends, and some shard cannot deliver.
+    /// As `Program`, while calls without a timeout run for the shard, none ends, and some shard cannot deliver. Or a
+    /// call for a chunk does not end.
     Call,
     /// A step above a resequencer, a fold or an exactly-once sink.
     Step,
@@ -60,7 +65,8 @@ impl fmt::Display for HeldBy {
             Self::Program => write!(f, "a handler or a step holds the record. {STEPS}"),
             Self::Call => f.write_str(
                 "no call has ended for this shard lately, and other records wait for that. Give each call a `timeout`: \
-                 with that setting of `handle`, or with `tokio::time::timeout` inside of your function",
+                 with that setting of `handle` or `process_chunks`, or with `tokio::time::timeout` inside of your \
+                 function",
             ),
             Self::Step => write!(f, "the record has not reached the sink, so a step before it holds it. {STEPS}"),
             Self::Sink => f.write_str("the sink has the record and has not answered. Give its calls a timeout"),
@@ -103,6 +109,15 @@ pub(crate) struct LastFailure {
     pub(crate) reason: Reason,
     /// How long the record has kept failing. None if it has failed only once.
     pub(crate) repeated_for: Option<Duration>,
+    /// The record has failed together with its whole batch.
+    pub(crate) is_in_batch: bool,
+}
+
+impl LastFailure {
+    /// A failure of one record that has not repeated.
+    pub(crate) fn once(reason: Reason) -> Self {
+        Self { reason, repeated_for: None, is_in_batch: false }
+    }
 }
 
 /// What applies to all records of a shard.
@@ -227,10 +242,15 @@ impl fmt::Display for Judgement {
         let is_given_up = matches!(self.record.holder, HeldBy::DeadLetter | HeldBy::Error);
         let is_retried = !is_given_up && self.record.failure.is_some();
         let outage = if is_retried { self.outage } else { None };
-        if outage == Some(OutageKind::Inferred) {
+        let is_in_batch = self.record.failure.as_ref().is_some_and(|failure| failure.is_in_batch);
+        if outage == Some(OutageKind::Inferred) && is_in_batch {
+            write!(f, "the record is retried until any record succeeds. {SINK_OR_RECORDS}. {FAILS_IN_BATCH}")
+        } else if outage == Some(OutageKind::Inferred) {
             write!(f, "the record is retried until any record succeeds. {SINK_OR_RECORDS}")
         } else if outage == Some(OutageKind::Declared) {
             f.write_str("the record is retried until the outage of the sink ends. Restore the sink")
+        } else if self.keeps_failing() && is_in_batch {
+            write!(f, "the record keeps failing. Fix the cause that the error names. {FAILS_IN_BATCH}")
         } else if self.keeps_failing() {
             f.write_str("the record keeps failing. Fix the cause that the error names. If the record itself is bad, `reject` it")
         } else {
@@ -268,11 +288,12 @@ mod tests {
     const OLD: Growth = |record, time| (record.age, record.idle) = (UNSETTLED_LIMIT, time);
     const IDLE: Growth = |record, time| (record.age, record.idle) = (time, time);
     const AWAITED: Growth = |record, time| record.awaited = time;
-    const FAILING: Growth =
-        |record, time| record.failure = Some(LastFailure { reason: Reason::Nacked, repeated_for: Some(time) });
+    const FAILING: Growth = |record, time| {
+        record.failure = Some(LastFailure { repeated_for: Some(time), ..LastFailure::once(Reason::Nacked) });
+    };
     const FAILED_ONCE: Growth = |record, time| {
         IDLE(record, time);
-        record.failure = Some(LastFailure { reason: Reason::Nacked, repeated_for: None });
+        record.failure = Some(LastFailure::once(Reason::Nacked));
     };
 
     // L10, A5, A12, Z4

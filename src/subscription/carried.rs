@@ -2,7 +2,8 @@
 //!
 //! Settling such a record lets the checkpoint and the position of a sink pass it. That is right only if the program
 //! handles the error, and wrong if the error ends it. The error may wait in a buffer or a channel meanwhile, also as
-//! text. So before `handle` or an exactly-once sink, the record is settled only after three signs, one after another:
+//! text. So before `handle`, `process_chunks` or an exactly-once sink, the record is settled only after three signs,
+//! one after another:
 //!
 //! 1. The program has dropped the error before its next poll, or has kept it for a while and polls on.
 //! 2. The records that were delivered until then have come through the program's steps, as the error would have.
@@ -51,9 +52,9 @@ struct Habits {
 impl Carried {
     /// Takes the signs that have come. Returns whether the error counts as handled.
     fn advance(&mut self, habits: &mut Habits, shards: &Shards, now: Instant) -> bool {
-        // While `handle` closes, it polls on and drops further errors.
+        // During a close, `handle` and `process_chunks` poll on and drop further errors.
         let context = &self.shard.context;
-        if context.pipeline.is_handled.load(Ordering::Relaxed) && !context.lifecycle.is_running() {
+        if context.pipeline.protects_given_up_records() && !context.lifecycle.is_running() {
             return false;
         }
         if matches!(self.awaits, Awaits::Program(_)) {

@@ -445,7 +445,7 @@ impl FusedStream for Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.context.pipeline.abandonment.note_drop(self.end);
-        // `handle` and `try_for_each_chunk` live on with the last deliveries, so the close has a drain.
+        // `handle` and the steps that write chunks live on with the last deliveries, so the close has a drain.
         let cause = if self.introduction.is_in_poll_of_ending() {
             CloseCause::InputMovedOn
         } else {

@@ -126,6 +126,11 @@ fn every_future_can_be_polled_on_another_thread() {
     spawned(|| given::<Batch>().commit());
     spawned(|| given::<Batches>().process(8, async |_| Ok::<_, String>(())));
     spawned(|| given::<Batches<Tolerant>>().process(8, async |batch| batch.is_empty().then_some(()).ok_or("full")));
+    spawned(|| {
+        let rows = given::<Subscription>().map_ok(async |delivery| Ok(delivery)).try_buffer_unordered(8);
+        let chunks = rows.try_chunks_timeout(1, std::time::Duration::ZERO);
+        chunks.process_chunks(async |rows| rows.is_empty().then_some(()).ok_or("full"))
+    });
     spawned(|| given::<Batch<String>>().commit_first(1));
     spawned(|| given::<Batch>().commit_except(|place, delivery| place == 1 && delivery.attempt() > 1));
     spawned(|| commit_all(given::<Vec<Delivery>>()));

@@ -14,7 +14,7 @@ use crate::{
     config::{position_sink::PositionSink, redelivery::Reason},
     delivery::{
         Delivery, TryMapError, commit_all,
-        step::{Assignment, Notice, Stage, ack_all, sink_positions},
+        step::{Assignment, Notice, Stage, ack_all, report_batch_nack, sink_positions},
     },
     error::KinesisError,
     types::{commit::Commit, sink_position::SinkPosition},
@@ -148,10 +148,11 @@ impl<T> Batch<T> {
     ///
     /// A position never skips a record. Under `resume_from`, the position of an [`in_order`](crate::Process::in_order)
     /// batch is exact. Elsewhere the position stops before an unsettled record that was nacked or is still in an
-    /// upstream step. With [parts](Delivery::split) or [keyed batches](crate::Batches::group_by), it stops before any
-    /// record that is neither settled nor whole in this batch. So it may lie before rows of this batch, which a restart
-    /// then repeats, or be missing. **Write the rows even then.** If you acknowledge such a batch without having looked
-    /// at its deliveries, they are nacked and the subscription ends with [`KinesisError::Invalid`].
+    /// upstream step. With [parts](Delivery::split), [keyed batches](crate::Batches::group_by) or
+    /// [`process_chunks`](crate::TryChunksTimeout::process_chunks), it stops before any record that is neither settled
+    /// nor whole in this batch. So it may lie before rows of this batch, which a restart then repeats, or be missing.
+    /// **Write the rows even then.** If you acknowledge such a batch without having looked at its deliveries, they are
+    /// nacked and the subscription ends with [`KinesisError::Invalid`].
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let found = sink_positions(&self.deliveries).into_iter().filter_map(|(last, position)| {
@@ -272,7 +273,8 @@ impl<T> Batch<T> {
     ///
     /// This method is as cancel safe as [`commit`](Self::commit). The first poll nacks the rest.
     pub async fn commit_first(mut self, n: usize) -> Result<Commit, KinesisError> {
-        self.split_off(n).nack();
+        // The first record of the rest is the one that has failed, so this is no failure of a whole batch.
+        self.split_off(n).into_iter().for_each(Delivery::nack);
         self.commit().await
     }
 
@@ -366,24 +368,29 @@ impl<T> Batch<T> {
     }
 
     /// Nacks all deliveries, as [`Delivery::nack`] does.
-    pub fn nack(self) {
+    pub fn nack(mut self) {
+        report_batch_nack(&mut self.deliveries, &Reason::Nacked);
         self.into_iter().for_each(Delivery::nack);
     }
 
-    /// Nacks all deliveries for one reason, as [`Delivery::nack_because`] does.
-    pub fn nack_because(self, reason: impl Display) {
+    /// Nacks all deliveries for one reason, as [`Delivery::nack_because`] does. The log names the range of the records,
+    /// since any of them may be the cause.
+    pub fn nack_because(mut self, reason: impl Display) {
         let reason = Reason::because(reason);
+        report_batch_nack(&mut self.deliveries, &reason);
         self.into_iter().for_each(|delivery| delivery.nack_because(&reason));
     }
 
     /// Nacks all deliveries because the sink is unavailable, as [`Delivery::unavailable`] does.
-    pub fn unavailable(self, reason: impl Display) {
+    pub fn unavailable(mut self, reason: impl Display) {
         let reason = Reason::because(reason);
+        report_batch_nack(&mut self.deliveries, &reason);
         self.into_iter().for_each(|delivery| delivery.unavailable(&reason));
     }
 
     /// Nacks all deliveries with this pause, as [`Delivery::nack_after`] does.
-    pub fn nack_after(self, pause: Duration) {
+    pub fn nack_after(mut self, pause: Duration) {
+        report_batch_nack(&mut self.deliveries, &Reason::Nacked);
         self.into_iter().for_each(|delivery| delivery.nack_after(pause));
     }
 

@@ -43,7 +43,7 @@ pub(super) type QueueTime = Arc<Mutex<Duration>>;
 
 /// Limits one call at a time.
 #[derive(Debug, Default)]
-pub(super) struct CallTimeout {
+pub(in crate::adapters) struct CallTimeout {
     limit: Duration,
     /// None if the limit is too long for the clock.
     deadline: Option<Instant>,
@@ -52,6 +52,13 @@ pub(super) struct CallTimeout {
 }
 
 impl CallTimeout {
+    /// A timeout for a call that begins now.
+    pub(in crate::adapters) fn started(limit: Duration) -> Self {
+        let mut timeout = Self { limit, ..Self::default() };
+        timeout.start();
+        timeout
+    }
+
     /// Notes that a call begins now.
     pub(super) fn start(&mut self) {
         self.deadline = Instant::now().checked_add(self.limit);
@@ -62,7 +69,7 @@ impl CallTimeout {
 
     /// Polls the call first and then the timer, as `tokio::time::timeout` does. The error is the exceeded limit.
     #[inline]
-    pub(super) fn poll<F: Future>(
+    pub(in crate::adapters) fn poll<F: Future>(
         &mut self,
         call: Pin<&mut F>,
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Collects items until there are enough, or until the first one has waited long enough.
+//! Collects items until there are enough, the first item has waited long enough, or a shard is waiting for them.
 
 use std::{
     mem,
@@ -7,13 +7,20 @@ use std::{
 
 use tokio::time::{Duration, Instant};
 
-use crate::{delivery::step::FlushRequests, util::timer::Timer};
+use super::flush_schedule::FlushSchedule;
+use crate::{
+    delivery::step::{FlushRequests, StepInput},
+    util::timer::Timer,
+};
 
 /// The chunk that is being filled.
 pub(super) struct OpenChunk<T> {
     items: Vec<T>,
-    /// When the chunk is due. None if it is empty, or waits without a limit.
-    due: Option<Instant>,
+    /// None if the chunk is empty.
+    first_item_at: Option<Instant>,
+    /// A subscription has asked for the items during a poll.
+    is_requested: bool,
+    schedule: FlushSchedule,
     pub(super) n: usize,
     pub(super) timeout: Duration,
     timer: Timer,
@@ -21,24 +28,32 @@ pub(super) struct OpenChunk<T> {
 
 impl<T> OpenChunk<T> {
     pub(super) fn new(n: usize, timeout: Duration) -> Self {
-        Self { items: Vec::new(), due: None, n: n.max(1), timeout, timer: Timer::default() }
+        Self {
+            items: Vec::new(),
+            first_item_at: None,
+            is_requested: false,
+            schedule: FlushSchedule::default(),
+            n: n.max(1),
+            timeout,
+            timer: Timer::default(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// Ends the wait of the items so far by this time.
-    pub(super) fn limit_wait(&mut self, until: Instant) {
-        if !self.items.is_empty() {
-            self.due = Some(self.due.map_or(until, |due| due.min(until)));
+    /// Makes the items so far due if a subscription has asked for them. The request may not be repeated.
+    pub(super) fn note_requests(&mut self, requests: FlushRequests) {
+        if requests.any() && !self.items.is_empty() {
+            self.is_requested = true;
         }
     }
 
     /// Adds an item. Returns the chunk if it is full.
     pub(super) fn add(&mut self, item: T) -> Option<Vec<T>> {
         if self.items.is_empty() {
-            self.due = Instant::now().checked_add(self.timeout);
+            self.first_item_at = Some(Instant::now());
         }
         self.items.push(item);
         if self.items.len() < self.n {
@@ -52,17 +67,38 @@ impl<T> OpenChunk<T> {
 
     /// The items so far, if there are any.
     pub(super) fn take(&mut self) -> Option<Vec<T>> {
-        self.due = None;
-        (!self.items.is_empty()).then(|| mem::take(&mut self.items))
+        if self.items.is_empty() {
+            return None;
+        }
+        self.first_item_at = None;
+        self.is_requested = false;
+        self.schedule.chunk_taken(Instant::now());
+        Some(mem::take(&mut self.items))
     }
 
-    /// The items so far, once they are due or a subscription waits for their verdicts.
-    pub(super) fn poll_due(&mut self, cx: &mut Context<'_>, flush: FlushRequests) -> Poll<Option<Vec<T>>> {
-        match self.due {
-            _ if flush.any() && !self.items.is_empty() => {}
-            None => return Poll::Pending,
-            Some(due) if due <= Instant::now() => {}
-            Some(due) => ready!(self.timer.poll(due, cx)),
+    /// Lets `remove` take items out. The other items keep their deadline.
+    pub(super) fn remove_items(&mut self, remove: impl FnOnce(&mut Vec<T>)) {
+        remove(&mut self.items);
+        if self.items.is_empty() {
+            self.first_item_at = None;
+            self.is_requested = false;
+        }
+    }
+
+    /// The items so far, once they are due or a shard behind `input` is waiting for them.
+    pub(super) fn poll_due(&mut self, input: &mut StepInput, cx: &mut Context<'_>) -> Poll<Option<Vec<T>>> {
+        let Some(first_item_at) = self.first_item_at else { return Poll::Pending };
+        let timeout_at = first_item_at.checked_add(self.timeout);
+        while !self.is_requested {
+            let now = Instant::now();
+            let drain_flush_at = self.schedule.check_drain(input.poll_drain(cx), now);
+            let check_at =
+                drain_flush_at.or_else(|| self.schedule.check_blocked(self.items.len(), first_item_at, input, now));
+            let Some(wake_at) = timeout_at.into_iter().chain(check_at).min() else { return Poll::Pending };
+            if wake_at <= now {
+                break;
+            }
+            ready!(self.timer.poll(wake_at, cx));
         }
         Poll::Ready(self.take())
     }

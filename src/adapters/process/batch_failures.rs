@@ -10,7 +10,8 @@ use crate::{
 };
 
 /// The records of a batch that a handler could not process: the answer of the handler of
-/// [`Batches::process`](crate::Batches::process). It names records by their index in the batch; all others are done.
+/// [`process`](crate::Batches::process) or [`process_chunks`](crate::TryChunksTimeout::process_chunks). It names
+/// records by their index in the batch; all others are done.
 ///
 /// ```
 /// use kinesis_stream::{Batch, BatchFailures};
@@ -75,6 +76,13 @@ pub(super) enum RecordEnd {
 impl RecordEnd {
     fn because(nack: Nack, reason: impl Display) -> Self {
         Self::Failed(nack, Reason::because(reason))
+    }
+
+    /// The reason for which all records of a call are retried, if they have the same reason.
+    pub(super) fn shared_failure(ends: &[Self]) -> Option<&Reason> {
+        let first = ends.first()?;
+        let Self::Failed(nack, reason) = first else { return None };
+        (*nack != Nack::Reject && ends.iter().all(|end| end == first)).then_some(reason)
     }
 }
 

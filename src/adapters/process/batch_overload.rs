@@ -84,6 +84,8 @@ impl BatchOverload {
                 } else {
                     self.size.refused_before_pause(sent, *known);
                 }
+                // A chunk begins with a record of another shard once the shard of its first record has left.
+                self.overload.take_if(|overload| !overload.is_of_shard(&first));
                 let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, FIRST_BATCH_PAUSE, now));
                 if retry_after.is_zero() && self.size.follows_at_once() {
                     return Some(OverloadPause { until: now, turn_at: now });

@@ -9,6 +9,9 @@
 //!
 //! **In order, no later record can succeed while one fails,** so `pause_on_outage` would wait out its grace for each
 //! poison record (B3). [`Evidence`] and [`Trials`] find other signs that the sink works.
+//!
+//! **A chunk has records of several shards,** so its first record says nothing of the others. Its step
+//! [removes](BatchParts::filter_next_part) the records that may get no call.
 
 use std::{convert::Infallible, fmt::Display, mem, panic::resume_unwind, sync::Arc, thread, time::Duration};
 
@@ -18,11 +21,15 @@ use super::{
     batch_failures::{AfterCall, CallAnswer, CalledPart, RecordEnd, after_call},
     batch_overload::{Acceptance, BatchOverload},
     call_size::KnownFit,
+    call_start::CallStart,
     halving::Evidence,
     trials::{Trial, TrialEnd, Trials},
 };
 use crate::{
-    adapters::{batches::batch::Batch, calls::handler_error::Meaning},
+    adapters::{
+        batches::batch::Batch,
+        calls::{handler_error::Meaning, too_slow},
+    },
     config::{
         redelivery::Reason,
         timing::{ASSIGNMENT_RECHECK, CLONE_LIMIT, CLONE_RECHECK, LATE_CLONE_RECHECK},
@@ -31,7 +38,7 @@ use crate::{
         Delivery,
         step::{
             Assignment, Buffered, Hold, Nack, Notice, OverloadPause, Panic, RecordKey, RetryPlace, SinkId, Stage,
-            StepCall, StepId, Tick, Waiter, ack_all, awaited, next_recheck, reason_of_panic,
+            StepId, Waiter, ack_all, awaited, next_recheck, reason_of_panic, report_batch_halving, report_batch_nack,
         },
     },
 };
@@ -44,12 +51,27 @@ pub(crate) struct WriteLimits {
     pub(crate) items: usize,
 }
 
+/// Where the records of a batch come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BatchKind {
+    /// A batch of `process` has records of one generation of one shard.
+    OfShard,
+    /// A chunk of `process_chunks` has records of any shards and subscriptions.
+    Chunk,
+}
+
 /// The parts of a batch that are not settled yet. Dropping it nacks them.
 pub(super) struct BatchParts<T> {
+    /// The serial number of the shard of the batch's first record.
+    pub(super) first_shard: usize,
+    kind: BatchKind,
+    step: StepId,
     /// The part that the handler has.
     called: Arc<Batch<T>>,
-    /// The call for that part.
-    call: StepCall,
+    /// The start of the call for that part.
+    call: CallStart,
+    /// That call was cancelled at its timeout.
+    has_timed_out: bool,
     /// What follows for that part, and until when to wait for its last clone.
     answered: Option<(AfterCall, Instant)>,
     /// The records that failed, and the pause before their next attempt, until that was begun.
@@ -93,8 +115,12 @@ impl<T> BatchParts<T> {
     pub(super) fn new(batch: Batch<T>, step: StepId, sink: Option<SinkId>, takes_trials: bool) -> Self {
         let work = batch.deliveries.first().map(|first| Hold::of_work(first.handle()));
         Self {
+            first_shard: batch.deliveries.first().map_or(0, |first| first.handle().key().shard),
+            kind: BatchKind::OfShard,
+            step,
             called: Arc::default(),
-            call: StepCall { step, began: Tick::default() },
+            call: CallStart::default(),
+            has_timed_out: false,
             answered: None,
             retry: None,
             retry_at: None,
@@ -109,6 +135,48 @@ impl<T> BatchParts<T> {
             waits_since: None,
             _work: work,
         }
+    }
+
+    /// The whole chunk is one part.
+    pub(super) fn from_chunk(chunk: Vec<Delivery<T>>, step: StepId) -> Self {
+        let mut parts = Self::new(Batch::of(chunk), step, None, false);
+        parts.kind = BatchKind::Chunk;
+        parts
+    }
+
+    /// Lets `filter` remove items from the part that goes next, and from the following parts while it leaves no item.
+    pub(super) fn filter_next_part(&mut self, mut filter: impl FnMut(&mut Vec<Delivery<T>>)) {
+        while let Some(part) = self.rest.last_mut() {
+            filter(&mut part.records.deliveries);
+            if !part.records.is_empty() {
+                return;
+            }
+            self.rest.pop();
+        }
+    }
+
+    /// Lets `filter` remove items from all parts that wait for a call.
+    pub(super) fn filter_waiting_parts(&mut self, mut filter: impl FnMut(&mut Vec<Delivery<T>>)) {
+        for part in &mut self.rest {
+            filter(&mut part.records.deliveries);
+        }
+        self.rest.retain(|part| !part.records.is_empty());
+    }
+
+    /// Whether the handler has answered, while another task still holds the part.
+    pub(super) fn awaits_clone(&self) -> bool {
+        self.answered.is_some()
+    }
+
+    /// Whether no item is left.
+    pub(super) fn is_done(&self) -> bool {
+        self.rest.is_empty() && self.retry.is_none() && self.answered.is_none()
+    }
+
+    /// Whether a part that begins with this item may get a call. A chunk is also written while its shards drain,
+    /// because earlier steps may have reordered its records, and later records may be written already.
+    fn may_call(&self, first: &Delivery<T>) -> bool {
+        self.kind == BatchKind::Chunk || first.handle().assignment().starts_work()
     }
 
     /// Decides the next step of the batch. Call this once [`settle_call`](Self::settle_call) has the last part. The
@@ -141,7 +209,7 @@ impl<T> BatchParts<T> {
                 None => return NextStep::Done,
             },
         };
-        if !part.assignment().starts_work() {
+        if !part.deliveries.first().is_some_and(|first| self.may_call(first)) {
             self.nack_rest(part);
             return NextStep::Done;
         }
@@ -163,9 +231,8 @@ impl<T> BatchParts<T> {
     }
 
     fn begin_call(&mut self, part: Batch<T>) -> NextStep<T> {
-        if let Some(first) = part.deliveries.first() {
-            self.call = first.handle().begin_call(self.call.step);
-        }
+        self.call = CallStart::now(self.step, &part.deliveries);
+        self.has_timed_out = false;
         self.called = Arc::new(part);
         NextStep::Call(Arc::clone(&self.called))
     }
@@ -173,8 +240,8 @@ impl<T> BatchParts<T> {
     /// Takes the record of a trial back. After a success, the record that failed is tried again at once.
     fn end_trial(&mut self, trial: Batch<T>, end: TrialEnd) {
         let retry = self.retry.as_mut().filter(|_| end == TrialEnd::Succeeded);
-        if let Some((first, (_, pause))) = trial.deliveries.first().zip(retry) {
-            first.handle().call_succeeded(self.call);
+        if let Some((_, pause)) = retry {
+            self.call.succeeded(&trial.deliveries);
             *pause = None;
         }
         if let Some(trials) = &mut self.trials {
@@ -262,7 +329,7 @@ impl<T> BatchParts<T> {
 
     /// Whether the next call for this batch searches for a poison record, although the sink may be down.
     pub(super) fn is_searching(&self) -> bool {
-        let is_unknown = |first: &Delivery<T>| !first.is_suspect() && first.handle().assignment().starts_work();
+        let is_unknown = |first: &Delivery<T>| !first.is_suspect() && self.may_call(first);
         self.is_halved && self.retry.is_none() && self.next_record().is_some_and(is_unknown)
     }
 
@@ -298,11 +365,19 @@ impl<T> BatchParts<T> {
         self.called(Ok::<_, Infallible>(CallAnswer::Failed(Meaning::Nack(Nack::Panicked), reason)));
     }
 
+    /// The call for the part that the handler has was cancelled, because it took longer than `limit`.
+    pub(super) fn timed_out(&mut self, limit: Duration) {
+        let (meaning, reason) = too_slow(limit);
+        self.has_timed_out = true;
+        self.called(Ok::<_, Infallible>(CallAnswer::Failed(meaning, reason)));
+    }
+
     /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
     /// again. The records of a part that the handler keeps are settled by their drop.
     ///
     /// In order, a part that failed is awaited for as long as somebody has it: what is behind it may not start. So
-    /// is a part with refused items, whose drop would spend an attempt.
+    /// is a part with refused items, whose drop would spend an attempt, and a part whose call has timed out: a blocking
+    /// write outlives its call, and its drop would spend an attempt of every row, or acknowledge them.
     pub(super) fn settle_call(&mut self) -> Option<Duration> {
         let (then, until) = self.answered.take()?;
         self.acceptance = Some(Acceptance::Unknown);
@@ -310,15 +385,16 @@ impl<T> BatchParts<T> {
             Ok(part) => part,
             Err(shared) => {
                 let is_soon = Instant::now() < until;
-                let is_needed = self.sink.is_some() && then.has_failed() || then.is_overloaded();
-                let blocks = is_needed && shared.assignment() != Assignment::Revoked;
+                let is_needed = self.sink.is_some() && then.has_failed() || then.is_overloaded() || self.has_timed_out;
+                let is_valid = |item: &Delivery<T>| item.handle().assignment() != Assignment::Revoked;
+                let blocks = is_needed && shared.deliveries.iter().any(is_valid);
                 if is_soon || blocks {
                     (self.called, self.answered) = (shared, Some((then, until)));
                     return Some(if is_soon { CLONE_RECHECK } else { LATE_CLONE_RECHECK });
                 }
                 let last = shared.deliveries.last()?.handle();
                 if then.has_succeeded() {
-                    last.call_succeeded(self.call);
+                    self.call.succeeded(&shared.deliveries);
                 }
                 if is_for_position(&shared) {
                     last.report(Notice::KeptBySink);
@@ -333,7 +409,11 @@ impl<T> BatchParts<T> {
             AfterCall::Halve(first, reason) => {
                 if let Some(record) = part.deliveries.first() {
                     record.handle().report(Notice::BatchHalved);
-                    record.call_failed(&reason);
+                    if self.kind == BatchKind::Chunk {
+                        report_batch_halving(&part.deliveries, &reason);
+                    } else {
+                        record.call_failed(&reason);
+                    }
                 }
                 let second = part.split_off(first);
                 self.is_halved = true;
@@ -358,7 +438,12 @@ impl<T> BatchParts<T> {
 
     /// Settles a part. There is an end for each record.
     fn settle(&mut self, part: Batch<T>, ends: Vec<RecordEnd>) {
-        let Ok(part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
+        let Ok(mut part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
+        if self.kind == BatchKind::Chunk
+            && let Some(reason) = RecordEnd::shared_failure(&ends)
+        {
+            report_batch_nack(&mut part.deliveries, reason);
+        }
         let acceptance = Acceptance::of(&part, &ends);
         let is_poison = self.finds_poison(&ends);
         let mut done = Vec::with_capacity(part.len());
@@ -383,9 +468,7 @@ impl<T> BatchParts<T> {
             }
         }
         // After the failures, so that these do not count towards an outage.
-        if let Some(first) = done.first() {
-            first.handle().call_succeeded(self.call);
-        }
+        self.call.succeeded(&done);
         if let Some((last, _)) = kept.last().filter(|(last, _)| !done.is_empty() && last.stage() == Stage::SINK) {
             last.handle().report(Notice::FailedInSink);
         }
@@ -421,9 +504,9 @@ impl<T> BatchParts<T> {
         let attempt = delivery.attempt();
         let may_be_poison = matches!(nack, Nack::Retry(None) | Nack::Panicked);
         if is_poison && may_be_poison {
-            delivery.suspect(self.call.step);
+            delivery.suspect(self.step);
         }
-        let (delivery, pause) = delivery.nack_in_place(self.call.step, nack, reason, place)?;
+        let (delivery, pause) = delivery.nack_in_place(self.step, nack, reason, place)?;
         // The failure has spent no attempt, because the sink may be down.
         if may_be_poison
             && delivery.attempt() < attempt
@@ -482,7 +565,7 @@ impl<T> Drop for BatchParts<T> {
     fn drop(&mut self) {
         self.settle_call();
         if let Some((failed, _)) = self.retry.take() {
-            failed.nack();
+            failed.into_iter().for_each(Delivery::nack);
         }
         self.rest.clear();
         if let Ok(part) = Arc::try_unwrap(mem::take(&mut self.called))

@@ -28,9 +28,9 @@ pub(crate) enum Awaited {
     EarlierStep,
     /// A combinator of another crate, which may be working on many items without yielding one.
     Combinator,
-    /// `process` waits for its calls, while the subscription runs. It may be that of a bounded read.
+    /// `process` or `process_chunks` waits for its calls. The subscription may be that of a bounded read.
     Batches { is_bounded: bool },
-    /// `process` waits for its calls after an error, which may have ended the subscription.
+    /// `process` or `process_chunks` waits for its calls after an error, which may have ended the subscription.
     BatchesAfterError { can_settle: bool },
 }
 
@@ -59,16 +59,17 @@ impl EndRule {
             // the exception, unless `max_attempts` ends them.
             Awaited::Calls { has_timed_out } if self.has_length && (has_max_attempts || !has_timed_out) => None,
             Awaited::OverloadedSink if self.has_length => None,
+            // A job waits for its calls.
+            Awaited::Batches { is_bounded } if is_bounded || self.has_length => None,
             Awaited::Calls { .. }
+            | Awaited::Batches { .. }
             | Awaited::CallsOfHandle { .. }
             | Awaited::RetriesOfHandle
             | Awaited::OverloadedSink
             | Awaited::PausedShard => Some(own),
             Awaited::LaterStep | Awaited::EarlierStep => None,
             Awaited::Combinator => Some(own.max(UNSETTLED_LIMIT)),
-            // A job waits for its calls.
-            Awaited::Batches { is_bounded } if is_bounded || self.has_length => None,
-            Awaited::Batches { .. } | Awaited::BatchesAfterError { can_settle: true } => Some(drain),
+            Awaited::BatchesAfterError { can_settle: true } => Some(drain),
             Awaited::BatchesAfterError { can_settle: false } => Some(Duration::ZERO),
         }
     }
@@ -160,6 +161,7 @@ mod tests {
             (Awaited::EarlierStep, false, None, None),
             (Awaited::Combinator, false, None, Some(300)),
             (Awaited::Batches { is_bounded: false }, false, None, Some(20)),
+            (Awaited::Batches { is_bounded: false }, false, Some(60), Some(60)),
             (Awaited::Batches { is_bounded: false }, true, None, None),
             (Awaited::Batches { is_bounded: true }, false, None, None),
             (Awaited::BatchesAfterError { can_settle: true }, true, None, Some(20)),

@@ -17,6 +17,7 @@ use super::{
     hold_back::{HoldBack, StoppedShards},
     poll_scope::{self, StepRole},
     source::Source,
+    watched_calls::WatchedChunkCall,
 };
 use crate::{
     delivery::{record::Delivery, shard_handle::ShardHandle},
@@ -140,11 +141,65 @@ impl StepInput {
         }
     }
 
-    /// The `drain_timeout` of a close or a hand-over that waits for outcomes. Without one, the next wakes the caller.
-    pub(crate) fn poll_drain(&self, cx: &Context<'_>) -> Option<Duration> {
-        let draining =
-            self.contexts().find(|context| context.pipeline.drains.poll_any(cx) && !context.lifecycle.is_over());
+    /// Tells the watchdog whether a call without a timeout runs for a chunk (L10). Pass `false` between two calls.
+    pub(crate) fn watch_chunk_call(&mut self, is_running: bool) {
+        for source in self.sources.iter_mut().filter(|source| source.chunk_call.is_some() != is_running) {
+            source.chunk_call = is_running.then(|| WatchedChunkCall::begin(&source.context));
+        }
+    }
+
+    /// The `drain_timeout` of a close or a hand-over that waits for outcomes. The next shard that begins to drain or is
+    /// blocked wakes the caller (B16).
+    pub(crate) fn poll_drain(&mut self, cx: &Context<'_>) -> Option<Duration> {
+        for source in &mut self.sources {
+            source.listen_for_waiting_shards(cx);
+        }
+        let draining = self
+            .contexts()
+            .find(|context| context.pipeline.waiting_shards.has_draining() && !context.lifecycle.is_over());
         draining.map(|context| context.settings.drain_timeout)
+    }
+
+    /// Whether a shard may be at its bound or its end, and wait for its records to be settled (B16).
+    pub(crate) fn may_have_blocked_shards(&self) -> bool {
+        self.contexts().any(|context| context.pipeline.waiting_shards.may_have_blocked())
+    }
+
+    /// For each blocked shard that may be waiting for a chunk of this many items, the time of its last progress.
+    pub(crate) fn blocked_since(&self, chunk_len: usize, now: Instant) -> Vec<Instant> {
+        self.contexts().flat_map(|context| context.pipeline.waiting_shards.blocked_since(chunk_len, now)).collect()
+    }
+
+    /// For `process_chunks`: how long it waits for its calls once its input has ended, or `has_failed`. None if it
+    /// waits without a limit.
+    pub(crate) fn limit_of_last_chunks(&self, has_failed: bool) -> Option<Duration> {
+        let drain = self.contexts().map(|context| context.settings.drain_timeout).max()?;
+        if has_failed {
+            let can_settle = self.contexts().any(|context| context.lifecycle.can_settle());
+            return self.rule.limit(Awaited::BatchesAfterError { can_settle }, drain, false);
+        }
+        let is_requested = self.contexts().any(|context| context.lifecycle.request().is_some());
+        let is_running = self.contexts().any(|context| context.lifecycle.is_running());
+        // A requested close has a deadline of its own.
+        if is_requested && !is_running {
+            return None;
+        }
+        let is_bounded = self.contexts().any(|context| context.settings.stop_at.is_some());
+        self.rule.limit(Awaited::Batches { is_bounded }, drain, false)
+    }
+
+    /// Closes the subscriptions behind a channel after an error of the input. The step cannot hold them back, so they
+    /// would take the error for handled, and settle the record that it carries (Z7).
+    pub(crate) fn close_behind_channel(&self) {
+        for source in self.sources.iter().filter(|source| !source.is_polled && source.context.lifecycle.is_running()) {
+            source.context.close_because(&CloseCause::InputFailed);
+        }
+    }
+
+    pub(crate) fn warn_of_cancelled_calls(&self) {
+        if let Some(source) = self.sources.last() {
+            source.context.warn_of_cancelled_calls();
+        }
     }
 
     /// Whether a record was settled that only its error carries (A7).
@@ -171,6 +226,9 @@ impl StepInput {
         } else {
             self.sources.retain(|source| !source.context.lifecycle.is_over());
         }
+        if self.role == StepRole::ProcessesChunks {
+            context.pipeline.is_processed_in_chunks.store(true, Relaxed);
+        }
         self.sources.push(Source::new(context, is_polled));
         self.registered = None;
     }
@@ -181,9 +239,8 @@ impl StepInput {
 
     /// The running subscriptions that `handle` will close once this step has ended (B9).
     fn handled(&self) -> impl Iterator<Item = &SubscriptionContext> {
-        let is_handled = |source: &&Source| match self.role {
-            StepRole::Handles => source.context.lifecycle.is_running(),
-            StepRole::Collects | StepRole::Works | StepRole::WritesChunks => source.feeds_handle(),
+        let is_handled = |source: &&Source| {
+            if self.role == StepRole::Handles { source.context.lifecycle.is_running() } else { source.feeds_handle() }
         };
         self.sources.iter().filter(is_handled).map(|source| &*source.context)
     }
@@ -320,9 +377,7 @@ impl StepInput {
             let mut requests = self.contexts().filter_map(|context| context.lifecycle.request());
             return if requests.any(|request| request.is_signal) { Poll::Ready(()) } else { Poll::Pending };
         }
-        if let Some(source) = self.sources.last() {
-            source.context.warn_of_cancelled_calls();
-        }
+        self.warn_of_cancelled_calls();
         Poll::Ready(())
     }
 

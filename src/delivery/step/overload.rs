@@ -67,6 +67,11 @@ impl Overload {
         OverloadPause { until, turn_at: self.turn_at.max(now + asked) }
     }
 
+    /// Whether the refusals began at a record of the same shard as this record.
+    pub(crate) fn is_of_shard(&self, record: &ShardHandle) -> bool {
+        self.shard.shares_shard(record)
+    }
+
     /// Notes that a success has ended the pause early.
     pub(crate) fn take_turn(&mut self, now: Instant) {
         self.turn_at = now + OVERLOAD_TURN_INTERVAL;
@@ -85,10 +90,11 @@ impl Overload {
 
     /// Gives a refused delivery up if it exceeds `max_age` by now, and otherwise returns it.
     pub(crate) fn unless_expired<T>(&self, mut delivery: Delivery<T>, now: Instant) -> Option<Delivery<T>> {
-        let context = &self.shard.state.context;
         let delivered = &mut delivery.acker.delivered;
+        let shard = &delivered.handle.state;
+        let context = &shard.context;
         let Some(becomes) = context.too_old(delivered.record.arrived_at, now) else { return Some(delivery) };
-        let reason = context.expires(self.shard.id(), becomes, Some(&self.reason));
+        let reason = context.expires(&shard.id, becomes, Some(&self.reason));
         delivered.nack(Nack::TooOld(becomes), reason, RetryPlace::Stream);
         None
     }

@@ -66,10 +66,14 @@ struct Lists {
 pub(crate) enum StepRole {
     /// The step only collects items, and leaves the subscriptions to the steps behind it.
     Collects,
+    /// The step fills chunks, and finds the subscriptions only to learn when a shard waits for a chunk.
+    FillsChunks,
     /// The step has work to cancel or to announce, so it finds the subscriptions.
     Works,
     /// The step is `try_for_each_chunk`, for whose calls a subscription drains if a combinator drops it.
     WritesChunks,
+    /// The step is `process_chunks`, which also settles the records.
+    ProcessesChunks,
     /// The step is `handle`, which also closes them.
     Handles,
 }
@@ -80,7 +84,7 @@ struct Asker {
     step: StepId,
     last_step: StepId,
     is_for_handle: bool,
-    is_for_chunks: bool,
+    last_role: StepRole,
 }
 
 /// Undoes a change of the scope when it is dropped, also at a panic.
@@ -99,8 +103,8 @@ pub(super) fn ask(step: StepId, role: StepRole) -> impl Drop {
     let outer = ASKER.get();
     let last_step = outer.map_or(step, |later| later.last_step);
     let is_for_handle = role == StepRole::Handles || is_polled_by_handle();
-    let is_for_chunks = outer.map_or(role == StepRole::WritesChunks, |later| later.is_for_chunks);
-    ASKER.set(Some(Asker { step, last_step, is_for_handle, is_for_chunks }));
+    let last_role = outer.map_or(role, |later| later.last_role);
+    ASKER.set(Some(Asker { step, last_step, is_for_handle, last_role }));
     Undo(move || ASKER.set(outer))
 }
 
@@ -160,15 +164,18 @@ impl Introduction {
             self.0 = Some(asker);
             // The first item may be an error that carries a record (Z7).
             context.pipeline.is_handled.fetch_or(asker.is_for_handle, Relaxed);
+            context.pipeline.is_processed_in_chunks.fetch_or(asker.last_role == StepRole::ProcessesChunks, Relaxed);
             LISTS.with_borrow_mut(|lists| lists.answers.push((asker.step, Arc::clone(context))));
         }
     }
 
-    /// Whether the `handle` or `try_for_each_chunk` that reads the subscription is polling its input right now.
+    /// Whether the `handle`, `process_chunks` or `try_for_each_chunk` that reads the subscription is polling its input
+    /// right now.
     pub(crate) fn is_in_poll_of_ending(&self) -> bool {
         let askers = self.0.zip(ASKER.get());
         askers.is_some_and(|(known, asker)| {
-            (asker.is_for_handle || asker.is_for_chunks) && asker.last_step == known.last_step
+            let is_for_chunks = matches!(asker.last_role, StepRole::WritesChunks | StepRole::ProcessesChunks);
+            (asker.is_for_handle || is_for_chunks) && asker.last_step == known.last_step
         })
     }
 }

@@ -9,9 +9,10 @@ use std::{
 use futures::{
     FutureExt,
     future::{Fuse, MaybeDone, maybe_done},
+    task::AtomicWaker,
 };
 
-use super::buffered::OpenRead;
+use super::{buffered::OpenRead, watched_calls::WatchedChunkCall};
 use crate::{
     error::{KinesisError, service::StoreError},
     state::{
@@ -37,6 +38,9 @@ pub(super) struct Source {
     /// Set while the step lacks a slot.
     pub(super) saturation: Option<Lap>,
     pub(super) open_read: Option<OpenRead>,
+    pub(super) chunk_call: Option<WatchedChunkCall>,
+    /// None until the step first [listens](Self::listen_for_waiting_shards).
+    listener: Option<Arc<AtomicWaker>>,
 }
 
 impl Source {
@@ -53,7 +57,15 @@ impl Source {
             announced_end: None,
             saturation: None,
             open_read: None,
+            chunk_call: None,
+            listener: None,
         }
+    }
+
+    /// Wakes the caller when the next shard begins to drain or is blocked (B16).
+    pub(super) fn listen_for_waiting_shards(&mut self, cx: &Context<'_>) {
+        let listener = self.listener.get_or_insert_with(|| self.context.pipeline.waiting_shards.listen());
+        listener.register(cx.waker());
     }
 
     /// Whether the subscription runs, and the step stands between it and a `handle`.

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::{delivery::shard_handle::ShardHandle, state::shard::Shard};
+use crate::{
+    delivery::shard_handle::ShardHandle,
+    state::{context::SubscriptionContext, shard::Shard},
+};
 
 /// A step runs calls without a timeout for a shard, until it drops this.
 #[derive(Debug)]
@@ -23,5 +26,22 @@ impl WatchedCalls {
 impl Drop for WatchedCalls {
     fn drop(&mut self) {
         self.0.calls.step_ends();
+    }
+}
+
+/// A step runs a call without a timeout for a chunk of this subscription, until it drops this.
+#[derive(Debug)]
+pub(super) struct WatchedChunkCall(Arc<SubscriptionContext>);
+
+impl WatchedChunkCall {
+    pub(super) fn begin(context: &Arc<SubscriptionContext>) -> Self {
+        context.pipeline.chunk_calls.step_begins();
+        Self(Arc::clone(context))
+    }
+}
+
+impl Drop for WatchedChunkCall {
+    fn drop(&mut self) {
+        self.0.pipeline.chunk_calls.step_ends();
     }
 }

@@ -2,15 +2,17 @@
 
 use std::sync::{
     Arc, Mutex,
-    atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize},
+    atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering},
 };
 
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::state::{
-    lifecycle::{abandonment::Abandonment, drains::Drains, input_end::InputEnd},
+    lifecycle::{abandonment::Abandonment, input_end::InputEnd},
     progress::intake::IntakeWatch,
+    waiting_shards::WaitingShards,
+    watchdog::calls::CallCounts,
 };
 
 /// The shape of the pipeline and the work under way in it, which decide when it flushes, settles and ends.
@@ -24,8 +26,12 @@ pub(crate) struct PipelineState {
     pub(crate) leases_in_memory: AtomicBool,
     /// The pipeline ends in `handle`.
     pub(crate) is_handled: AtomicBool,
+    /// The pipeline ends in `process_chunks`.
+    pub(crate) is_processed_in_chunks: AtomicBool,
+    /// The calls for chunks that have no timeout. Such a call can hold records of any shard.
+    pub(crate) chunk_calls: CallCounts,
     pub(crate) abandonment: Abandonment,
-    pub(crate) drains: Drains,
+    pub(crate) waiting_shards: WaitingShards,
     pub(crate) input_end: Arc<InputEnd>,
     /// The pipeline has a `split_each`.
     pub(crate) is_split: AtomicBool,
@@ -45,4 +51,12 @@ pub(crate) struct PipelineState {
     pub(crate) flush_request: AtomicU64,
     /// The serial number of the shard whose set last moved a checkpoint, and when. None if that shard has failed since.
     pub(crate) last_commit: Mutex<Option<(usize, Instant)>>,
+}
+
+impl PipelineState {
+    /// Whether the last step promises to lose no record that is given up: a drain waits for dead letters (A7), and a
+    /// record that an error carries stays unsettled until the program has handled the error (Z7).
+    pub(crate) fn protects_given_up_records(&self) -> bool {
+        self.is_handled.load(Ordering::Relaxed) || self.is_processed_in_chunks.load(Ordering::Relaxed)
+    }
 }

@@ -41,7 +41,7 @@ impl Shard {
             let until = exit.deadline(inner, now)?;
             let term = inner.term.as_mut()?;
             term.leave(until);
-            term.drain = Some(self.context.pipeline.drains.begin());
+            term.drain = Some(self.context.pipeline.waiting_shards.begin_drain());
             inner.aside = None;
             if let Exit::ReaderGaveUp { .. } = exit {
                 inner.gave_up = true;
@@ -58,7 +58,7 @@ impl Shard {
             self.context.wakeups.wake_renewer(&self.id);
         }
         self.wake();
-        self.context.pipeline.drains.wake();
+        self.context.pipeline.waiting_shards.wake_listeners();
         left.is_some()
     }
 }

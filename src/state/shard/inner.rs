@@ -292,6 +292,11 @@ impl ShardInner {
         }
     }
 
+    /// Whether the shard is closed, and its last record was delivered.
+    pub(super) fn has_delivered_to_the_end(&self) -> bool {
+        self.term.as_ref().is_some_and(|term| term.is_exhausted() && term.view().reading.is_at_end())
+    }
+
     /// Whether this instance holds the shard, or is likely to take it again.
     pub(super) fn is_ours(&self) -> bool {
         self.term.is_some() || self.elsewhere.is_none() && !self.succession.is_succeeded

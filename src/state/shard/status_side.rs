@@ -127,8 +127,13 @@ impl Shard {
         if awaits_letter {
             return self.warn_of_unwritten_letter(open);
         }
-        let what = "the drain ran out: the next holder repeats the unsettled records. Flush on \
-                    `LeaseToken::leaving`, or raise `drain_timeout`";
+        let what = if self.context.pipeline.chunk_calls.progress().is_some() {
+            "the drain ran out: a call for a chunk has not ended, so the next holder repeats the unsettled records. \
+             Give the call a timeout, or raise `drain_timeout`"
+        } else {
+            "the drain ran out: the next holder repeats the unsettled records. Flush on `LeaseToken::leaving`, or \
+             raise `drain_timeout`"
+        };
         let severity = self.context.warnings.severity(Cause::of_consumer(what));
         log_failure!(severity, target: LOG_TARGET, shard = %self.id, open, "{what}");
     }

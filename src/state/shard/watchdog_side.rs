@@ -17,7 +17,7 @@ use crate::{
         watchdog::{
             self,
             calls::CALLS_SILENCE,
-            failed_records::Setback,
+            failed_records::{FailedBatch, Setback},
             rejections::RejectionRun,
             waits::{Advanced, Waiter},
             watch::News,
@@ -41,6 +41,8 @@ impl Shard {
         });
         let (Some(number), context) = (number, &self.context) else { return };
         match setback.reason {
+            // The failure was logged for the whole batch.
+            Reason::Because(_) if setback.is_in_batch => {}
             Reason::Because(_) => {
                 let what = if is_reject { "a record was rejected" } else { "an attempt failed" };
                 let error = setback.reason.redacted();
@@ -54,6 +56,19 @@ impl Shard {
             // The acker logs drops and panics.
             Reason::Dropped | Reason::Panicked => {}
         }
+    }
+
+    /// Logs the first failure of each cause that concerns a whole batch, whose first record is of this shard.
+    pub(crate) fn batch_failed(&self, batch: FailedBatch<'_>, reason: &Reason) {
+        let context = &self.context;
+        let FailedBatch { shards, records, first, last } = batch;
+        let what = "an attempt failed: a whole batch has failed, so any of its records may be the cause";
+        let error = reason.redacted();
+        log_failure!(
+            context.warnings.severity(Cause::of_consumer(what).because(&error)),
+            stream = %context.stream, consumer = %context.consumer, shards, records, shard = %self.id, %first, %last,
+            ?error, "{what}"
+        );
     }
 
     /// Counts and logs a call of which the sink has refused so many items for overload (B13).
@@ -192,8 +207,10 @@ impl Shard {
     /// The gravest judgement of the shard's unsettled records.
     pub(super) fn judge(&self, inner: &ShardInner, now: Instant) -> Option<Judgement> {
         let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
-        let is_at_end = inner.term.as_ref().is_some_and(|term| term.is_exhausted() && term.view().reading.is_at_end());
-        let calls_hang = inner.watch.are_calls_silent(now) && context.watchdog.is_held_up.load(Ordering::Relaxed);
+        let is_at_end = inner.has_delivered_to_the_end();
+        let shard_calls_hang = inner.watch.are_calls_silent(now) && context.watchdog.is_held_up.load(Ordering::Relaxed);
+        // Only one call for a chunk runs at a time, so it always keeps the later records waiting.
+        let calls_hang = shard_calls_hang || context.watchdog.does_chunk_call_hang.load(Ordering::Relaxed);
         let is_yielded_in_error = context.settings.is_reliable && !context.settings.retries.has_dead_letters();
         let around = Circumstances {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
@@ -226,7 +243,7 @@ impl Shard {
             age: now - delivered_at,
             idle: overloads.stuck_for(refused.since, now),
             awaited: Duration::ZERO,
-            failure: Some(LastFailure { reason: refused.reason.clone(), repeated_for: None }),
+            failure: Some(LastFailure::once(refused.reason.clone())),
         })
     }
 
@@ -234,7 +251,7 @@ impl Shard {
     pub(super) fn with_letter_failure(&self, mut judgement: Judgement) -> Judgement {
         if judgement.record.holder == HeldBy::DeadLetter {
             let failure = self.context.dead_letter_failure();
-            judgement.record.failure = failure.map(|reason| LastFailure { reason, repeated_for: None });
+            judgement.record.failure = failure.map(LastFailure::once);
         }
         judgement
     }

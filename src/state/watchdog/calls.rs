@@ -14,7 +14,7 @@ pub(crate) const CALLS_SILENCE: Duration = Duration::from_secs(5);
 /// Calls that are merely slow end in bursts. A silence counts once it is this many times as long as any earlier one.
 const UNUSUAL: u32 = 4;
 
-/// What the steps report of their calls for one shard.
+/// What the steps report of their calls for one shard, or for the chunks of one subscription.
 #[derive(Debug, Default)]
 pub(crate) struct CallCounts {
     /// How many steps run such calls.
@@ -44,7 +44,7 @@ impl CallCounts {
     }
 }
 
-/// The times in which calls for one shard ran and none ended: pure, with the time passed in.
+/// The times in which calls ran and none ended: pure, with the time passed in.
 #[derive(Debug, Default)]
 pub(super) struct CallSilences {
     /// The [progress](CallCounts::progress) at the last check, and since when.

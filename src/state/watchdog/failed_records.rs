@@ -33,11 +33,23 @@ pub(crate) struct Setback<'a> {
     pub(crate) is_deferral: bool,
     /// The part that has failed, unless its whole record comes again.
     pub(crate) part: Option<u64>,
+    /// The record has failed together with its whole batch, so another record may be the cause.
+    pub(crate) is_in_batch: bool,
+}
+
+/// A batch of several records that has failed as a whole.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FailedBatch<'a> {
+    pub(crate) shards: usize,
+    pub(crate) records: usize,
+    /// The range of the records in one of the shards.
+    pub(crate) first: &'a SequenceNumber,
+    pub(crate) last: &'a SequenceNumber,
 }
 
 impl<'a> Setback<'a> {
     pub(crate) const fn without_pause(reason: &'a Reason) -> Self {
-        Self { reason, pause: Duration::ZERO, is_deferral: false, part: None }
+        Self { reason, pause: Duration::ZERO, is_deferral: false, part: None, is_in_batch: false }
     }
 }
 
@@ -50,6 +62,8 @@ struct FailedAttempts {
     attempts: u64,
     deferrals: u64,
     reason: Reason,
+    /// The last attempt has failed for a whole batch.
+    is_in_batch: bool,
     failed_at: Instant,
     retry_at: Instant,
     /// The record gets no more attempts, and waits for its dead letter.
@@ -60,9 +74,18 @@ struct FailedAttempts {
 
 impl FailedAttempts {
     fn new(since: Instant, epoch: u64) -> Self {
-        let (reason, failed_at, retry_at) = (Reason::Nacked, since, since);
-        let (is_given_up, letter_owed_since) = (false, None);
-        Self { since, epoch, attempts: 0, deferrals: 0, reason, failed_at, retry_at, is_given_up, letter_owed_since }
+        Self {
+            since,
+            epoch,
+            attempts: 0,
+            deferrals: 0,
+            reason: Reason::Nacked,
+            is_in_batch: false,
+            failed_at: since,
+            retry_at: since,
+            is_given_up: false,
+            letter_owed_since: None,
+        }
     }
 
     fn add(&mut self, setback: &Setback<'_>, now: Instant) {
@@ -75,7 +98,12 @@ impl FailedAttempts {
         if matches!(setback.reason, Reason::Because(_)) || !matches!(self.reason, Reason::Because(_)) {
             self.reason = setback.reason.clone();
         }
+        self.is_in_batch = setback.is_in_batch;
         (self.failed_at, self.is_given_up) = (now, false);
+    }
+
+    fn last_failure(&self, repeated_for: Option<Duration>) -> LastFailure {
+        LastFailure { reason: self.reason.clone(), repeated_for, is_in_batch: self.is_in_batch }
     }
 
     fn is_repeated(&self) -> bool {
@@ -105,7 +133,7 @@ impl Carried {
         // A lease that another instance has given up in turn, without a checkpoint, stands for a failure there.
         let has_failed_elsewhere = !self.history.is_given_up && self.epoch.saturating_sub(self.history.epoch) >= 2;
         let repeated_for = (self.history.is_repeated() || has_failed_elsewhere).then(|| now - self.history.since);
-        LastFailure { reason: self.history.reason.clone(), repeated_for }
+        self.history.last_failure(repeated_for)
     }
 }
 
@@ -243,7 +271,7 @@ impl FailedRecords {
     }
 
     /// The first record that keeps failing.
-    pub(super) fn first_repeated(&self, tracker: &Tracker) -> Option<Ticket> {
+    pub(crate) fn first_repeated(&self, tracker: &Tracker) -> Option<Ticket> {
         let mut repeated =
             self.open.iter().filter(|(_, history)| history.is_repeated()).map(|((ticket, _), _)| *ticket);
         repeated.find(|ticket| tracker.is_open(*ticket))
@@ -266,14 +294,14 @@ impl FailedRecords {
         let (_, history) = self.gravest(ticket)?;
         let is_recent = history.letter_owed_since.is_none() && now - history.failed_at < STALL_LIMIT;
         (history.is_given_up && history.has_repeated() && is_recent)
-            .then(|| LastFailure { reason: history.reason.clone(), repeated_for: Some(now - history.since) })
+            .then(|| history.last_failure(Some(now - history.since)))
     }
 
     pub(crate) fn of(&self, ticket: Ticket, now: Instant) -> Option<LastFailure> {
         let (_, history) = self.gravest(ticket)?;
         let since =
             self.relieved_at.filter(|at| history.failed_at < *at).map_or(history.since, |at| at.max(history.since));
-        Some(LastFailure { reason: history.reason.clone(), repeated_for: history.is_repeated().then(|| now - since) })
+        Some(history.last_failure(history.is_repeated().then(|| now - since)))
     }
 
     /// The record that has failed under an earlier lease. `given_up` holds it if it has exhausted its attempts.
@@ -301,8 +329,7 @@ mod tests {
     use super::*;
     use crate::types::extended_sequence_number::ExtendedSequenceNumber;
 
-    const FAILURE: Setback<'_> =
-        Setback { reason: &Reason::Nacked, pause: Duration::from_secs(1), is_deferral: false, part: None };
+    const FAILURE: Setback<'_> = Setback { pause: Duration::from_secs(1), ..Setback::without_pause(&Reason::Nacked) };
 
     fn deliver(tracker: &mut Tracker, number: &str) -> Ticket {
         tracker.deliver(ExtendedSequenceNumber::new(number, 0), None, Instant::now())

@@ -17,6 +17,8 @@ pub(crate) struct SubscriptionWatch {
     pub(crate) recoveries: Mutex<Recoveries>,
     /// At the last check, some shard had long been unable to deliver records that it has read.
     pub(crate) is_held_up: AtomicBool,
+    /// At the last check, a call for a chunk had run for unusually long.
+    pub(crate) does_chunk_call_hang: AtomicBool,
     /// The error with which the subscription ends once its dead letters are written.
     pub(super) deferred_stop: Mutex<Option<KinesisError>>,
 }

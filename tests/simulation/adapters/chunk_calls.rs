@@ -17,7 +17,7 @@ use tokio::{
 use crate::{
     Batch, Commit, DeliveryStreamExt, KinesisError, KinesisStream, Subscription, TryChunkStreamExt, commit_all,
     simulation::{
-        model::harness::{Harness, horizon, millis, seconds},
+        model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
         pipelines::steps::{Item, index, items, look_up, run_for, split, take_out, to_end},
         sinks::database::during,
     },
@@ -264,4 +264,55 @@ async fn a_failed_write_hides_no_error_that_carries_a_skipped_record() {
         let error = to_end(rows.try_chunks_timeout(10, seconds(1)).try_for_each_chunk(write)).await.unwrap_err();
         assert!(error.to_string().contains(if is_skipped { "malformed" } else { "the disk is full" }), "{error}");
     }
+}
+
+// B15, L10
+#[tokio::test(start_paused = true)]
+async fn a_call_that_has_not_ended_is_named_within_half_a_minute_and_again_at_a_stop() {
+    for records in [5, 1_000] {
+        let logs = CapturedLogs::new();
+        let (_harness, subscription) = backlog(records, horizon()).await;
+        let chunks = items(subscription.close_on(sleep(seconds(400)))).try_chunks_timeout(20, millis(50));
+        let script = async {
+            sleep(seconds(30)).await;
+            assert_eq!(logs.with("no call has ended").len(), 1, "{records} records");
+            sleep(seconds(400)).await;
+        };
+        during(chunks.try_for_each_chunk(async |_chunk| pending().await), script).await;
+        assert_eq!(logs.with("the drain ran out: a call for a chunk has not ended").len(), 1, "{records} records");
+        assert_eq!(logs.with("use `chunks_timeout`"), [""; 0]);
+    }
+}
+
+// B15, L10
+#[tokio::test(start_paused = true)]
+async fn calls_that_are_merely_slow_get_no_warning() {
+    let logs = CapturedLogs::new();
+    let (_harness, subscription) = backlog(1_000, horizon()).await;
+    let written = items(subscription).try_chunks_timeout(20, millis(50)).try_for_each_chunk(async |chunk| {
+        sleep(seconds(15)).await;
+        Batch::from_iter(chunk).ack();
+        Ok(())
+    });
+    run_for(200, written).await;
+    assert_eq!(logs.with("WARN"), [""; 0]);
+}
+
+// A7, L10
+#[tokio::test(start_paused = true)]
+async fn the_log_blames_no_single_record_of_a_nacked_batch() {
+    let logs = CapturedLogs::new();
+    let (_harness, subscription) = backlog(10, horizon()).await;
+    let written = items(subscription).try_chunks_timeout(20, millis(50)).try_for_each_chunk(async |chunk| {
+        Batch::from_iter(chunk).nack_because("a7 violates a constraint");
+        Ok(())
+    });
+    run_for(30, written).await;
+    let failures = logs.with("an attempt failed");
+    assert_eq!(failures.len(), 1, "{failures:?}");
+    assert!(failures[0].contains("records=10 shard=a first=a0 last=a9"), "{failures:?}");
+    assert!(!failures[0].contains("sequence_number"), "{failures:?}");
+    let stalls = logs.with("the shard is stalled");
+    assert_eq!(stalls.len(), 1, "{stalls:?}");
+    assert!(stalls[0].contains("any record of that batch may be the cause"), "{stalls:?}");
 }

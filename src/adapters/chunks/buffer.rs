@@ -1,0 +1,171 @@
+//! The chunks that wait for a call, and the polling of the source while a call runs (B15).
+//!
+//! The items can be of any type, so the buffer cannot nack them. It drops them under [`cancel_calls`] instead, where
+//! the drop of a delivery is no ack.
+
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures::Stream;
+
+use super::open_chunk::OpenChunk;
+use crate::{
+    delivery::step::{FlushRequests, MOST_WAITING, StepInput, StepRole, cancel_calls, poll_scope},
+    util::yielding::YieldPoint,
+};
+
+/// The input side of a step that makes one call for each chunk. The step owns the source, and keeps it after its end
+/// and after an error, because dropping a subscription releases its leases.
+pub(in crate::adapters) struct ChunkBuffer<T, E> {
+    pub(in crate::adapters) input: StepInput,
+    is_busy: bool,
+    full: VecDeque<Vec<T>>,
+    open: OpenChunk<T>,
+    /// The first error of the source, and what has come after it.
+    failure: Option<(E, Vec<Result<T, E>>)>,
+}
+
+impl<T, E> ChunkBuffer<T, E> {
+    pub(super) fn new(role: StepRole, open: OpenChunk<T>, error: Option<E>, has_ended: bool) -> Self {
+        let mut input = StepInput::new(role);
+        input.has_ended = has_ended;
+        Self { input, is_busy: false, full: VecDeque::new(), open, failure: error.map(|error| (error, Vec::new())) }
+    }
+
+    /// How long a chunk waits for more items.
+    pub(in crate::adapters) fn timeout(&self) -> Duration {
+        self.open.timeout
+    }
+
+    pub(in crate::adapters) fn has_failed(&self) -> bool {
+        self.failure.is_some()
+    }
+
+    /// Notes whether the step is still working on earlier items. Call this before [`poll_fill`](Self::poll_fill).
+    pub(in crate::adapters) fn set_busy(&mut self, is_busy: bool) {
+        self.is_busy = is_busy;
+        // A bounded read that is polled during a slow call would end before the call can nack (B6).
+        self.input.keep_reads_open(is_busy);
+    }
+
+    /// Takes the items that the source has ready. Pending only to yield to other tasks.
+    #[inline]
+    pub(in crate::adapters) fn poll_fill<S: Stream>(
+        &mut self,
+        mut source: Pin<&mut Option<S>>,
+        as_result: impl Fn(S::Item, &mut StepInput) -> Result<T, E>,
+        yield_point: &mut YieldPoint,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        let _lingering = poll_scope::linger(self.timeout());
+        let requests = FlushRequests::from_now();
+        loop {
+            ready!(yield_point.poll_proceed(cx));
+            let Some(item) = self.ready_item(source.as_mut(), cx) else { break };
+            let item = as_result(item, &mut self.input);
+            self.accept(item, source.as_mut());
+        }
+        self.open.note_requests(requests);
+        Poll::Ready(())
+    }
+
+    /// The next chunk. None once the source has ended or failed, and every earlier item was in a chunk.
+    pub(in crate::adapters) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Vec<T>>> {
+        match self.full.pop_front() {
+            Some(full) => Poll::Ready(Some(full)),
+            None if self.input.has_ended || self.has_failed() => Poll::Ready(self.open.take()),
+            None => self.open.poll_due(&mut self.input, cx),
+        }
+    }
+
+    /// Adds an item behind the waiting items.
+    #[inline]
+    pub(in crate::adapters) fn push(&mut self, item: T) {
+        self.full.extend(self.open.add(item));
+    }
+
+    /// Puts items back before the waiting items, in chunks of their own.
+    pub(in crate::adapters) fn push_front(&mut self, mut items: Vec<T>) {
+        while !items.is_empty() {
+            let last_chunk = items.split_off(items.len().saturating_sub(self.open.n));
+            self.full.push_front(last_chunk);
+        }
+    }
+
+    /// Lets `remove` take items out of each waiting chunk.
+    pub(in crate::adapters) fn remove_items(&mut self, mut remove: impl FnMut(&mut Vec<T>)) {
+        self.full.iter_mut().for_each(&mut remove);
+        self.full.retain(|chunk| !chunk.is_empty());
+        self.open.remove_items(remove);
+    }
+
+    /// The first error of the source, if there was one.
+    pub(in crate::adapters) fn take_failure(&mut self) -> Result<(), E> {
+        let Some((error, later)) = self.failure.take() else { return Ok(()) };
+        cancel_calls(|| drop(later));
+        Err(error)
+    }
+
+    /// Drops the source, runs `drop_call`, and drops the waiting items. That acknowledges nothing.
+    pub(in crate::adapters) fn cancel<S>(&mut self, mut source: Pin<&mut Option<S>>, drop_call: impl FnOnce()) {
+        cancel_calls(|| {
+            // The subscription closes first, so that a panic uses no attempt of the waiting records.
+            source.set(None);
+            drop_call();
+            self.full.clear();
+            self.open.take();
+            self.failure = None;
+        });
+        self.set_busy(false);
+        self.input.watch_chunk_call(false);
+    }
+
+    /// The next item of the source, if it has one ready and the step takes it.
+    #[inline]
+    fn ready_item<S: Stream>(&mut self, source: Pin<&mut Option<S>>, cx: &mut Context<'_>) -> Option<S::Item> {
+        let has_failed = self.has_failed();
+        let holds_back = !self.full.is_empty() || has_failed;
+        if self.input.has_ended || holds_back && !self.keeps_input_moving() {
+            return None;
+        }
+        let source = source.as_pin_mut()?;
+        let mut poll = |source: Pin<&mut S>| self.input.poll(holds_back, cx, |cx| source.poll_next(cx));
+        // Under `ack_on_drop()`, each further lookup that fails at a `?` would acknowledge its record.
+        let polled = if has_failed { cancel_calls(|| poll(source)) } else { poll(source) };
+        let Poll::Ready(next) = polled else { return None };
+        if next.is_none() {
+            self.input.note_end();
+        }
+        next
+    }
+
+    /// Whether to poll the source although the step wants no new record: its calls may hold what a write needs (B11).
+    fn keeps_input_moving(&self) -> bool {
+        let after_error = self.failure.as_ref().map_or(0, |(_, later)| later.len());
+        let waiting = self.full.len().saturating_mul(self.open.n).saturating_add(self.open.len());
+        let after_next_chunk = waiting.saturating_sub(self.open.n);
+        let awaits_parts = self.has_failed() && self.input.has_overtaken_parts();
+        (self.is_busy || awaits_parts) && after_next_chunk.saturating_add(after_error) < MOST_WAITING
+    }
+
+    #[inline]
+    fn accept<S>(&mut self, item: Result<T, E>, mut source: Pin<&mut Option<S>>) {
+        match (item, &mut self.failure) {
+            (Ok(item), None) => self.push(item),
+            (Err(error), None) => self.failure = Some((error, Vec::new())),
+            // These parts precede the error in their shard. Without them, each start would end at that error (B11).
+            (Ok(part), Some((_, later))) if later.is_empty() && self.input.has_overtaken_parts() => self.push(part),
+            (item, Some((_, later))) => {
+                // Nothing holds back behind a channel, and each further error may have settled a record (A2, A7).
+                if item.is_err() && self.input.may_be_channel {
+                    cancel_calls(|| source.set(None));
+                }
+                later.push(item);
+            }
+        }
+    }
+}

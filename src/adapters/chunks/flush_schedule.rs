@@ -1,0 +1,131 @@
+//! When the open chunk goes out early, because a shard is waiting for its records (B16).
+//!
+//! The items of a chunk can be of any type, so the chunk does not know whether it has records of the waiting shard.
+//! They may still be in a lookup, or in a running write. So a flush is repeated: at a fixed interval while a shard
+//! drains, and with a backoff while a blocked shard makes no progress.
+
+use tokio::time::{Duration, Instant};
+
+use crate::delivery::step::StepInput;
+
+/// How often a drain flushes within `drain_timeout`, at most. One flush would miss the lookups that are still running,
+/// and one for each of their results would flood the sink with tiny writes.
+const FLUSHES_PER_DRAIN: u32 = 20;
+
+/// A chunk that gets no item for this long has stopped filling. A shard with a backlog is read every 200 ms.
+const IDLE_TIME: Duration = Duration::from_millis(250);
+
+/// How long a blocked shard waits for a chunk that other shards are still filling.
+const MAX_FILL_TIME: Duration = Duration::from_secs(1);
+
+/// The factor by which the wait of a blocked shard grows with each chunk that has not helped it.
+const BACKOFF_FACTOR: u32 = 4;
+
+/// The times that decide whether the open chunk goes out for a blocked shard.
+#[derive(Clone, Copy, Debug)]
+struct ChunkTimes {
+    first_item: Instant,
+    last_item: Instant,
+    previous_chunk: Option<Instant>,
+}
+
+impl ChunkTimes {
+    /// No blocked shard makes the chunk go out before this time.
+    fn earliest_flush(self) -> Instant {
+        (self.last_item + IDLE_TIME).min(self.first_item + MAX_FILL_TIME)
+    }
+
+    /// When the chunk goes out for a shard that has been blocked without progress since `blocked_at`.
+    fn flush_for(self, blocked_at: Instant) -> Instant {
+        let fill_deadline = self.first_item.max(blocked_at) + MAX_FILL_TIME;
+        let flush_at = fill_deadline.min(self.last_item + IDLE_TIME);
+        let Some(previous) = self.previous_chunk.filter(|previous| *previous >= blocked_at) else { return flush_at };
+        // The previous chunk has not helped, so the shard may be stuck on a record that fails or hangs.
+        let waited = (previous - blocked_at).max(IDLE_TIME);
+        flush_at.max(blocked_at + waited * BACKOFF_FACTOR)
+    }
+}
+
+/// What one step remembers of its chunks to time the next flush.
+#[derive(Debug, Default)]
+pub(super) struct FlushSchedule {
+    previous_chunk_at: Option<Instant>,
+    /// The `drain_timeout`, if a shard was draining at the last check of the open chunk.
+    drain_timeout: Option<Duration>,
+    /// Set if the previous chunk went out during a drain.
+    next_drain_flush: Option<Instant>,
+    /// The length of the open chunk, and when it was first seen. That spares each item a reading of the clock.
+    last_growth: Option<(usize, Instant)>,
+    /// Looking at the blocked shards takes the lock of each, so it does not happen at every poll.
+    next_scan: Option<Instant>,
+}
+
+impl FlushSchedule {
+    /// Returns when the open chunk goes out for a drain with this timeout. Returns `None` if no shard is draining.
+    pub(super) fn check_drain(&mut self, drain_timeout: Option<Duration>, now: Instant) -> Option<Instant> {
+        self.drain_timeout = drain_timeout;
+        drain_timeout.map(|_| self.next_drain_flush.unwrap_or(now))
+    }
+
+    /// Returns `now` if the open chunk has to go out for a blocked shard, or else the time of the next check. Returns
+    /// `None` if no shard is blocked.
+    pub(super) fn check_blocked(
+        &mut self,
+        len: usize,
+        first_item_at: Instant,
+        input: &StepInput,
+        now: Instant,
+    ) -> Option<Instant> {
+        if !input.may_have_blocked_shards() {
+            return None;
+        }
+        self.last_growth.take_if(|(earlier_len, _)| *earlier_len != len);
+        let (_, last_item_at) = *self.last_growth.get_or_insert((len, now));
+        let times =
+            ChunkTimes { first_item: first_item_at, last_item: last_item_at, previous_chunk: self.previous_chunk_at };
+        let scan_at = times.earliest_flush().max(self.next_scan.unwrap_or(now));
+        if now < scan_at {
+            return Some(scan_at);
+        }
+        if input.blocked_since(len, now).into_iter().any(|blocked_at| times.flush_for(blocked_at) <= now) {
+            return Some(now);
+        }
+        self.next_scan = Some(now + IDLE_TIME);
+        self.next_scan
+    }
+
+    /// Notes that a chunk has gone out, for whatever reason.
+    pub(super) fn chunk_taken(&mut self, now: Instant) {
+        self.previous_chunk_at = Some(now);
+        self.next_drain_flush = self.drain_timeout.take().map(|drain| now + drain / FLUSHES_PER_DRAIN);
+        self.last_growth = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // B16
+    #[test]
+    fn a_blocked_shard_waits_while_the_chunk_fills_and_longer_after_each_chunk_that_has_not_helped() {
+        let start = Instant::now();
+        let at = |millis| start + Duration::from_millis(millis);
+        // In milliseconds: the first item, the last item, the previous chunk, the last progress, and the flush.
+        let table = [
+            (0, 0, None, 0, 250),
+            (0, 900, None, 0, 1_000),
+            (0, 5_900, None, 5_000, 6_000),
+            (5_000, 5_900, Some(0), 1, 6_000),
+            (0, 100, Some(0), 0, 1_000),
+            (1_100, 1_100, Some(1_000), 0, 4_000),
+            (16_100, 16_100, Some(16_000), 0, 64_000),
+            (30_000, 30_000, Some(1_000), 0, 30_250),
+        ];
+        for row @ (first, last, previous, blocked, expected) in table {
+            let times = ChunkTimes { first_item: at(first), last_item: at(last), previous_chunk: previous.map(at) };
+            assert_eq!(times.flush_for(at(blocked)), at(expected), "{row:?}");
+            assert!(times.earliest_flush() <= at(expected), "{row:?}");
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! The calls of `process_chunks` for one chunk at a time (B17).
+//!
+//! [`BatchParts`] halves the chunk, sizes its calls and settles its rows, as it does for a batch of `process`.
+
+use std::{
+    fmt::Display,
+    mem,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::{
+    batch_failures::CallAnswer,
+    batch_parts::{BatchParts, NextStep},
+    call_size::KnownFit,
+    halving::HalvingPace,
+    handler_call::{FinishedCall, HandlerCall},
+    part_retries::PartRetries,
+    shard_gate::ShardGate,
+};
+use crate::{
+    adapters::{batches::batch::Batch, chunks::buffer::ChunkBuffer},
+    delivery::{
+        Delivery,
+        step::{Notice, StepId, poll_scope},
+    },
+};
+
+/// The work on the current chunk.
+enum State<T, Fut> {
+    Idle,
+    Calling(Pin<Box<HandlerCall<T, Fut>>>),
+    /// The sink is overloaded, halving has slowed down, or another task still holds the rows of the last call.
+    Paused {
+        parts: Box<BatchParts<T>>,
+        until: Instant,
+    },
+}
+
+/// What has happened in a poll of a [`ChunkWriter`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    CallSucceeded,
+    CallFailed,
+    PauseEnded,
+}
+
+/// Calls the handler, and keeps what one chunk leaves for later chunks.
+pub(super) struct ChunkWriter<T, F, Fut> {
+    handler: F,
+    id: StepId,
+    pub(super) timeout: Option<Duration>,
+    state: State<T, Fut>,
+    known_fit: KnownFit,
+    pace: HalvingPace,
+    retries: PartRetries<T>,
+    gate: ShardGate<T>,
+}
+
+impl<T, F, Fut> ChunkWriter<T, F, Fut> {
+    pub(super) fn new(handler: F) -> Self {
+        Self {
+            handler,
+            id: StepId::unique(),
+            timeout: None,
+            state: State::Idle,
+            known_fit: KnownFit::default(),
+            pace: HalvingPace::default(),
+            retries: PartRetries::new(),
+            gate: ShardGate::new(),
+        }
+    }
+
+    /// Whether the writer has a chunk that is not settled yet.
+    pub(super) fn is_busy(&self) -> bool {
+        !matches!(self.state, State::Idle)
+    }
+
+    /// Whether rows wait for a shard that is paused, or whose lease is in doubt.
+    pub(super) fn has_suspended_rows(&self) -> bool {
+        self.gate.recheck_at().is_some()
+    }
+
+    /// Whether the writer waits for code of the user's, and no timeout will end that wait.
+    pub(super) fn waits_without_limit(&self) -> bool {
+        match &self.state {
+            State::Idle => false,
+            State::Calling(_) => self.timeout.is_none(),
+            State::Paused { parts, .. } => parts.awaits_clone(),
+        }
+    }
+
+    /// When the writer next has something to do, apart from a running call.
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        let of_state = match &self.state {
+            State::Idle => self.gate.recheck_at(),
+            State::Calling(_) => None,
+            State::Paused { until, .. } => Some(*until),
+        };
+        of_state.into_iter().chain(self.retries.due_at()).min()
+    }
+
+    /// Gives the rows that are due for another call to the buffer.
+    pub(super) fn return_due_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, now: Instant) {
+        self.retries.take_due(now, |part| buffer.push(part));
+        // The current chunk may have later rows of a resumed shard, which have to be set aside first.
+        if !self.is_busy() {
+            buffer.push_front(self.gate.take_resumed(now));
+        }
+    }
+
+    /// Nacks the rows of draining shards that would have to wait out a pause, so that no pause delays a close or a
+    /// hand-over.
+    pub(super) fn leave_waiting_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>) {
+        self.retries.nack_leaving();
+        let State::Paused { parts, .. } = &mut self.state else { return };
+        parts.filter_waiting_parts(|rows| self.gate.remove_leaving(rows));
+        buffer.remove_items(|rows| self.gate.remove_leaving(rows));
+        if parts.is_done() {
+            self.state = State::Idle;
+        }
+    }
+
+    /// Cancels the running call, and nacks all rows without an attempt.
+    pub(super) fn cancel(&mut self) {
+        self.state = State::Idle;
+        self.retries.clear();
+        self.gate = ShardGate::new();
+    }
+}
+
+impl<T, F, Fut, R, X> ChunkWriter<T, F, Fut>
+where
+    F: FnMut(Arc<Batch<T>>) -> Fut,
+    Fut: Future<Output = Result<R, X>>,
+    R: Into<CallAnswer>,
+    X: Display,
+{
+    /// Begins the work on a chunk. The writer must not be busy.
+    pub(super) fn start(&mut self, mut chunk: Vec<Delivery<T>>, now: Instant) {
+        // A call that has failed may have taken a position, and its halves need not be in the order of their shard. So
+        // a position may only pass the rows of its own call (Z4).
+        chunk.iter_mut().for_each(Delivery::regroup);
+        if let Some(first) = chunk.first() {
+            first.handle().report(Notice::BatchStarted);
+        }
+        self.state = self.advance(BatchParts::from_chunk(chunk, self.id), now);
+    }
+
+    /// Ready once the running call or the pause is over. The caller sets a timer for [`due_at`](Self::due_at).
+    pub(super) fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<Progress> {
+        if let State::Calling(call) = &mut self.state {
+            let Poll::Ready(finished) = poll_scope::cleared(|| call.as_mut().poll(cx)) else { return Poll::Pending };
+            self.state = State::Idle;
+            return Poll::Ready(finished.map_or(Progress::CallFailed, |finished| self.finish_call(finished)));
+        }
+        let now = Instant::now();
+        match mem::replace(&mut self.state, State::Idle) {
+            State::Paused { mut parts, until } if until <= now => {
+                parts.review_refused(now);
+                self.state = self.advance(*parts, now);
+                Poll::Ready(Progress::PauseEnded)
+            }
+            unchanged => {
+                self.state = unchanged;
+                Poll::Pending
+            }
+        }
+    }
+
+    fn finish_call(&mut self, FinishedCall { parts, has_succeeded }: FinishedCall<T>) -> Progress {
+        let now = Instant::now();
+        self.retries.called(has_succeeded, now);
+        if has_succeeded {
+            self.pace = HalvingPace::default();
+        }
+        self.state = self.advance(parts, now);
+        if has_succeeded { Progress::CallSucceeded } else { Progress::CallFailed }
+    }
+
+    /// Goes on with a chunk: calls the handler with its next part, pauses, or is done with it.
+    fn advance(&mut self, mut parts: BatchParts<T>, now: Instant) -> State<T, Fut> {
+        let paused = |parts, until| State::Paused { parts: Box::new(parts), until };
+        if let Some(pause) = parts.settle_call() {
+            return paused(parts, now + pause);
+        }
+        if let Some((failed, pause)) = parts.take_failed() {
+            self.retries.add(failed, pause);
+        }
+        if let Some(pause) = parts.take_overload_pause(&mut self.known_fit, now) {
+            return paused(parts, pause.until);
+        }
+        parts.filter_next_part(|rows| self.gate.admit(rows));
+        if parts.is_searching()
+            && let Err(until) = self.pace.admit(now)
+        {
+            return paused(parts, until);
+        }
+        match parts.next(usize::MAX) {
+            NextStep::Call(part) => {
+                let timeout = self.timeout;
+                State::Calling(Box::pin(HandlerCall::start(parts, || (self.handler)(part), timeout, None)))
+            }
+            NextStep::Pause(pause) => paused(parts, now + pause),
+            NextStep::Await(until) => paused(parts, until),
+            NextStep::Done | NextStep::Blocked(_) => State::Idle,
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! The end of a pipeline that calls a handler for each chunk, and settles the rows as it answers (B17).
+//!
+//! [`ProcessChunks`] moves chunks from a [`ChunkBuffer`] to a [`ChunkWriter`], and decides when the pipeline ends.
+
+use std::{
+    fmt::{self, Display},
+    ops::ControlFlow,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures::Stream;
+use pin_project::{pin_project, pinned_drop};
+use tokio::time::Instant;
+
+use super::{
+    batch_failures::BatchFailures,
+    chunk_writer::{ChunkWriter, Progress},
+};
+use crate::{
+    adapters::{
+        batches::batch::Batch,
+        chunks::{TryChunksTimeout, buffer::ChunkBuffer},
+    },
+    delivery::{
+        Delivery,
+        step::{StepInput, StepRole},
+    },
+    util::{timer::Timer, yielding::YieldPoint},
+};
+
+impl<S, T, E> TryChunksTimeout<S, Delivery<T>, E>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+{
+    /// Calls `handler` for one chunk at a time, and settles the rows as it answers. A chunk has rows of any shards, and
+    /// of merged subscriptions. During a call, the steps before it run on and the next chunk fills.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use kinesis_stream::prelude::*;
+    /// # async fn look_up(quake: Delivery) -> anyhow::Result<Delivery<String>> { Ok(quake.map(|_| String::new())) }
+    /// # async fn insert(rows: &Batch<String>) -> anyhow::Result<()> { Ok(()) }
+    ///
+    /// async fn archive(quakes: Subscription) -> anyhow::Result<()> {
+    ///     quakes
+    ///         .map(async |quake| look_up(quake?).await)
+    ///         .buffer_unordered(64)
+    ///         .try_chunks_timeout(500, Duration::from_millis(50))
+    ///         .process_chunks(async |rows| insert(&rows).await)
+    ///         .timeout(Duration::from_secs(30))
+    ///         .await
+    /// }
+    /// ```
+    ///
+    /// The handler and its answers are those of [`process`](crate::Batches::process):
+    ///
+    /// | the handler answers | what happens |
+    /// |---|---|
+    /// | `Ok(())` | all rows are acknowledged |
+    /// | `Ok` with [`BatchFailures`] | the rows that it names are retried or rejected, and the others are acknowledged |
+    /// | [`HandlerError::unavailable`](crate::HandlerError::unavailable) | delivery pauses until a call succeeds, and no attempt is used |
+    /// | [`HandlerError::overloaded`](crate::HandlerError::overloaded) | the rows get another call after a pause, in smaller calls if needed, and no attempt is used |
+    /// | any other error | the chunk is halved until the failing row is alone, and only that row uses an attempt |
+    ///
+    /// A row that has failed alone is redelivered through the earlier steps, and joins a later chunk. After
+    /// [`max_attempts`](crate::KinesisStream::max_attempts), it becomes a
+    /// [dead letter](crate::KinesisStream::dead_letter). Each call should write all its rows or none, because the rows
+    /// of a failed call are written again.
+    ///
+    /// The handler runs in the task of the earlier steps, so move a blocking write to `spawn_blocking`. To share a
+    /// connection between calls, keep it in a `tokio::sync::Mutex`.
+    ///
+    /// # When a shard leaves or is paused
+    ///
+    /// At a close or a hand-over, the open chunk goes out, and the delivered rows still get their calls. Rows that would
+    /// have to wait out a pause are left to the next owner instead. A close cancels a call that outlasts
+    /// [`drain_timeout`](crate::KinesisStream::drain_timeout), and the future completes. If `take_until` or
+    /// `take_while` ends the source of an unbounded read, that happens once no call has succeeded for this long.
+    ///
+    /// Rows of a [paused](crate::Pauser) shard, or of a shard whose lease is in doubt, wait while the others go on.
+    ///
+    /// # Errors
+    ///
+    /// The first error of the source. The rows before it get their calls first, for at most `drain_timeout`. If that
+    /// error carries a record, the record stays unsettled, and the next start delivers it again. Behind a channel, the
+    /// error also closes the subscriptions.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels the running call, and drops the source and the waiting rows. That acknowledges
+    /// nothing, also under [`ack_on_drop`](crate::KinesisStream::ack_on_drop), and uses no attempt.
+    ///
+    /// # Panics
+    ///
+    /// Polling panics outside of a tokio runtime. A panic of the handler is treated as in
+    /// [`process`](crate::Batches::process#panics).
+    pub fn process_chunks<R, X, F, Fut>(self, handler: F) -> ProcessChunks<S, T, E, F, Fut>
+    where
+        F: FnMut(Arc<Batch<T>>) -> Fut,
+        Fut: Future<Output = Result<R, X>>,
+        R: Into<BatchFailures>,
+        X: Display,
+    {
+        let (source, mut buffer) = self.into_buffer(StepRole::ProcessesChunks);
+        buffer.input.set_length(source.size_hint().1);
+        ProcessChunks {
+            source: Some(source),
+            buffer,
+            writer: ChunkWriter::new(handler),
+            failed_at: None,
+            waiting_since: None,
+            timer: Timer::default(),
+        }
+    }
+}
+
+/// The future of [`process_chunks`](TryChunksTimeout::process_chunks). It is `Send` if the source, the handler and its
+/// futures are.
+#[must_use = "futures do nothing unless you `.await` or poll them"]
+#[pin_project(PinnedDrop, project = PinnedProcessChunks)]
+pub struct ProcessChunks<S, T, E, F, Fut> {
+    #[pin]
+    source: Option<S>,
+    buffer: ChunkBuffer<Delivery<T>, E>,
+    writer: ChunkWriter<T, F, Fut>,
+    /// When the first error of the source came.
+    failed_at: Option<Instant>,
+    /// Since when the source has been at its end without a call having succeeded.
+    waiting_since: Option<Instant>,
+    timer: Timer,
+}
+
+impl<S, T, E, F, Fut> ProcessChunks<S, T, E, F, Fut> {
+    /// How long one call may take. There is no limit by default. A call that exceeds it is cancelled, and its chunk is
+    /// halved as after an error. For a row that times out alone, the rule of [`Handle::timeout`](crate::Handle::timeout)
+    /// applies: its last attempt counts only once the sink is known to work.
+    ///
+    /// Nothing can cancel a blocking write. If such a write still holds the batch at the timeout, the next call waits
+    /// until the write has dropped it.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use kinesis_stream::prelude::*;
+    /// # async fn insert(rows: &Batch) -> std::io::Result<()> { Ok(()) }
+    ///
+    /// async fn archive(quakes: Subscription) -> Result<(), KinesisError> {
+    ///     let chunks = quakes.try_chunks_timeout(500, Duration::from_millis(50));
+    ///     chunks.process_chunks(async |rows| insert(&rows).await).timeout(Duration::from_secs(30)).await
+    /// }
+    /// ```
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.writer.timeout = Some(timeout);
+        self.buffer.input.rule.timeout = Some(timeout);
+        self
+    }
+}
+
+#[pinned_drop]
+impl<S, T, E, F, Fut> PinnedDrop for ProcessChunks<S, T, E, F, Fut> {
+    fn drop(self: Pin<&mut Self>) {
+        self.project().cancel();
+    }
+}
+
+impl<S, T, E, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut> {
+    /// Drops all that may hold a delivery, and acknowledges nothing.
+    fn cancel(&mut self) {
+        self.buffer.cancel(self.source.as_mut(), || self.writer.cancel());
+        self.buffer.input.note_saturation(false);
+    }
+}
+
+/// Tells the input of the subscription of a row. Behind a channel, the input has no other way to find it.
+fn note_row<T, E>(item: Result<Delivery<T>, E>, input: &mut StepInput) -> Result<Delivery<T>, E> {
+    item.inspect(|row| input.note_item(row.handle()))
+}
+
+impl<S, T, E, R, X, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    F: FnMut(Arc<Batch<T>>) -> Fut,
+    Fut: Future<Output = Result<R, X>>,
+    R: Into<BatchFailures>,
+    X: Display,
+{
+    /// Runs the phases below, and begins again after each round that has made progress. Ready once the step has to end.
+    fn poll_phases(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut yield_point = YieldPoint::within_poll();
+        loop {
+            ready!(yield_point.poll_proceed(cx));
+            // 1. The deadline of a close comes first, because a call that blocks its thread would put it off (L9).
+            if self.writer.is_busy() && self.buffer.input.is_past_drain() {
+                return self.buffer.input.poll_overdue(true, cx);
+            }
+            // 2. A call that has finished makes room for the next chunk, and its acks make room in the shards.
+            let has_progressed = self.poll_writer(cx);
+            // 3. The source is polled also during a call, so that the calls of earlier steps run on (B11).
+            ready!(self.poll_source(&mut yield_point, cx));
+            // 4. A drain waits for calls, but for no pause.
+            if self.buffer.input.poll_drain(cx).is_some() {
+                self.writer.leave_waiting_rows(self.buffer);
+            }
+            // 5. An idle writer takes the next chunk. No suspended shard is awaited after an error.
+            if !self.writer.is_busy() {
+                match self.buffer.poll_chunk(cx) {
+                    Poll::Ready(Some(chunk)) => {
+                        self.writer.start(chunk, Instant::now());
+                        continue;
+                    }
+                    Poll::Ready(None) if self.buffer.has_failed() || !self.writer.has_suspended_rows() => {
+                        return Poll::Ready(());
+                    }
+                    Poll::Ready(None) | Poll::Pending => {}
+                }
+            }
+            // 6. The deadline is checked in every round, because a sink that fails at once always makes progress.
+            match self.poll_deadlines(cx) {
+                Poll::Ready(ControlFlow::Break(())) => return Poll::Ready(()),
+                Poll::Pending if !has_progressed => return Poll::Pending,
+                Poll::Ready(ControlFlow::Continue(())) | Poll::Pending => {}
+            }
+        }
+    }
+
+    /// Polls the running call or the pause. Returns whether that has ended.
+    fn poll_writer(&mut self, cx: &mut Context<'_>) -> bool {
+        let polled = self.writer.poll_progress(cx);
+        if let Poll::Ready(Progress::CallSucceeded | Progress::CallFailed) = polled {
+            self.buffer.input.watch_chunk_call(false);
+        }
+        if polled == Poll::Ready(Progress::CallSucceeded) {
+            *self.waiting_since = None;
+        }
+        self.buffer.input.watch_chunk_call(self.writer.waits_without_limit());
+        self.writer.return_due_rows(self.buffer, Instant::now());
+        polled.is_ready()
+    }
+
+    /// Fills the buffer. Pending only to yield to other tasks.
+    fn poll_source(&mut self, yield_point: &mut YieldPoint, cx: &mut Context<'_>) -> Poll<()> {
+        self.buffer.set_busy(self.writer.is_busy() || self.writer.has_suspended_rows());
+        let filled = self.buffer.poll_fill(self.source.as_mut(), note_row, yield_point, cx);
+        if self.buffer.has_failed() && self.failed_at.is_none() {
+            *self.failed_at = Some(Instant::now());
+            self.buffer.input.close_behind_channel();
+        }
+        filled
+    }
+
+    /// Waits for the next timer. Breaks once the step has to give its rows up: after a close, an error or a standstill.
+    fn poll_deadlines(&mut self, cx: &mut Context<'_>) -> Poll<ControlFlow<()>> {
+        if self.buffer.input.poll_overdue(self.writer.is_busy(), cx).is_ready() {
+            return Poll::Ready(ControlFlow::Break(()));
+        }
+        let now = Instant::now();
+        let deadline = self.deadline(now);
+        if deadline.is_some_and(|deadline| deadline <= now) {
+            // An error needs no warning beside it.
+            if !self.buffer.has_failed() {
+                self.buffer.input.warn_of_cancelled_calls();
+            }
+            return Poll::Ready(ControlFlow::Break(()));
+        }
+        let Some(wake_at) = deadline.into_iter().chain(self.writer.due_at()).min() else { return Poll::Pending };
+        self.timer.poll(wake_at, cx).map(ControlFlow::Continue)
+    }
+
+    /// Until when the last rows are awaited, if the source has failed or ended.
+    fn deadline(&mut self, now: Instant) -> Option<Instant> {
+        let since = match *self.failed_at {
+            Some(failed_at) => failed_at,
+            None if self.buffer.input.has_ended => *self.waiting_since.get_or_insert(now),
+            None => return None,
+        };
+        since.checked_add(self.buffer.input.limit_of_last_chunks(self.failed_at.is_some())?)
+    }
+}
+
+impl<S, T, E, R, X, F, Fut> Future for ProcessChunks<S, T, E, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    F: FnMut(Arc<Batch<T>>) -> Fut,
+    Fut: Future<Output = Result<R, X>>,
+    R: Into<BatchFailures>,
+    X: Display,
+{
+    type Output = Result<(), E>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let mut this = self.project();
+        let began = Instant::now();
+        let polled = this.poll_phases(cx);
+        this.buffer.input.note_busy_since(began);
+        if polled.is_pending() {
+            this.buffer.input.note_saturation(this.writer.is_busy());
+            return Poll::Pending;
+        }
+        let result = this.buffer.take_failure();
+        this.cancel();
+        Poll::Ready(result)
+    }
+}
+
+impl<S: fmt::Debug, T, E, F, Fut> fmt::Debug for ProcessChunks<S, T, E, F, Fut> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ProcessChunks")
+            .field("source", &self.source)
+            .field("timeout", &self.writer.timeout)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,173 @@
+//! Which rows of a chunk may get a call now, by the state of their shards (B17).
+//!
+//! A chunk has rows of several shards, so it cannot wait for one shard as a batch of `process` does. The rows of a
+//! suspended shard are set aside here instead, and the other rows go on.
+
+use foldhash::{HashMap, HashSet};
+use tokio::time::Instant;
+
+use crate::{
+    config::timing::ASSIGNMENT_RECHECK,
+    delivery::{
+        Delivery,
+        step::{Assignment, Buffered, RecordKey, ShardHandle, ShardStanding},
+    },
+};
+
+/// What becomes of a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Admission {
+    Call,
+    SetAside,
+    /// The row is nacked without an attempt, for the next owner of its shard.
+    Leave,
+}
+
+/// Decides for a row whose shard has this standing. `earlier` says what has become of the shard's earlier rows.
+fn admission(standing: ShardStanding, earlier: Admission) -> Admission {
+    // The checkpoint cannot pass a row that was left, so the next owner would repeat the later rows.
+    if standing.assignment == Assignment::Revoked || earlier == Admission::Leave {
+        Admission::Leave
+    } else if !standing.is_suspended {
+        earlier
+    } else if standing.assignment.starts_work() {
+        Admission::SetAside
+    } else {
+        Admission::Leave
+    }
+}
+
+/// The serial number of a shard, and one of its generations.
+type Generation = (usize, u64);
+
+fn generation(shard: &ShardHandle) -> Generation {
+    let key = shard.key();
+    (key.shard, key.ticket.generation())
+}
+
+/// One handle for each generation that has rows among these.
+fn generations<T>(rows: &[Delivery<T>]) -> HashMap<Generation, &ShardHandle> {
+    let runs = rows.chunk_by(|row, next| row.handle().shares_generation(next.handle()));
+    runs.map(|run| (generation(run[0].handle()), run[0].handle())).collect()
+}
+
+/// The rows that one step has set aside, and the shards whose rows it leaves. Dropping it nacks the rows.
+pub(super) struct ShardGate<T> {
+    aside: Buffered<Vec<Delivery<T>>>,
+    /// The generations that have rows in `aside`. Their later rows must not overtake those rows.
+    aside_generations: HashSet<Generation>,
+    /// Nothing notifies a step that a shard has resumed. None while no row is set aside.
+    recheck_at: Option<Instant>,
+    /// By the serial number of its shard, the last row that was left to the next owner.
+    left: HashMap<usize, RecordKey>,
+}
+
+impl<T> ShardGate<T> {
+    pub(super) fn new() -> Self {
+        Self {
+            aside: Buffered::default(),
+            aside_generations: HashSet::default(),
+            recheck_at: None,
+            left: HashMap::default(),
+        }
+    }
+
+    /// When to call [`take_resumed`](Self::take_resumed). None while no row is set aside.
+    pub(super) fn recheck_at(&self) -> Option<Instant> {
+        self.recheck_at
+    }
+
+    /// Removes the rows that may get no call now.
+    pub(super) fn admit(&mut self, rows: &mut Vec<Delivery<T>>) {
+        let mut refused = HashMap::default();
+        for (generation, shard) in generations(rows) {
+            let decided = admission(shard.standing(), self.earlier_rows(shard));
+            if decided != Admission::Call {
+                refused.insert(generation, decided);
+            }
+        }
+        if refused.is_empty() {
+            return;
+        }
+        for row in rows.extract_if(.., |row| refused.contains_key(&generation(row.handle()))) {
+            if refused.get(&generation(row.handle())) == Some(&Admission::SetAside) {
+                self.set_aside(row);
+            } else {
+                self.leave(row);
+            }
+        }
+    }
+
+    /// Removes the rows of shards that are draining or gone.
+    pub(super) fn remove_leaving(&mut self, rows: &mut Vec<Delivery<T>>) {
+        let shards = generations(rows).into_iter();
+        let leaving: HashSet<Generation> =
+            shards.filter(|(_, shard)| !shard.assignment().starts_work()).map(|(generation, _)| generation).collect();
+        for row in rows.extract_if(.., |row| leaving.contains(&generation(row.handle()))) {
+            self.leave(row);
+        }
+    }
+
+    /// The rows that were set aside and may get a call again, in their order.
+    pub(super) fn take_resumed(&mut self, now: Instant) -> Vec<Delivery<T>> {
+        if self.recheck_at.take_if(|at| *at <= now).is_none() {
+            return Vec::new();
+        }
+        let mut rows = self.aside.take();
+        self.aside_generations.clear();
+        self.admit(&mut rows);
+        rows
+    }
+
+    fn earlier_rows(&self, shard: &ShardHandle) -> Admission {
+        let key = shard.key();
+        if self.left.get(&key.shard).is_some_and(|left| left.shares_generation(&key)) {
+            Admission::Leave
+        } else if self.aside_generations.contains(&generation(shard)) {
+            Admission::SetAside
+        } else {
+            Admission::Call
+        }
+    }
+
+    fn set_aside(&mut self, row: Delivery<T>) {
+        self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK);
+        self.aside_generations.insert(generation(row.handle()));
+        self.aside.records.push(row);
+    }
+
+    fn leave(&mut self, row: Delivery<T>) {
+        let key = row.handle().key();
+        self.left.insert(key.shard, key);
+        row.nack_unseen();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        Admission::{Call, Leave, SetAside},
+        Assignment::{Active, Draining, Finishing, Revoked},
+        *,
+    };
+
+    // B4, B17, E3
+    #[test]
+    fn a_row_gets_a_call_unless_its_shard_is_suspended_or_gone_or_an_earlier_row_has_got_none() {
+        // The assignment, whether the shard is suspended, the earlier rows, and the decision.
+        let table = [
+            (Active, false, Call, Call),
+            (Draining, false, Call, Call),
+            (Revoked, false, Call, Leave),
+            (Active, true, Call, SetAside),
+            (Finishing, true, Call, SetAside),
+            (Draining, true, SetAside, Leave),
+            (Active, false, SetAside, SetAside),
+            (Draining, false, SetAside, SetAside),
+            (Draining, false, Leave, Leave),
+        ];
+        for row @ (assignment, is_suspended, earlier, expected) in table {
+            assert_eq!(admission(ShardStanding { assignment, is_suspended }, earlier), expected, "{row:?}");
+        }
+    }
+}

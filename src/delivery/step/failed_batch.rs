@@ -1,0 +1,61 @@
+//! Reports the failure of a whole batch, so that the log and the health blame none of its records in particular (L10).
+
+use foldhash::HashSet;
+
+use crate::{
+    config::redelivery::Reason,
+    delivery::{delivered_record::FailureScope, record::Delivery},
+    state::{
+        progress::assignment::Assignment,
+        watchdog::failed_records::{FailedBatch, Setback},
+    },
+};
+
+/// Logs the failure of deliveries that are all about to be nacked for one reason. Their nacks then log nothing.
+pub(crate) fn report_batch_nack<T>(deliveries: &mut [Delivery<T>], reason: &Reason) {
+    if !has_several_records(deliveries) {
+        return;
+    }
+    log_range(deliveries, reason);
+    for delivery in deliveries {
+        delivery.acker.delivered.failure_scope = FailureScope::Batch;
+    }
+}
+
+/// Reports a failed call whose deliveries are not nacked, because each half of them gets another call.
+pub(crate) fn report_batch_halving<T>(deliveries: &[Delivery<T>], reason: &Reason) {
+    let Some(first) = deliveries.first() else { return };
+    let is_in_batch = has_several_records(deliveries);
+    if is_in_batch {
+        log_range(deliveries, reason);
+    }
+    let setback = Setback { part: first.acker.delivered.part_id(), is_in_batch, ..Setback::without_pause(reason) };
+    first.handle().state.attempt_failed(first.handle().ticket, &setback, false);
+}
+
+/// False if the deliveries are one record, or the parts of one record.
+fn has_several_records<T>(deliveries: &[Delivery<T>]) -> bool {
+    deliveries.windows(2).any(|pair| pair[0].handle().key() != pair[1].handle().key())
+}
+
+/// Logs the range of the deliveries in the first of their shards that this instance still holds.
+fn log_range<T>(deliveries: &[Delivery<T>], reason: &Reason) {
+    // The watchdog has its own advice for a nack without a reason.
+    if !matches!(reason, Reason::Because(_)) {
+        return;
+    }
+    let handles = deliveries.iter().map(Delivery::handle);
+    let Some(shard) = handles.clone().find(|shard| shard.assignment() != Assignment::Revoked) else { return };
+    let of_shard = deliveries.iter().filter(|delivery| delivery.handle().shares_generation(shard));
+    let first = of_shard.clone().min_by_key(|delivery| delivery.handle().ticket);
+    let last = of_shard.max_by_key(|delivery| delivery.handle().ticket);
+    let Some((first, last)) = first.zip(last) else { return };
+    let shards: HashSet<usize> = handles.map(|shard| shard.key().shard).collect();
+    let batch = FailedBatch {
+        shards: shards.len(),
+        records: deliveries.len(),
+        first: first.sequence_number(),
+        last: last.sequence_number(),
+    };
+    shard.state.batch_failed(batch, reason);
+}

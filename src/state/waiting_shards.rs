@@ -1,0 +1,110 @@
+//! The shards that cannot continue until their delivered records are settled (B16).
+//!
+//! A step that fills chunks cannot see the shards of its items. The subscription cannot tell it during a poll either,
+//! because a full combinator between the two does not poll the subscription. So the step listens here.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, Weak},
+};
+
+use futures::task::AtomicWaker;
+use tokio::time::Instant;
+use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
+
+use crate::{
+    state::shard::{Blockage, DeliveryCounts, Shard},
+    util::mutex::lock,
+};
+
+/// The draining and the blocked shards of one subscription. A shard is *blocked* if it has unsettled records and is at
+/// its bound or its end.
+#[derive(Debug, Default)]
+pub(crate) struct WaitingShards {
+    draining: TaskTracker,
+    /// By serial number. An entry can outlast its blockage, until a step checks it. Never take this lock while a shard
+    /// is locked.
+    blocked: Mutex<BTreeMap<usize, BlockedShard>>,
+    listeners: Mutex<Vec<Weak<AtomicWaker>>>,
+}
+
+#[derive(Debug)]
+struct BlockedShard {
+    shard: Weak<Shard>,
+    counts: DeliveryCounts,
+    /// When the shard was first seen with these counts.
+    since: Instant,
+}
+
+impl BlockedShard {
+    fn update(&mut self, blockage: Blockage, now: Instant) {
+        if self.counts != blockage.counts {
+            self.counts = blockage.counts;
+            self.since = now;
+        }
+    }
+}
+
+impl WaitingShards {
+    /// Returns a waker slot that is woken when a shard begins to wait, for as long as the caller keeps the slot.
+    pub(crate) fn listen(&self) -> Arc<AtomicWaker> {
+        let listener = Arc::new(AtomicWaker::new());
+        let mut listeners = lock(&self.listeners);
+        listeners.retain(|known| known.strong_count() > 0);
+        listeners.push(Arc::downgrade(&listener));
+        listener
+    }
+
+    pub(crate) fn wake_listeners(&self) {
+        let listeners: Vec<_> = lock(&self.listeners).iter().filter_map(Weak::upgrade).collect();
+        for listener in listeners {
+            listener.wake();
+        }
+    }
+
+    /// Counts a shard as draining until the token is dropped. Call [`wake_listeners`](Self::wake_listeners) once the
+    /// shard is unlocked.
+    pub(crate) fn begin_drain(&self) -> TaskTrackerToken {
+        self.draining.token()
+    }
+
+    pub(crate) fn has_draining(&self) -> bool {
+        !self.draining.is_empty()
+    }
+
+    /// Adds the shard if it is blocked. Call this whenever a shard stops delivering.
+    pub(crate) fn add_if_blocked(&self, shard: &Arc<Shard>) {
+        let Some(blockage) = shard.blockage() else { return };
+        let now = Instant::now();
+        let mut blocked = lock(&self.blocked);
+        if let Some(known) = blocked.get_mut(&shard.serial) {
+            known.update(blockage, now);
+            return;
+        }
+        // In a pipeline without chunks, nothing else removes an entry.
+        blocked.retain(|_, known| known.shard.strong_count() > 0);
+        let entry = BlockedShard { shard: Arc::downgrade(shard), counts: blockage.counts, since: now };
+        blocked.insert(shard.serial, entry);
+        drop(blocked);
+        self.wake_listeners();
+    }
+
+    /// Whether a shard may be blocked. This locks no shard.
+    pub(crate) fn may_have_blocked(&self) -> bool {
+        !lock(&self.blocked).is_empty()
+    }
+
+    /// For each blocked shard that may be waiting for a chunk of this many items, the time of its last progress.
+    pub(crate) fn blocked_since(&self, chunk_len: usize, now: Instant) -> Vec<Instant> {
+        let mut times = Vec::new();
+        lock(&self.blocked).retain(|_, known| {
+            let Some(blockage) = known.shard.upgrade().and_then(|shard| shard.blockage()) else { return false };
+            known.update(blockage, now);
+            if blockage.calls_for_flush(chunk_len) {
+                times.push(known.since);
+            }
+            true
+        });
+        times
+    }
+}

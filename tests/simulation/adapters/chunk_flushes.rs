@@ -1,0 +1,283 @@
+//! The open chunk goes out when a shard is waiting for its records, and at no other time (B16).
+
+use std::{cell::RefCell, convert::Infallible, future::pending, sync::Arc};
+
+use futures::{FutureExt, StreamExt, TryStreamExt, future::LocalBoxFuture};
+use tokio::time::{Duration, sleep};
+
+use crate::{
+    Batch, ChunkStreamExt, KinesisError, TryChunkStreamExt,
+    simulation::{
+        model::harness::{Harness, horizon, millis, name, seconds},
+        pipelines::steps::{Item, Items, index, items, look_up, to_end},
+        sinks::database::during,
+    },
+};
+
+/// What takes the chunks.
+#[derive(Clone, Copy, Debug)]
+enum Consumer {
+    Loop,
+    Concurrent,
+    PlainChunks,
+    ForEachChunk,
+    ProcessChunks,
+}
+
+const CONSUMERS: [Consumer; 5] =
+    [Consumer::Loop, Consumer::Concurrent, Consumer::PlainChunks, Consumer::ForEachChunk, Consumer::ProcessChunks];
+
+/// A sink that takes 100 ms for each chunk, and nacks the rows for which `refuses` holds.
+struct Table {
+    sizes: RefCell<Vec<usize>>,
+    rows: RefCell<Vec<String>>,
+    refuses: fn(&Item) -> bool,
+}
+
+impl Table {
+    fn new() -> Self {
+        Self::refusing(|_| false)
+    }
+
+    fn refusing(refuses: fn(&Item) -> bool) -> Self {
+        Self { sizes: RefCell::default(), rows: RefCell::default(), refuses }
+    }
+
+    /// Returns the indices of the refused rows.
+    async fn insert(&self, chunk: &[Item]) -> Vec<usize> {
+        sleep(millis(100)).await;
+        self.sizes.borrow_mut().push(chunk.len());
+        let accepted = chunk.iter().filter(|row| !(self.refuses)(row));
+        self.rows.borrow_mut().extend(accepted.map(|row| row.payload().clone()));
+        (0..chunk.len()).filter(|at| (self.refuses)(&chunk[*at])).collect()
+    }
+
+    async fn write(&self, chunk: Vec<Item>) -> Result<(), KinesisError> {
+        self.insert(&chunk).await;
+        let (refused, accepted): (Batch<String>, Batch<String>) = chunk.into_iter().partition(self.refuses);
+        refused.nack();
+        accepted.ack();
+        Ok(())
+    }
+
+    fn consume(&self, consumer: Consumer, rows: Items, n: usize, timeout: Duration) -> LocalBoxFuture<'_, ()> {
+        let write = move |chunk| self.write(chunk);
+        let consumed = match consumer {
+            Consumer::Loop => rows.try_chunks_timeout(n, timeout).try_for_each(write).boxed_local(),
+            Consumer::Concurrent => {
+                rows.try_chunks_timeout(n, timeout).map_ok(write).try_buffer_unordered(4).try_collect().boxed_local()
+            }
+            Consumer::PlainChunks => {
+                rows.map(Result::unwrap).chunks_timeout(n, timeout).then(write).try_collect().boxed_local()
+            }
+            Consumer::ForEachChunk => rows.try_chunks_timeout(n, timeout).try_for_each_chunk(write).boxed_local(),
+            Consumer::ProcessChunks => {
+                let insert = move |rows: Arc<Batch<String>>| async move {
+                    Ok::<_, Infallible>(self.insert(rows.deliveries()).await)
+                };
+                rows.try_chunks_timeout(n, timeout).process_chunks(insert).boxed_local()
+            }
+        };
+        consumed.map(Result::unwrap).boxed_local()
+    }
+
+    fn chunks_smaller_than(&self, n: usize) -> usize {
+        self.sizes.borrow().iter().filter(|size| **size < n).count()
+    }
+}
+
+/// Puts `records` into each of the shards ten times a second.
+async fn produce(harness: &Harness, shards: &[&str], records: usize, time: Duration) {
+    for _ in 0..time.as_millis() / 100 {
+        for shard in shards {
+            harness.kinesis.put(shard, records);
+        }
+        sleep(millis(100)).await;
+    }
+}
+
+// A5, B16
+#[tokio::test(start_paused = true)]
+async fn a_shard_at_max_in_flight_keeps_up_although_its_chunk_cannot_fill() {
+    for consumer in CONSUMERS {
+        // The bound, the records in each tenth of a second, and the most records that may be unwritten at the end.
+        for (max_in_flight, records, most_behind) in [(500, 3, 550), (20, 3, 60)] {
+            let harness = Harness::new(&["a", "quiet"]);
+            let subscription = harness.instance("me").subscribe(horizon().max_in_flight(max_in_flight)).await;
+            let table = Table::new();
+            let rows = look_up(items(subscription), 64, |_| millis(40));
+            let consumed = table.consume(consumer, rows, 100_000, seconds(60));
+            during(consumed, produce(&harness, &["a"], records, seconds(120))).await;
+            let behind = 1_200 * records - table.rows.borrow().len();
+            assert!(behind <= most_behind, "{consumer:?}, a bound of {max_in_flight}: {behind} records behind");
+        }
+    }
+}
+
+/// Four generations of shards, with 30 records in each shard.
+fn three_reshards() -> Harness {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 30);
+    harness.kinesis.split("a", ["b", "c"]);
+    harness.kinesis.put("b", 30);
+    harness.kinesis.put("c", 30);
+    harness.kinesis.merge(["b", "c"], "d");
+    harness.kinesis.put("d", 30);
+    harness.kinesis.split("d", ["e", "f"]);
+    harness.kinesis.put("e", 30);
+    harness.kinesis.put("f", 30);
+    harness
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn a_job_across_reshards_does_not_wait_for_the_timeout_of_its_chunks() {
+    let fails_once: fn(&Item) -> bool = |row| row.attempt() == 1 && index(row) == 7;
+    for consumer in CONSUMERS {
+        for (table, most_seconds) in [(Table::new(), 6), (Table::refusing(fails_once), 12)] {
+            let harness = three_reshards();
+            let subscription = harness.instance("me").subscribe(horizon().stop_at_tip()).await;
+            let rows = look_up(items(subscription), 64, |_| millis(40));
+            to_end(table.consume(consumer, rows, 5_000, seconds(300))).await;
+            assert_eq!(table.rows.borrow().len(), 180, "{consumer:?}");
+            assert!(harness.millis() <= most_seconds * 1_000, "{consumer:?}: {} ms", harness.millis());
+        }
+    }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn the_only_shard_gets_past_a_bad_last_record_without_a_timeout_for_each_attempt() {
+    for consumer in CONSUMERS {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 30);
+        harness.kinesis.split("a", ["b", "c"]);
+        let subscription = harness.instance("me").subscribe(horizon().max_attempts(5).dead_letter("dead")).await;
+        let table = Table::refusing(|row| name(row) == "a29");
+        during(table.consume(consumer, items(subscription), 5_000, seconds(300)), sleep(seconds(120))).await;
+        assert_eq!((harness.kinesis.written().len(), harness.owner("b").await.as_str()), (1, "me"), "{consumer:?}");
+    }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn children_start_although_the_last_lookup_of_their_parent_is_slow_and_another_shard_is_busy() {
+    for consumer in CONSUMERS {
+        let harness = Harness::new(&["a", "z"]);
+        harness.kinesis.put("a", 30);
+        harness.kinesis.split("a", ["b", "c"]);
+        harness.kinesis.put("b", 1);
+        let subscription = harness.instance("me").subscribe(horizon()).await;
+        let table = Table::new();
+        let rows = look_up(items(subscription), 64, |row| if name(row) == "a29" { seconds(6) } else { millis(40) });
+        let consumed = table.consume(consumer, rows, 5_000, seconds(300));
+        during(consumed, produce(&harness, &["z"], 1, seconds(30))).await;
+        assert_eq!(harness.owner("b").await, "me", "{consumer:?}");
+    }
+}
+
+// B7, B16
+#[tokio::test(start_paused = true)]
+async fn a_hand_over_repeats_nothing_and_does_not_wait_for_the_drain() {
+    for consumer in CONSUMERS {
+        let harness = Harness::new(&["a", "b"]);
+        let table = Table::new();
+        let consume = async |owner| {
+            let subscription = harness.instance(owner).subscribe(horizon()).await;
+            let rows = look_up(items(subscription), 64, |_| millis(40));
+            table.consume(consumer, rows, 5_000, seconds(60)).await;
+        };
+        let deploy = async {
+            sleep(seconds(10)).await;
+            let check = async {
+                sleep(seconds(15)).await;
+                assert_eq!(harness.shares().await.len(), 2, "{consumer:?}");
+                sleep(seconds(120)).await;
+            };
+            during(consume("other"), check).await;
+        };
+        let script = async { tokio::join!(produce(&harness, &["a", "b"], 1, seconds(40)), deploy) };
+        during(consume("me"), script).await;
+        assert_eq!(table.rows.borrow().len(), 800, "{consumer:?}");
+    }
+}
+
+// B16, L9
+#[tokio::test(start_paused = true)]
+async fn a_close_flushes_the_open_chunk_although_no_step_polls_the_subscription() {
+    for consumer in CONSUMERS {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 20);
+        let subscription = harness.instance("me").subscribe(horizon()).await.close_on(sleep(seconds(5)));
+        let table = Table::new();
+        let rows = look_up(items(subscription), 4, |row| if index(row) < 10 { millis(40) } else { seconds(3_600) });
+        during(table.consume(consumer, rows, 500, Duration::MAX), sleep(seconds(6))).await;
+        assert_eq!(*table.sizes.borrow(), [10], "{consumer:?}");
+    }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn chunks_wait_for_their_timeout_at_the_tip_of_a_quiet_stream() {
+    for consumer in CONSUMERS {
+        let harness = Harness::new(&["a", "b"]);
+        let subscription = harness.instance("me").subscribe(horizon()).await;
+        let table = Table::new();
+        let trickle = async {
+            for _ in 0..20 {
+                harness.kinesis.put("a", 1);
+                sleep(seconds(7)).await;
+            }
+        };
+        during(table.consume(consumer, items(subscription), 500, seconds(60)), trickle).await;
+        assert_eq!(*table.sizes.borrow(), [9, 9], "{consumer:?}");
+    }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn chunks_fill_again_behind_a_parent_that_is_stuck_on_a_record() {
+    for consumer in CONSUMERS {
+        for does_hang in [false, true] {
+            let harness = Harness::new(&["a", "z"]);
+            harness.kinesis.put("a", 30);
+            harness.kinesis.split("a", ["b", "c"]);
+            let subscription = harness.instance("me").subscribe(horizon()).await;
+            let table = Table::refusing(|row| name(row) == "a7");
+            let lookup = move |row: Item| async move {
+                if does_hang && name(&row) == "a7" {
+                    pending::<()>().await;
+                }
+                Ok(row)
+            };
+            let rows = items(subscription).map_ok(lookup).try_buffer_unordered(64).boxed();
+            let script = async {
+                produce(&harness, &["z"], 1, seconds(20)).await;
+                let at_first = table.chunks_smaller_than(100);
+                produce(&harness, &["z"], 1, seconds(200)).await;
+                (at_first, table.chunks_smaller_than(100))
+            };
+            let (at_first, in_all) = during(table.consume(consumer, rows, 100, seconds(60)), script).await;
+            assert!(at_first <= 3 && in_all == at_first, "{consumer:?}, hangs: {does_hang}: {:?}", table.sizes);
+            assert!(table.sizes.borrow().len() >= 20, "{consumer:?}");
+        }
+    }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn chunks_stay_full_while_other_shards_can_fill_them_quickly() {
+    const SHARDS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    for consumer in CONSUMERS {
+        let harness = Harness::new(&SHARDS);
+        for shard in SHARDS {
+            harness.kinesis.put(shard, 5_000);
+        }
+        let subscription = harness.instance("me").subscribe(horizon().max_in_flight(50)).await;
+        let table = Table::new();
+        let rows = look_up(items(subscription), 64, |_| millis(40));
+        during(table.consume(consumer, rows, 300, seconds(60)), sleep(seconds(5))).await;
+        assert_eq!(table.chunks_smaller_than(300), 0, "{consumer:?}: {:?}", table.sizes);
+        assert!(table.sizes.borrow().len() >= 10, "{consumer:?}: {:?}", table.sizes);
+    }
+}
