@@ -17,7 +17,8 @@
 //! - **chunks**: `map`, `buffer_unordered(64)`, `chunks_timeout(500)` and `commit_all`;
 //! - **batches**: the same with [`batches`](Subscription::batches) of a page each, with one commit per batch;
 //! - **loop**, **pipeline**: the README's first two programs in `block_on`, with lookups and writes that never wait;
-//! - **try-for-each**: that pipeline with `try_for_each` in place of `try_for_each_chunk`;
+//!   the pipeline has the README's settings, and ends in `process_chunks` with a timeout;
+//! - **for-each-chunk**, **try-for-each**: that pipeline with an ack in `try_for_each_chunk`, or in `try_for_each`;
 //! - **by-hand**: a call for each record that is pending once, 32 at a time, in `try_for_each_concurrent` with an ack
 //!   or a nack, in `block_on`;
 //! - **handle**, **key-order**, **timeout**: those calls in [`handle`](DeliveryStreamExt::handle): alone, with
@@ -124,6 +125,7 @@ enum Way {
     Batches,
     Loop,
     Pipeline,
+    ForEachChunk,
     TryForEach,
     ByHand,
     Handle,
@@ -224,8 +226,9 @@ impl Setup {
                     subscribed(broker, stream(), canned, |subscription| batches(subscription, size, all)).await
                 }
                 Way::Loop => on_main(broker, stream().deaggregate(), canned, |quakes| batch_loop(quakes, all)).await,
-                Way::Pipeline | Way::TryForEach => {
-                    on_main(broker, stream().deaggregate(), canned, |quakes| pipeline(quakes, all, way)).await
+                Way::Pipeline | Way::ForEachChunk | Way::TryForEach => {
+                    let stream = KinesisStream::reliable(STREAM).dead_letter_with(async |_| io::Result::Ok(()));
+                    on_main(broker, stream.remember_acks(), canned, |quakes| pipeline(quakes, all, way)).await
                 }
                 Way::ByHand => calls(Calling::ByHand).await,
                 Way::Handle => calls(Calling::Handle).await,
@@ -336,7 +339,6 @@ async fn batch_loop(subscription: Subscription, records: u32) -> Result<u32> {
 
 async fn pipeline(subscription: Subscription, records: u32, way: Way) -> Result<u32> {
     let chunks = subscription
-        .tolerant()
         .take(usize::try_from(records)?)
         .map(async |delivery| {
             let delivery = delivery?;
@@ -346,16 +348,23 @@ async fn pipeline(subscription: Subscription, records: u32, way: Way) -> Result<
         .buffer_unordered(64)
         .try_chunks_timeout(500, Duration::from_millis(50));
     let read = AtomicU32::new(0);
-    let write = async |chunk: Vec<Delivery<u32>>| {
+    let write = |rows: &Batch<u32>| _ = read.fetch_add(rows.payloads().sum(), Relaxed);
+    let write_and_ack = async |chunk: Vec<Delivery<u32>>| {
         let rows = Batch::from_iter(chunk);
-        read.fetch_add(rows.payloads().sum(), Relaxed);
+        write(&rows);
         rows.ack();
         Ok(())
     };
-    if way == Way::Pipeline {
-        chunks.try_for_each_chunk(write).await?;
-    } else {
-        chunks.try_for_each(write).await?;
+    match way {
+        Way::ForEachChunk => chunks.try_for_each_chunk(write_and_ack).await?,
+        Way::TryForEach => chunks.try_for_each(write_and_ack).await?,
+        _ => {
+            let work = chunks.process_chunks(async |rows| {
+                write(&rows);
+                anyhow::Ok(())
+            });
+            work.timeout(Duration::from_secs(30)).await?;
+        }
     }
     Ok(read.into_inner())
 }

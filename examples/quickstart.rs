@@ -1,26 +1,30 @@
-//! Prints a stream, with work on 64 records at a time. Checkpoints are in memory, so a restart reads everything again.
+//! Looks up 64 records of `quakes` at a time, and prints the results in chunks. It needs a DynamoDB table `leases` with
+//! the string key `leaseKey`. Records whose row keeps failing go to the stream `quakes-dead`.
 //!
 //! ```toml
 //! anyhow = "1"
-//! kinesis-stream = { path = "../kinesis-stream" }
+//! kinesis-stream = { path = "../kinesis-stream", features = ["dynamodb"] }
 //! tokio = { version = "1", features = ["full"] }
 //! tracing-subscriber = "0.3"
 //! ```
 //!
-//! Without AWS, use the variables that `kinesis-stream serve quakes` prints, and run `echo hello | kinesis-stream put`.
+//! Without AWS, use the variables that `kinesis-stream serve quakes quakes-dead --table leases` prints, and run
+//! `echo hello | kinesis-stream put`.
 #![expect(clippy::unused_async, reason = "`look_up` and `write` stand for calls to services")]
 
 use std::io::Write;
 
 use anyhow::Context;
-use kinesis_stream::prelude::*;
+use kinesis_stream::{DynamoDbLeaseStore, prelude::*};
 use tokio::time::{Duration, timeout};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let broker = KinesisBroker::new().consumer("quake-archive").close_on_signals().connect().await?;
-    let quakes = broker.subscribe(KinesisStream::reliable("quakes")).await?;
+    let leases = DynamoDbLeaseStore::new("leases")?;
+    let broker = KinesisBroker::new().consumer("archive").lease_store(leases).close_on_signals().connect().await?;
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside rows that keep failing.
+    let quakes = broker.subscribe(quakes.remember_acks()).await?;
     let consumed = quakes
         .map(async |quake| {
             let quake = quake?;
@@ -29,12 +33,8 @@ async fn main() -> anyhow::Result<()> {
         })
         .buffer_unordered(64)
         .try_chunks_timeout(500, Duration::from_millis(50))
-        .try_for_each_chunk(async |chunk| {
-            let rows = Batch::from_iter(chunk);
-            write(&rows).await?;
-            rows.ack();
-            Ok(())
-        })
+        .process_chunks(async |rows| write(&rows).await)
+        .timeout(Duration::from_secs(30)) // Cancels and retries a write that hangs.
         .await;
     broker.shutdown().await; // Stores the progress, also after an error.
     consumed
@@ -45,5 +45,6 @@ async fn look_up(quake: &Delivery) -> anyhow::Result<String> {
 }
 
 async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
+    // For a database, return `HandlerError::unavailable` while it is down, and `overloaded` at its rate limit.
     Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
 }

@@ -22,7 +22,8 @@
 //! | write batches | [`batches`] | is passed on |
 //! | write batches and have them settled | [`batches`] and [`process`] | ends the pipeline; one from the handler halves the batch |
 //! | collect results into chunks | [`try_chunks_timeout`] | comes after the items before it |
-//! | write those chunks while earlier steps run on | [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk) | ends the pipeline, after the chunks before it |
+//! | write those chunks and have them settled | [`process_chunks`](crate::TryChunksTimeout::process_chunks) | ends the pipeline; one from the handler halves the chunk |
+//! | write those chunks and settle them yourself | [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk) | ends the pipeline, after the chunks before it |
 //! | collect any items into chunks | [`chunks_timeout`], [`ready_chunks`] | is inside the chunk |
 //! | feed a sink | [`forward`] | ends the pipeline |
 //!

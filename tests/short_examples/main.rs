@@ -14,9 +14,15 @@ mod process;
 mod quickstart;
 mod recipes;
 mod runs;
+#[expect(dead_code, reason = "these tests only restart a server")]
+#[path = "../integration/postgres/servers.rs"]
+mod servers;
 mod spawned_recipes;
 mod stops;
 mod storms;
 mod text;
 mod troubles;
 mod tutorial;
+
+// `servers` imports `eventually` from a module of this name.
+use process as wire;

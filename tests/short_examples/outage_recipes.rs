@@ -81,14 +81,14 @@ mod restart {
 
     include!("recipes/restart.rs");
 
-    /// Fails with this error from second 5 to 65.
-    struct Database<'a>(&'a Traffic, io::ErrorKind);
+    /// Refuses connections from second 5 to 65.
+    struct Database<'a>(&'a Traffic);
 
     impl Table for Database<'_> {
         async fn insert(&self, rows: &Batch<String>) -> io::Result<()> {
             sleep(Duration::from_millis(100)).await;
             if (5..65).contains(&self.0.second()) {
-                return Err(self.1.into());
+                return Err(io::ErrorKind::ConnectionRefused.into());
             }
             rows.payloads().for_each(|row| self.0.store(row.parse().unwrap()));
             Ok(())
@@ -99,28 +99,16 @@ mod restart {
         }
     }
 
-    async fn run(traffic: &Traffic, error: io::ErrorKind) -> anyhow::Result<()> {
+    // B2, B17
+    #[tokio::test(start_paused = true)]
+    async fn the_pipeline_outlasts_a_minute_without_its_sink_and_catches_up() {
+        let traffic = Traffic::start().await;
         let rows = traffic.read_for(85).await.map(async |quake| {
             sleep(Duration::from_millis(40)).await;
             Ok(quake?.map(|payload| index(&payload).to_string()))
         });
-        store(rows.buffer_unordered(64), &Database(traffic, error)).await
-    }
-
-    // B2, B15
-    #[tokio::test(start_paused = true)]
-    async fn the_pipeline_outlasts_a_minute_without_its_sink_and_catches_up() {
-        let traffic = Traffic::start().await;
-        run(&traffic, io::ErrorKind::ConnectionRefused).await.unwrap();
+        store(rows.buffer_unordered(64), &Database(&traffic)).await.unwrap();
         traffic.assert_complete_until(83);
-    }
-
-    // B15
-    #[tokio::test(start_paused = true)]
-    async fn any_other_error_ends_the_pipeline() {
-        let traffic = Traffic::start().await;
-        let error = run(&traffic, io::ErrorKind::InvalidData).await.unwrap_err();
-        assert_eq!((error.to_string().as_str(), traffic.second()), ("invalid data", 5));
     }
 }
 

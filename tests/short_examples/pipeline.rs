@@ -66,12 +66,8 @@ async fn archive(quakes: Subscription, client: &Client) -> anyhow::Result<()> {
         })
         .buffer_unordered(64)
         .try_chunks_timeout(500, Duration::from_millis(50))
-        .try_for_each_chunk(async |chunk| {
-            let rows = Batch::from_iter(chunk);
-            client.write(&rows).await?;
-            rows.ack();
-            Ok(())
-        })
+        .process_chunks(async |rows| client.write(&rows).await)
+        .timeout(Duration::from_secs(30)) // Cancels and retries a write that hangs.
         .await;
     closer.close().await;
     consumed
@@ -94,19 +90,19 @@ async fn stores_all_in_a_task(client: Client) -> u64 {
     began.elapsed().as_secs()
 }
 
-// B15
+// B17
 #[tokio::test(start_paused = true)]
 async fn one_slow_write_times_no_lookup_out() {
     assert_eq!(stores_all_in_a_task(Client { slow_writes: 1, ..Client::new(100) }).await, 6);
 }
 
-// B15
+// B17
 #[tokio::test(start_paused = true)]
 async fn chunks_fill_during_slow_writes() {
     assert_eq!(stores_all_in_a_task(Client { slow_writes: usize::MAX, ..Client::new(100) }).await, 30);
 }
 
-// B15
+// B17
 #[tokio::test(start_paused = true)]
 async fn lookups_and_writes_share_a_pool() {
     assert!(stores_all_in_a_task(Client::new(10)).await <= 7);
@@ -126,7 +122,7 @@ async fn map_retrying_and_the_writes_share_a_pool() {
     assert!((0..RECORDS).all(|record| verdicts.attempts(record) == [Verdict::Acked]));
 }
 
-// A2, B15
+// A2, B17
 #[tokio::test(start_paused = true)]
 async fn under_ack_on_drop_only_the_first_failed_lookup_acknowledges_its_record() {
     for (connections, slow_writes) in [(100, 0), (10, 0), (10, usize::MAX)] {

@@ -9,15 +9,16 @@ use tokio_postgres::{Client, types::ToSql};
 static PERMITS: Semaphore = Semaphore::const_new(10);
 static IDLE: Mutex<Vec<Client>> = Mutex::const_new(Vec::new());
 
+/// Does nothing without the file `lookups-query`.
 pub(crate) async fn look_up() -> anyhow::Result<()> {
-    execute("SELECT pg_sleep(0.04)", &[]).await
+    if std::fs::exists("lookups-query")? { execute("SELECT pg_sleep(0.04)", &[]).await } else { Ok(()) }
 }
 
 pub(crate) async fn insert(rows: Vec<&String>) -> anyhow::Result<()> {
     execute("INSERT INTO archived_quakes SELECT unnest($1::text[])", &[&rows]).await
 }
 
-/// Does nothing without `DATABASE_URL`.
+/// Does nothing without `DATABASE_URL`. A connection is not used again after an error.
 async fn execute(statement: &str, parameters: &[&(dyn ToSql + Sync)]) -> anyhow::Result<()> {
     let Ok(url) = env::var("DATABASE_URL") else { return Ok(()) };
     let _permit = PERMITS.acquire().await?;

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, env, fs, ops::Range, process::Stdio};
 
+use kinesis_stream::DeadLetter;
 use kinesis_stream_support::{earthquakes, programs::connect_postgres};
 use kinesis_stream_testing::{AwsError, DynamoDb, Emulator, Faults, Op, Server};
 use rustix::process::Signal;
@@ -9,8 +10,12 @@ use tokio::{
     process::{Child, Command},
     time::{Duration, sleep, timeout},
 };
+use tokio_postgres::Client;
 
-use crate::process::{Folder, ended, eventually, send, stop};
+use crate::{
+    process::{Folder, ended, eventually, send, stop},
+    servers,
+};
 
 const TROUBLED: &str = "troubled_quickstart";
 const NACKING: &str = "nacking_pipeline";
@@ -30,13 +35,18 @@ impl Quickstart {
     async fn new(example: &'static str) -> Self {
         let (kinesis, dynamodb, table_faults) = (Emulator::start(), DynamoDb::start(), Faults::default());
         kinesis.create_stream("quakes", 2).await;
+        kinesis.create_stream("quakes-dead", 1).await;
         dynamodb.create_table("leases", "leaseKey").await;
         let table = dynamodb.faulty(&table_faults);
         Self { example, kinesis, table, table_faults, _dynamodb: dynamodb, folder: Folder::new() }
     }
 
     fn command(&self) -> Command {
-        let mut command = self.folder.command(self.example, &self.kinesis);
+        self.command_in(&self.folder)
+    }
+
+    fn command_in(&self, folder: &Folder) -> Command {
+        let mut command = folder.command(self.example, &self.kinesis);
         command.env("AWS_ENDPOINT_URL_DYNAMODB", self.table.endpoint());
         command
     }
@@ -66,6 +76,13 @@ impl Quickstart {
     async fn written(&self, ids: Range<u32>) {
         let expected: BTreeSet<u32> = ids.clone().collect();
         eventually(&format!("the rows are {ids:?}"), async || self.rows() == expected).await;
+    }
+
+    /// The payloads of the dead letters.
+    async fn set_aside(&self) -> BTreeSet<String> {
+        let records = self.kinesis.records("quakes-dead", "shardId-000000000000").await;
+        let letters = records.into_iter().map(|record| DeadLetter::parse(&record.key, record.data).unwrap());
+        letters.map(|letter| String::from_utf8(letter.record().payload().to_vec()).unwrap()).collect()
     }
 
     async fn logged(&self, text: &str) -> String {
@@ -99,7 +116,7 @@ async fn the_pipeline_goes_on_while_dynamodb_throttles_for_ten_seconds() {
 // A2, L9
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
-async fn the_pipeline_ends_at_its_first_error_and_the_next_start_writes_exactly_the_rest() {
+async fn the_pipeline_ends_at_a_failed_lookup_and_the_next_start_writes_exactly_the_rest() {
     let case = async |trouble: &str, reason: &str| {
         let program = Quickstart::new(TROUBLED).await;
         program.put("alice", 0..1_000).await;
@@ -116,11 +133,7 @@ async fn the_pipeline_ends_at_its_first_error_and_the_next_start_writes_exactly_
         program.written(1_000..2_000).await;
         assert!(stop(example, Signal::TERM).await.success());
     };
-    tokio::join!(
-        case("alice-fails", "no such place"),
-        case("alice-hangs", "the lookup timed out"),
-        case("write-fails", "the disk is full"),
-    );
+    tokio::join!(case("alice-fails", "no such place"), case("alice-hangs", "the lookup timed out"));
 }
 
 async fn writes_a_backlog_despite(trouble: &str) {
@@ -145,7 +158,7 @@ async fn lookups_and_writes_can_share_a_pool() {
     writes_a_backlog_despite("write-pools").await;
 }
 
-// B15, L9
+// B17, L9
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`, and a server from .ci/with-postgres"]
 async fn one_pool_of_postgres_stores_each_earthquake_once_over_a_locked_table_and_a_sigterm() {
@@ -160,6 +173,7 @@ async fn one_pool_of_postgres_stores_each_earthquake_once_over_a_locked_table_an
         rows.iter().map(|row| row.get(0)).collect::<Vec<String>>()
     };
     let program = Quickstart::new(TROUBLED).await;
+    program.begin("lookups-query");
     program.kinesis.put_all("quakes", earthquakes::by_network()).await;
     let start = || program.command().env("DATABASE_URL", &url).spawn().unwrap();
 
@@ -182,10 +196,63 @@ async fn one_pool_of_postgres_stores_each_earthquake_once_over_a_locked_table_an
     assert_eq!(rows.iter().map(String::as_str).collect::<BTreeSet<_>>(), earthquakes::EVENTS.lines().collect());
 }
 
+// A8, A17, B3, B17, E5
+#[tokio::test]
+#[ignore = "needs `cargo build --workspace --examples`, and PostgreSQL"]
+async fn over_a_restart_of_postgres_and_a_second_instance_only_the_rows_that_violate_a_constraint_are_set_aside() {
+    let quakes: Vec<_> = ["alice", "bob"].into_iter().cycle().zip(earthquakes::EVENTS.lines()).collect();
+    let bad = BTreeSet::from([0, 301, 303, 600, 1_199].map(|index| quakes[index].1.to_owned()));
+    let good = &earthquakes::EVENTS.lines().map(str::to_owned).collect::<BTreeSet<_>>() - &bad;
+    let server = servers::Server::primary();
+    let connect = async || connect_postgres(&server.url()).await.unwrap();
+    let stored = async |database: &Client| {
+        let rows = database.query("SELECT quake FROM archived_quakes", &[]).await.unwrap();
+        rows.iter().map(|row| row.get(0)).collect::<BTreeSet<String>>()
+    };
+    let database = connect().await;
+    let refused = bad.iter().map(|quake| format!("$${quake}$$")).collect::<Vec<_>>().join(", ");
+    let table = format!("CREATE TABLE archived_quakes (quake text CHECK (quake NOT IN ({refused})))");
+    database.batch_execute(&table).await.unwrap();
+    let program = Quickstart::new(TROUBLED).await;
+    let put = async |quakes: &[(&'static str, &'static str)]| program.kinesis.put_all("quakes", quakes.to_vec()).await;
+    let start = |folder| program.command_in(folder).env("DATABASE_URL", server.url()).spawn().unwrap();
+
+    put(&quakes[..600]).await;
+    let first = start(&program.folder);
+    eventually("the first good rows are stored", async || stored(&database).await.len() == 597).await;
+
+    // The server stops during a write, and the program sees only plain errors.
+    database.batch_execute("BEGIN; LOCK archived_quakes").await.unwrap();
+    put(&quakes[600..1_200]).await;
+    let waiting = "SELECT FROM pg_locks WHERE relation = 'archived_quakes'::regclass AND NOT granted";
+    eventually("a write waits for the lock", async || database.execute(waiting, &[]).await.unwrap() == 1).await;
+    server.control("stop");
+    program.logged("error connecting to server").await;
+    let other_folder = Folder::new();
+    let second = start(&other_folder);
+    other_folder.line(&format!("{TROUBLED}.err"), "opened the shard").await;
+    server.control("start");
+
+    // Good rows keep arriving on both shards. Without them, a bad row would look like an outage for two minutes.
+    for some in quakes[1_200..].chunks(4) {
+        put(some).await;
+        if program.set_aside().await.len() < bad.len() {
+            sleep(Duration::from_millis(500)).await;
+        }
+    }
+    let database = connect().await;
+    eventually("all good rows are stored", async || stored(&database).await == good).await;
+    for instance in [first, second] {
+        assert!(stop(instance, Signal::TERM).await.success());
+    }
+    assert_eq!(program.set_aside().await, bad);
+    assert!(!other_folder.lines(&format!("{TROUBLED}.out")).is_empty(), "the second instance has written nothing");
+}
+
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
-async fn the_pipeline_ends_under_head() {
-    let program = Quickstart::new("quickstart").await;
+async fn the_loop_over_batches_ends_under_head() {
+    let program = Quickstart::new("batches").await;
     program.put("alice", 0..10).await;
     let mut example = program.folder.command(program.example, &program.kinesis).stdout(Stdio::piped()).spawn().unwrap();
     let rows: Stdio = example.stdout.take().unwrap().try_into().unwrap();
@@ -195,7 +262,6 @@ async fn the_pipeline_ends_under_head() {
     program.put("alice", 10..1_000).await;
     assert_eq!(ended(example).await.code(), Some(1));
     program.logged("Error: Broken pipe").await;
-    program.logged("consumer quake-archive: closed").await;
 }
 
 // A2

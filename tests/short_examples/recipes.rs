@@ -214,7 +214,6 @@ mod chunks {
         testing::{self, Verdict},
     };
     use kinesis_stream_testing::{AwsError, DynamoDb, Emulator, Faults, Op};
-    use tokio::time::timeout;
 
     include!("recipes/chunks.rs");
 
@@ -238,6 +237,16 @@ mod chunks {
             let nacked = Verdict::Nacked { reason: Some("refused".into()), after: None };
             assert_eq!(verdicts.all(), [vec![Verdict::Acked; 500], vec![nacked; 2]].concat());
         }
+    }
+
+    // B15
+    #[tokio::test(start_paused = true)]
+    async fn a_write_that_hangs_ends_the_loop_and_acknowledges_nothing() {
+        let stream = KinesisStream::reliable("quakes").ack_on_drop();
+        let (quakes, verdicts) = testing::subscription(["quake"]).stream(stream).await;
+        let hang = async |_: &[Delivery]| future::pending().await;
+        let error = timeout(Duration::from_secs(31), archive(quakes, &hang)).await.unwrap().unwrap_err();
+        assert_eq!(verdicts.all(), [Verdict::Nacked { reason: Some(error.to_string()), after: None }]);
     }
 
     // A1

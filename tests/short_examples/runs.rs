@@ -63,11 +63,12 @@ async fn address(folder: &Folder) -> String {
     folder.line("http_publisher.out", "listening on").await.rsplit(' ').next().unwrap().to_owned()
 }
 
-async fn prints_every_record_and_logs_when_kinesis_goes_away(name: &str) {
-    let (kinesis, folder) = (kinesis_with("quakes").await, Folder::new());
-    put(&kinesis, "quakes", 0..300, Value::from).await;
-    kinesis.put("quakes", "binary", [0xff]).await;
-    let example = folder.command(name, &kinesis).spawn().unwrap();
+async fn prints_every_record_and_logs_when_kinesis_goes_away(name: &'static str) {
+    let program = Pager::new(name).await;
+    put(&program.kinesis, "quakes", 0..300, Value::from).await;
+    program.kinesis.put("quakes", "binary", [0xff]).await;
+    let example = program.command().spawn().unwrap();
+    let Pager { kinesis, folder, .. } = program;
     kinesis.split("quakes", FIRST_SHARD).await;
     put(&kinesis, "quakes", 300..600, Value::from).await;
     let expected: BTreeSet<String> = (0..600).map(|id| id.to_string()).chain(["\u{fffd}".into()]).collect();
@@ -87,13 +88,12 @@ async fn each_quickstart_prints_every_record_and_logs_when_kinesis_goes_away() {
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
 async fn the_quickstart_shuts_down_after_an_error() {
-    let (kinesis, folder) = (kinesis_with("quakes").await, Folder::new());
-    let example = folder.command("quickstart", &kinesis).spawn().unwrap();
-    folder.line("quickstart.err", "opened the shard").await;
-    kinesis.client().delete_stream().stream_name("quakes").send().await.unwrap();
+    let program = Pager::new("quickstart").await;
+    let example = program.start().await;
+    program.kinesis.client().delete_stream().stream_name("quakes").send().await.unwrap();
     assert_eq!(ended(example).await.code(), Some(1));
-    assert!(folder.line("quickstart.err", "Error: ").await.contains("quakes"));
-    folder.line("quickstart.err", "consumer quake-archive: closed").await;
+    assert!(program.folder.line(&program.log(), "Error: ").await.contains("quakes"));
+    program.folder.line(&program.log(), "consumer archive: closed").await;
 }
 
 #[tokio::test]

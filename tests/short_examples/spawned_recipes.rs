@@ -39,6 +39,20 @@ mod chunks {
     }
 }
 
+mod blocking {
+    include!("recipes/blocking.rs");
+
+    impl Table for super::Client {
+        fn insert(&self, _: &Batch) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn spawn(records: Subscription, client: super::Client) {
+        tokio::spawn(store(records, Arc::new(client)));
+    }
+}
+
 mod two_streams {
     include!("recipes/two_streams.rs");
 

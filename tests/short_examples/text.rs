@@ -87,23 +87,31 @@ fn the_readme_shows_three_examples_and_their_dependencies() {
     assert_eq!(block(readme, "toml"), [vec!["[dependencies]"], block(PAGER, "toml")].concat());
     for needed in block(QUICKSTART, "toml") {
         // The README may add features to a dependency.
-        let needed = needed.trim_end_matches(" }");
+        let needed = needed.trim_end_matches([']', ' ', '}']);
         assert!(block(readme, "toml").iter().any(|line| line.starts_with(needed)), "the README lacks {needed}");
     }
 }
 
 #[test]
-fn the_front_page_of_the_crate_shows_the_first_two_programs_of_the_readme() {
+fn the_front_page_of_the_crate_shows_the_first_two_programs_of_the_readme_without_a_lease_table() {
+    // The page has to compile without the feature `dynamodb`.
+    let in_memory = [
+        ("{DynamoDbLeaseStore, prelude::*}", "prelude::*"),
+        ("    let leases = DynamoDbLeaseStore::new(\"leases\")?;\n", ""),
+        (".lease_store(leases)", ""),
+        (".remember_acks()", ""),
+    ];
+    let pipeline = edited(QUICKSTART, &in_memory);
     let lines = include_str!("../../src/lib.rs").lines().map_while(|line| line.strip_prefix("//!"));
     let page = lines.map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n");
     let shown: Vec<_> = page.match_indices("```no_run").map(|(at, _)| block(&page[at..], "no_run")).collect();
-    assert_eq!(shown[..2], [BATCHES, QUICKSTART].map(|example| code(example).lines().collect::<Vec<_>>()));
+    assert_eq!(shown[..2], [BATCHES, &pipeline].map(|example| code(example).lines().collect::<Vec<_>>()));
 }
 
 #[test]
 fn the_pipeline_on_the_paused_clock_is_the_readmes_with_a_client() {
     let pipeline = &QUICKSTART[QUICKSTART.find("let consumed").unwrap()..QUICKSTART.find("broker.shutdown").unwrap()];
-    let with_client = edited(pipeline, &[("look_up(", "client.look_up("), ("write(", "client.write(")]);
+    let with_client = edited(pipeline, &[("look_up(", "client.look_up("), ("write(&", "client.write(&")]);
     let words = |text: &str| text.split_whitespace().collect::<String>();
     assert!(words(include_str!("pipeline.rs")).contains(&words(&with_client)));
 }
@@ -119,13 +127,8 @@ fn the_troubled_pager_is_the_readmes_program_with_more_lines_in_its_handler() {
 }
 
 #[test]
-fn the_troubled_quickstart_is_the_readmes_pipeline_with_a_lease_table() {
-    let lease_table = [
-        ("    let broker =", "    let table = kinesis_stream::DynamoDbLeaseStore::new(\"leases\")?;\n    let broker ="),
-        (".close_on_signals()", ".lease_store(table).close_on_signals()"),
-    ];
-    let troubled = edited(code(QUICKSTART), &lease_table);
-    assert_eq!(untroubled(code(include_str!("troubled_quickstart.rs"))), troubled);
+fn the_troubled_quickstart_is_the_readmes_pipeline() {
+    assert_eq!(untroubled(code(include_str!("troubled_quickstart.rs"))), code(QUICKSTART));
 }
 
 #[test]

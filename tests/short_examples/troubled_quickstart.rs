@@ -1,4 +1,4 @@
-//! The README's pipeline, with a lease table, and with a lookup and a write that a test can disturb.
+//! The README's pipeline, with a lookup and a write that a test can disturb.
 //! `text.rs` checks that it differs in nothing else.
 mod postgres_trouble;
 mod trouble;
@@ -6,15 +6,16 @@ mod trouble;
 use std::io::Write;
 
 use anyhow::Context;
-use kinesis_stream::prelude::*;
+use kinesis_stream::{DynamoDbLeaseStore, prelude::*};
 use tokio::time::{Duration, timeout};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let table = kinesis_stream::DynamoDbLeaseStore::new("leases")?;
-    let broker = KinesisBroker::new().consumer("quake-archive").lease_store(table).close_on_signals().connect().await?;
-    let quakes = broker.subscribe(KinesisStream::reliable("quakes")).await?;
+    let leases = DynamoDbLeaseStore::new("leases")?;
+    let broker = KinesisBroker::new().consumer("archive").lease_store(leases).close_on_signals().connect().await?;
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside rows that keep failing.
+    let quakes = broker.subscribe(quakes.remember_acks()).await?;
     let consumed = quakes
         .map(async |quake| {
             let quake = quake?;
@@ -23,12 +24,8 @@ async fn main() -> anyhow::Result<()> {
         })
         .buffer_unordered(64)
         .try_chunks_timeout(500, Duration::from_millis(50))
-        .try_for_each_chunk(async |chunk| {
-            let rows = Batch::from_iter(chunk);
-            write(&rows).await?;
-            rows.ack();
-            Ok(())
-        })
+        .process_chunks(async |rows| write(&rows).await)
+        .timeout(Duration::from_secs(30)) // Cancels and retries a write that hangs.
         .await;
     broker.shutdown().await; // Stores the progress, also after an error.
     consumed
@@ -41,6 +38,7 @@ async fn look_up(quake: &Delivery) -> anyhow::Result<String> {
 }
 
 async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
+    // For a database, return `HandlerError::unavailable` while it is down, and `overloaded` at its rate limit.
     trouble::meet("write", "the disk is full").await?;
     postgres_trouble::insert(rows.payloads().collect()).await?;
     Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)

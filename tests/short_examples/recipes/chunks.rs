@@ -1,6 +1,5 @@
-use std::time::Duration;
-
 use kinesis_stream::prelude::*;
+use tokio::time::{Duration, timeout};
 
 trait Table {
     async fn insert(&self, rows: &[Delivery]) -> std::io::Result<()>;
@@ -9,7 +8,8 @@ trait Table {
 async fn archive(quakes: Subscription, table: &impl Table) -> anyhow::Result<()> {
     let chunks = quakes.err_into().try_chunks_timeout(500, Duration::from_millis(50));
     let work = chunks.try_for_each_chunk(async |chunk| {
-        if let Err(error) = table.insert(&chunk).await {
+        let written = timeout(Duration::from_secs(30), table.insert(&chunk)).await;
+        if let Err(error) = written.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Batch::from_iter(chunk).nack_because(&error);
             return Err(error.into());
         }

@@ -10,17 +10,10 @@ trait Table {
 
 async fn store(rows: impl Stream<Item = anyhow::Result<Delivery<String>>>, table: &impl Table) -> anyhow::Result<()> {
     rows.try_chunks_timeout(500, Duration::from_millis(50))
-        .try_for_each_chunk(async |chunk| {
-            let rows = Batch::from_iter(chunk);
-            match table.insert(&rows).await {
-                Ok(()) => rows.ack(),
-                Err(error) if table.is_outage(&error) => rows.unavailable(error),
-                Err(error) => {
-                    rows.nack_because(&error);
-                    return Err(error.into());
-                }
-            }
-            Ok(())
+        .process_chunks(async |rows| match table.insert(&rows).await {
+            Err(error) if table.is_outage(&error) => Err(HandlerError::unavailable(error).into()),
+            written => anyhow::Ok(written?),
         })
+        .timeout(Duration::from_secs(30))
         .await
 }
