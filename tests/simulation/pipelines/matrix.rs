@@ -95,7 +95,7 @@ fn limit(kind: Kind, ending: Ending, event: Event) -> Option<Limit> {
     match (kind, ending, event) {
         (_, _, Event::Stop) => Some(Limit::Close),
         (Kind::IdleTimeout, _, Event::SlowCalls) => Some(Limit::LongCall),
-        (_, Ending::Chunks | Ending::EachChunk, _)
+        (_, Ending::Chunks | Ending::EachChunk | Ending::ProcessChunks | Ending::TimedChunks, _)
         | (Kind::DropsSubscription, Ending::Handle | Ending::KeyOrder, _) => None,
         (Kind::DropsSubscription, ..) => Some(Limit::DroppedSubscription),
         (Kind::Ends, Ending::ByShard, Event::Failure) => Some(Limit::Blocked),

@@ -15,6 +15,8 @@
 //!    only in an outage, until the grace for quiet streams is over. A panic ends a pipeline only as A15 says.
 //! 7. After a signal, each subscription is over within its drain and 5 s, and so is each sink of the library.
 //! 8. A [`relay`] sends nothing without its lease. If its steps keep the order, so do the first copies of each key.
+//! 9. `process_chunks` runs one call at a time, and only for rows whose lease it holds. No position of a chunk passes
+//!    a row that the sink lacks ([`chunk_sinks`]).
 //!
 //! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..2000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run. A seed replays exactly.
@@ -26,6 +28,7 @@ use kinesis_stream_seeds::{ReplayHint, Rng, sampled, seeds};
 use self::{fleet::Fleet, plan::Plan};
 
 mod archive;
+mod chunk_sinks;
 mod content;
 mod database;
 mod endings;
@@ -67,7 +70,7 @@ fn failure(seed: u64, draw: fn(&mut Rng) -> Plan) -> Option<String> {
     Some(format!("seed {seed}: {violation} | {:?}", draw(&mut Rng(seed))))
 }
 
-// A5, A7 to A11, A14, A15, B1 to B9, B13, B14, L9, P6, Z1 to Z4
+// A5, A7 to A11, A14, A15, B1 to B9, B13 to B15, B17, L9, P6, Z1 to Z4, Z7
 #[test]
 fn any_pipeline_keeps_the_guarantees() {
     let failures: Vec<String> = sampled(10, seeds(400)).filter_map(|seed| failure(seed, Plan::draw)).collect();
@@ -78,6 +81,13 @@ fn any_pipeline_keeps_the_guarantees() {
 #[test]
 fn any_relay_keeps_the_order_of_each_key() {
     let failures: Vec<String> = sampled(10, seeds(200)).filter_map(|seed| failure(seed, Plan::draw_relay)).collect();
+    assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
+}
+
+// A8, B17, Z4, Z7
+#[test]
+fn any_pipeline_before_process_chunks_keeps_the_guarantees() {
+    let failures: Vec<String> = sampled(10, seeds(200)).filter_map(|seed| failure(seed, Plan::draw_chunks)).collect();
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
 }
 

@@ -20,7 +20,7 @@ use crate::{
     DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
     database::blame::Fault,
     simulation::{
-        model::harness::{horizon, millis},
+        model::harness::{horizon, millis, seconds},
         pipelines::steps::{Bucket, Item, Items, Transactions, files},
     },
     util::mutex::lock,
@@ -40,6 +40,9 @@ pub(super) enum Ending {
     ByShard,
     Chunks,
     EachChunk,
+    ProcessChunks,
+    /// `process_chunks` with a timeout that only a hung call exceeds.
+    TimedChunks,
     Process,
     InOrder,
     Database,
@@ -47,7 +50,7 @@ pub(super) enum Ending {
 }
 
 impl Ending {
-    pub(super) const OURS: [Self; 11] = [
+    pub(super) const OURS: [Self; 13] = [
         Self::Handle,
         Self::KeyOrder,
         Self::Retrying,
@@ -55,6 +58,8 @@ impl Ending {
         Self::ByShard,
         Self::Chunks,
         Self::EachChunk,
+        Self::ProcessChunks,
+        Self::TimedChunks,
         Self::Process,
         Self::InOrder,
         Self::Database,
@@ -137,6 +142,10 @@ impl Target {
         let process = move |items: Items| {
             items.batches(4).unwrap().process(1, move |batch| async move { self.call(batch.deliveries()).await })
         };
+        let process_chunks = move |items: Items| {
+            let chunks = items.try_chunks_timeout(4, millis(50));
+            chunks.process_chunks(move |chunk| async move { self.call(chunk.deliveries()).await })
+        };
         match self.ending {
             Ending::Oracle => items.try_for_each_concurrent(4, settle).boxed_local(),
             Ending::Handle => items.handle(4, call).boxed_local(),
@@ -146,6 +155,8 @@ impl Target {
             Ending::ByShard => items.buffer_by_shard(4, settle).try_collect().boxed_local(),
             Ending::Chunks => items.try_chunks_timeout(4, millis(50)).and_then(write).try_collect().boxed_local(),
             Ending::EachChunk => items.try_chunks_timeout(4, millis(50)).try_for_each_chunk(write).boxed_local(),
+            Ending::ProcessChunks => process_chunks(items).boxed_local(),
+            Ending::TimedChunks => process_chunks(items).timeout(seconds(5)).boxed_local(),
             Ending::Process => process(items).boxed_local(),
             Ending::InOrder => process(items).in_order().boxed_local(),
             Ending::Database => {

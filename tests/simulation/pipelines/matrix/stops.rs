@@ -76,11 +76,15 @@ struct Case {
 }
 
 impl Case {
-    /// Whether the contract says that the pipeline ends (B9, L9).
+    /// Whether the contract says that the pipeline ends (B9, B17, L9).
     fn has_to_end(self) -> bool {
-        let is_handle = matches!(self.ending, Ending::Handle | Ending::KeyOrder);
-        let is_requested = matches!(self.stop, Stop::Close | Stop::Signal);
-        !self.hangs || is_handle || is_requested && !matches!(self.ending, Ending::Chunks | Ending::EachChunk)
+        let ends_hung_call = match self.ending {
+            Ending::Handle | Ending::KeyOrder | Ending::TimedChunks => true,
+            Ending::ProcessChunks => self.stop != Stop::Take,
+            Ending::Chunks | Ending::EachChunk => false,
+            _ => matches!(self.stop, Stop::Close | Stop::Signal),
+        };
+        !self.hangs || ends_hung_call
     }
 
     /// Runs the case, and then a second start, which must find all that the first has left.

@@ -106,7 +106,9 @@ impl Fleet {
         let before = self.world.clock.millis();
         self.until_none_is_left(|world| {
             let missing = world.missing(before);
-            (missing.len(), format!("items, first {:?}", missing.first()))
+            // A slow sink may need minutes for the history, which is not owed but comes first.
+            let history = if missing.is_empty() { 0 } else { world.oracle().unwritten_history() };
+            (missing.len() + history, format!("items, of which {history} are history; first {:?}", missing.first()))
         });
     }
 

@@ -18,7 +18,7 @@ use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
 
 use super::{
     super::deadline,
-    archive,
+    archive, chunk_sinks,
     database::{self, DrawnDatabase},
     item::{Flow, STREAMS},
     lockstep::in_lockstep,
@@ -240,6 +240,8 @@ impl Program {
             Sink::Commits(batching) => plain_sinks::commits(world, flow, batching).await,
             Sink::EachChunk { size, wait } => plain_sinks::each_chunk(world, flow, size, wait).await,
             Sink::Process { batching, in_order } => plain_sinks::process(world, flow, batching, in_order).await,
+            Sink::ProcessChunks(chunking) => chunk_sinks::plain(world, flow, chunking).await,
+            Sink::ChunkPositions(chunking) => chunk_sinks::with_positions(world, flow, chunking).await,
             Sink::Sets { by_watermark } => {
                 let stats: Vec<_> = self.handles().into_iter().map(|handles| handles.stats).collect();
                 plain_sinks::sets(world, flow, &stats, by_watermark).await
@@ -266,7 +268,7 @@ impl Program {
         let is_bare_relay = matches!(self.world.plan.sink, Sink::Relay(_))
             && self.world.plan.steps.is_empty()
             && self.world.plan.obstruction.is_none();
-        let is_of_library = is_of_library || is_bare_relay;
+        let is_of_library = is_of_library || self.world.plan.processes_chunks() || is_bare_relay;
         let run = deadline::is_kept(drains.max().unwrap_or_default(), || !is_of_library || lock(&self.run).is_none());
         let subscriptions = contexts
             .iter()

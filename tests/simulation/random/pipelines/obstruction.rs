@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::{
     fleet::Fleet,
     item::{Flow, Item, Payload, RecordId},
-    plan::{Obstruction, Step, Verdict},
+    plan::{Obstruction, Sink, Step, Verdict},
     steps::give_back,
     world::{Failure, World},
 };
@@ -185,6 +185,11 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     };
     // Older records may still advance through a chunk, which is no stall.
     let within = if world.needs_traffic() { HOLD + SLACK } else { ALARM_WITHIN };
+    // A record is not late for as long as a chunk may hold it on purpose.
+    let within = match plan.sink {
+        Sink::ChunkPositions(chunking) if is_held => within + chunking.wait,
+        _ => within,
+    };
     let advanced = match item {
         // A shard whose rows all fail is not stalled while its records are given up one after another.
         None => world.oracle().last_given_up(shard),

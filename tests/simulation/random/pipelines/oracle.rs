@@ -46,6 +46,8 @@ pub(super) struct Oracle {
     in_outage: BTreeMap<RecordId, (u64, u64)>,
     /// What was put before the first start of a consumer that does not read history.
     history: BTreeSet<Item>,
+    /// What the sink has never got of that history, which a start reads once it has been given `horizon()`.
+    unwritten_history: BTreeSet<Item>,
     rows: BTreeSet<Item>,
     /// The last row of each shard.
     last: BTreeMap<(usize, u64), Item>,
@@ -72,6 +74,7 @@ impl Oracle {
             blamed,
             in_outage: BTreeMap::new(),
             history,
+            unwritten_history: BTreeSet::new(),
             rows,
             last,
             latest_of_key: BTreeMap::new(),
@@ -105,6 +108,7 @@ impl Oracle {
             let put = self.owed.remove(&(*item, place));
             self.arrived.extend((place == Place::Sink).then_some((*item, put)));
             if place == Place::Sink {
+                self.unwritten_history.remove(item);
                 self.check_key_order(*item, put.is_some_and(|put| !self.may_be_skipped(put)));
             }
             if place != Place::Sink || self.sought.contains(&item.record.stream) {
@@ -158,7 +162,10 @@ impl Oracle {
 
     /// Checks that a record has deserved its dead letter or its error. A batch that the library takes back has not.
     pub(super) fn check_blame(&mut self, record: RecordId, reason: &str) {
-        let is_by_time = reason.starts_with("older than") || reason.starts_with("the call took more");
+        // The sinks of `process_chunks` blame the rows that time out alone, but `map_retrying` has a timeout too.
+        let may_time_out = !self.plan.processes_chunks() || self.plan.any(|step| matches!(step, Step::Retrying { .. }));
+        let has_timed_out = may_time_out && reason.starts_with("the call took more");
+        let is_by_time = reason.starts_with("older than") || has_timed_out;
         // The target of a relay has denied the record, or its `delivery_timeout` is over.
         if reason.contains("was not published") {
             return;
@@ -196,6 +203,11 @@ impl Oracle {
     /// Notes the first start at `latest` or `ago`: nothing that was put so far is to be read.
     pub(super) fn begins(&mut self) {
         self.history = mem::take(&mut self.owed).into_keys().map(|(item, _)| item).collect();
+        self.unwritten_history.clone_from(&self.history);
+    }
+
+    pub(super) fn unwritten_history(&self) -> usize {
+        self.unwritten_history.len()
     }
 
     /// Notes that the operator has asked for the records from before the first start.
@@ -236,9 +248,10 @@ impl Oracle {
         self.owed.iter().filter(|(_, put)| is_owed(**put)).map(|(owed, _)| *owed).collect()
     }
 
-    /// A record that is skipped for its age leaves no trace, so any record of that age may be one.
+    /// A record that is skipped for its age leaves no trace, so any record of that age may be one. The clock of a
+    /// process may be 5 % fast.
     fn may_be_skipped(&self, put: u64) -> bool {
-        self.plan.source.too_old == Some(TooOld::Skip) && put + MAX_AGE <= self.clock.millis()
+        self.plan.source.too_old == Some(TooOld::Skip) && put + MAX_AGE * 100 / 105 <= self.clock.millis()
     }
 
     /// Keeps the first violation.

@@ -39,7 +39,8 @@ pub(super) fn check_batch(world: &World, batch: &Batch<Payload>, limits: Batchin
     let items = items(batch);
     let weight: usize = items.iter().copied().map(weight).sum();
     let exceeds = items.len() > limits.size || limits.max_weight.is_some_and(|limit| weight > limit);
-    let is_alone = items.len() == 1 || world.plan.resumes() && items.iter().all(|item| item.record == items[0].record);
+    let is_one_record = items.iter().all(|item| item.record == items[0].record);
+    let is_alone = items.len() == 1 || world.plan.has_exact_positions() && is_one_record;
     if items.is_empty() || exceeds && !is_alone {
         world.oracle().violate(format!("bound: a batch holds {items:?}, which weigh {weight}"));
     }
@@ -166,7 +167,7 @@ pub(super) async fn process(
 }
 
 /// Writes a batch, except for single items that the sink refuses. `done` has the items that succeeded, by epoch.
-async fn write_some(
+pub(super) async fn write_some(
     world: Arc<World>,
     batch: Arc<Batch<Payload>>,
     batching: Batching,

@@ -29,7 +29,7 @@ pub(super) struct Plan {
     pub(super) starts: Starts,
     /// One call in so many panics, of each function that the library calls with records.
     pub(super) panics: Option<u64>,
-    /// The limit of the service that `map_retrying`, `handle`, `process` and a database sink call.
+    /// The limit of the service that `map_retrying`, `handle`, `process`, `process_chunks` and a database sink call.
     pub(super) limit: Option<Limit>,
     /// Whether the step with each index has `parallel()`, if it can. The last entry is that of the sink.
     pub(super) parallel: [bool; MOST_STEPS + 1],
@@ -160,6 +160,17 @@ pub(super) struct Folding {
     pub(super) memory: usize,
 }
 
+/// The chunks and the calls of `process_chunks`. Times are in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Chunking {
+    /// May exceed what the shards can have in flight.
+    pub(super) size: usize,
+    pub(super) wait: u64,
+    pub(super) timeout: Option<u64>,
+    /// A call hangs now and then.
+    pub(super) hangs: bool,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sink {
     /// Writes and settles each delivery, this many at once.
@@ -180,6 +191,10 @@ pub(super) enum Sink {
         batching: Batching,
         in_order: bool,
     },
+    /// Writes each chunk under `process_chunks`.
+    ProcessChunks(Chunking),
+    /// `process_chunks` into the table. Its positions are not exact, so a restart may repeat rows.
+    ChunkPositions(Chunking),
     /// Collects an `AckSet` for each window of arrival times, which goes out by the watermark or by a timer.
     Sets {
         by_watermark: bool,
@@ -305,6 +320,16 @@ impl Plan {
         }
     }
 
+    /// Draws a pipeline that ends in `process_chunks`.
+    pub(super) fn draw_chunks(rng: &mut Rng) -> Self {
+        loop {
+            let plan = Self::draw(rng);
+            if plan.processes_chunks() {
+                return plan;
+            }
+        }
+    }
+
     /// The sink, if it is a relay that gets the first attempts of each shard in their order.
     pub(super) fn ordered_relay(&self) -> Option<Relaying> {
         use Step::{BufferBy, Buffered, Channel, ChunksTimeout, Filter, Resequence, Split, Tee};
@@ -323,7 +348,8 @@ impl Plan {
     /// Whether the program keeps the rules of the API. One that breaks them loses records or is refused, as documented.
     fn is_valid(&self) -> bool {
         let fits_sink = match self.sink {
-            Sink::Archive(_) => self.source.streams == 1,
+            // A position does not name its stream, and the shards of both streams have the same names.
+            Sink::Archive(_) | Sink::ChunkPositions(_) => self.source.streams == 1,
             // The position of a part must not be stored (Z4).
             Sink::ByShard => !self.any(|step| matches!(step, Step::Split(_) | Step::Tee(_) | Step::TeeToSet(_))),
             Sink::InOrder(Recipe::Old, batching) => batching.group_by != Some(GroupBy::Part),
@@ -350,11 +376,16 @@ impl Plan {
 
     /// Whether the sink keeps the lookups that it drops from acknowledging (B15).
     fn guards_lookups(&self) -> bool {
-        matches!(self.sink, Sink::EachChunk { .. })
+        matches!(self.sink, Sink::EachChunk { .. }) || self.processes_chunks()
+    }
+
+    pub(super) fn processes_chunks(&self) -> bool {
+        matches!(self.sink, Sink::ProcessChunks(_) | Sink::ChunkPositions(_))
     }
 
     fn can_report_overload(&self) -> bool {
         matches!(self.sink, Sink::Handle { .. } | Sink::Process { .. } | Sink::InOrder(..) | Sink::Transactions(_))
+            || self.processes_chunks()
             || self.any(|step| matches!(step, Step::Retrying { .. }))
     }
 
@@ -424,17 +455,28 @@ impl Plan {
 
     /// Whether the sink says where a shard resumes.
     pub(super) fn resumes(&self) -> bool {
+        self.has_exact_positions() || matches!(self.sink, Sink::ChunkPositions(_))
+    }
+
+    /// Whether the sink waits for the earlier records of a shard, so that its positions cover all that it writes (Z4).
+    pub(super) fn has_exact_positions(&self) -> bool {
         matches!(
             self.sink,
             Sink::InOrder(..) | Sink::ByShard | Sink::Folds(_) | Sink::Archive(_) | Sink::Transactions(_)
         )
     }
 
+    /// Whether a record is still owed after its error has ended the program (Z7). Behind a channel, a subscription
+    /// learns of `process_chunks` only with its first delivery.
+    pub(super) fn keeps_carried_records(&self) -> bool {
+        self.resumes() || self.processes_chunks() && !self.any(|step| matches!(step, Step::Channel(_)))
+    }
+
     /// Whether the sink gets each item once.
     pub(super) fn is_exactly_once(&self) -> bool {
         let has_several_keys = matches!(self.sink, Sink::InOrder(_, Batching { group_by: Some(GroupBy::Part), .. }))
             && self.any(|step| matches!(step, Step::Split(_)));
-        self.resumes() && !has_several_keys
+        self.has_exact_positions() && !has_several_keys
     }
 
     /// Whether the sink gets the items of a shard in their order.
@@ -576,12 +618,23 @@ impl Batching {
     }
 }
 
+impl Chunking {
+    fn draw(rng: &mut Rng) -> Self {
+        Self {
+            size: *rng.pick(&[1, 3, 5, 20, 1_000]),
+            wait: *rng.pick(&[0, 50, 2_000, 8_000]),
+            timeout: rng.one_in(2).then(|| *rng.pick(&[400, 5_000, 30_000])),
+            hangs: rng.one_in(2),
+        }
+    }
+}
+
 impl Sink {
     fn draw(rng: &mut Rng, max_in_flight: usize) -> Self {
         let batching = Batching::draw(rng, max_in_flight);
         let (items, wait) = (*rng.pick(&[1, 4, 15, 1_000]), *rng.pick(&[300, 2_000, 8_000]));
         let folding = Folding { items, wait, memory: *rng.pick(&[2_060, 4_200, usize::MAX]) };
-        match rng.below(30) {
+        match rng.below(38) {
             0 => Self::Acks(*rng.pick(&[1, 8])),
             1 => Self::Commits(batching),
             2..4 => Self::Process { batching, in_order: rng.one_in(3) },
@@ -594,6 +647,8 @@ impl Sink {
             18..21 => Self::Archive(folding),
             21..23 => Self::Relay(Relaying::draw(rng)),
             23..27 => Self::EachChunk { size: batching.size, wait: *rng.pick(&[0, 50, 2_000]) },
+            30..36 => Self::ProcessChunks(Chunking::draw(rng)),
+            36..38 => Self::ChunkPositions(Chunking::draw(rng)),
             _ => Self::Handle { n: *rng.pick(&[1, 8]), in_key_order: rng.one_in(2) },
         }
     }

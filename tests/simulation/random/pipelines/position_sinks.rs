@@ -32,9 +32,7 @@ pub(super) async fn in_order(
             // A transaction is refused whole. Its limit counts records, because no batch is cut amid one.
             let records = items(&*batch).chunk_by(|one, next| one.record == next.record).count();
             if world.within_limit(records) < records {
-                let mut failures = BatchFailures::none();
-                (0..batch.len()).for_each(|at| failures.overloaded(at, TOO_MANY));
-                return if world.below(2) == 0 { Ok(failures) } else { Err(world.overloaded().into()) };
+                return refuse_whole(world, &batch);
             }
             match write_batch(world, &batch, recipe).await {
                 Ok(()) => Ok(BatchFailures::none()),
@@ -44,6 +42,13 @@ pub(super) async fn in_order(
         .boxed()
     };
     batches(world, flow, batching).process(3, write).in_order().await
+}
+
+/// One of the ways in which a handler can say that the sink is too busy for its whole batch.
+pub(super) fn refuse_whole(world: &World, batch: &Batch<Payload>) -> anyhow::Result<BatchFailures> {
+    let mut failures = BatchFailures::none();
+    (0..batch.len()).for_each(|at| failures.overloaded(at, TOO_MANY));
+    if world.below(2) == 0 { Ok(failures) } else { Err(world.overloaded().into()) }
 }
 
 async fn write_batch(world: &Arc<World>, batch: &Batch<Payload>, recipe: Recipe) -> Result<(), Failure> {

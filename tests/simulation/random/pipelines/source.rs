@@ -139,10 +139,12 @@ pub(super) fn flow(world: &Arc<World>, index: usize, subscription: Subscription)
     poll_fn(observe).filter_map(ready).boxed()
 }
 
-/// Lets `take_until` end some runs of `handle`, while there are faults. The flag says whether it has.
+/// Lets `take_until` end some runs of `handle` and `process_chunks`, while there are faults. The flag says whether it
+/// has.
 pub(super) fn cut_off(world: &Arc<World>, source: Flow) -> (Flow, Arc<AtomicBool>) {
     let is_cut_off = Arc::new(AtomicBool::new(false));
-    if !matches!(world.plan.sink, Sink::Handle { .. }) || !world.fails(2) {
+    let may_be_cut_off = matches!(world.plan.sink, Sink::Handle { .. }) || world.plan.processes_chunks();
+    if !may_be_cut_off || !world.fails(2) {
         return (source, is_cut_off);
     }
     let (world, flag) = (Arc::clone(world), Arc::clone(&is_cut_off));
@@ -164,7 +166,7 @@ struct Watch {
     owner: Arc<str>,
     /// The records that the pipeline may still hold, by generation.
     held: BTreeMap<(usize, u64), Vec<Weak<()>>>,
-    /// The records whose errors are on their way to a sink that stores positions, and since when.
+    /// The records whose errors are on their way to a sink that keeps them unsettled, and since when.
     carried: Vec<(RecordId, Instant)>,
 }
 
@@ -211,9 +213,9 @@ impl Watch {
                 return world.plan.source.letters != Letters::FilteredErrors;
             }
             // A malformed record ends every start, until the program is given a filter.
-            let is_mended = world.plan.resumes() && world.faults_are_over.load(Ordering::Relaxed);
+            let is_mended = world.plan.keeps_carried_records() && world.faults_are_over.load(Ordering::Relaxed);
             let passes = world.plan.source.letters != Letters::FilteredErrors && !is_mended;
-            if passes && world.plan.resumes() {
+            if passes && world.plan.keeps_carried_records() {
                 world.oracle().note(&format!("{record:?} ends the start of {}", self.owner));
                 self.carried.push((record, Instant::now()));
             } else {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    item::{Item, shards},
+    item::{Item, RecordId, shards},
     oracle::Place,
     world::{Failure, World},
 };
@@ -70,20 +70,47 @@ impl Transaction {
         rows: Vec<Item>,
         to: Option<SinkPosition>,
     ) -> Result<(), Failure> {
-        let Self { key, epoch, stored } = self;
-        let shards = shards(&rows);
-        let commit = move |world: &World| {
-            let mut table = lock(&world.table.0);
-            let row =
-                table.shards.get_mut(&key).filter(|row| row.0 == epoch && row.1 == stored).ok_or(Failure::Overtaken)?;
-            world.oracle().written(Place::Sink, &rows);
-            if let Some(to) = to {
-                world.oracle().note(&format!("the position is {to}"));
-                row.1 = Some(to);
-            }
-            Ok(())
+        commit_together(world, rows, vec![(self, to)]).await
+    }
+}
+
+/// Writes the rows and moves the positions of several shards, or does nothing.
+pub(super) async fn commit_together(
+    world: &Arc<World>,
+    rows: Vec<Item>,
+    moves: Vec<(Transaction, Option<SinkPosition>)>,
+) -> Result<(), Failure> {
+    let shards = shards(&rows);
+    let commit = move |world: &World| {
+        let mut table = lock(&world.table.0);
+        let is_unchanged = |Transaction { key, epoch, stored }: &Transaction| {
+            table.shards.get(key).is_some_and(|row| row.0 == *epoch && row.1 == *stored)
         };
-        world.call(shards, commit).await
+        if !moves.iter().all(|(transaction, _)| is_unchanged(transaction)) {
+            return Err(Failure::Overtaken);
+        }
+        world.oracle().written(Place::Sink, &rows);
+        for (Transaction { key, epoch, .. }, to) in moves {
+            let Some(to) = to else { continue };
+            world.oracle().note(&format!("the position is {to}"));
+            if world.plan.processes_chunks() {
+                check_position(world, RecordId::new(key.0, to.extended_sequence_number()));
+            }
+            table.shards.insert(key, (epoch, Some(to)));
+        }
+        Ok(())
+    };
+    world.call(shards, commit).await
+}
+
+/// Checks that the sink has all rows up to a stored position, even if no restart resumes there (Z4).
+fn check_position(world: &World, last: RecordId) {
+    let covered = RecordId { index: 0, ..last }..=last;
+    let missing = world.missing(u64::MAX);
+    if let Some((item, _)) =
+        missing.iter().find(|(item, place)| *place == Place::Sink && covered.contains(&item.record))
+    {
+        world.oracle().violate(format!("skipped: the position is at {last:?} without {item:?}"));
     }
 }
 
