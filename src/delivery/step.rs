@@ -71,6 +71,8 @@ pub(crate) use crate::{
             stage::{SinkId, Stage, StepId},
             tracker::{Obstacle, Place, Ticket},
         },
-        watchdog::waits::Waiter,
+        shard::ChunkFit,
+        waiting_shards::ShardWait,
+        watchdog::{chunk_calls::CallLimit, waits::Waiter},
     },
 };

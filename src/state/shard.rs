@@ -9,6 +9,7 @@
 //! - `view`: a snapshot that answers questions,
 //! - `reader_side`: the steps of the reader and its pages,
 //! - `consumer_side`: the steps of the stream and its deliveries: `deliver`, `ack` and `commit`,
+//! - `blockage`: whether the shard waits for its records to be settled, and a chunk may hold them,
 //! - `nacked`: a record from its nack to its redelivery or its end,
 //! - `unresolved`: the records that a reliable subscription has yielded in an error,
 //! - `exit`: how the shard is left,
@@ -28,6 +29,7 @@
 //! **A ticket is a record's position within a generation,** which is one opening of the shard. A call that arrives with
 //! a ticket of an earlier generation is stale and changes nothing.
 
+mod blockage;
 mod consumer_side;
 mod counts;
 mod denial;
@@ -51,7 +53,8 @@ mod view;
 mod watchdog_side;
 
 pub(crate) use crate::state::shard::{
-    consumer_side::{Blockage, ClockReading, DeliveryCounts, PendingCommit, Permit, Unsettled},
+    blockage::{Blockage, ChunkFit, Progress},
+    consumer_side::{ClockReading, PendingCommit, Permit, Unsettled},
     counts::ShardCounts,
     exit::Exit,
     inner::{GenerationOver, Shard, ShardOpening},

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use crate::{
-    state::shard::{Blockage, DeliveryCounts, Shard},
+    state::shard::{Blockage, ChunkFit, Progress, Shard},
     util::mutex::lock,
 };
 
@@ -31,15 +31,23 @@ pub(crate) struct WaitingShards {
 #[derive(Debug)]
 struct BlockedShard {
     shard: Weak<Shard>,
-    counts: DeliveryCounts,
-    /// When the shard was first seen with these counts.
+    progress: Progress,
+    /// When the shard was first seen with this progress.
     since: Instant,
+}
+
+/// A blocked shard that may be waiting for an open chunk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ShardWait {
+    /// The time of the shard's last progress.
+    pub(crate) since: Instant,
+    pub(crate) fit: ChunkFit,
 }
 
 impl BlockedShard {
     fn update(&mut self, blockage: Blockage, now: Instant) {
-        if self.counts != blockage.counts {
-            self.counts = blockage.counts;
+        if self.progress != blockage.progress {
+            self.progress = blockage.progress;
             self.since = now;
         }
     }
@@ -83,7 +91,7 @@ impl WaitingShards {
         }
         // In a pipeline without chunks, nothing else removes an entry.
         blocked.retain(|_, known| known.shard.strong_count() > 0);
-        let entry = BlockedShard { shard: Arc::downgrade(shard), counts: blockage.counts, since: now };
+        let entry = BlockedShard { shard: Arc::downgrade(shard), progress: blockage.progress, since: now };
         blocked.insert(shard.serial, entry);
         drop(blocked);
         self.wake_listeners();
@@ -94,17 +102,17 @@ impl WaitingShards {
         !lock(&self.blocked).is_empty()
     }
 
-    /// For each blocked shard that may be waiting for a chunk of this many items, the time of its last progress.
-    pub(crate) fn blocked_since(&self, chunk_len: usize, now: Instant) -> Vec<Instant> {
-        let mut times = Vec::new();
+    /// The blocked shards that may be waiting for a chunk of this many items.
+    pub(crate) fn waits(&self, chunk_len: usize, now: Instant) -> Vec<ShardWait> {
+        let mut waits = Vec::new();
         lock(&self.blocked).retain(|_, known| {
             let Some(blockage) = known.shard.upgrade().and_then(|shard| shard.blockage()) else { return false };
             known.update(blockage, now);
-            if blockage.calls_for_flush(chunk_len) {
-                times.push(known.since);
+            if let Some(fit) = blockage.fit(chunk_len) {
+                waits.push(ShardWait { since: known.since, fit });
             }
             true
         });
-        times
+        waits
     }
 }

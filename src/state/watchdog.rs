@@ -8,7 +8,8 @@
 //! - [`watch`]: these four for one shard, and the facts that they give,
 //! - [`overloads`]: which records an overloaded sink refuses,
 //! - [`recoveries`]: whether many records succeed only at a retry,
-//! - [`subscription_watch`]: these two, and what else holds for all shards.
+//! - [`chunk_calls`]: which calls for chunks are running,
+//! - [`subscription_watch`]: these three, and what else holds for all shards.
 //!
 //! **The watchdog samples, so an ack costs it next to nothing.** Only failures and waits are reported to it.
 
@@ -33,6 +34,7 @@ use crate::{
 };
 
 pub(crate) mod calls;
+pub(crate) mod chunk_calls;
 pub(crate) mod failed_records;
 pub(crate) mod overloads;
 pub(crate) mod recoveries;
@@ -62,7 +64,7 @@ fn check(context: &SubscriptionContext, shards: &Shards, chunk_calls: &mut CallS
     let progress = shards.iter().map(|shard| shard.sample(now)).fold(Advanced::default(), Advanced::merge);
     let is_held_up = shards.iter().any(|shard| shard.is_held_up(now));
     context.watchdog.is_held_up.store(is_held_up, Ordering::Relaxed);
-    chunk_calls.sample(context.pipeline.chunk_calls.progress(), now);
+    chunk_calls.sample(context.watchdog.chunk_calls.oldest_without_timeout(), now);
     context.watchdog.does_chunk_call_hang.store(chunk_calls.is_unusual(now), Ordering::Relaxed);
     for shard in &shards {
         shard.act_on_waits(progress, now);

@@ -88,6 +88,16 @@ impl<T, E> ChunkBuffer<T, E> {
         self.full.extend(self.open.add(item));
     }
 
+    /// Makes the open chunk due now.
+    pub(in crate::adapters) fn flush(&mut self) {
+        self.open.request();
+    }
+
+    /// Whether a chunk is only waiting for its call.
+    pub(in crate::adapters) fn has_ready_chunk(&self) -> bool {
+        !self.full.is_empty() || self.open.is_requested
+    }
+
     /// Puts items back before the waiting items, in chunks of their own.
     pub(in crate::adapters) fn push_front(&mut self, mut items: Vec<T>) {
         while !items.is_empty() {
@@ -121,7 +131,7 @@ impl<T, E> ChunkBuffer<T, E> {
             self.failure = None;
         });
         self.set_busy(false);
-        self.input.watch_chunk_call(false);
+        self.input.watch_chunk_call(None);
     }
 
     /// The next item of the source, if it has one ready and the step takes it.

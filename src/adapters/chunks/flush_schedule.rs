@@ -6,7 +6,7 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::delivery::step::StepInput;
+use crate::delivery::step::{ChunkFit, ShardWait, StepInput};
 
 /// How often a drain flushes within `drain_timeout`, at most. One flush would miss the lookups that are still running,
 /// and one for each of their results would flood the sink with tiny writes.
@@ -17,6 +17,10 @@ const IDLE_TIME: Duration = Duration::from_millis(250);
 
 /// How long a blocked shard waits for a chunk that other shards are still filling.
 const MAX_FILL_TIME: Duration = Duration::from_secs(1);
+
+/// How long a chunk that seems too short to unblock a shard must get no item, while the shard makes no progress. The
+/// shard may be waiting for a slow lookup or write instead.
+const LONG_IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// The factor by which the wait of a blocked shard grows with each chunk that has not helped it.
 const BACKOFF_FACTOR: u32 = 4;
@@ -35,13 +39,19 @@ impl ChunkTimes {
         (self.last_item + IDLE_TIME).min(self.first_item + MAX_FILL_TIME)
     }
 
-    /// When the chunk goes out for a shard that has been blocked without progress since `blocked_at`.
-    fn flush_for(self, blocked_at: Instant) -> Instant {
-        let fill_deadline = self.first_item.max(blocked_at) + MAX_FILL_TIME;
-        let flush_at = fill_deadline.min(self.last_item + IDLE_TIME);
+    /// When the chunk goes out for this blocked shard.
+    fn flush_for(self, wait: ShardWait) -> Instant {
+        let blocked_at = wait.since;
+        let flush_at = match wait.fit {
+            ChunkFit::Enough => {
+                let fill_deadline = self.first_item.max(blocked_at) + MAX_FILL_TIME;
+                fill_deadline.min(self.last_item + IDLE_TIME)
+            }
+            ChunkFit::TooFew => self.last_item.max(blocked_at) + LONG_IDLE_TIME,
+        };
         let Some(previous) = self.previous_chunk.filter(|previous| *previous >= blocked_at) else { return flush_at };
         // The previous chunk has not helped, so the shard may be stuck on a record that fails or hangs.
-        let waited = (previous - blocked_at).max(IDLE_TIME);
+        let waited = (previous - blocked_at).max(MAX_FILL_TIME);
         flush_at.max(blocked_at + waited * BACKOFF_FACTOR)
     }
 }
@@ -87,7 +97,7 @@ impl FlushSchedule {
         if now < scan_at {
             return Some(scan_at);
         }
-        if input.blocked_since(len, now).into_iter().any(|blocked_at| times.flush_for(blocked_at) <= now) {
+        if input.shard_waits(len, now).into_iter().any(|wait| times.flush_for(wait) <= now) {
             return Some(now);
         }
         self.next_scan = Some(now + IDLE_TIME);
@@ -104,7 +114,10 @@ impl FlushSchedule {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{
+        ChunkFit::{Enough, TooFew},
+        *,
+    };
 
     // B16
     #[test]
@@ -113,18 +126,20 @@ mod tests {
         let at = |millis| start + Duration::from_millis(millis);
         // In milliseconds: the first item, the last item, the previous chunk, the last progress, and the flush.
         let table = [
-            (0, 0, None, 0, 250),
-            (0, 900, None, 0, 1_000),
-            (0, 5_900, None, 5_000, 6_000),
-            (5_000, 5_900, Some(0), 1, 6_000),
-            (0, 100, Some(0), 0, 1_000),
-            (1_100, 1_100, Some(1_000), 0, 4_000),
-            (16_100, 16_100, Some(16_000), 0, 64_000),
-            (30_000, 30_000, Some(1_000), 0, 30_250),
+            (Enough, 0, 0, None, 0, 250),
+            (Enough, 0, 900, None, 0, 1_000),
+            (Enough, 0, 5_900, None, 5_000, 6_000),
+            (Enough, 5_000, 5_900, Some(0), 1, 6_000),
+            (Enough, 0, 100, Some(0), 0, 4_000),
+            (Enough, 1_100, 1_100, Some(1_000), 0, 4_000),
+            (Enough, 16_100, 16_100, Some(16_000), 0, 64_000),
+            (Enough, 30_000, 30_000, Some(1_000), 0, 30_250),
+            (TooFew, 0, 3_000, None, 0, 13_000),
+            (TooFew, 0, 0, None, 3_000, 13_000),
         ];
-        for row @ (first, last, previous, blocked, expected) in table {
+        for row @ (fit, first, last, previous, blocked, expected) in table {
             let times = ChunkTimes { first_item: at(first), last_item: at(last), previous_chunk: previous.map(at) };
-            assert_eq!(times.flush_for(at(blocked)), at(expected), "{row:?}");
+            assert_eq!(times.flush_for(ShardWait { since: at(blocked), fit }), at(expected), "{row:?}");
             assert!(times.earliest_flush() <= at(expected), "{row:?}");
         }
     }

@@ -11,7 +11,10 @@ use futures::{FutureExt, Stream, TryFuture, future::NeverError};
 use pin_project::{pin_project, pinned_drop};
 
 use super::buffer::ChunkBuffer;
-use crate::{delivery::step::poll_scope, util::yielding::YieldPoint};
+use crate::{
+    delivery::step::{CallLimit, poll_scope},
+    util::yielding::YieldPoint,
+};
 
 /// The future of [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk).
 #[must_use = "futures do nothing unless you `.await` or poll them"]
@@ -123,7 +126,7 @@ impl<S: Stream, T, E, Fut: TryFuture<Ok = (), Error = E>> ChunkCalls<S, T, E, Fu
             }
             let is_calling = this.call.is_some();
             buffer.set_busy(is_calling);
-            buffer.input.watch_chunk_call(is_calling);
+            buffer.input.watch_chunk_call(is_calling.then_some(CallLimit::None));
             ready!(buffer.poll_fill(this.source.as_mut(), |item, _| as_result(item), &mut yield_point, cx));
             if is_calling {
                 return Poll::Pending;

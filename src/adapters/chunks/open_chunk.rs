@@ -18,8 +18,8 @@ pub(super) struct OpenChunk<T> {
     items: Vec<T>,
     /// None if the chunk is empty.
     first_item_at: Option<Instant>,
-    /// A subscription has asked for the items during a poll.
-    is_requested: bool,
+    /// The items are due now.
+    pub(super) is_requested: bool,
     schedule: FlushSchedule,
     pub(super) n: usize,
     pub(super) timeout: Duration,
@@ -45,9 +45,14 @@ impl<T> OpenChunk<T> {
 
     /// Makes the items so far due if a subscription has asked for them. The request may not be repeated.
     pub(super) fn note_requests(&mut self, requests: FlushRequests) {
-        if requests.any() && !self.items.is_empty() {
-            self.is_requested = true;
+        if requests.any() {
+            self.request();
         }
+    }
+
+    /// Makes the items so far due.
+    pub(super) fn request(&mut self) {
+        self.is_requested = !self.items.is_empty();
     }
 
     /// Adds an item. Returns the chunk if it is full.

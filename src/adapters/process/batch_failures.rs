@@ -55,6 +55,13 @@ pub(crate) enum CallAnswer {
     Failed(Meaning, Reason),
 }
 
+impl CallAnswer {
+    /// Whether the answer names items by their index.
+    pub(super) fn names_items(&self) -> bool {
+        matches!(self, Self::Settle(failures, _) if failures.all.is_none() && !failures.by_index.is_empty())
+    }
+}
+
 impl<R: Into<BatchFailures>> From<R> for CallAnswer {
     fn from(failures: R) -> Self {
         Self::Settle(failures.into(), None)
@@ -76,13 +83,6 @@ pub(super) enum RecordEnd {
 impl RecordEnd {
     fn because(nack: Nack, reason: impl Display) -> Self {
         Self::Failed(nack, Reason::because(reason))
-    }
-
-    /// The reason for which all records of a call are retried, if they have the same reason.
-    pub(super) fn shared_failure(ends: &[Self]) -> Option<&Reason> {
-        let first = ends.first()?;
-        let Self::Failed(nack, reason) = first else { return None };
-        (*nack != Nack::Reject && ends.iter().all(|end| end == first)).then_some(reason)
     }
 }
 
@@ -115,6 +115,11 @@ impl AfterCall {
     /// Whether the sink has refused a record for overload.
     pub(super) fn is_overloaded(&self) -> bool {
         matches!(self, Self::Settle(ends) if ends.iter().any(|end| matches!(end, RecordEnd::Overloaded(..))))
+    }
+
+    /// Whether a record is rejected.
+    pub(super) fn has_rejected(&self) -> bool {
+        matches!(self, Self::Settle(ends) if ends.iter().any(|end| matches!(end, RecordEnd::Failed(Nack::Reject, _))))
     }
 
     /// Whether a record is not done.

@@ -60,6 +60,18 @@ enum BatchKind {
     Chunk,
 }
 
+/// How the last call has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AnswerKind {
+    /// The answer is the same for all items.
+    WholeCall,
+    /// The handler has named the items that have failed.
+    NamedItems,
+    /// At least one item is rejected.
+    Rejection,
+    TimedOut,
+}
+
 /// The parts of a batch that are not settled yet. Dropping it nacks them.
 pub(super) struct BatchParts<T> {
     /// The serial number of the shard of the batch's first record.
@@ -70,8 +82,7 @@ pub(super) struct BatchParts<T> {
     called: Arc<Batch<T>>,
     /// The start of the call for that part.
     call: CallStart,
-    /// That call was cancelled at its timeout.
-    has_timed_out: bool,
+    answer: AnswerKind,
     /// What follows for that part, and until when to wait for its last clone.
     answered: Option<(AfterCall, Instant)>,
     /// The records that failed, and the pause before their next attempt, until that was begun.
@@ -120,7 +131,7 @@ impl<T> BatchParts<T> {
             step,
             called: Arc::default(),
             call: CallStart::default(),
-            has_timed_out: false,
+            answer: AnswerKind::WholeCall,
             answered: None,
             retry: None,
             retry_at: None,
@@ -166,6 +177,11 @@ impl<T> BatchParts<T> {
     /// Whether the handler has answered, while another task still holds the part.
     pub(super) fn awaits_clone(&self) -> bool {
         self.answered.is_some()
+    }
+
+    /// Whether the handler has rejected an item in the last call.
+    pub(super) fn has_rejected(&self) -> bool {
+        self.answer == AnswerKind::Rejection
     }
 
     /// Whether no item is left.
@@ -232,7 +248,6 @@ impl<T> BatchParts<T> {
 
     fn begin_call(&mut self, part: Batch<T>) -> NextStep<T> {
         self.call = CallStart::now(self.step, &part.deliveries);
-        self.has_timed_out = false;
         self.called = Arc::new(part);
         NextStep::Call(Arc::clone(&self.called))
     }
@@ -353,7 +368,15 @@ impl<T> BatchParts<T> {
                 .is_some_and(|first| first.handle().settings().retries.has_dead_letters()),
             halves_if_unavailable: answer.is_err() && (is_first || deliveries.iter().any(Delivery::is_redelivery)),
         };
+        let names_items = answer.as_ref().is_ok_and(CallAnswer::names_items);
         let then = after_call(part, answer, may_cut);
+        self.answer = if then.has_rejected() {
+            AnswerKind::Rejection
+        } else if names_items {
+            AnswerKind::NamedItems
+        } else {
+            AnswerKind::WholeCall
+        };
         self.answered.insert((then, Instant::now() + CLONE_LIMIT)).0.has_succeeded()
     }
 
@@ -368,8 +391,8 @@ impl<T> BatchParts<T> {
     /// The call for the part that the handler has was cancelled, because it took longer than `limit`.
     pub(super) fn timed_out(&mut self, limit: Duration) {
         let (meaning, reason) = too_slow(limit);
-        self.has_timed_out = true;
         self.called(Ok::<_, Infallible>(CallAnswer::Failed(meaning, reason)));
+        self.answer = AnswerKind::TimedOut;
     }
 
     /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
@@ -385,7 +408,9 @@ impl<T> BatchParts<T> {
             Ok(part) => part,
             Err(shared) => {
                 let is_soon = Instant::now() < until;
-                let is_needed = self.sink.is_some() && then.has_failed() || then.is_overloaded() || self.has_timed_out;
+                let is_needed = self.sink.is_some() && then.has_failed()
+                    || then.is_overloaded()
+                    || self.answer == AnswerKind::TimedOut;
                 let is_valid = |item: &Delivery<T>| item.handle().assignment() != Assignment::Revoked;
                 let blocks = is_needed && shared.deliveries.iter().any(is_valid);
                 if is_soon || blocks {
@@ -440,7 +465,8 @@ impl<T> BatchParts<T> {
     fn settle(&mut self, part: Batch<T>, ends: Vec<RecordEnd>) {
         let Ok(mut part) = (if ends.contains(&RecordEnd::Done) { part.checked() } else { Ok(part) }) else { return };
         if self.kind == BatchKind::Chunk
-            && let Some(reason) = RecordEnd::shared_failure(&ends)
+            && self.answer == AnswerKind::WholeCall
+            && let Some(RecordEnd::Failed(_, reason)) = ends.first()
         {
             report_batch_nack(&mut part.deliveries, reason);
         }

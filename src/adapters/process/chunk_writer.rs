@@ -26,7 +26,7 @@ use crate::{
     adapters::{batches::batch::Batch, chunks::buffer::ChunkBuffer},
     delivery::{
         Delivery,
-        step::{Notice, StepId, poll_scope},
+        step::{CallLimit, Notice, StepId, poll_scope},
     },
 };
 
@@ -85,12 +85,18 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
         self.gate.recheck_at().is_some()
     }
 
-    /// Whether the writer waits for code of the user's, and no timeout will end that wait.
-    pub(super) fn waits_without_limit(&self) -> bool {
+    /// Whether parts wait for their next attempt.
+    pub(super) fn has_retries(&self) -> bool {
+        self.retries.due_at().is_some()
+    }
+
+    /// The limit of the call for which the writer is waiting, if any. No timeout ends the wait for a clone.
+    pub(super) fn awaited_call(&self) -> Option<CallLimit> {
         match &self.state {
-            State::Idle => false,
-            State::Calling(_) => self.timeout.is_none(),
-            State::Paused { parts, .. } => parts.awaits_clone(),
+            State::Idle => None,
+            State::Calling(_) if self.timeout.is_some() => Some(CallLimit::Timeout),
+            State::Calling(_) => Some(CallLimit::None),
+            State::Paused { parts, .. } => parts.awaits_clone().then_some(CallLimit::None),
         }
     }
 
@@ -106,7 +112,15 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
 
     /// Gives the rows that are due for another call to the buffer.
     pub(super) fn return_due_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, now: Instant) {
-        self.retries.take_due(now, |part| buffer.push(part));
+        let mut is_of_bounded_read = false;
+        self.retries.take_due(now, |part| {
+            is_of_bounded_read |= part.handle().settings().stop_at.is_some();
+            buffer.push(part);
+        });
+        // A bounded read sees no delivery in this retry. It would take the part for abandoned, and end at once (B6).
+        if is_of_bounded_read {
+            buffer.flush();
+        }
         // The current chunk may have later rows of a resumed shard, which have to be set aside first.
         if !self.is_busy() {
             buffer.push_front(self.gate.take_resumed(now));
@@ -175,7 +189,8 @@ where
     fn finish_call(&mut self, FinishedCall { parts, has_succeeded }: FinishedCall<T>) -> Progress {
         let now = Instant::now();
         self.retries.called(has_succeeded, now);
-        if has_succeeded {
+        // A sink that rejects a row is not down. Without this, a run of rejected rows would slow all shards down.
+        if has_succeeded || parts.has_rejected() {
             self.pace = HalvingPace::default();
         }
         self.state = self.advance(parts, now);

@@ -231,19 +231,21 @@ where
     fn poll_writer(&mut self, cx: &mut Context<'_>) -> bool {
         let polled = self.writer.poll_progress(cx);
         if let Poll::Ready(Progress::CallSucceeded | Progress::CallFailed) = polled {
-            self.buffer.input.watch_chunk_call(false);
+            self.buffer.input.watch_chunk_call(None);
         }
         if polled == Poll::Ready(Progress::CallSucceeded) {
             *self.waiting_since = None;
         }
-        self.buffer.input.watch_chunk_call(self.writer.waits_without_limit());
+        self.buffer.input.watch_chunk_call(self.writer.awaited_call());
         self.writer.return_due_rows(self.buffer, Instant::now());
         polled.is_ready()
     }
 
     /// Fills the buffer. Pending only to yield to other tasks.
     fn poll_source(&mut self, yield_point: &mut YieldPoint, cx: &mut Context<'_>) -> Poll<()> {
-        self.buffer.set_busy(self.writer.is_busy() || self.writer.has_suspended_rows());
+        let has_waiting_rows =
+            self.writer.has_suspended_rows() || self.writer.has_retries() || self.buffer.has_ready_chunk();
+        self.buffer.set_busy(self.writer.is_busy() || has_waiting_rows);
         let filled = self.buffer.poll_fill(self.source.as_mut(), note_row, yield_point, cx);
         if self.buffer.has_failed() && self.failed_at.is_none() {
             *self.failed_at = Some(Instant::now());

@@ -26,6 +26,8 @@ use crate::{
         context::SubscriptionContext,
         lifecycle::{CloseCause, input_end::AnnouncedEnd},
         progress::stage::StepId,
+        waiting_shards::ShardWait,
+        watchdog::chunk_calls::CallLimit,
     },
     util::timer::Timer,
 };
@@ -141,10 +143,10 @@ impl StepInput {
         }
     }
 
-    /// Tells the watchdog whether a call without a timeout runs for a chunk (L10). Pass `false` between two calls.
-    pub(crate) fn watch_chunk_call(&mut self, is_running: bool) {
-        for source in self.sources.iter_mut().filter(|source| source.chunk_call.is_some() != is_running) {
-            source.chunk_call = is_running.then(|| WatchedChunkCall::begin(&source.context));
+    /// Tells the watchdog whether a call for a chunk runs (L10). Pass `None` between two calls.
+    pub(crate) fn watch_chunk_call(&mut self, call: Option<CallLimit>) {
+        for source in self.sources.iter_mut().filter(|source| source.chunk_call.is_some() != call.is_some()) {
+            source.chunk_call = call.map(|limit| WatchedChunkCall::begin(&source.context, limit));
         }
     }
 
@@ -165,9 +167,9 @@ impl StepInput {
         self.contexts().any(|context| context.pipeline.waiting_shards.may_have_blocked())
     }
 
-    /// For each blocked shard that may be waiting for a chunk of this many items, the time of its last progress.
-    pub(crate) fn blocked_since(&self, chunk_len: usize, now: Instant) -> Vec<Instant> {
-        self.contexts().flat_map(|context| context.pipeline.waiting_shards.blocked_since(chunk_len, now)).collect()
+    /// The blocked shards that may be waiting for a chunk of this many items.
+    pub(crate) fn shard_waits(&self, chunk_len: usize, now: Instant) -> Vec<ShardWait> {
+        self.contexts().flat_map(|context| context.pipeline.waiting_shards.waits(chunk_len, now)).collect()
     }
 
     /// For `process_chunks`: how long it waits for its calls once its input has ended, or `has_failed`. None if it

@@ -1,10 +1,10 @@
-//! How a step tells the watchdog of calls that have no timeout (L10).
+//! How a step tells the watchdog of calls that may hang (L10).
 
 use std::sync::Arc;
 
 use crate::{
     delivery::shard_handle::ShardHandle,
-    state::{context::SubscriptionContext, shard::Shard},
+    state::{context::SubscriptionContext, shard::Shard, watchdog::chunk_calls::CallLimit},
 };
 
 /// A step runs calls without a timeout for a shard, until it drops this.
@@ -29,19 +29,21 @@ impl Drop for WatchedCalls {
     }
 }
 
-/// A step runs a call without a timeout for a chunk of this subscription, until it drops this.
+/// A step runs a call for a chunk of this subscription, until it drops this.
 #[derive(Debug)]
-pub(super) struct WatchedChunkCall(Arc<SubscriptionContext>);
+pub(super) struct WatchedChunkCall {
+    context: Arc<SubscriptionContext>,
+    number: usize,
+}
 
 impl WatchedChunkCall {
-    pub(super) fn begin(context: &Arc<SubscriptionContext>) -> Self {
-        context.pipeline.chunk_calls.step_begins();
-        Self(Arc::clone(context))
+    pub(super) fn begin(context: &Arc<SubscriptionContext>, limit: CallLimit) -> Self {
+        Self { context: Arc::clone(context), number: context.watchdog.chunk_calls.begin(limit) }
     }
 }
 
 impl Drop for WatchedChunkCall {
     fn drop(&mut self) {
-        self.0.pipeline.chunk_calls.step_ends();
+        self.context.watchdog.chunk_calls.end(self.number);
     }
 }

@@ -12,7 +12,6 @@ use crate::state::{
     lifecycle::{abandonment::Abandonment, input_end::InputEnd},
     progress::intake::IntakeWatch,
     waiting_shards::WaitingShards,
-    watchdog::calls::CallCounts,
 };
 
 /// The shape of the pipeline and the work under way in it, which decide when it flushes, settles and ends.
@@ -28,8 +27,6 @@ pub(crate) struct PipelineState {
     pub(crate) is_handled: AtomicBool,
     /// The pipeline ends in `process_chunks`.
     pub(crate) is_processed_in_chunks: AtomicBool,
-    /// The calls for chunks that have no timeout. Such a call can hold records of any shard.
-    pub(crate) chunk_calls: CallCounts,
     pub(crate) abandonment: Abandonment,
     pub(crate) waiting_shards: WaitingShards,
     pub(crate) input_end: Arc<InputEnd>,

@@ -66,32 +66,6 @@ pub(crate) struct Unsettled {
     pub(crate) is_under_way: bool,
 }
 
-/// A shard that is at its bound or its end, and has unsettled records (B16).
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Blockage {
-    pub(crate) counts: DeliveryCounts,
-    /// The unsettled records that do not wait for a redelivery.
-    held: usize,
-    /// The shard has ended, and one of its records keeps failing.
-    is_stuck: bool,
-}
-
-impl Blockage {
-    /// Whether the shard may gain anything if a chunk of this many items goes out early. A stuck shard is unlikely to,
-    /// so it only gets a chunk that is small enough to hold nothing but its own retries.
-    pub(crate) fn calls_for_flush(self, chunk_len: usize) -> bool {
-        self.held > 0 && (!self.is_stuck || chunk_len <= self.held)
-    }
-}
-
-/// Changes whenever a new record is delivered or a record is settled. A nack or a redelivery does not change it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DeliveryCounts {
-    generation: u64,
-    delivered: u64,
-    unsettled: usize,
-}
-
 /// What settling some records came to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settled {
@@ -117,26 +91,6 @@ impl Shard {
             records: inner.tracker.open(),
             arrivals: inner.tracker.arrivals(),
             is_under_way: inner.tracker.gap(stage).is_some(),
-        })
-    }
-
-    /// Returns `None` unless the shard or its children can deliver nothing until records are settled. The bound on
-    /// bytes is ignored, because records in chunks do not count towards it (A5).
-    pub(crate) fn blockage(&self) -> Option<Blockage> {
-        self.write(|inner| {
-            let tracker = &inner.tracker;
-            let is_at_bound = !tracker.has_room(self.context.settings.max_in_flight);
-            let is_at_end = inner.has_delivered_to_the_end();
-            if tracker.open() == 0 || !(is_at_bound || is_at_end) {
-                return None;
-            }
-            let counts = DeliveryCounts {
-                generation: tracker.generation(),
-                delivered: tracker.delivered(),
-                unsettled: tracker.open(),
-            };
-            let is_stuck = is_at_end && inner.watch.failed.first_repeated(tracker).is_some();
-            Some(Blockage { counts, held: tracker.held(), is_stuck })
         })
     }
 

@@ -127,9 +127,10 @@ impl Shard {
         if awaits_letter {
             return self.warn_of_unwritten_letter(open);
         }
-        let what = if self.context.pipeline.chunk_calls.progress().is_some() {
+        // A call that has just begun is not what has used the drain up.
+        let what = if self.context.watchdog.chunk_calls.has_run_for(self.context.settings.drain_timeout / 2) {
             "the drain ran out: a call for a chunk has not ended, so the next holder repeats the unsettled records. \
-             Give the call a timeout, or raise `drain_timeout`"
+             Give the call a timeout below `drain_timeout`, or raise that setting"
         } else {
             "the drain ran out: the next holder repeats the unsettled records. Flush on `LeaseToken::leaving`, or \
              raise `drain_timeout`"

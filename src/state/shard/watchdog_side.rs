@@ -34,9 +34,12 @@ use crate::{
 impl Shard {
     /// Notes a failed attempt, and logs the first one of each cause.
     pub(crate) fn attempt_failed(&self, ticket: Ticket, setback: &Setback<'_>, is_reject: bool) {
+        let is_in_outage = self.context.breaker.is_open();
         let number = self.write(|inner| {
             let epoch = inner.term.as_ref().filter(|_| inner.tracker.is_open(ticket))?.held.epoch;
-            inner.watch.failed.failed((ticket, epoch), setback, &inner.tracker, Instant::now());
+            let now = Instant::now();
+            inner.watch.failed.failed((ticket, epoch), setback, &inner.tracker, now);
+            inner.watch.failed_in_outage_at = is_in_outage.then_some(now);
             inner.tracker.number_of(ticket).cloned()
         });
         let (Some(number), context) = (number, &self.context) else { return };

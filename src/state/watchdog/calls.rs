@@ -14,7 +14,7 @@ pub(crate) const CALLS_SILENCE: Duration = Duration::from_secs(5);
 /// Calls that are merely slow end in bursts. A silence counts once it is this many times as long as any earlier one.
 const UNUSUAL: u32 = 4;
 
-/// What the steps report of their calls for one shard, or for the chunks of one subscription.
+/// What the steps report of their calls for one shard.
 #[derive(Debug, Default)]
 pub(crate) struct CallCounts {
     /// How many steps run such calls.

@@ -25,6 +25,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct ShardWatch {
     pub(crate) failed: FailedRecords,
+    /// Set if the last failed attempt of any record came while the circuit breaker was open.
+    pub(crate) failed_in_outage_at: Option<Instant>,
     first_open: FirstRecord,
     first_in_set: FirstRecord,
     awaited: Option<AwaitedRecord>,

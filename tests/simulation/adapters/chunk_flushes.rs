@@ -6,7 +6,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, future::LocalBoxFuture};
 use tokio::time::{Duration, sleep};
 
 use crate::{
-    Batch, ChunkStreamExt, KinesisError, TryChunkStreamExt,
+    Batch, ChunkStreamExt, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
     simulation::{
         model::harness::{Harness, horizon, millis, name, seconds},
         pipelines::steps::{Item, Items, index, items, look_up, to_end},
@@ -280,4 +280,70 @@ async fn chunks_stay_full_while_other_shards_can_fill_them_quickly() {
         assert_eq!(table.chunks_smaller_than(300), 0, "{consumer:?}: {:?}", table.sizes);
         assert!(table.sizes.borrow().len() >= 10, "{consumer:?}: {:?}", table.sizes);
     }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn chunks_stay_large_while_a_slow_step_holds_most_records_of_a_waiting_shard() {
+    // Whether the shard has ended, its bound, and the least size of a chunk that is not the last one.
+    for (has_ended, max_in_flight, least) in [(true, 10_000, 100), (false, 200, 100), (false, 150, 70)] {
+        for consumer in CONSUMERS {
+            let harness = Harness::new(&["a"]);
+            harness.kinesis.put("a", 450);
+            if has_ended {
+                harness.kinesis.split("a", ["b", "c"]);
+            }
+            let subscription = harness.instance("me").subscribe(horizon().max_in_flight(max_in_flight)).await;
+            let table = Table::new();
+            let rows = items(subscription).buffer_by_shard(8, |row| sleep(millis(300)).map(|()| Ok(row))).boxed();
+            during(table.consume(consumer, rows, 100, seconds(60)), sleep(seconds(200))).await;
+            assert_eq!(table.rows.borrow().len(), 450);
+            assert!(table.chunks_smaller_than(least) <= 1, "{consumer:?}, {max_in_flight}: {:?}", table.sizes);
+        }
+    }
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn chunks_stay_full_while_running_writes_keep_their_shard_at_its_bound() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 2_000);
+    let subscription = harness.instance("me").subscribe(horizon().max_in_flight(100)).await;
+    let table = Table::new();
+    let write = async |chunk| {
+        sleep(seconds(5)).await;
+        table.write(chunk).await
+    };
+    let chunks = items(subscription).try_chunks_timeout(60, seconds(60));
+    during(chunks.try_for_each_concurrent(8, write), sleep(seconds(52))).await;
+    assert_eq!(*table.sizes.borrow(), [60; 10]);
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn a_chunk_whose_items_stand_for_many_records_goes_out_too() {
+    let harness = three_reshards();
+    let subscription = harness.instance("me").subscribe(horizon().stop_at_tip()).await;
+    let chunks = subscription.batches(10).unwrap().try_chunks_timeout(500, seconds(3_600));
+    let written = chunks.try_for_each(async |batches| {
+        batches.into_iter().for_each(Batch::ack);
+        Ok(())
+    });
+    to_end(written).await.unwrap();
+    assert!(harness.millis() <= 40_000, "{} ms", harness.millis());
+}
+
+// B2, B16
+#[tokio::test(start_paused = true)]
+async fn children_start_soon_after_an_outage_that_has_met_the_last_records_of_their_parent() {
+    let harness = Harness::new(&["a", "z"]);
+    harness.kinesis.put("a", 100);
+    harness.kinesis.split("a", ["b", "c"]);
+    let chunks = items(harness.instance("me").subscribe(horizon()).await).try_chunks_timeout(5_000, seconds(300));
+    let written = chunks.process_chunks(async |_rows| match harness.millis() {
+        ..20_000 => Err(HandlerError::unavailable("connection refused")),
+        _ => Ok(()),
+    });
+    during(written, produce(&harness, &["z"], 1, seconds(35))).await;
+    assert_eq!(harness.owner("b").await, "me");
 }

@@ -222,3 +222,48 @@ async fn the_position_of_a_half_passes_no_row_of_the_other_half() {
     let expected = [("a7", true), ("a7", false), ("a3", true)].map(|(row, has_one)| (row.to_owned(), has_one));
     assert_eq!(*positions.borrow(), expected);
 }
+
+// B17, L10
+#[tokio::test(start_paused = true)]
+async fn rows_that_the_handler_names_are_not_logged_as_a_failed_batch() {
+    let logs = CapturedLogs::new();
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 2);
+    let chunks = items(subscribe(&harness, reliable()).await).try_chunks_timeout(100, millis(50));
+    let written = chunks.process_chunks(async |rows| {
+        let mut failures = BatchFailures::none();
+        (0..rows.len()).for_each(|index| failures.retry(index, "a row violates a constraint"));
+        Ok::<_, Infallible>(failures)
+    });
+    run_for(30, written).await;
+    assert_eq!(logs.with("whole batch"), [""; 0]);
+    assert_eq!(logs.with("the record keeps failing").len(), 1);
+}
+
+// A8, B17
+#[tokio::test(start_paused = true)]
+async fn a_long_run_of_rejected_rows_does_not_slow_the_halving_down() {
+    let harness = backlog(400);
+    let table = Table::new(|rows| {
+        let has_bad_row = rows.payloads().any(|row| row.starts_with('a'));
+        if has_bad_row { Answer::of(HandlerError::reject("malformed")) } else { Answer::Write }
+    });
+    to_end(table.write(items(subscribe(&harness, with_dead_letters().stop_at_tip()).await), None)).await.unwrap();
+    assert_eq!((table.rows.borrow().len(), dead_letters(&harness).len()), (1_200, 400));
+    assert!(harness.millis() < 15_000, "{} ms", harness.millis());
+}
+
+// A9, B6, B17
+#[tokio::test(start_paused = true)]
+async fn a_bounded_read_waits_for_each_retry_of_a_part() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 5);
+    let table = Table::new(|rows| {
+        let fails = rows.iter().any(|row| row.payload() == "a2/3" && row.attempt() < 4);
+        if fails { Answer::error("a deadlock") } else { Answer::Write }
+    });
+    let stream = with_dead_letters().stop_at_tip().retry_backoff(seconds(20)..=seconds(20));
+    let chunks = split(items(subscribe(&harness, stream).await), 10).try_chunks_timeout(5_000, seconds(3_600));
+    to_end(chunks.process_chunks(async |rows| table.insert(&rows).await)).await.unwrap();
+    assert_eq!(table.sorted_rows(), sorted(parts(5, 10)));
+}

@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Answer, Table, all_except, backlog, dead_letters, looked_up, subscribe};
 use crate::{
-    ErrorClass, HandlerError, KinesisError,
+    ErrorClass, HandlerError, KinesisError, TryChunkStreamExt,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, name, next, range, reliable, seconds},
         pipelines::steps::{Items, index, items, look_up, run_for, take_out, to_end},
@@ -205,4 +205,24 @@ async fn lookups_run_on_during_a_call_until_the_next_chunk_is_full() {
     let looked_up = finished.count().await;
     let calls = table.calls.borrow();
     assert_eq!((calls.len(), looked_up), (1, calls[0] + 100 + 7));
+}
+
+// B17, L9
+#[tokio::test(start_paused = true)]
+async fn a_drain_that_runs_out_blames_a_call_only_if_that_has_taken_long() {
+    for does_write_hang in [false, true] {
+        let logs = CapturedLogs::new();
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 100);
+        let subscription = subscribe(&harness, reliable()).await.close_on(sleep(seconds(1)));
+        // The last of these lookups outlast the drain.
+        let rows = look_up(items(subscription), 200, |row| millis(300 * index(row) as u64));
+        let write = async |_rows| {
+            sleep(if does_write_hang { seconds(3_600) } else { seconds(2) }).await;
+            anyhow::Ok(())
+        };
+        to_end(rows.try_chunks_timeout(500, millis(50)).process_chunks(write).timeout(seconds(30))).await.unwrap();
+        assert_eq!(logs.with("the drain ran out").len(), 1);
+        assert_eq!(logs.with("a call for a chunk has not ended").len(), usize::from(does_write_hang));
+    }
 }

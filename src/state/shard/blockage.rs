@@ -1,0 +1,116 @@
+//! Whether a shard can deliver nothing until records are settled, and whether an open chunk may hold them (B16).
+
+use tokio::time::Instant;
+
+use crate::state::shard::inner::Shard;
+
+/// A shard that is at its bound or its end, and has unsettled records.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Blockage {
+    pub(crate) progress: Progress,
+    cause: Cause,
+    /// The unsettled records that do not wait for a redelivery.
+    held: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Bound,
+    End,
+    /// The shard has ended, and one of its records keeps failing although the sink works.
+    FailingRecord,
+}
+
+/// Changes whenever a new record is delivered or a record is settled. A failure changes it only during an outage,
+/// because the time of an outage does not show that the shard is stuck.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Progress {
+    generation: u64,
+    delivered: u64,
+    unsettled: usize,
+    failed_in_outage_at: Option<Instant>,
+}
+
+/// What the length of an open chunk says about the records that block a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChunkFit {
+    /// The chunk has enough items to hold those records.
+    Enough,
+    /// The records are probably in an earlier step or in a running write. But an item may stand for many records, or
+    /// the other records may be in the open chunk of another branch.
+    TooFew,
+}
+
+impl Blockage {
+    /// Returns `None` if the shard gains nothing from a chunk of this many items.
+    pub(crate) fn fit(self, chunk_len: usize) -> Option<ChunkFit> {
+        if self.held == 0 {
+            return None;
+        }
+        let needed = match self.cause {
+            // The rest of a chunk size that does not divide the bound is always less than half of the bound.
+            Cause::Bound => self.held / 2 + 1,
+            // A longer chunk has other items besides the retries, and must not get smaller for every attempt.
+            Cause::FailingRecord if chunk_len > self.held => return None,
+            Cause::End | Cause::FailingRecord => self.held,
+        };
+        Some(if chunk_len >= needed { ChunkFit::Enough } else { ChunkFit::TooFew })
+    }
+}
+
+impl Shard {
+    /// Returns `None` unless the shard or its children can deliver nothing until records are settled. The bound on
+    /// bytes is ignored, because records in chunks do not count towards it (A5).
+    pub(crate) fn blockage(&self) -> Option<Blockage> {
+        self.write(|inner| {
+            let tracker = &inner.tracker;
+            let failed_in_outage_at = inner.watch.failed_in_outage_at;
+            let cause = if tracker.open() == 0 {
+                return None;
+            } else if inner.has_delivered_to_the_end() {
+                let keeps_failing = inner.watch.failed.first_repeated(tracker).is_some();
+                if keeps_failing && failed_in_outage_at.is_none() { Cause::FailingRecord } else { Cause::End }
+            } else if tracker.has_room(self.context.settings.max_in_flight) {
+                return None;
+            } else {
+                Cause::Bound
+            };
+            let progress = Progress {
+                generation: tracker.generation(),
+                delivered: tracker.delivered(),
+                unsettled: tracker.open(),
+                failed_in_outage_at,
+            };
+            Some(Blockage { progress, cause, held: tracker.held() })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        Cause::{Bound, End, FailingRecord},
+        ChunkFit::{Enough, TooFew},
+        *,
+    };
+
+    // B16
+    #[test]
+    fn a_chunk_has_to_be_long_enough_for_the_records_that_block_the_shard() {
+        // The cause, the records that the program holds, the length of the chunk, and the result.
+        let table = [
+            (Bound, 0, 50, None),
+            (Bound, 100, 50, Some(TooFew)),
+            (Bound, 100, 51, Some(Enough)),
+            (End, 100, 99, Some(TooFew)),
+            (End, 100, 100, Some(Enough)),
+            (End, 1, 100, Some(Enough)),
+            (FailingRecord, 1, 1, Some(Enough)),
+            (FailingRecord, 1, 2, None),
+        ];
+        let progress = Progress { generation: 1, delivered: 100, unsettled: 100, failed_in_outage_at: None };
+        for row @ (cause, held, chunk_len, expected) in table {
+            assert_eq!(Blockage { progress, cause, held }.fit(chunk_len), expected, "{row:?}");
+        }
+    }
+}
