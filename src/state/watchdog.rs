@@ -65,7 +65,7 @@ fn check(context: &SubscriptionContext, shards: &Shards, chunk_calls: &mut CallS
     let is_held_up = shards.iter().any(|shard| shard.is_held_up(now));
     context.watchdog.is_held_up.store(is_held_up, Ordering::Relaxed);
     chunk_calls.sample(context.watchdog.chunk_calls.oldest_without_timeout(), now);
-    context.watchdog.does_chunk_call_hang.store(chunk_calls.is_unusual(now), Ordering::Relaxed);
+    context.watchdog.does_chunk_call_hang.store(chunk_calls.is_unusual_for_one_call(now), Ordering::Relaxed);
     for shard in &shards {
         shard.act_on_waits(progress, now);
     }

@@ -17,8 +17,8 @@ pub(crate) const SINK_OR_RECORDS: &str =
     "If the sink is down, restore it. If the records are bad, reject them, as with `HandlerError::reject`";
 
 /// Keeps an operator from skipping a record that only shares its batch with a bad record.
-const FAILS_IN_BATCH: &str = "The record fails with its whole batch, so any record of that batch may be the cause. \
-                              `process` and `process_chunks` halve a batch until the bad record fails alone";
+const FAILS_IN_BATCH: &str = "The record fails with its whole batch, so the sink or any record of that batch may be \
+                              the cause. `process` and `process_chunks` halve a batch until a bad record fails alone";
 
 /// Why the circuit breaker is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

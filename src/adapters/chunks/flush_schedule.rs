@@ -4,6 +4,8 @@
 //! They may still be in a lookup, or in a running write. So a flush is repeated: at a fixed interval while a shard
 //! drains, and with a backoff while a blocked shard makes no progress.
 
+use std::mem;
+
 use tokio::time::{Duration, Instant};
 
 use crate::delivery::step::{ChunkFit, ShardWait, StepInput};
@@ -15,7 +17,8 @@ const FLUSHES_PER_DRAIN: u32 = 20;
 /// A chunk that gets no item for this long has stopped filling. A shard with a backlog is read every 200 ms.
 const IDLE_TIME: Duration = Duration::from_millis(250);
 
-/// How long a blocked shard waits for a chunk that other shards are still filling.
+/// How long a blocked shard waits before a flush. Other shards may fill the chunk meanwhile, or earlier steps may settle
+/// the records of the shard.
 const MAX_FILL_TIME: Duration = Duration::from_secs(1);
 
 /// How long a chunk that seems too short to unblock a shard must get no item, while the shard makes no progress. The
@@ -31,6 +34,8 @@ struct ChunkTimes {
     first_item: Instant,
     last_item: Instant,
     previous_chunk: Option<Instant>,
+    /// The previous chunk went out for a blocked shard too.
+    follows_flush: bool,
 }
 
 impl ChunkTimes {
@@ -42,11 +47,11 @@ impl ChunkTimes {
     /// When the chunk goes out for this blocked shard.
     fn flush_for(self, wait: ShardWait) -> Instant {
         let blocked_at = wait.since;
+        let fill_deadline = self.first_item.max(blocked_at) + MAX_FILL_TIME;
         let flush_at = match wait.fit {
-            ChunkFit::Enough => {
-                let fill_deadline = self.first_item.max(blocked_at) + MAX_FILL_TIME;
-                fill_deadline.min(self.last_item + IDLE_TIME)
-            }
+            // A small bound would otherwise limit its shard to one chunk a second.
+            ChunkFit::Enough if self.follows_flush => fill_deadline.min(self.last_item + IDLE_TIME),
+            ChunkFit::Enough => fill_deadline,
             ChunkFit::TooFew => self.last_item.max(blocked_at) + LONG_IDLE_TIME,
         };
         let Some(previous) = self.previous_chunk.filter(|previous| *previous >= blocked_at) else { return flush_at };
@@ -60,6 +65,9 @@ impl ChunkTimes {
 #[derive(Debug, Default)]
 pub(super) struct FlushSchedule {
     previous_chunk_at: Option<Instant>,
+    /// Whether the previous chunk went out for a blocked shard, and whether the open chunk is going to.
+    was_previous_flushed: bool,
+    is_flushing: bool,
     /// The `drain_timeout`, if a shard was draining at the last check of the open chunk.
     drain_timeout: Option<Duration>,
     /// Set if the previous chunk went out during a drain.
@@ -91,13 +99,18 @@ impl FlushSchedule {
         }
         self.last_growth.take_if(|(earlier_len, _)| *earlier_len != len);
         let (_, last_item_at) = *self.last_growth.get_or_insert((len, now));
-        let times =
-            ChunkTimes { first_item: first_item_at, last_item: last_item_at, previous_chunk: self.previous_chunk_at };
+        let times = ChunkTimes {
+            first_item: first_item_at,
+            last_item: last_item_at,
+            previous_chunk: self.previous_chunk_at,
+            follows_flush: self.was_previous_flushed,
+        };
         let scan_at = times.earliest_flush().max(self.next_scan.unwrap_or(now));
         if now < scan_at {
             return Some(scan_at);
         }
         if input.shard_waits(len, now).into_iter().any(|wait| times.flush_for(wait) <= now) {
+            self.is_flushing = true;
             return Some(now);
         }
         self.next_scan = Some(now + IDLE_TIME);
@@ -107,6 +120,7 @@ impl FlushSchedule {
     /// Notes that a chunk has gone out, for whatever reason.
     pub(super) fn chunk_taken(&mut self, now: Instant) {
         self.previous_chunk_at = Some(now);
+        self.was_previous_flushed = mem::take(&mut self.is_flushing);
         self.next_drain_flush = self.drain_timeout.take().map(|drain| now + drain / FLUSHES_PER_DRAIN);
         self.last_growth = None;
     }
@@ -124,21 +138,26 @@ mod tests {
     fn a_blocked_shard_waits_while_the_chunk_fills_and_longer_after_each_chunk_that_has_not_helped() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
-        // In milliseconds: the first item, the last item, the previous chunk, the last progress, and the flush.
+        // The fit, and whether the previous chunk was flushed. Then in milliseconds: the first item, the last item, the
+        // previous chunk, the last progress, and the flush.
         let table = [
-            (Enough, 0, 0, None, 0, 250),
-            (Enough, 0, 900, None, 0, 1_000),
-            (Enough, 0, 5_900, None, 5_000, 6_000),
-            (Enough, 5_000, 5_900, Some(0), 1, 6_000),
-            (Enough, 0, 100, Some(0), 0, 4_000),
-            (Enough, 1_100, 1_100, Some(1_000), 0, 4_000),
-            (Enough, 16_100, 16_100, Some(16_000), 0, 64_000),
-            (Enough, 30_000, 30_000, Some(1_000), 0, 30_250),
-            (TooFew, 0, 3_000, None, 0, 13_000),
-            (TooFew, 0, 0, None, 3_000, 13_000),
+            (Enough, false, 0, 0, None, 0, 1_000),
+            (Enough, false, 0, 5_900, None, 5_000, 6_000),
+            (Enough, true, 5_000, 5_000, Some(0), 1, 5_250),
+            (Enough, true, 5_000, 5_900, Some(0), 1, 6_000),
+            (Enough, true, 0, 100, Some(0), 0, 4_000),
+            (Enough, true, 16_100, 16_100, Some(16_000), 0, 64_000),
+            (Enough, true, 30_000, 30_000, Some(1_000), 0, 30_250),
+            (TooFew, false, 0, 3_000, None, 0, 13_000),
+            (TooFew, true, 0, 0, Some(0), 3_000, 13_000),
         ];
-        for row @ (fit, first, last, previous, blocked, expected) in table {
-            let times = ChunkTimes { first_item: at(first), last_item: at(last), previous_chunk: previous.map(at) };
+        for row @ (fit, follows_flush, first, last, previous, blocked, expected) in table {
+            let times = ChunkTimes {
+                first_item: at(first),
+                last_item: at(last),
+                previous_chunk: previous.map(at),
+                follows_flush,
+            };
             assert_eq!(times.flush_for(ShardWait { since: at(blocked), fit }), at(expected), "{row:?}");
             assert!(times.earliest_flush() <= at(expected), "{row:?}");
         }

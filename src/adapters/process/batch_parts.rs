@@ -69,7 +69,8 @@ enum AnswerKind {
     NamedItems,
     /// At least one item is rejected.
     Rejection,
-    TimedOut,
+    /// The record is set if the call had only one item.
+    TimedOut { alone: Option<RecordKey> },
 }
 
 /// The parts of a batch that are not settled yet. Dropping it nacks them.
@@ -148,10 +149,11 @@ impl<T> BatchParts<T> {
         }
     }
 
-    /// The whole chunk is one part.
-    pub(super) fn from_chunk(chunk: Vec<Delivery<T>>, step: StepId) -> Self {
+    /// The whole chunk is one part. After it, each of the `singles` is a part of its own.
+    pub(super) fn from_chunk(chunk: Vec<Delivery<T>>, singles: Vec<Delivery<T>>, step: StepId) -> Self {
         let mut parts = Self::new(Batch::of(chunk), step, None, false);
         parts.kind = BatchKind::Chunk;
+        parts.rest.splice(0..0, singles.into_iter().rev().map(|single| Buffered::new(Batch::of(vec![single]))));
         parts
     }
 
@@ -182,6 +184,11 @@ impl<T> BatchParts<T> {
     /// Whether the handler has rejected an item in the last call.
     pub(super) fn has_rejected(&self) -> bool {
         self.answer == AnswerKind::Rejection
+    }
+
+    /// The record of the last call, if that call had one item and has timed out.
+    pub(super) fn timed_out_alone(&self) -> Option<RecordKey> {
+        if let AnswerKind::TimedOut { alone } = self.answer { alone } else { None }
     }
 
     /// Whether no item is left.
@@ -392,7 +399,8 @@ impl<T> BatchParts<T> {
     pub(super) fn timed_out(&mut self, limit: Duration) {
         let (meaning, reason) = too_slow(limit);
         self.called(Ok::<_, Infallible>(CallAnswer::Failed(meaning, reason)));
-        self.answer = AnswerKind::TimedOut;
+        let alone = if let [item] = &self.called.deliveries[..] { Some(item.handle().key()) } else { None };
+        self.answer = AnswerKind::TimedOut { alone };
     }
 
     /// Does what the answer of the handler says, once nobody else has the part. If somebody has it, returns when to try
@@ -408,9 +416,8 @@ impl<T> BatchParts<T> {
             Ok(part) => part,
             Err(shared) => {
                 let is_soon = Instant::now() < until;
-                let is_needed = self.sink.is_some() && then.has_failed()
-                    || then.is_overloaded()
-                    || self.answer == AnswerKind::TimedOut;
+                let has_timed_out = matches!(self.answer, AnswerKind::TimedOut { .. });
+                let is_needed = self.sink.is_some() && then.has_failed() || then.is_overloaded() || has_timed_out;
                 let is_valid = |item: &Delivery<T>| item.handle().assignment() != Assignment::Revoked;
                 let blocks = is_needed && shared.deliveries.iter().any(is_valid);
                 if is_soon || blocks {

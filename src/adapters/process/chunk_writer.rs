@@ -3,6 +3,7 @@
 //! [`BatchParts`] halves the chunk, sizes its calls and settles its rows, as it does for a batch of `process`.
 
 use std::{
+    collections::VecDeque,
     fmt::Display,
     mem,
     pin::Pin,
@@ -26,9 +27,12 @@ use crate::{
     adapters::{batches::batch::Batch, chunks::buffer::ChunkBuffer},
     delivery::{
         Delivery,
-        step::{CallLimit, Notice, StepId, poll_scope},
+        step::{CallLimit, Notice, RecordKey, StepId, poll_scope},
     },
 };
+
+/// How many rows that have timed out alone are remembered. A row that is given up never returns.
+const MAX_TIMED_OUT_ROWS: usize = 64;
 
 /// The work on the current chunk.
 enum State<T, Fut> {
@@ -59,6 +63,9 @@ pub(super) struct ChunkWriter<T, F, Fut> {
     pace: HalvingPace,
     retries: PartRetries<T>,
     gate: ShardGate<T>,
+    /// The rows whose next attempt gets a call of its own. Finding such a row again would cost a timeout for each
+    /// halving, during which no shard is written.
+    timed_out_rows: VecDeque<RecordKey>,
 }
 
 impl<T, F, Fut> ChunkWriter<T, F, Fut> {
@@ -72,6 +79,7 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
             pace: HalvingPace::default(),
             retries: PartRetries::new(),
             gate: ShardGate::new(),
+            timed_out_rows: VecDeque::new(),
         }
     }
 
@@ -134,7 +142,8 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
         let State::Paused { parts, .. } = &mut self.state else { return };
         parts.filter_waiting_parts(|rows| self.gate.remove_leaving(rows));
         buffer.remove_items(|rows| self.gate.remove_leaving(rows));
-        if parts.is_done() {
+        // While more rows may follow, the pause that the sink has asked for also holds for them.
+        if parts.is_done() && (buffer.input.has_ended || buffer.has_failed()) {
             self.state = State::Idle;
         }
     }
@@ -162,7 +171,20 @@ where
         if let Some(first) = chunk.first() {
             first.handle().report(Notice::BatchStarted);
         }
-        self.state = self.advance(BatchParts::from_chunk(chunk, self.id), now);
+        let singles = self.take_timed_out_rows(&mut chunk);
+        self.state = self.advance(BatchParts::from_chunk(chunk, singles, self.id), now);
+    }
+
+    /// Takes the rows out whose last attempt has timed out alone, and forgets them.
+    fn take_timed_out_rows(&mut self, chunk: &mut Vec<Delivery<T>>) -> Vec<Delivery<T>> {
+        if self.timed_out_rows.is_empty() {
+            return Vec::new();
+        }
+        let has_timed_out =
+            |row: &mut Delivery<T>| row.is_redelivery() && self.timed_out_rows.contains(&row.handle().key());
+        let rows: Vec<_> = chunk.extract_if(.., has_timed_out).collect();
+        self.timed_out_rows.retain(|key| !rows.iter().any(|row| row.handle().key() == *key));
+        rows
     }
 
     /// Ready once the running call or the pause is over. The caller sets a timer for [`due_at`](Self::due_at).
@@ -189,6 +211,10 @@ where
     fn finish_call(&mut self, FinishedCall { parts, has_succeeded }: FinishedCall<T>) -> Progress {
         let now = Instant::now();
         self.retries.called(has_succeeded, now);
+        self.timed_out_rows.extend(parts.timed_out_alone());
+        if self.timed_out_rows.len() > MAX_TIMED_OUT_ROWS {
+            self.timed_out_rows.pop_front();
+        }
         // A sink that rejects a row is not down. Without this, a run of rejected rows would slow all shards down.
         if has_succeeded || parts.has_rejected() {
             self.pace = HalvingPace::default();

@@ -71,6 +71,10 @@ where
     /// [dead letter](crate::KinesisStream::dead_letter). Each call should write all its rows or none, because the rows
     /// of a failed call are written again.
     ///
+    /// All shards share the one call. So a sink that refuses one shard as overloaded delays all of them, and so does a
+    /// long run of failing rows, unless the handler [rejects](crate::HandlerError::reject) them. To keep shards apart,
+    /// use `process`.
+    ///
     /// The handler runs in the task of the earlier steps, so move a blocking write to `spawn_blocking`. To share a
     /// connection between calls, keep it in a `tokio::sync::Mutex`.
     ///
@@ -88,6 +92,9 @@ where
     /// The first error of the source. The rows before it get their calls first, for at most `drain_timeout`. If that
     /// error carries a record, the record stays unsettled, and the next start delivers it again. Behind a channel, the
     /// error also closes the subscriptions.
+    ///
+    /// `Ok` does not show that a bounded read was complete: check
+    /// [`CloseReport::is_complete`](crate::CloseReport::is_complete).
     ///
     /// # Cancel safety
     ///
@@ -137,7 +144,7 @@ pub struct ProcessChunks<S, T, E, F, Fut> {
 impl<S, T, E, F, Fut> ProcessChunks<S, T, E, F, Fut> {
     /// How long one call may take. There is no limit by default. A call that exceeds it is cancelled, and its chunk is
     /// halved as after an error. For a row that times out alone, the rule of [`Handle::timeout`](crate::Handle::timeout)
-    /// applies: its last attempt counts only once the sink is known to work.
+    /// applies: its last attempt counts only once the sink is known to work. Its retries get calls of their own.
     ///
     /// Nothing can cancel a blocking write. If such a write still holds the batch at the timeout, the next call waits
     /// until the write has dropped it.
@@ -201,8 +208,8 @@ where
             let has_progressed = self.poll_writer(cx);
             // 3. The source is polled also during a call, so that the calls of earlier steps run on (B11).
             ready!(self.poll_source(&mut yield_point, cx));
-            // 4. A drain waits for calls, but for no pause.
-            if self.buffer.input.poll_drain(cx).is_some() {
+            // 4. A drain waits for calls, but for no pause. A close without any lease shows only as the end.
+            if self.buffer.input.poll_drain(cx).is_some() || self.buffer.input.has_ended {
                 self.writer.leave_waiting_rows(self.buffer);
             }
             // 5. An idle writer takes the next chunk. No suspended shard is awaited after an error.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use tokio::time::{Duration, Instant};
 
-use crate::config::timing::STALL_LIMIT;
+use crate::config::timing::{STALL_LIMIT, UNSETTLED_LIMIT};
 
 /// For how long at least no call has ended, and a shard has been kept from delivering, before the calls are blamed for
 /// the wait of a record.
@@ -63,6 +63,12 @@ impl CallSilences {
     /// Whether the calls seem to hang.
     pub(super) fn is_unusual(&self, now: Instant) -> bool {
         self.lasted(now) >= (UNUSUAL * self.longest).clamp(CALLS_SILENCE, STALL_LIMIT)
+    }
+
+    /// Whether a single call seems to hang. Unlike a silence of many calls, a call is no surprise if an earlier call has
+    /// taken about as long.
+    pub(super) fn is_unusual_for_one_call(&self, now: Instant) -> bool {
+        self.is_unusual(now) && self.lasted(now) >= (2 * self.longest).min(UNSETTLED_LIMIT / 2)
     }
 
     fn lasted(&self, now: Instant) -> Duration {

@@ -286,16 +286,16 @@ async fn a_call_that_has_not_ended_is_named_within_half_a_minute_and_again_at_a_
 
 // B15, L10
 #[tokio::test(start_paused = true)]
-async fn calls_that_are_merely_slow_get_no_warning() {
+async fn calls_that_are_always_slow_get_no_further_warning() {
     let logs = CapturedLogs::new();
     let (_harness, subscription) = backlog(1_000, horizon()).await;
     let written = items(subscription).try_chunks_timeout(20, millis(50)).try_for_each_chunk(async |chunk| {
-        sleep(seconds(15)).await;
+        sleep(seconds(28)).await;
         Batch::from_iter(chunk).ack();
         Ok(())
     });
     run_for(200, written).await;
-    assert_eq!(logs.with("WARN"), [""; 0]);
+    assert_eq!(logs.with("WARN").len(), 1, "{:?}", logs.with("WARN"));
 }
 
 // A7, L10

@@ -34,6 +34,7 @@ struct Table {
     refuses: fn(&Item) -> bool,
 }
 
+#[expect(clippy::future_not_send, reason = "the test runs on one thread")]
 impl Table {
     fn new() -> Self {
         Self::refusing(|_| false)
@@ -62,7 +63,7 @@ impl Table {
 
     fn consume(&self, consumer: Consumer, rows: Items, n: usize, timeout: Duration) -> LocalBoxFuture<'_, ()> {
         let write = move |chunk| self.write(chunk);
-        let consumed = match consumer {
+        let written = match consumer {
             Consumer::Loop => rows.try_chunks_timeout(n, timeout).try_for_each(write).boxed_local(),
             Consumer::Concurrent => {
                 rows.try_chunks_timeout(n, timeout).map_ok(write).try_buffer_unordered(4).try_collect().boxed_local()
@@ -78,7 +79,7 @@ impl Table {
                 rows.try_chunks_timeout(n, timeout).process_chunks(insert).boxed_local()
             }
         };
-        consumed.map(Result::unwrap).boxed_local()
+        written.map(Result::unwrap).boxed_local()
     }
 
     fn chunks_smaller_than(&self, n: usize) -> usize {
@@ -346,4 +347,16 @@ async fn children_start_soon_after_an_outage_that_has_met_the_last_records_of_th
     });
     during(written, produce(&harness, &["z"], 1, seconds(35))).await;
     assert_eq!(harness.owner("b").await, "me");
+}
+
+// B16
+#[tokio::test(start_paused = true)]
+async fn the_results_of_acknowledged_records_fill_their_chunks_although_their_shard_is_at_its_bound() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1_000);
+    let subscription = harness.instance("me").subscribe(horizon().max_in_flight(16)).await;
+    let results = look_up(items(subscription), 64, |_| millis(500)).map(|row| row.unwrap().ack());
+    let sizes: Vec<_> =
+        to_end(results.chunks_timeout(300, seconds(60)).map(|chunk| chunk.len()).take(3).collect()).await;
+    assert_eq!(sizes, [300; 3]);
 }

@@ -45,9 +45,11 @@ impl Answer {
     }
 }
 
+type AnswerFn<'a> = dyn Fn(&Batch<String>) -> Answer + 'a;
+
 /// A sink that writes all rows of a call or none, in 10 ms.
 struct Table<'a> {
-    answer: Box<dyn Fn(&Batch<String>) -> Answer + 'a>,
+    answer: Box<AnswerFn<'a>>,
     rows: RefCell<Vec<String>>,
     /// The highest attempt of a row that was written.
     highest_attempt: Cell<u32>,
@@ -65,6 +67,7 @@ impl<'a> Table<'a> {
         }
     }
 
+    #[expect(clippy::future_not_send, reason = "the test runs on one thread")]
     async fn insert(&self, rows: &Batch<String>) -> anyhow::Result<()> {
         self.calls.borrow_mut().push(rows.len());
         sleep(millis(10)).await;

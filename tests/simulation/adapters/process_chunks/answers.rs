@@ -14,7 +14,7 @@ use crate::{
     Batch, BatchFailures, HandlerError, KinesisStream, SinkPosition, TryChunkStreamExt,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, reliable, seconds},
-        pipelines::steps::{items, parts, run_for, split, to_end},
+        pipelines::steps::{items, look_up, parts, run_for, split, to_end},
     },
 };
 
@@ -266,4 +266,20 @@ async fn a_bounded_read_waits_for_each_retry_of_a_part() {
     let chunks = split(items(subscribe(&harness, stream).await), 10).try_chunks_timeout(5_000, seconds(3_600));
     to_end(chunks.process_chunks(async |rows| table.insert(&rows).await)).await.unwrap();
     assert_eq!(table.sorted_rows(), sorted(parts(5, 10)));
+}
+
+// B17
+#[tokio::test(start_paused = true)]
+async fn a_row_that_hangs_is_searched_for_only_once() {
+    let harness = backlog(3_000);
+    let timeouts = Cell::new(0);
+    let table = Table::new(|rows| {
+        let hangs = rows.payloads().any(|row| row == "a7");
+        timeouts.set(timeouts.get() + usize::from(hangs));
+        if hangs { Answer::Hang } else { Answer::Write }
+    });
+    let rows = look_up(items(subscribe(&harness, with_dead_letters().stop_at_tip()).await), 8, |_| millis(40));
+    to_end(table.write(rows, Some(seconds(2)))).await.unwrap();
+    assert_eq!(dead_letters(&harness), ["a7"]);
+    assert!(timeouts.get() <= 8 + 4, "{timeouts:?}");
 }

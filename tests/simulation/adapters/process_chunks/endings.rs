@@ -161,7 +161,8 @@ async fn a_record_whose_error_the_program_handles_is_skipped() {
         items(subscription).filter(|item| ready(!item.as_ref().is_err_and(|it| it.class() == ErrorClass::Record)));
     to_end(table.write(rows.boxed(), None)).await.unwrap();
     sleep(seconds(1)).await;
-    assert_eq!((table.rows.borrow().len(), harness.checkpoint("a").await.as_str()), (9, "after a9"));
+    assert_eq!(table.rows.borrow().len(), 9);
+    assert_eq!(harness.checkpoint("a").await, "after a9");
 }
 
 // B17
