@@ -68,8 +68,8 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     /// - **It yields** vectors of at least 1 and at most `n` items; an `n` of 0 counts as 1. There is no limit for
     ///   `timeout`; with zero, a vector holds only the items that are ready now.
     /// - **A vector goes out early** if a shard is waiting for its records: the shard is at
-    ///   [`max_in_flight`](crate::KinesisStream::max_in_flight), has ended, or is being handed over or closed. That does
-    ///   not work through a channel.
+    ///   [`max_in_flight`](crate::KinesisStream::max_in_flight), has ended, or is being handed over or closed. That
+    ///   does not work through a channel.
     /// - **It ends** with the source. Items that are left are yielded before that, at once.
     /// - **Errors** are items like all others. [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout) yields
     ///   them as such. Prefer it to collecting a chunk into a `Result`, which drops the good items with the error.

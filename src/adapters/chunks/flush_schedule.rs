@@ -17,8 +17,8 @@ const FLUSHES_PER_DRAIN: u32 = 20;
 /// A chunk that gets no item for this long has stopped filling. A shard with a backlog is read every 200 ms.
 const IDLE_TIME: Duration = Duration::from_millis(250);
 
-/// How long a blocked shard waits before a flush. Other shards may fill the chunk meanwhile, or earlier steps may settle
-/// the records of the shard.
+/// How long a blocked shard waits before a flush. Other shards may fill the chunk meanwhile, or earlier steps may
+/// settle the records of the shard.
 const MAX_FILL_TIME: Duration = Duration::from_secs(1);
 
 /// How long a chunk that seems too short to unblock a shard must get no item, while the shard makes no progress. The

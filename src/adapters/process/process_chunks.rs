@@ -80,8 +80,8 @@ where
     ///
     /// # When a shard leaves or is paused
     ///
-    /// At a close or a hand-over, the open chunk goes out, and the delivered rows still get their calls. Rows that would
-    /// have to wait out a pause are left to the next owner instead. A close cancels a call that outlasts
+    /// At a close or a hand-over, the open chunk goes out, and the delivered rows still get their calls. Rows that
+    /// would have to wait out a pause are left to the next owner instead. A close cancels a call that outlasts
     /// [`drain_timeout`](crate::KinesisStream::drain_timeout), and the future completes. If `take_until` or
     /// `take_while` ends the source of an unbounded read, that happens once no call has succeeded for this long.
     ///
@@ -143,8 +143,9 @@ pub struct ProcessChunks<S, T, E, F, Fut> {
 
 impl<S, T, E, F, Fut> ProcessChunks<S, T, E, F, Fut> {
     /// How long one call may take. There is no limit by default. A call that exceeds it is cancelled, and its chunk is
-    /// halved as after an error. For a row that times out alone, the rule of [`Handle::timeout`](crate::Handle::timeout)
-    /// applies: its last attempt counts only once the sink is known to work. Its retries get calls of their own.
+    /// halved as after an error. For a row that times out alone, the rule of
+    /// [`Handle::timeout`](crate::Handle::timeout) applies: its last attempt counts only once the sink is known to
+    /// work. Its retries get calls of their own.
     ///
     /// Nothing can cancel a blocking write. If such a write still holds the batch at the timeout, the next call waits
     /// until the write has dropped it.

@@ -206,7 +206,10 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     let waited = (now - hits[0]) / 1_000;
     assert!(!fleet.is_healthy(), "health: ok, although shard {shard} has waited for {waited} s");
     // Until a record has reached the sink, the library cannot know that a step follows a resequencer.
-    let may_be_unsure = is_held && plan.any(|step| step == Step::Resequence);
+    // Under `resume_from`, `batches` is a resequencer too, and `process_chunks` never shows that it comes later.
+    let hides_batches =
+        matches!(plan.sink, Sink::ChunkPositions(_)) && plan.any(|step| matches!(step, Step::Batches(_)));
+    let may_be_unsure = is_held && (hides_batches || plan.any(|step| step == Step::Resequence));
     let explains =
         |line: &String| line.contains(reason) || may_be_unsure && line.contains("or a step holds the record");
     let names = |line: &String| line.contains(&format!("shard={shard}-")) && explains(line);
