@@ -53,7 +53,7 @@ mod view;
 mod watchdog_side;
 
 pub(crate) use crate::state::shard::{
-    blockage::{Blockage, ChunkFit, Progress},
+    blockage::{Blockage, ChunkFit, DeliveryProgress},
     consumer_side::{ClockReading, PendingCommit, Permit, Unsettled},
     counts::ShardCounts,
     exit::Exit,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use crate::{
-    state::shard::{Blockage, ChunkFit, Progress, Shard},
+    state::shard::{Blockage, ChunkFit, DeliveryProgress, Shard},
     util::mutex::lock,
 };
 
@@ -31,7 +31,7 @@ pub(crate) struct WaitingShards {
 #[derive(Debug)]
 struct BlockedShard {
     shard: Weak<Shard>,
-    progress: Progress,
+    progress: DeliveryProgress,
     /// When the shard was first seen with this progress.
     since: Instant,
 }

@@ -35,7 +35,7 @@ use crate::{
 const MAX_TIMED_OUT_ROWS: usize = 64;
 
 /// The work on the current chunk.
-enum State<T, Fut> {
+enum WriterState<T, Fut> {
     Idle,
     Calling(Pin<Box<HandlerCall<T, Fut>>>),
     /// The sink is overloaded, halving has slowed down, or another task still holds the rows of the last call.
@@ -47,7 +47,7 @@ enum State<T, Fut> {
 
 /// What has happened in a poll of a [`ChunkWriter`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum WriterEvent {
     CallSucceeded,
     CallFailed,
     PauseEnded,
@@ -58,7 +58,7 @@ pub(super) struct ChunkWriter<T, F, Fut> {
     handler: F,
     id: StepId,
     pub(super) timeout: Option<Duration>,
-    state: State<T, Fut>,
+    state: WriterState<T, Fut>,
     known_fit: KnownFit,
     pace: HalvingPace,
     retries: PartRetries<T>,
@@ -74,7 +74,7 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
             handler,
             id: StepId::unique(),
             timeout: None,
-            state: State::Idle,
+            state: WriterState::Idle,
             known_fit: KnownFit::default(),
             pace: HalvingPace::default(),
             retries: PartRetries::new(),
@@ -85,7 +85,7 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
 
     /// Whether the writer has a chunk that is not settled yet.
     pub(super) fn is_busy(&self) -> bool {
-        !matches!(self.state, State::Idle)
+        !matches!(self.state, WriterState::Idle)
     }
 
     /// Whether rows wait for a shard that is paused, or whose lease is in doubt.
@@ -101,19 +101,19 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
     /// The limit of the call for which the writer is waiting, if any. No timeout ends the wait for a clone.
     pub(super) fn awaited_call(&self) -> Option<CallLimit> {
         match &self.state {
-            State::Idle => None,
-            State::Calling(_) if self.timeout.is_some() => Some(CallLimit::Timeout),
-            State::Calling(_) => Some(CallLimit::None),
-            State::Paused { parts, .. } => parts.awaits_clone().then_some(CallLimit::None),
+            WriterState::Idle => None,
+            WriterState::Calling(_) if self.timeout.is_some() => Some(CallLimit::Timeout),
+            WriterState::Calling(_) => Some(CallLimit::None),
+            WriterState::Paused { parts, .. } => parts.awaits_clone().then_some(CallLimit::None),
         }
     }
 
     /// When the writer next has something to do, apart from a running call.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let of_state = match &self.state {
-            State::Idle => self.gate.recheck_at(),
-            State::Calling(_) => None,
-            State::Paused { until, .. } => Some(*until),
+            WriterState::Idle => self.gate.recheck_at(),
+            WriterState::Calling(_) => None,
+            WriterState::Paused { until, .. } => Some(*until),
         };
         of_state.into_iter().chain(self.retries.due_at()).min()
     }
@@ -139,18 +139,18 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
     /// hand-over.
     pub(super) fn leave_waiting_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>) {
         self.retries.nack_leaving();
-        let State::Paused { parts, .. } = &mut self.state else { return };
+        let WriterState::Paused { parts, .. } = &mut self.state else { return };
         parts.filter_waiting_parts(|rows| self.gate.remove_leaving(rows));
         buffer.remove_items(|rows| self.gate.remove_leaving(rows));
         // While more rows may follow, the pause that the sink has asked for also holds for them.
         if parts.is_done() && (buffer.input.has_ended || buffer.has_failed()) {
-            self.state = State::Idle;
+            self.state = WriterState::Idle;
         }
     }
 
     /// Cancels the running call, and nacks all rows without an attempt.
     pub(super) fn cancel(&mut self) {
-        self.state = State::Idle;
+        self.state = WriterState::Idle;
         self.retries.clear();
         self.gate = ShardGate::new();
     }
@@ -188,18 +188,18 @@ where
     }
 
     /// Ready once the running call or the pause is over. The caller sets a timer for [`due_at`](Self::due_at).
-    pub(super) fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<Progress> {
-        if let State::Calling(call) = &mut self.state {
+    pub(super) fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<WriterEvent> {
+        if let WriterState::Calling(call) = &mut self.state {
             let Poll::Ready(finished) = poll_scope::cleared(|| call.as_mut().poll(cx)) else { return Poll::Pending };
-            self.state = State::Idle;
-            return Poll::Ready(finished.map_or(Progress::CallFailed, |finished| self.finish_call(finished)));
+            self.state = WriterState::Idle;
+            return Poll::Ready(finished.map_or(WriterEvent::CallFailed, |finished| self.finish_call(finished)));
         }
         let now = Instant::now();
-        match mem::replace(&mut self.state, State::Idle) {
-            State::Paused { mut parts, until } if until <= now => {
+        match mem::replace(&mut self.state, WriterState::Idle) {
+            WriterState::Paused { mut parts, until } if until <= now => {
                 parts.review_refused(now);
                 self.state = self.advance(*parts, now);
-                Poll::Ready(Progress::PauseEnded)
+                Poll::Ready(WriterEvent::PauseEnded)
             }
             unchanged => {
                 self.state = unchanged;
@@ -208,7 +208,7 @@ where
         }
     }
 
-    fn finish_call(&mut self, FinishedCall { parts, has_succeeded }: FinishedCall<T>) -> Progress {
+    fn finish_call(&mut self, FinishedCall { parts, has_succeeded }: FinishedCall<T>) -> WriterEvent {
         let now = Instant::now();
         self.retries.called(has_succeeded, now);
         self.timed_out_rows.extend(parts.timed_out_alone());
@@ -220,12 +220,12 @@ where
             self.pace = HalvingPace::default();
         }
         self.state = self.advance(parts, now);
-        if has_succeeded { Progress::CallSucceeded } else { Progress::CallFailed }
+        if has_succeeded { WriterEvent::CallSucceeded } else { WriterEvent::CallFailed }
     }
 
     /// Goes on with a chunk: calls the handler with its next part, pauses, or is done with it.
-    fn advance(&mut self, mut parts: BatchParts<T>, now: Instant) -> State<T, Fut> {
-        let paused = |parts, until| State::Paused { parts: Box::new(parts), until };
+    fn advance(&mut self, mut parts: BatchParts<T>, now: Instant) -> WriterState<T, Fut> {
+        let paused = |parts, until| WriterState::Paused { parts: Box::new(parts), until };
         if let Some(pause) = parts.settle_call() {
             return paused(parts, now + pause);
         }
@@ -244,11 +244,11 @@ where
         match parts.next(usize::MAX) {
             NextStep::Call(part) => {
                 let timeout = self.timeout;
-                State::Calling(Box::pin(HandlerCall::start(parts, || (self.handler)(part), timeout, None)))
+                WriterState::Calling(Box::pin(HandlerCall::start(parts, || (self.handler)(part), timeout, None)))
             }
             NextStep::Pause(pause) => paused(parts, now + pause),
             NextStep::Await(until) => paused(parts, until),
-            NextStep::Done | NextStep::Blocked(_) => State::Idle,
+            NextStep::Done | NextStep::Blocked(_) => WriterState::Idle,
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::{
     batch_failures::BatchFailures,
-    chunk_writer::{ChunkWriter, Progress},
+    chunk_writer::{ChunkWriter, WriterEvent},
 };
 use crate::{
     adapters::{
@@ -238,10 +238,10 @@ where
     /// Polls the running call or the pause. Returns whether that has ended.
     fn poll_writer(&mut self, cx: &mut Context<'_>) -> bool {
         let polled = self.writer.poll_progress(cx);
-        if let Poll::Ready(Progress::CallSucceeded | Progress::CallFailed) = polled {
+        if let Poll::Ready(WriterEvent::CallSucceeded | WriterEvent::CallFailed) = polled {
             self.buffer.input.watch_chunk_call(None);
         }
-        if polled == Poll::Ready(Progress::CallSucceeded) {
+        if polled == Poll::Ready(WriterEvent::CallSucceeded) {
             *self.waiting_since = None;
         }
         self.buffer.input.watch_chunk_call(self.writer.awaited_call());

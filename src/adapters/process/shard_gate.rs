@@ -16,7 +16,7 @@ use crate::{
 
 /// What becomes of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Admission {
+enum RowDecision {
     Call,
     SetAside,
     /// The row is nacked without an attempt, for the next owner of its shard.
@@ -24,16 +24,16 @@ enum Admission {
 }
 
 /// Decides for a row whose shard has this standing. `earlier` says what has become of the shard's earlier rows.
-fn admission(standing: ShardStanding, earlier: Admission) -> Admission {
+fn decide(standing: ShardStanding, earlier: RowDecision) -> RowDecision {
     // The checkpoint cannot pass a row that was left, so the next owner would repeat the later rows.
-    if standing.assignment == Assignment::Revoked || earlier == Admission::Leave {
-        Admission::Leave
+    if standing.assignment == Assignment::Revoked || earlier == RowDecision::Leave {
+        RowDecision::Leave
     } else if !standing.is_suspended {
         earlier
     } else if standing.assignment.starts_work() {
-        Admission::SetAside
+        RowDecision::SetAside
     } else {
-        Admission::Leave
+        RowDecision::Leave
     }
 }
 
@@ -81,8 +81,8 @@ impl<T> ShardGate<T> {
     pub(super) fn admit(&mut self, rows: &mut Vec<Delivery<T>>) {
         let mut refused = HashMap::default();
         for (generation, shard) in generations(rows) {
-            let decided = admission(shard.standing(), self.earlier_rows(shard));
-            if decided != Admission::Call {
+            let decided = decide(shard.standing(), self.earlier_rows(shard));
+            if decided != RowDecision::Call {
                 refused.insert(generation, decided);
             }
         }
@@ -90,7 +90,7 @@ impl<T> ShardGate<T> {
             return;
         }
         for row in rows.extract_if(.., |row| refused.contains_key(&generation(row.handle()))) {
-            if refused.get(&generation(row.handle())) == Some(&Admission::SetAside) {
+            if refused.get(&generation(row.handle())) == Some(&RowDecision::SetAside) {
                 self.set_aside(row);
             } else {
                 self.leave(row);
@@ -119,14 +119,14 @@ impl<T> ShardGate<T> {
         rows
     }
 
-    fn earlier_rows(&self, shard: &ShardHandle) -> Admission {
+    fn earlier_rows(&self, shard: &ShardHandle) -> RowDecision {
         let key = shard.key();
         if self.left.get(&key.shard).is_some_and(|left| left.shares_generation(&key)) {
-            Admission::Leave
+            RowDecision::Leave
         } else if self.aside_generations.contains(&generation(shard)) {
-            Admission::SetAside
+            RowDecision::SetAside
         } else {
-            Admission::Call
+            RowDecision::Call
         }
     }
 
@@ -146,8 +146,8 @@ impl<T> ShardGate<T> {
 #[cfg(test)]
 mod tests {
     use super::{
-        Admission::{Call, Leave, SetAside},
         Assignment::{Active, Draining, Finishing, Revoked},
+        RowDecision::{Call, Leave, SetAside},
         *,
     };
 
@@ -167,7 +167,7 @@ mod tests {
             (Draining, false, Leave, Leave),
         ];
         for row @ (assignment, is_suspended, earlier, expected) in table {
-            assert_eq!(admission(ShardStanding { assignment, is_suspended }, earlier), expected, "{row:?}");
+            assert_eq!(decide(ShardStanding { assignment, is_suspended }, earlier), expected, "{row:?}");
         }
     }
 }

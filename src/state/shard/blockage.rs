@@ -7,14 +7,14 @@ use crate::state::shard::inner::Shard;
 /// A shard that is at its bound or its end, and has unsettled records.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Blockage {
-    pub(crate) progress: Progress,
-    cause: Cause,
+    pub(crate) progress: DeliveryProgress,
+    cause: BlockageCause,
     /// The unsettled records that do not wait for a redelivery.
     held: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cause {
+enum BlockageCause {
     Bound,
     End,
     /// The shard has ended, and one of its records keeps failing although the sink works.
@@ -24,7 +24,7 @@ enum Cause {
 /// Changes whenever a new record is delivered or a record is settled. A failure changes it only during an outage,
 /// because the time of an outage does not show that the shard is stuck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct DeliveryProgress {
     generation: u64,
     delivered: u64,
     unsettled: usize,
@@ -49,10 +49,10 @@ impl Blockage {
         }
         let needed = match self.cause {
             // The rest of a chunk size that does not divide the bound is always less than half of the bound.
-            Cause::Bound => self.held / 2 + 1,
+            BlockageCause::Bound => self.held / 2 + 1,
             // A longer chunk has other items besides the retries, and must not get smaller for every attempt.
-            Cause::FailingRecord if chunk_len > self.held => return None,
-            Cause::End | Cause::FailingRecord => self.held,
+            BlockageCause::FailingRecord if chunk_len > self.held => return None,
+            BlockageCause::End | BlockageCause::FailingRecord => self.held,
         };
         Some(if chunk_len >= needed { ChunkFit::Enough } else { ChunkFit::TooFew })
     }
@@ -69,13 +69,17 @@ impl Shard {
                 return None;
             } else if inner.has_delivered_to_the_end() {
                 let keeps_failing = inner.watch.failed.first_repeated(tracker).is_some();
-                if keeps_failing && failed_in_outage_at.is_none() { Cause::FailingRecord } else { Cause::End }
+                if keeps_failing && failed_in_outage_at.is_none() {
+                    BlockageCause::FailingRecord
+                } else {
+                    BlockageCause::End
+                }
             } else if tracker.has_room(self.context.settings.max_in_flight) {
                 return None;
             } else {
-                Cause::Bound
+                BlockageCause::Bound
             };
-            let progress = Progress {
+            let progress = DeliveryProgress {
                 generation: tracker.generation(),
                 delivered: tracker.delivered(),
                 unsettled: tracker.open(),
@@ -89,7 +93,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::{
-        Cause::{Bound, End, FailingRecord},
+        BlockageCause::{Bound, End, FailingRecord},
         ChunkFit::{Enough, TooFew},
         *,
     };
@@ -108,7 +112,7 @@ mod tests {
             (FailingRecord, 1, 1, Some(Enough)),
             (FailingRecord, 1, 2, None),
         ];
-        let progress = Progress { generation: 1, delivered: 100, unsettled: 100, failed_in_outage_at: None };
+        let progress = DeliveryProgress { generation: 1, delivered: 100, unsettled: 100, failed_in_outage_at: None };
         for row @ (cause, held, chunk_len, expected) in table {
             assert_eq!(Blockage { progress, cause, held }.fit(chunk_len), expected, "{row:?}");
         }

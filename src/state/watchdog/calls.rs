@@ -65,8 +65,8 @@ impl CallSilences {
         self.lasted(now) >= (UNUSUAL * self.longest).clamp(CALLS_SILENCE, STALL_LIMIT)
     }
 
-    /// Whether a single call seems to hang. Unlike a silence of many calls, a call is no surprise if an earlier call has
-    /// taken about as long.
+    /// Whether a single call seems to hang. Unlike a silence of many calls, a call is no surprise if an earlier call
+    /// has taken about as long.
     pub(super) fn is_unusual_for_one_call(&self, now: Instant) -> bool {
         self.is_unusual(now) && self.lasted(now) >= (2 * self.longest).min(UNSETTLED_LIMIT / 2)
     }

@@ -15,7 +15,7 @@ pub(crate) enum CallLimit {
 
 /// The calls for chunks of one subscription.
 #[derive(Debug, Default)]
-pub(crate) struct ChunkCalls(Mutex<RunningCalls>);
+pub(crate) struct RunningChunkCalls(Mutex<RunningCalls>);
 
 #[derive(Debug, Default)]
 struct RunningCalls {
@@ -25,7 +25,7 @@ struct RunningCalls {
     by_number: BTreeMap<usize, (Instant, CallLimit)>,
 }
 
-impl ChunkCalls {
+impl RunningChunkCalls {
     /// Notes that a call begins now, and returns its number.
     pub(crate) fn begin(&self, limit: CallLimit) -> usize {
         let mut calls = lock(&self.0);

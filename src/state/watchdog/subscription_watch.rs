@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{chunk_calls::ChunkCalls, overloads::Overloads, recoveries::Recoveries};
+use super::{chunk_calls::RunningChunkCalls, overloads::Overloads, recoveries::Recoveries};
 use crate::{error::KinesisError, util::mutex::lock};
 
 /// See the module.
@@ -15,7 +15,7 @@ pub(crate) struct SubscriptionWatch {
     /// Never lock a shard while you hold this lock.
     pub(crate) overloads: Mutex<Overloads>,
     pub(crate) recoveries: Mutex<Recoveries>,
-    pub(crate) chunk_calls: ChunkCalls,
+    pub(crate) chunk_calls: RunningChunkCalls,
     /// At the last check, some shard had long been unable to deliver records that it has read.
     pub(crate) is_held_up: AtomicBool,
     /// At the last check, a call for a chunk had run for unusually long.
