@@ -104,7 +104,7 @@ where
     /// # Panics
     ///
     /// Polling panics outside of a tokio runtime. A panic of the handler is treated as in
-    /// [`process`](crate::Batches::process#panics).
+    /// [`process`](crate::Batches::process).
     pub fn process_chunks<R, X, F, Fut>(self, handler: F) -> ProcessChunks<S, T, E, F, Fut>
     where
         F: FnMut(Arc<Batch<T>>) -> Fut,
