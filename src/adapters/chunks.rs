@@ -220,7 +220,7 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
         if let ControlFlow::Break(next) = ready!(filled) {
             return Poll::Ready(next);
         }
-        chunk.note_requests(requests);
+        chunk.apply_requests(requests);
         chunk.poll_due(this.input, cx)
     }
 
@@ -374,7 +374,7 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
         if let ControlFlow::Break(next) = ready!(filled) {
             return Poll::Ready(next);
         }
-        chunk.note_requests(requests);
+        chunk.apply_requests(requests);
         chunk.poll_due(this.input, cx).map(|due| due.map(Ok))
     }
 

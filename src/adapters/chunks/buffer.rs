@@ -69,7 +69,7 @@ impl<T, E> ChunkBuffer<T, E> {
             let item = as_result(item, &mut self.input);
             self.accept(item, source.as_mut());
         }
-        self.open.note_requests(requests);
+        self.open.apply_requests(requests);
         Poll::Ready(())
     }
 

@@ -44,7 +44,7 @@ impl<T> OpenChunk<T> {
     }
 
     /// Makes the items so far due if a subscription has asked for them. The request may not be repeated.
-    pub(super) fn note_requests(&mut self, requests: FlushRequests) {
+    pub(super) fn apply_requests(&mut self, requests: FlushRequests) {
         if requests.any() {
             self.request();
         }

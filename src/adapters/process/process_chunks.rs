@@ -184,7 +184,7 @@ impl<S, T, E, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut> {
 }
 
 /// Tells the input of the subscription of a row. Behind a channel, the input has no other way to find it.
-fn note_row<T, E>(item: Result<Delivery<T>, E>, input: &mut StepInput) -> Result<Delivery<T>, E> {
+fn register_row<T, E>(item: Result<Delivery<T>, E>, input: &mut StepInput) -> Result<Delivery<T>, E> {
     item.inspect(|row| input.note_item(row.handle()))
 }
 
@@ -254,7 +254,7 @@ where
         let has_waiting_rows =
             self.writer.has_suspended_rows() || self.writer.has_retries() || self.buffer.has_ready_chunk();
         self.buffer.set_busy(self.writer.is_busy() || has_waiting_rows);
-        let filled = self.buffer.poll_fill(self.source.as_mut(), note_row, yield_point, cx);
+        let filled = self.buffer.poll_fill(self.source.as_mut(), register_row, yield_point, cx);
         if self.buffer.has_failed() && self.failed_at.is_none() {
             *self.failed_at = Some(Instant::now());
             self.buffer.input.close_behind_channel();
