@@ -97,7 +97,7 @@ impl ShardRange {
         let Self { shard, pin, last, records, delivered_at, verdicts, .. } = self;
         drop(verdicts);
         if shard.context.breaker.awaits_success() {
-            shard.context.sink_succeeded(Success::Ack(delivered_at));
+            shard.context.sink_succeeded(shard.serial, Success::Ack(delivered_at));
         }
         if let Some(pin) = pin {
             shard.settle_set(pin, last.0, records);

@@ -224,7 +224,7 @@ impl DeliveredRecord {
     pub(super) fn arrived(&self, stage: Stage) {
         let context = &self.handle.state.context;
         if context.breaker.awaits_success() {
-            context.sink_succeeded(Success::Arrival(stage, self.delivered_at));
+            context.sink_succeeded(self.handle.state.serial, Success::Arrival(stage, self.delivered_at));
         }
     }
 
@@ -242,9 +242,9 @@ impl DeliveredRecord {
         let context = &self.handle.state.context;
         // The step that has failed the record may have been replaced by another one since.
         if let Some(history) = self.history {
-            context.sink_succeeded(Success::Of(history.function, self.delivered_at));
+            context.sink_succeeded(self.handle.state.serial, Success::Of(history.function, self.delivered_at));
         }
-        context.sink_succeeded(Success::Ack(self.delivered_at));
+        context.sink_succeeded(self.handle.state.serial, Success::Ack(self.delivered_at));
     }
 
     /// A nack by hand, or one of the library that no function has caused.
@@ -366,6 +366,9 @@ impl DeliveredRecord {
             RecordHolder::Part(split, _) => context.breaker.failed(attempt, &mut lock(&split.verdicts).history, reason),
         };
         context.warn_if_sink_fails();
+        if nack == Nack::Unavailable {
+            shard.unavailable(function, reason);
+        }
         if blocks_end && excuse.is_none() && context.breaker.is_open() {
             context.warn_of_attempts_in_outage(&shard.id, reason);
         }

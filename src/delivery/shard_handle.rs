@@ -160,7 +160,7 @@ impl ShardHandle {
     #[inline]
     pub(crate) fn call_succeeded(&self, call: StepCall) {
         if self.state.context.breaker.awaits_success() {
-            self.state.context.sink_succeeded(call.into());
+            self.state.context.sink_succeeded(self.state.serial, call.into());
         }
     }
 

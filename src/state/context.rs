@@ -33,7 +33,7 @@ use crate::{
     position::stop::StopPoint,
     state::{
         context::{advice::GivenAdvice, gauges::Gauges, pipeline_state::PipelineState},
-        failures::{evidence::Success, shared_breaker::SharedBreaker, streak::Symptom},
+        failures::{evidence::Success, failing_shard::FailingShard, shared_breaker::SharedBreaker, streak::Symptom},
         lifecycle::{CloseCause, Lifecycle},
         pauses::Pauses,
         progress::{intake::IntakeWatch, stage::Stage},
@@ -107,6 +107,7 @@ pub(crate) struct SubscriptionContext {
     pub(crate) read_health: ReadHealth,
     /// Whether the user's sink works.
     pub(crate) breaker: SharedBreaker,
+    pub(crate) failing_shard: Mutex<FailingShard>,
     /// See [`Answers::has_outlived_leases`](crate::position::sink::family::Answers::has_outlived_leases).
     pub(crate) sink_outlived_leases: OnceCell<bool>,
     /// Whether the sink has progress in any shard under this spelling of the stream (S2).
@@ -150,6 +151,7 @@ impl SubscriptionContext {
         Arc::new(Self {
             meter: Meter::new(&stream, &consumer),
             breaker: SharedBreaker::new(&settings, &owner, &stream),
+            failing_shard: Mutex::default(),
             sink_has_begun: OnceCell::new(),
             sink_outlived_leases: OnceCell::new(),
             pauses: Pauses::default(),
@@ -308,9 +310,10 @@ impl SubscriptionContext {
     }
 
     /// Tells the circuit breaker of a success, which may end an outage (B2). Call it only while the breaker
-    /// [awaits one](SharedBreaker::awaits_success).
+    /// [awaits one](SharedBreaker::awaits_success). `shard` is the serial number of the record's shard.
     #[cold]
-    pub(crate) fn sink_succeeded(&self, success: Success) {
+    pub(crate) fn sink_succeeded(&self, shard: usize, success: Success) {
+        lock(&self.failing_shard).succeeded(shard, success);
         if let Some(lasted) = self.breaker.succeeded(success) {
             self.warnings.drop_repeats("the sink is unavailable");
             tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");

@@ -2,10 +2,12 @@
 //! [`breaker`] excuses the attempt. The breaker keeps a [`streak`] of failures for each function, looks for
 //! [`evidence`] that the function works, and admits only [`probes`] during an outage. All deliveries reach it through
 //! the [`shared_breaker`]. [`panics`] decides whether a panic goes on. The retries of `handle` have [`drawn_pauses`].
+//! [`failing_shard`] detects an outage that concerns only one shard.
 
 pub(crate) mod breaker;
 pub(crate) mod drawn_pauses;
 pub(crate) mod evidence;
+pub(crate) mod failing_shard;
 pub(crate) mod nack;
 pub(crate) mod panics;
 pub(crate) mod probes;

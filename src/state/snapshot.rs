@@ -65,6 +65,7 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
             ..failure
         }),
         intended_wait: intended.batches + intended.folds,
+        is_falling_behind: context.watchdog.is_falling_behind.load(Ordering::Relaxed),
         shards,
     }
 }

@@ -9,7 +9,8 @@
 //! - [`overloads`]: which records an overloaded sink refuses,
 //! - [`recoveries`]: whether many records succeed only at a retry,
 //! - [`chunk_calls`]: which calls for chunks are running,
-//! - [`subscription_watch`]: these three, and what else holds for all shards.
+//! - [`subscription_watch`]: these three, and what else holds for all shards,
+//! - [`lag_trend`]: whether the subscription keeps falling behind an overloaded sink.
 //!
 //! **The watchdog samples, so an ack costs it next to nothing.** Only failures and waits are reported to it.
 
@@ -18,17 +19,22 @@ use std::sync::{Arc, atomic::Ordering};
 use tokio::time::{Instant, timeout};
 use tracing::Instrument;
 
-use self::{calls::CallSilences, waits::Advanced};
+use self::{
+    calls::CallSilences,
+    lag_trend::{LagSample, LagTrend},
+    waits::Advanced,
+};
 use crate::{
     config::{
         position_sink::PositionSink,
+        redelivery::Reason,
         timing::{SILENCE_LIMIT, WATCHDOG_INTERVAL},
     },
     error::KinesisError,
     state::{
         context::{EndsTheSubscription, SubscriptionContext},
         lifecycle::CloseCause,
-        shard::Shards,
+        shard::{Shard, Shards},
     },
     util::mutex::lock,
 };
@@ -36,6 +42,7 @@ use crate::{
 pub(crate) mod calls;
 pub(crate) mod chunk_calls;
 pub(crate) mod failed_records;
+pub(crate) mod lag_trend;
 pub(crate) mod overloads;
 pub(crate) mod recoveries;
 pub(crate) mod rejections;
@@ -50,16 +57,16 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     let watch = async move {
         // A failed assertion must not leave the subscription running unwatched.
         let _ends = EndsTheSubscription(Arc::clone(&context));
-        let mut chunk_calls = CallSilences::default();
+        let (mut chunk_calls, mut lag_trend) = (CallSilences::default(), LagTrend::default());
         while timeout(WATCHDOG_INTERVAL, context.lifecycle.closing()).await.is_err() {
-            check(&context, &shards, &mut chunk_calls);
+            check(&context, &shards, &mut chunk_calls, &mut lag_trend);
         }
     };
     tokio::spawn(watch.instrument(span));
 }
 
 /// Checks every shard.
-fn check(context: &SubscriptionContext, shards: &Shards, chunk_calls: &mut CallSilences) {
+fn check(context: &SubscriptionContext, shards: &Shards, chunk_calls: &mut CallSilences, lag_trend: &mut LagTrend) {
     let (shards, now) = (shards.all(), Instant::now());
     let progress = shards.iter().map(|shard| shard.sample(now)).fold(Advanced::default(), Advanced::merge);
     let is_held_up = shards.iter().any(|shard| shard.is_held_up(now));
@@ -69,6 +76,7 @@ fn check(context: &SubscriptionContext, shards: &Shards, chunk_calls: &mut CallS
     for shard in &shards {
         shard.act_on_waits(progress, now);
     }
+    check_lag(context, &shards, lag_trend, now);
     context.turns.recheck(context.is_sink_behind(), now);
     if let Some(waited) = context.budget.recheck(now).filter(|waited| *waited >= SILENCE_LIMIT) {
         context.warn_of_parked_pages(waited);
@@ -76,6 +84,22 @@ fn check(context: &SubscriptionContext, shards: &Shards, chunk_calls: &mut CallS
     let stop = lock(&context.watchdog.deferred_stop).take_if(|_| !shards.iter().any(|shard| shard.has_given_up()));
     if let Some(error) = stop {
         context.close_because(&CloseCause::Rejections(error));
+    }
+}
+
+/// Updates the trend of the lag, and warns when the subscription begins to fall behind an overloaded sink (B13).
+fn check_lag(context: &SubscriptionContext, shards: &[Arc<Shard>], trend: &mut LagTrend, now: Instant) {
+    let sample = shards.iter().map(|shard| shard.sample_lag(now)).fold(LagSample::default(), LagSample::merge);
+    let has_refused = lock(&context.watchdog.overloads).has_any(now);
+    trend.record(sample, has_refused, now);
+    let was_falling_behind = context.watchdog.is_falling_behind.swap(trend.is_falling_behind(), Ordering::Relaxed);
+    if trend.is_falling_behind() && !was_falling_behind {
+        let error = lock(&context.watchdog.overloads).last_reason().map(Reason::redacted);
+        tracing::warn!(
+            lag = ?trend.lag(), error,
+            "the sink is overloaded, and the consumer keeps falling behind: the lag has grown for three minutes while \
+             records were refused. Raise the limit of the sink, or send it less. More calls or instances do not help"
+        );
     }
 }
 

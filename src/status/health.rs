@@ -54,6 +54,10 @@ impl HealthLimits {
 
     /// How large the [lag of the work](crate::ShardStats::work_lag) of a shard may be: by default the larger one of
     /// [`behind`](Self::behind) and [`unsettled`](Self::unsettled).
+    ///
+    /// A smaller lag counts as [`Behind`](Health::Behind) too, once it has kept growing for three minutes while the
+    /// sink was [overloaded](crate::HandlerError::overloaded). That does not apply if this limit or `behind` is above
+    /// 5 minutes.
     pub const fn work_lag(mut self, limit: Duration) -> Self {
         self.work_lag = Some(limit);
         self
@@ -89,6 +93,11 @@ impl HealthLimits {
         self.unsettled = limit;
         self
     }
+
+    /// Whether the user accepts a larger lag than the defaults do.
+    fn allows_extra_lag(&self) -> bool {
+        self.behind.max(self.work_lag.unwrap_or(self.unsettled)) > Self::default().behind
+    }
 }
 
 /// How a subscription is. [`SubscriptionStats::health`] tells. `Display` is one line that says what is wrong.
@@ -97,7 +106,8 @@ impl HealthLimits {
 pub enum Health {
     /// All is well.
     Ok,
-    /// The subscription reads, but the reading or the work of a shard is far behind its tip.
+    /// The subscription reads, but the reading or the work of a shard is far behind its tip. Or the work has kept
+    /// [falling behind](HealthLimits::work_lag) an overloaded sink for minutes.
     #[non_exhaustive]
     Behind {
         /// The shard that is furthest behind.
@@ -225,7 +235,11 @@ impl SubscriptionStats {
         if let Some(stall) = self.stall(limits) {
             return Health::Stalled(stall);
         }
-        let work_limit = limits.work_lag.unwrap_or(limits.behind.max(self.unsettled_limit(limits)));
+        let work_limit = if self.is_falling_behind && !limits.allows_extra_lag() {
+            Duration::ZERO
+        } else {
+            limits.work_lag.unwrap_or(limits.behind.max(self.unsettled_limit(limits)))
+        };
         let lags = self.unpaused().filter_map(|shard| {
             let reading = shard.behind.filter(|lag| *lag > limits.behind);
             Some((shard, reading.or(shard.work_lag.filter(|lag| *lag > work_limit))?))
@@ -363,6 +377,26 @@ mod tests {
                 let health = stats.health();
                 assert_eq!((health.as_str(), health.is_ok()), (expected, expected == "ok"), "row {row}, {value}");
             }
+        }
+    }
+
+    // B13
+    #[test]
+    fn falling_behind_an_overloaded_sink_counts_unless_the_limits_allow_extra_lag() {
+        let (default, behind) = (HealthLimits::default(), "behind: shard b is 70 s behind its tip");
+        let table = [
+            (false, default, "ok"),
+            (true, default, behind),
+            (true, default.behind(seconds(100)).sink(seconds(600)), behind),
+            (true, default.work_lag(seconds(300)).unsettled(seconds(600)), behind),
+            (true, default.behind(seconds(301)), "ok"),
+            (true, default.work_lag(seconds(301)), "ok"),
+            (true, default.unsettled(seconds(301)), "ok"),
+        ];
+        for (is_falling_behind, limits, expected) in table {
+            let mut stats = SubscriptionStats { is_falling_behind, ..stats() };
+            (stats.shards[0].work_lag, stats.shards[1].work_lag) = (Some(seconds(60)), Some(seconds(70)));
+            assert_eq!(stats.health_within(&limits).to_string(), expected, "{limits:?}");
         }
     }
 

@@ -87,6 +87,9 @@ pub struct SubscriptionStats {
     /// How long batches and folds hold a record on purpose.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) intended_wait: Duration,
+    /// Whether the lag has kept growing for minutes while the sink refused records as overloaded.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) is_falling_behind: bool,
     /// How many errors of each class there were, also those that [`tolerant`](crate::Subscription::tolerant) hides and
     /// those that nobody has taken from the stream. Watch [`loss`](ErrorCounts::loss).
     pub errors: ErrorCounts,

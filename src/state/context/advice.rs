@@ -7,7 +7,7 @@ use std::{
 
 use super::SubscriptionContext;
 use crate::{
-    config::max_age::TooOld,
+    config::{max_age::TooOld, redelivery::Reason},
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -32,6 +32,7 @@ pub(super) struct GivenAdvice {
     dropped_parts: AtomicBool,
     cut_off: AtomicBool,
     overload: AtomicBool,
+    unavailable_shard: AtomicBool,
     no_checkpoint: AtomicBool,
     unknown_first_start: AtomicBool,
 }
@@ -87,6 +88,16 @@ impl SubscriptionContext {
             "records exhaust their attempts while many others succeed at a retry: if the sink refuses what exceeds its \
              limit, answer with `HandlerError::overloaded` in `handle` or `map_retrying`, or with \
              `BatchFailures::overloaded` in `process`, which use no attempt (logged once)"
+        );
+    }
+
+    /// Warns, once per subscription, that the `unavailable` answers for one shard keep pausing all shards (B2).
+    pub(crate) fn warn_of_unavailable_shard(&self, shard: &ShardId, reason: &Reason) {
+        log_once!(
+            self.unavailable_shard => warn, %shard, reason = ?reason.redacted(),
+            "the sink is unavailable for only one shard: other shards succeed, but `unavailable` pauses them too. \
+             Answer with `BatchFailures::all` in `process`, or with a plain error in `handle` or `map_retrying`. \
+             These use attempts, and pause no other shard unless `pause_on_outage` is set (logged once)"
         );
     }
 

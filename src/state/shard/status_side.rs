@@ -34,7 +34,7 @@ impl Shard {
             owner: inner.holder().map(|(owner, _)| Arc::clone(owner)),
             epoch: inner.holder().map(|(_, epoch)| epoch),
             behind: inner.behind(now, slack),
-            work_lag: inner.tracker.lag(now, service_time).max(inner.behind(now, slack)),
+            work_lag: inner.work_lag(now, slack, service_time),
             delivered_until: if inner.is_rewinding() {
                 None
             } else {
@@ -172,6 +172,11 @@ impl ShardInner {
     fn behind(&self, now: Instant, slack: Duration) -> Option<Duration> {
         let is_read = !self.term.as_ref()?.is_exhausted();
         if is_read { self.counts.behind(now, slack) } else { Some(Duration::ZERO) }
+    }
+
+    /// See [`ShardStats::work_lag`].
+    pub(super) fn work_lag(&self, now: Instant, slack: Duration, service_time: Option<i64>) -> Option<Duration> {
+        self.tracker.lag(now, service_time).max(self.behind(now, slack))
     }
 
     /// Whether the tracker still counts records as delivered that will be read again, once the lease is released (B8).

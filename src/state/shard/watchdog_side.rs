@@ -8,6 +8,7 @@ use crate::{
     config::{position_sink::PositionSink, redelivery::Reason, timing::SILENCE_LIMIT},
     error::KinesisError,
     state::{
+        failures::{evidence::Function, failing_shard::FailureSource},
         progress::tracker::{Obstacle, Ticket},
         shard::{
             inner::{Shard, ShardInner},
@@ -18,6 +19,7 @@ use crate::{
             self,
             calls::CALLS_SILENCE,
             failed_records::{FailedBatch, Setback},
+            lag_trend::LagSample,
             rejections::RejectionRun,
             waits::{Advanced, Waiter},
             watch::News,
@@ -84,6 +86,16 @@ impl Shard {
             context.warnings.severity(Cause::of_consumer(what).because(&error)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, ?error, "{what}"
         );
+    }
+
+    /// Records an `unavailable` answer for a record, and warns if the sink works for the other shards (B2).
+    pub(crate) fn unavailable(&self, function: Function, reason: &Reason) {
+        let source = FailureSource { function, shard: self.serial, acked: self.write(|inner| inner.counts.acked) };
+        let tick = self.context.breaker.now();
+        let fails_alone = lock(&self.context.failing_shard).unavailable(source, tick, Instant::now());
+        if fails_alone {
+            self.context.warn_of_unavailable_shard(&self.id, reason);
+        }
     }
 
     fn is_sink_overloaded(&self, now: Instant) -> bool {
@@ -154,6 +166,19 @@ impl Shard {
             let overloads = lock(&self.context.watchdog.overloads);
             let refused = overloads.of_shard(self.serial, now).filter_map(|it| inner.tracker.unsettled(it.ticket));
             advanced.with_refused(refused.map(|(_, delivered_at)| delivered_at).min())
+        })
+    }
+
+    /// The shard's share in the trend of the lag. A lag that the user has asked for does not count: that of a paused
+    /// shard, and the wait in a batch or a fold.
+    pub(crate) fn sample_lag(&self, now: Instant) -> LagSample {
+        let context = &self.context;
+        let (slack, service_time) = (context.response_slack(), context.service_clock.at_least(now));
+        let (is_paused, intended) = (self.is_paused(), context.watchdog.intended_waits());
+        self.write(|inner| {
+            let lag = inner.work_lag(now, slack, service_time).filter(|_| inner.term.is_some() && !is_paused);
+            let lag = lag.unwrap_or_default().saturating_sub(intended.batches).saturating_sub(intended.folds);
+            LagSample::new(lag, inner.counts.acked, inner.counts.overloaded)
         })
     }
 

@@ -49,6 +49,7 @@ impl RefusedRecord {
 pub(crate) struct Overloads {
     refused: BTreeMap<OverloadId, RefusedRecord>,
     ids: u64,
+    last_reason: Option<Reason>,
     /// When a refused record last got through.
     accepted_at: Option<Instant>,
     /// The time from now until then is put down to bad luck, so the allowance shrinks as it ages.
@@ -62,7 +63,13 @@ impl Overloads {
     }
 
     pub(crate) fn insert(&mut self, id: OverloadId, record: RefusedRecord) {
+        self.last_reason = Some(record.reason.clone());
         self.refused.insert(id, record);
+    }
+
+    /// The reason of the latest refusal, even if its record has got through since.
+    pub(crate) fn last_reason(&self) -> Option<&Reason> {
+        self.last_reason.as_ref()
     }
 
     pub(crate) fn remove(&mut self, id: OverloadId) {

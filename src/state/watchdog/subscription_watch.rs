@@ -20,6 +20,8 @@ pub(crate) struct SubscriptionWatch {
     pub(crate) is_held_up: AtomicBool,
     /// At the last check, a call for a chunk had run for unusually long.
     pub(crate) does_chunk_call_hang: AtomicBool,
+    /// At the last check, the lag had kept growing for minutes while the sink refused records.
+    pub(crate) is_falling_behind: AtomicBool,
     /// The error with which the subscription ends once its dead letters are written.
     pub(super) deferred_stop: Mutex<Option<KinesisError>>,
 }

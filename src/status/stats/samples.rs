@@ -63,6 +63,7 @@ pub(crate) fn stats() -> SubscriptionStats {
         failing: Vec::new(),
         sink_failure: None,
         intended_wait: Duration::ZERO,
+        is_falling_behind: false,
         delivered_until: None,
         acked_until: None,
         errors: ErrorCounts::default(),

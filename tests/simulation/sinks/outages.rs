@@ -1,13 +1,13 @@
 //! An outage is not poison (B2, B3), and the lag of the work shows it (B5).
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use futures::{TryStreamExt, future::join};
 use kinesis_stream_seeds::sampled;
 
 use super::database::{Database, Shape, cases, dead, during, produce};
 use crate::{
-    Delivery, Health, HealthLimits, KinesisStream, Stall,
+    BatchFailures, Delivery, Health, HealthLimits, KinesisStream, Stall,
     simulation::model::harness::{CapturedLogs, Harness, horizon, millis, name, next, range, seconds, take},
 };
 
@@ -254,5 +254,63 @@ async fn no_summary_says_that_delivery_is_paused_after_it_has_resumed() {
         let lines = logs.with("the sink is ");
         assert!(lines.iter().any(|line| line.contains(" more)")), "{lines:?}");
         assert!(lines.last().unwrap().contains("available again"), "{lines:?}");
+    }
+}
+
+/// Whether the sink fails for a shard at a time in seconds.
+type Fails = fn(&str, u128) -> bool;
+
+/// The slots of `process`, and the pause after every ten records that are published.
+const LOADS: [(usize, Duration); 4] =
+    [(1, Duration::ZERO), (8, Duration::ZERO), (1, Duration::from_secs(1)), (8, Duration::from_secs(1))];
+
+/// Runs `process` on two shards of 1,000 records each. Returns the lines that recommend `BatchFailures::all`, and how
+/// many records of shard `a` were written.
+async fn advice_for(
+    (slots, pause): (usize, Duration),
+    fails: Fails,
+    answer: fn(&'static str) -> BatchFailures,
+) -> (Vec<String>, u64) {
+    let (harness, logs) = (Harness::new(&["a", "b"]), CapturedLogs::new());
+    let subscription = harness.instance("me").subscribe(horizon()).await;
+    let stats = subscription.stats_handle();
+    let written = subscription.tolerant().batches(10).unwrap().process(slots, async |batch| {
+        tokio::time::sleep(millis(10)).await;
+        let is_failure = fails(&name(&batch.deliveries()[0])[..1], harness.millis() / 1_000);
+        Ok::<_, Infallible>(if is_failure { answer("no route") } else { BatchFailures::none() })
+    });
+    let traffic = join(produce(&harness, "a", 1_000, pause), produce(&harness, "b", 1_000, pause));
+    during(written, join(traffic, harness.until(120_000))).await;
+    // The tasks end before the captured logs, whose spans they hold.
+    harness.until(150_000).await;
+    (logs.with("`BatchFailures::all`"), stats.snapshot().shards[0].acked)
+}
+
+// B2
+#[tokio::test(start_paused = true)]
+async fn if_only_one_shard_is_unavailable_one_warning_recommends_an_answer_that_spares_the_others() {
+    let only_b: Fails = |shard, _| shard == "b";
+    for load in LOADS {
+        let (lines, written) = advice_for(load, only_b, BatchFailures::unavailable).await;
+        println!("{load:?}: {written} written");
+        let words = ["WARN", "only one shard", "shard=b", "no route"];
+        assert!(lines.len() == 1 && words.iter().all(|word| lines[0].contains(word)), "{load:?}: {lines:?}");
+        assert_eq!(advice_for(load, only_b, BatchFailures::all).await, (vec![], 1_000));
+    }
+}
+
+// B2
+#[tokio::test(start_paused = true)]
+async fn an_outage_of_all_shards_or_a_short_one_gets_no_advice_for_one_shard() {
+    let cases: [Fails; 4] = [
+        |_, at| at >= 5,
+        |_, at| (5..60).contains(&at),
+        |_, at| at % 25 >= 5,
+        |shard, at| shard == "b" && (5..8).contains(&at),
+    ];
+    for (row, fails) in cases.into_iter().enumerate() {
+        for load in LOADS {
+            assert_eq!(advice_for(load, fails, BatchFailures::unavailable).await.0, [""; 0], "row {row}, {load:?}");
+        }
     }
 }

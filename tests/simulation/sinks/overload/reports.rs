@@ -1,5 +1,7 @@
 //! What the log and the health say of overload.
 
+mod falling_behind;
+
 use futures::StreamExt;
 use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
