@@ -22,7 +22,7 @@ pub(crate) struct FailureSource {
 
 /// Consecutive `unavailable` answers from one source.
 #[derive(Debug)]
-struct Run {
+struct UnavailableRun {
     source: FailureSource,
     first: Tick,
     since: Instant,
@@ -31,13 +31,13 @@ struct Run {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct FailingShard(Option<Run>);
+pub(crate) struct FailingShard(Option<UnavailableRun>);
 
 impl FailingShard {
     /// Records an `unavailable` answer. Returns whether the function keeps failing for only this shard.
     pub(crate) fn unavailable(&mut self, source: FailureSource, tick: Tick, now: Instant) -> bool {
         self.0.take_if(|run| run.source != source);
-        let run = self.0.get_or_insert(Run { source, first: tick, since: now, works_for_others: false });
+        let run = self.0.get_or_insert(UnavailableRun { source, first: tick, since: now, works_for_others: false });
         run.works_for_others && now - run.since >= MIN_DURATION
     }
 

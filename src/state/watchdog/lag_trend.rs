@@ -66,7 +66,7 @@ impl LagSample {
 }
 
 #[derive(Debug)]
-struct Window {
+struct LagWindow {
     start: Instant,
     min_lag: Lag,
     samples: u32,
@@ -78,7 +78,7 @@ struct Window {
 #[derive(Debug, Default)]
 pub(crate) struct LagTrend {
     last_sample: LagSample,
-    window: Option<Window>,
+    window: Option<LagWindow>,
     /// The minima of the last [`MIN_WINDOWS`] complete windows, oldest first.
     minima: VecDeque<Lag>,
     /// How many complete windows in a row were throttled for a quarter of their time, and showed growth.
@@ -92,7 +92,7 @@ impl LagTrend {
         if let Some(window) = self.window.take_if(|window| now - window.start >= WINDOW) {
             self.complete(&window);
         }
-        let window = self.window.get_or_insert(Window { start: now, min_lag: sample.lag, samples: 0, throttled: 0 });
+        let window = self.window.get_or_insert(LagWindow { start: now, min_lag: sample.lag, samples: 0, throttled: 0 });
         window.min_lag = window.min_lag.min(sample.lag);
         window.samples += 1;
         window.throttled += u32::from(has_refused && sample.has_significant_refusals(self.last_sample));
@@ -103,7 +103,7 @@ impl LagTrend {
         self.last_sample = sample;
     }
 
-    fn complete(&mut self, window: &Window) {
+    fn complete(&mut self, window: &LagWindow) {
         let has_grown = self.minima.back().is_some_and(|previous| window.min_lag.exceeds(*previous));
         let was_throttled = 4 * window.throttled >= window.samples;
         self.growing_windows = if has_grown && was_throttled { self.growing_windows + 1 } else { 0 };
