@@ -55,8 +55,14 @@ impl<I> OverloadQueue<I> {
         self.remove(key)
     }
 
-    /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none.
-    pub(super) fn next(&mut self, now: Instant, mut ends_early: impl FnMut(&mut I) -> bool) -> Option<I> {
+    /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none. All pauses
+    /// last at least until `not_before`.
+    pub(super) fn next(
+        &mut self,
+        now: Instant,
+        not_before: Option<Instant>,
+        mut ends_early: impl FnMut(&mut I) -> bool,
+    ) -> Option<I> {
         if self.recheck_at.is_some_and(|at| at <= now) {
             for (key, (item, turn_at)) in self.waiting.extract_if(.., |_, (item, _)| ends_early(item)) {
                 self.turns.remove(&(turn_at, key));
@@ -67,13 +73,17 @@ impl<I> OverloadQueue<I> {
         if let Some(item) = self.woken.pop_front() {
             return Some(item);
         }
+        if not_before.is_some_and(|at| now < at) {
+            return None;
+        }
         let key = *self.waiting.keys().next().filter(|(until, _)| *until <= now)?;
         self.remove(key)
     }
 
     /// When [`next`](Self::next) may have something.
-    pub(super) fn due_at(&self) -> Option<Instant> {
-        let (until, _) = *self.waiting.keys().next()?;
+    pub(super) fn due_at(&self, not_before: Option<Instant>) -> Option<Instant> {
+        let (own_end, _) = *self.waiting.keys().next()?;
+        let until = not_before.map_or(own_end, |at| at.max(own_end));
         Some(self.recheck_at.map_or(until, |at| at.min(until)))
     }
 

@@ -65,6 +65,14 @@ pub(crate) const FIRST_ITEM_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) const FIRST_BATCH_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const LONGEST_OVERLOAD_PAUSE: Duration = Duration::from_secs(4);
 
+/// The bounds of the time without an accepted call after which a step of batches backs off. The timeout exceeds the
+/// upper bound only for a sink that usually takes that long, or asks for such a pause.
+pub(crate) const MIN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const MAX_PROGRESS_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// The time between the retries of all refused batches of a step, after its first timeout.
+pub(crate) const FIRST_RETRY_SPACING: Duration = Duration::from_millis(500);
+
 /// The longest `Retry-After` that is honoured.
 pub(crate) const LONGEST_RETRY_AFTER: Duration = Duration::from_mins(5);
 
@@ -194,6 +202,10 @@ const _: () = {
     // A turn does not replace every pause, and a refused record gets turns before it stalls its shard.
     assert!(is_shorter(LONGEST_OVERLOAD_PAUSE, OVERLOAD_TURN_INTERVAL));
     assert!(is_shorter(OVERLOAD_TURN_INTERVAL, OVERLOAD_LIMIT));
+    // A step backs off before its refused records stall their shards.
+    assert!(
+        is_shorter(FIRST_RETRY_SPACING, LONGEST_OVERLOAD_PAUSE) && is_shorter(MAX_PROGRESS_TIMEOUT, OVERLOAD_LIMIT)
+    );
     // The next owner of a shard reports a failure before the last one forgets it.
     assert!(is_shorter(reported, FAILURE_MEMORY));
     assert!(is_shorter(CLONE_RECHECK, CLONE_LIMIT) && is_shorter(CLONE_LIMIT, LATE_CLONE_RECHECK));

@@ -104,14 +104,14 @@ impl<T> RefusedItems<T> {
             item.overload.take_turn(now);
             item.end_pause(work, call, now);
         }
-        while let Some(item) = self.queue.next(now, |item| item.waits_in_vain(now)) {
+        while let Some(item) = self.queue.next(now, None, |item| item.waits_in_vain(now)) {
             item.end_pause(work, call, now);
         }
     }
 
     /// Waits until a pause may be over.
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.queue.due_at().map_or(Poll::Pending, |at| self.timer.poll(at, cx))
+        self.queue.due_at(None).map_or(Poll::Pending, |at| self.timer.poll(at, cx))
     }
 
     /// Nacks all items of a step that has ended.

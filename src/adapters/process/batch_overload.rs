@@ -4,7 +4,8 @@ use tokio::time::{Duration, Instant};
 
 use super::{
     batch_failures::RecordEnd,
-    call_size::{CallSize, KnownFit},
+    call_size::{CallSize, SinkCapacity},
+    congestion::SentCall,
 };
 use crate::{
     adapters::batches::batch::Batch,
@@ -51,46 +52,54 @@ impl Acceptance {
 /// See the module.
 pub(super) struct BatchOverload {
     pub(super) size: CallSize,
+    call_started_at: Instant,
     /// Set from a refusal until the sink gives another answer.
     overload: Option<Overload>,
 }
 
 impl BatchOverload {
-    pub(super) fn new() -> Self {
-        Self { size: CallSize::NEW, overload: None }
+    pub(super) fn new(now: Instant) -> Self {
+        Self { size: CallSize::NEW, call_started_at: now, overload: None }
     }
 
-    /// Notes the answer to a call. Returns the pause before the next one, if the sink has refused items.
+    pub(super) fn begin_call(&mut self, now: Instant) {
+        self.call_started_at = now;
+    }
+
+    /// Notes the answer to a call. Returns the pause before the next one, if the sink has refused items and no fallback
+    /// follows at once.
     pub(super) fn called(
         &mut self,
         acceptance: Acceptance,
-        known: &mut KnownFit,
+        capacity: &mut SinkCapacity,
         now: Instant,
     ) -> Option<OverloadPause> {
+        let started_at = self.call_started_at;
         match acceptance {
             Acceptance::Unknown => self.overload = None,
             Acceptance::All { sent } => {
                 self.accepted(now);
-                self.size.accepted(sent, sent, known);
+                self.size.on_accepted(sent, SentCall { items: sent, started_at }, capacity, now);
             }
             Acceptance::Limited { sent, refused, first, reason, retry_after } => {
+                let call = SentCall { items: sent, started_at };
+                let mut has_new_limits = false;
                 if refused < sent {
                     self.accepted(now);
-                    self.size.accepted(sent - refused, sent, known);
-                } else if retry_after.is_zero() {
-                    self.size.refused(sent, *known);
-                } else if self.overload.is_some() {
-                    self.size.refused_after_pause(sent, known);
+                    self.size.on_accepted(sent - refused, call, capacity, now);
                 } else {
-                    self.size.refused_before_pause(sent, *known);
+                    has_new_limits = self.size.on_refused(call, retry_after, capacity, now);
                 }
                 // A chunk begins with a record of another shard once the shard of its first record has left.
                 self.overload.take_if(|overload| !overload.is_of_shard(&first));
                 let overload = self.overload.get_or_insert_with(|| Overload::begin(&first, FIRST_BATCH_PAUSE, now));
-                if retry_after.is_zero() && self.size.follows_at_once() {
-                    return Some(OverloadPause { until: now, turn_at: now });
+                // The step's spacing takes over. A pause of seconds would make each change of the limits take as long.
+                if has_new_limits {
+                    overload.restart_backoff();
                 }
-                return Some(overload.pause(&first, reason, retry_after, now));
+                if !self.size.is_fallback() {
+                    return Some(overload.pause(&first, reason, retry_after, now));
+                }
             }
         }
         None
@@ -114,6 +123,7 @@ impl BatchOverload {
         // The time in which a shard is paused must not count towards a stall.
         self.overload.take_if(|overload| overload.is_interrupted());
         let Some(overload) = &self.overload else { return false };
+        overload.extend_pause(now);
         if refused.deliveries.iter().any(|item| item.is_too_old(now)) {
             *refused = refused.deliveries.drain(..).filter_map(|item| overload.unless_expired(item, now)).collect();
         }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::{
     batch_failures::{AfterCall, CallAnswer, CalledPart, RecordEnd, after_call},
     batch_overload::{Acceptance, BatchOverload},
-    call_size::KnownFit,
+    call_size::SinkCapacity,
     call_start::CallStart,
     halving::Evidence,
     trials::{Trial, TrialEnd, Trials},
@@ -139,7 +139,7 @@ impl<T> BatchParts<T> {
             rest: vec![Buffered::new(batch)],
             is_cut: false,
             acceptance: None,
-            overload: BatchOverload::new(),
+            overload: BatchOverload::new(Instant::now()),
             sink,
             is_halved: false,
             evidence: Evidence::default(),
@@ -204,7 +204,7 @@ impl<T> BatchParts<T> {
 
     /// Decides the next step of the batch. Call this once [`settle_call`](Self::settle_call) has the last part. The
     /// next part has at most `items`.
-    pub(super) fn next(&mut self, items: usize) -> NextStep<T> {
+    pub(super) fn next(&mut self, items: usize, capacity: &SinkCapacity) -> NextStep<T> {
         if self.must_wait() {
             return NextStep::Pause(ASSIGNMENT_RECHECK);
         }
@@ -223,7 +223,7 @@ impl<T> BatchParts<T> {
                 let is_whole = is_for_position(&failed);
                 let again = tried_again(failed, is_whole);
                 if again.is_empty() {
-                    return self.next(items);
+                    return self.next(items, capacity);
                 }
                 again
             }
@@ -236,7 +236,7 @@ impl<T> BatchParts<T> {
             self.nack_rest(part);
             return NextStep::Done;
         }
-        let fitting = self.overload.size.items();
+        let fitting = self.overload.size.items(capacity);
         let cut_at = if is_for_position(&part) || part.len() <= fitting {
             cut(&part, items.min(fitting))
         } else {
@@ -255,6 +255,7 @@ impl<T> BatchParts<T> {
 
     fn begin_call(&mut self, part: Batch<T>) -> NextStep<T> {
         self.call = CallStart::now(self.step, &part.deliveries);
+        self.overload.begin_call(Instant::now());
         self.called = Arc::new(part);
         NextStep::Call(Arc::clone(&self.called))
     }
@@ -319,9 +320,15 @@ impl<T> BatchParts<T> {
     }
 
     /// Notes what the last call has shown of the sink's limit. Returns the pause for which the batch has to keep its
-    /// slot, if the sink has refused items.
-    pub(super) fn take_overload_pause(&mut self, known: &mut KnownFit, now: Instant) -> Option<OverloadPause> {
-        self.overload.called(self.acceptance.take()?, known, now)
+    /// slot, if the sink has refused items and no fallback follows at once.
+    pub(super) fn take_overload_pause(&mut self, capacity: &mut SinkCapacity, now: Instant) -> Option<OverloadPause> {
+        let acceptance = self.acceptance.take()?;
+        let is_refused = matches!(acceptance, Acceptance::Limited { .. });
+        let pause = self.overload.called(acceptance, capacity, now);
+        if is_refused && pause.is_none() {
+            self.review_refused(now);
+        }
+        pause
     }
 
     /// Notes that a success has ended that pause early.

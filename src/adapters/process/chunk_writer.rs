@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::{
     batch_failures::CallAnswer,
     batch_parts::{BatchParts, NextStep},
-    call_size::KnownFit,
+    call_size::SinkCapacity,
     halving::HalvingPace,
     handler_call::{FinishedCall, HandlerCall},
     part_retries::PartRetries,
@@ -59,7 +59,7 @@ pub(super) struct ChunkWriter<T, F, Fut> {
     id: StepId,
     pub(super) timeout: Option<Duration>,
     state: WriterState<T, Fut>,
-    known_fit: KnownFit,
+    capacity: SinkCapacity,
     pace: HalvingPace,
     retries: PartRetries<T>,
     gate: ShardGate<T>,
@@ -75,7 +75,7 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
             id: StepId::unique(),
             timeout: None,
             state: WriterState::Idle,
-            known_fit: KnownFit::default(),
+            capacity: SinkCapacity::new(),
             pace: HalvingPace::default(),
             retries: PartRetries::new(),
             gate: ShardGate::new(),
@@ -232,8 +232,9 @@ where
         if let Some((failed, pause)) = parts.take_failed() {
             self.retries.add(failed, pause);
         }
-        if let Some(pause) = parts.take_overload_pause(&mut self.known_fit, now) {
-            return paused(parts, pause.until);
+        if let Some(pause) = parts.take_overload_pause(&mut self.capacity, now) {
+            let until = self.capacity.control.retry_at().map_or(pause.until, |at| at.max(pause.until));
+            return paused(parts, until);
         }
         parts.filter_next_part(|rows| self.gate.admit(rows));
         if parts.is_searching()
@@ -241,7 +242,7 @@ where
         {
             return paused(parts, until);
         }
-        match parts.next(usize::MAX) {
+        match parts.next(usize::MAX, &self.capacity) {
             NextStep::Call(part) => {
                 let timeout = self.timeout;
                 WriterState::Calling(Box::pin(HandlerCall::start(parts, || (self.handler)(part), timeout, None)))

@@ -67,6 +67,16 @@ impl Overload {
         OverloadPause { until, turn_at: self.turn_at.max(now + asked) }
     }
 
+    /// Tells the watchdog that the pause still lasts. A batch may have to wait for the retries of many other batches.
+    pub(crate) fn extend_pause(&self, now: Instant) {
+        lock(&self.shard.state.context.watchdog.overloads).extend_pause(self.id, now);
+    }
+
+    /// Makes the next pause as short as the first one.
+    pub(crate) fn restart_backoff(&mut self) {
+        self.pauses = 0;
+    }
+
     /// Whether the refusals began at a record of the same shard as this record.
     pub(crate) fn is_of_shard(&self, record: &ShardHandle) -> bool {
         self.shard.shares_shard(record)

@@ -72,6 +72,13 @@ impl Overloads {
         self.last_reason.as_ref()
     }
 
+    /// Records that the pause of a refused record has lasted until `now`.
+    pub(crate) fn extend_pause(&mut self, id: OverloadId, now: Instant) {
+        if let Some(record) = self.refused.get_mut(&id) {
+            record.due_at = record.due_at.max(now);
+        }
+    }
+
     pub(crate) fn remove(&mut self, id: OverloadId) {
         self.refused.remove(&id);
     }

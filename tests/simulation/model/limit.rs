@@ -11,6 +11,8 @@ pub(crate) enum Limit {
     RolledBack { per_second: u64, burst: u64 },
     /// A token bucket of calls of any size.
     Requests { per_second: u64, burst: u64 },
+    /// Like `Requests`, but a refused call empties the bucket.
+    CountedRequests { per_second: u64, burst: u64 },
     /// So many calls at a time, each of which takes so many milliseconds.
     Concurrent { calls: usize, millis: u64 },
 }
@@ -40,6 +42,13 @@ impl Limiter {
             Limit::WholeCalls { per_second, burst } => self.take(items as u64, per_second, burst, now),
             Limit::RolledBack { per_second, burst } => (0..items).all(|_| self.take(1, per_second, burst, now)),
             Limit::Requests { per_second, burst } => self.take(1, per_second, burst, now),
+            Limit::CountedRequests { per_second, burst } => {
+                let has_token = self.take(1, per_second, burst, now);
+                if !has_token {
+                    self.used = burst * 1_000;
+                }
+                has_token
+            }
             Limit::Concurrent { calls, millis } => {
                 self.ends.retain(|end| now < *end);
                 let has_room = self.ends.len() < calls;

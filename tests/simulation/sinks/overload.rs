@@ -6,6 +6,7 @@ mod rates;
 mod reports;
 mod tenants;
 mod unreported;
+mod utilization;
 
 use std::sync::{Mutex, MutexGuard};
 

@@ -78,6 +78,23 @@ async fn a_record_that_is_refused_for_minutes_is_a_stall_with_its_reason() {
 
 // B13, L10
 #[tokio::test(start_paused = true)]
+async fn a_batch_that_waits_for_the_retries_of_other_batches_is_still_reported_as_refused() {
+    let service = Service { retry_after: seconds(20), ..Service::refusing(|_, _| true) };
+    let subscription = backlog(4, 400).instance("me").subscribe(readme()).await;
+    let stats = subscription.stats_handle();
+    let watch = async {
+        sleep(seconds(123)).await;
+        for second in 123..300 {
+            let health = stats.snapshot().health().to_string();
+            assert!(health.contains("keeps refusing"), "{second} s: {health}");
+            sleep(seconds(1)).await;
+        }
+    };
+    during(service.run(Program::Process, items(subscription)), watch).await;
+}
+
+// B13, L10
+#[tokio::test(start_paused = true)]
 async fn overload_does_not_hide_a_call_that_hangs() {
     let service = Service::new(Limit::Items { per_second: 5, burst: 5 });
     let subscription = backlog(1, 3_000).instance("me").subscribe(readme()).await;

@@ -1,0 +1,328 @@
+//! The congestion control that all batches of a step share (B13): pure, with the time passed in.
+//!
+//! The controller has two limits for refused batches: a *window*, which is the most items of a call, and a *spacing*,
+//! which is the least time from a refusal to the next retry of any batch. Both are off at first. Single refusals do not
+//! change them, because a sink at its limit always refuses some calls. Only a *timeout* does: no call was accepted for
+//! much longer than usual. The controller then halves the window and lengthens the spacing with each refused retry,
+//! until a call is accepted. From there it *probes*: it relaxes one limit, and keeps the change if a call is accepted
+//! within the usual wait. After each failed probe, the next probe of that limit waits four times as long.
+//!
+//! The window helps if the sink limits items or the size of a call. The spacing helps if refused calls count against
+//! the limit, so that the shards spoil each other's retries. The probes remove a limit that does not help.
+//!
+//! **A batch that was never refused ignores both limits.** So a shard that is always refused does not slow the other
+//! shards down, and the step is at full speed as soon as the sink is.
+
+use tokio::time::{Duration, Instant};
+
+use super::progress_timer::ProgressTimer;
+use crate::config::timing::{
+    FIRST_BATCH_PAUSE, FIRST_RETRY_SPACING, LONGEST_OVERLOAD_PAUSE, LONGEST_RETRY_AFTER, MAX_PROGRESS_TIMEOUT,
+};
+
+/// The factor by which a probe enlarges the window, unless a smaller window has failed before.
+pub(super) const MAX_GROWTH: usize = 4;
+
+/// The accepted calls between the first failed probe and the next probe, and the most calls between two probes.
+const FIRST_PROBE_INTERVAL: u32 = 4;
+const MAX_PROBE_INTERVAL: u32 = 64;
+
+/// A call that the sink has answered.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SentCall {
+    pub(super) items: usize,
+    pub(super) started_at: Instant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Limits {
+    window: usize,
+    spacing: Duration,
+}
+
+impl Limits {
+    const NONE: Self = Self { window: usize::MAX, spacing: Duration::ZERO };
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Steady,
+    /// From a timeout until a call is accepted.
+    BackingOff {
+        before: Limits,
+    },
+    /// Tries a window above the `confirmed` one.
+    ProbingWindow {
+        confirmed: usize,
+        /// Set if the probe tries the window from before a timeout: how long no call was accepted. The accepted call
+        /// may have been due to the time and not to its size, so the old window gets the same time.
+        wait_to_match: Option<Duration>,
+    },
+    /// Tries a spacing below the `confirmed` one.
+    ProbingSpacing {
+        confirmed: Duration,
+    },
+}
+
+/// When a limit is probed next, in accepted calls.
+#[derive(Clone, Copy, Debug, Default)]
+struct ProbeSchedule {
+    interval: u32,
+    calls_left: u32,
+}
+
+impl ProbeSchedule {
+    fn is_due(self) -> bool {
+        self.calls_left == 0
+    }
+
+    fn count_call(&mut self) {
+        self.calls_left = self.calls_left.saturating_sub(1);
+    }
+
+    fn back_off(&mut self) {
+        self.interval = (4 * self.interval).clamp(FIRST_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
+        self.calls_left = self.interval;
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Refusal {
+    at: Instant,
+    items: usize,
+    retry_after: Duration,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct CongestionControl {
+    limits: Limits,
+    phase: Phase,
+    timer: ProgressTimer,
+    window_probes: ProbeSchedule,
+    spacing_probes: ProbeSchedule,
+    /// The smallest window that has timed out, until a call of that size is accepted.
+    failed_window: usize,
+    last_refusal: Option<Refusal>,
+    retry_at: Option<Instant>,
+}
+
+impl CongestionControl {
+    pub(super) fn new() -> Self {
+        Self {
+            limits: Limits::NONE,
+            phase: Phase::Steady,
+            timer: ProgressTimer::default(),
+            window_probes: ProbeSchedule::default(),
+            spacing_probes: ProbeSchedule::default(),
+            failed_window: usize::MAX,
+            last_refusal: None,
+            retry_at: None,
+        }
+    }
+
+    /// The most items of a call for a batch that has been refused.
+    pub(super) fn window(&self) -> usize {
+        self.limits.window
+    }
+
+    /// Whether retries keep a spacing.
+    pub(super) fn spaces_retries(&self) -> bool {
+        !self.limits.spacing.is_zero()
+    }
+
+    /// The time before which no refused batch may end its pause.
+    pub(super) fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Records that a refused batch has ended its pause, so that the next batch keeps the spacing.
+    pub(super) fn on_retry(&mut self, now: Instant) {
+        self.delay_retries(Duration::ZERO, now);
+    }
+
+    /// Lifts both limits, because the sink has accepted items together with a refusal or directly after it. Such a sink
+    /// does not count refused calls, and each batch finds its size without a pause.
+    pub(super) fn lift_limits(&mut self) {
+        self.limits = Limits::NONE;
+        self.phase = Phase::Steady;
+    }
+
+    /// Records that the sink has accepted items of a call.
+    pub(super) fn on_accepted(&mut self, call: SentCall, now: Instant) {
+        self.retry_at = None;
+        let awaited_refusal = self.last_refusal.filter(|_| self.timer.is_waiting());
+        // A smaller call than the refused one needs less time, so it does not show that the spacing is enough.
+        if let (Phase::ProbingSpacing { .. }, Some(refusal)) = (self.phase, awaited_refusal)
+            && call.items < refusal.items
+        {
+            return;
+        }
+        self.timer.on_accepted(now);
+        self.window_probes.count_call();
+        self.spacing_probes.count_call();
+        if call.items > self.limits.window {
+            self.limits.window = call.items;
+            self.phase = Phase::Steady;
+        }
+        self.phase = match self.phase {
+            Phase::Steady => self.next_probe(),
+            Phase::BackingOff { before } => self.probe_old_window(before.window),
+            Phase::ProbingWindow { confirmed, wait_to_match } if call.items > confirmed => {
+                self.confirm_window(call.items, wait_to_match);
+                self.next_probe()
+            }
+            // The batches may never be large enough for this probe, so it gives way to a probe of the spacing.
+            Phase::ProbingWindow { confirmed, wait_to_match: None } if self.is_spacing_probe_due() => {
+                self.limits.window = confirmed;
+                self.next_probe()
+            }
+            unconfirmed @ Phase::ProbingWindow { .. } => unconfirmed,
+            Phase::ProbingSpacing { confirmed } => {
+                // The batch's own backoff may have made the pause as long as the confirmed spacing.
+                if awaited_refusal.is_some_and(|refusal| call.started_at >= refusal.at + confirmed) {
+                    self.fail_spacing_probe(confirmed);
+                } else {
+                    self.spacing_probes = ProbeSchedule::default();
+                }
+                self.next_probe()
+            }
+        };
+    }
+
+    /// Records that the sink has refused a whole call. Returns whether the limits have changed.
+    pub(super) fn on_refused(&mut self, call: SentCall, retry_after: Duration, now: Instant) -> bool {
+        let retry_after = retry_after.min(LONGEST_RETRY_AFTER);
+        if self.last_refusal.is_some_and(|last| now > last.at + last.retry_after + MAX_PROGRESS_TIMEOUT) {
+            self.forget_timing();
+        }
+        let timeout = match self.phase {
+            Phase::Steady => self.timer.timeout(retry_after),
+            Phase::BackingOff { .. } => Duration::ZERO,
+            Phase::ProbingWindow { wait_to_match: Some(wait), .. } => wait.max(self.timer.usual_wait()),
+            Phase::ProbingWindow { .. } | Phase::ProbingSpacing { .. } => self.timer.usual_wait(),
+        };
+        let has_timed_out = self.timer.on_refused(call.started_at, timeout, now);
+        if has_timed_out {
+            self.on_timeout(call.items, retry_after, now);
+        }
+        self.last_refusal = Some(Refusal { at: now, items: call.items.min(self.limits.window), retry_after });
+        self.delay_retries(retry_after, now);
+        has_timed_out
+    }
+
+    /// Records the refusal of a fallback. It had no pause, so it shows nothing about the limits.
+    pub(super) fn on_fallback_refused(&mut self, now: Instant) {
+        if let Some(refusal) = &mut self.last_refusal {
+            refusal.at = now;
+        }
+        self.delay_retries(Duration::ZERO, now);
+    }
+
+    /// A spacing that one shard's `Retry-After` has made long does not apply after the refusal of another shard.
+    fn delay_retries(&mut self, retry_after: Duration, now: Instant) {
+        let spacing = self.limits.spacing.min(retry_after.max(LONGEST_OVERLOAD_PAUSE));
+        self.retry_at = self.spaces_retries().then(|| now + spacing);
+    }
+
+    /// Forgets the timing of an overload that has long been over. The window stays: a limit on the size would, too.
+    fn forget_timing(&mut self) {
+        match self.phase {
+            Phase::BackingOff { before } => self.limits.window = before.window,
+            Phase::ProbingWindow { confirmed, wait_to_match: None } => self.limits.window = confirmed,
+            Phase::ProbingWindow { .. } | Phase::ProbingSpacing { .. } | Phase::Steady => {}
+        }
+        self.limits.spacing = Duration::ZERO;
+        self.phase = Phase::Steady;
+        self.timer = ProgressTimer::default();
+    }
+
+    fn on_timeout(&mut self, refused_items: usize, retry_after: Duration, now: Instant) {
+        match self.phase {
+            Phase::Steady => {
+                self.phase = Phase::BackingOff { before: self.limits };
+                self.window_probes = ProbeSchedule::default();
+                self.tighten_limits(refused_items, retry_after);
+            }
+            // Not even one item is accepted, so the limits are not the cause. The sink may be down.
+            Phase::BackingOff { before } if self.limits.window == 1 => {
+                self.limits = before;
+                self.phase = Phase::Steady;
+                self.timer.tolerate(self.timer.waited(now));
+            }
+            Phase::BackingOff { .. } => self.tighten_limits(refused_items, retry_after),
+            Phase::ProbingWindow { confirmed, .. } => {
+                let failed = refused_items.clamp(confirmed, confirmed.saturating_mul(2));
+                self.failed_window = self.failed_window.min(failed);
+                self.limits.window = confirmed;
+                self.window_probes.back_off();
+                self.phase = Phase::Steady;
+                self.timer.restart_wait(now);
+            }
+            Phase::ProbingSpacing { confirmed } => {
+                self.fail_spacing_probe(confirmed);
+                self.phase = Phase::Steady;
+                self.timer.restart_wait(now);
+            }
+        }
+    }
+
+    fn tighten_limits(&mut self, refused_items: usize, retry_after: Duration) {
+        self.limits.window = refused_items.min(self.limits.window).div_ceil(2);
+        let longer = self.limits.spacing * 13 / 10;
+        self.limits.spacing = longer.clamp(FIRST_RETRY_SPACING, LONGEST_OVERLOAD_PAUSE).max(retry_after);
+    }
+
+    /// Ends a backoff. Small calls would waste a limit on the number of calls, so the old window is tried first.
+    fn probe_old_window(&mut self, old_window: usize) -> Phase {
+        let confirmed = self.limits.window;
+        self.failed_window = 2 * confirmed;
+        self.limits.window = old_window;
+        self.spacing_probes = ProbeSchedule::default();
+        Phase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait().min(MAX_PROGRESS_TIMEOUT)) }
+    }
+
+    fn confirm_window(&mut self, accepted_items: usize, wait_to_match: Option<Duration>) {
+        if accepted_items < self.failed_window {
+            self.limits.window = accepted_items;
+            return;
+        }
+        // The size was not the cause of the last timeout, or the sink has raised its limit.
+        self.failed_window = usize::MAX;
+        self.window_probes = ProbeSchedule::default();
+        self.timer.tolerate(wait_to_match.unwrap_or_default());
+    }
+
+    fn fail_spacing_probe(&mut self, confirmed: Duration) {
+        self.limits.spacing = confirmed;
+        self.spacing_probes.back_off();
+    }
+
+    fn is_spacing_probe_due(&self) -> bool {
+        self.spaces_retries() && self.spacing_probes.is_due()
+    }
+
+    /// Relaxes the limit whose probe is due, if any.
+    fn next_probe(&mut self) -> Phase {
+        let Limits { window, spacing } = self.limits;
+        if self.is_spacing_probe_due() {
+            let shorter = spacing * 3 / 4;
+            self.limits.spacing = if shorter < FIRST_BATCH_PAUSE { Duration::ZERO } else { shorter };
+            Phase::ProbingSpacing { confirmed: spacing }
+        } else if window < usize::MAX && self.window_probes.is_due() {
+            self.limits.window = probed_window(window, self.failed_window);
+            Phase::ProbingWindow { confirmed: window, wait_to_match: None }
+        } else {
+            Phase::Steady
+        }
+    }
+}
+
+/// The geometric mean of a `confirmed` and a `failed` window, but at least a quarter more than the confirmed window.
+fn probed_window(confirmed: usize, failed: usize) -> usize {
+    let mean = confirmed.saturating_mul(failed).isqrt();
+    mean.clamp(confirmed.saturating_add(confirmed.div_ceil(4)), confirmed.saturating_mul(MAX_GROWTH))
+}
+
+#[cfg(test)]
+mod tests;
