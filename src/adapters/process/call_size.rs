@@ -30,11 +30,13 @@ pub(super) struct SinkCapacity {
     pub(super) control: CongestionControl,
     /// The largest call of which the sink has accepted items. It is only a hint for fallbacks, so it may be outdated.
     known_fit: Option<usize>,
+    /// A fallback has got through, so the sink limits items or their size, and not only the number of calls.
+    has_accepted_fallback: bool,
 }
 
 impl SinkCapacity {
     pub(super) fn new() -> Self {
-        Self { control: CongestionControl::new(), known_fit: None }
+        Self { control: CongestionControl::new(), known_fit: None, has_accepted_fallback: false }
     }
 }
 
@@ -104,6 +106,7 @@ impl CallSize {
             _ => self.has_accepted_part = true,
         }
         capacity.known_fit = capacity.known_fit.max(Some(call.items));
+        capacity.has_accepted_fallback |= self.is_fallback();
         if is_partial || self.is_fallback() {
             capacity.control.lift_limits();
         }
@@ -137,7 +140,7 @@ impl CallSize {
         self.next = if self.refusals.is_multiple_of(REFUSALS_FOR_EACH_SINGLE) {
             NextCall::Single
         } else if retry_after.is_zero() {
-            self.choose_fallback(call.items, capacity.known_fit, was_spaced)
+            self.choose_fallback(call.items, capacity, was_spaced)
         } else {
             NextCall::Large
         };
@@ -145,17 +148,23 @@ impl CallSize {
     }
 
     /// What follows the refusal of a call with `refused` items: a fallback, or a large call after a pause.
-    fn choose_fallback(&mut self, refused: usize, known_fit: Option<usize>, was_spaced: bool) -> NextCall {
+    fn choose_fallback(&mut self, refused: usize, capacity: &SinkCapacity, was_spaced: bool) -> NextCall {
+        let halves = self.refusals >= REFUSALS_BEFORE_HALVING;
         // Halving after every refusal of the known fit would make the batches compete with ever smaller calls.
         let halves_known_fit = self.refusals > REFUSALS_BEFORE_HALVING && self.refusals.is_multiple_of(2);
-        match (self.next, known_fit) {
+        match (self.next, capacity.known_fit) {
             (NextCall::Halved(_), _) => return NextCall::Large,
             (NextCall::KnownFit(_), _) if !halves_known_fit => return NextCall::Large,
-            (NextCall::Whole | NextCall::Large, Some(fit)) if fit < refused => return NextCall::KnownFit(fit),
+            (NextCall::Whole | NextCall::Large, Some(fit)) if fit < refused && (halves || self.halved.is_none()) => {
+                if capacity.has_accepted_fallback {
+                    self.large = self.large.min(2 * fit);
+                }
+                return NextCall::KnownFit(fit);
+            }
             _ => {}
         }
         let mut halved = self.halved.unwrap_or(refused);
-        if self.refusals >= REFUSALS_BEFORE_HALVING {
+        if halves {
             halved = halved.min(refused).div_ceil(2);
         }
         if halved >= refused {
@@ -177,7 +186,7 @@ mod tests {
 
     // B13
     #[test]
-    fn only_an_acceptance_makes_the_large_call_smaller() {
+    fn a_fallback_follows_the_large_call_and_only_an_acceptance_makes_that_smaller() {
         // The known fit. The answers: all accepted (a), ten (t), one (o), all refused (r), or refused with
         // `Retry-After` (w). Then the size of the call after each, for a batch that always has 100 items left.
         let table: [(Option<usize>, &str, &[usize]); 8] = [
@@ -207,6 +216,20 @@ mod tests {
                 call.items = size.items(&capacity).min(100);
                 assert_eq!(call.items, *expected, "{answers}");
             }
+        }
+    }
+
+    // B13
+    #[test]
+    fn the_known_fit_limits_the_large_call_only_once_a_fallback_has_got_through() {
+        let now = Instant::now();
+        for (has_accepted_fallback, expected) in [(false, 100), (true, 10)] {
+            let mut size = CallSize::NEW;
+            let mut capacity = SinkCapacity { known_fit: Some(5), has_accepted_fallback, ..SinkCapacity::new() };
+            for items in [100, 5] {
+                size.on_refused(SentCall { items, started_at: now }, Duration::ZERO, &mut capacity, now);
+            }
+            assert_eq!(size.items(&capacity).min(100), expected);
         }
     }
 

@@ -35,21 +35,21 @@ pub(super) struct SentCall {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Limits {
+struct RetryLimits {
     window: usize,
     spacing: Duration,
 }
 
-impl Limits {
+impl RetryLimits {
     const NONE: Self = Self { window: usize::MAX, spacing: Duration::ZERO };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum ControlPhase {
     Steady,
     /// From a timeout until a call is accepted.
     BackingOff {
-        before: Limits,
+        before: RetryLimits,
     },
     /// Tries a window above the `confirmed` one.
     ProbingWindow {
@@ -87,31 +87,32 @@ impl ProbeSchedule {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Refusal {
+struct LastRefusal {
     at: Instant,
     items: usize,
+    /// The shortest `Retry-After` since the last accepted call. A longer one concerns only the batch that got it.
     retry_after: Duration,
 }
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct CongestionControl {
-    limits: Limits,
-    phase: Phase,
+    limits: RetryLimits,
+    phase: ControlPhase,
     timer: ProgressTimer,
     window_probes: ProbeSchedule,
     spacing_probes: ProbeSchedule,
     /// The smallest window that has timed out, until a call of that size is accepted.
     failed_window: usize,
-    last_refusal: Option<Refusal>,
+    last_refusal: Option<LastRefusal>,
     retry_at: Option<Instant>,
 }
 
 impl CongestionControl {
     pub(super) fn new() -> Self {
         Self {
-            limits: Limits::NONE,
-            phase: Phase::Steady,
+            limits: RetryLimits::NONE,
+            phase: ControlPhase::Steady,
             timer: ProgressTimer::default(),
             window_probes: ProbeSchedule::default(),
             spacing_probes: ProbeSchedule::default(),
@@ -144,16 +145,16 @@ impl CongestionControl {
     /// Lifts both limits, because the sink has accepted items together with a refusal or directly after it. Such a sink
     /// does not count refused calls, and each batch finds its size without a pause.
     pub(super) fn lift_limits(&mut self) {
-        self.limits = Limits::NONE;
-        self.phase = Phase::Steady;
+        self.limits = RetryLimits::NONE;
+        self.phase = ControlPhase::Steady;
     }
 
     /// Records that the sink has accepted items of a call.
     pub(super) fn on_accepted(&mut self, call: SentCall, now: Instant) {
         self.retry_at = None;
-        let awaited_refusal = self.last_refusal.filter(|_| self.timer.is_waiting());
+        let awaited_refusal = self.awaited_refusal();
         // A smaller call than the refused one needs less time, so it does not show that the spacing is enough.
-        if let (Phase::ProbingSpacing { .. }, Some(refusal)) = (self.phase, awaited_refusal)
+        if let (ControlPhase::ProbingSpacing { .. }, Some(refusal)) = (self.phase, awaited_refusal)
             && call.items < refusal.items
         {
             return;
@@ -163,22 +164,22 @@ impl CongestionControl {
         self.spacing_probes.count_call();
         if call.items > self.limits.window {
             self.limits.window = call.items;
-            self.phase = Phase::Steady;
+            self.phase = ControlPhase::Steady;
         }
         self.phase = match self.phase {
-            Phase::Steady => self.next_probe(),
-            Phase::BackingOff { before } => self.probe_old_window(before.window),
-            Phase::ProbingWindow { confirmed, wait_to_match } if call.items > confirmed => {
+            ControlPhase::Steady => self.next_probe(),
+            ControlPhase::BackingOff { before } => self.probe_old_window(before.window),
+            ControlPhase::ProbingWindow { confirmed, wait_to_match } if call.items > confirmed => {
                 self.confirm_window(call.items, wait_to_match);
                 self.next_probe()
             }
             // The batches may never be large enough for this probe, so it gives way to a probe of the spacing.
-            Phase::ProbingWindow { confirmed, wait_to_match: None } if self.is_spacing_probe_due() => {
+            ControlPhase::ProbingWindow { confirmed, wait_to_match: None } if self.is_spacing_probe_due() => {
                 self.limits.window = confirmed;
                 self.next_probe()
             }
-            unconfirmed @ Phase::ProbingWindow { .. } => unconfirmed,
-            Phase::ProbingSpacing { confirmed } => {
+            unconfirmed @ ControlPhase::ProbingWindow { .. } => unconfirmed,
+            ControlPhase::ProbingSpacing { confirmed } => {
                 // The batch's own backoff may have made the pause as long as the confirmed spacing.
                 if awaited_refusal.is_some_and(|refusal| call.started_at >= refusal.at + confirmed) {
                     self.fail_spacing_probe(confirmed);
@@ -192,21 +193,22 @@ impl CongestionControl {
 
     /// Records that the sink has refused a whole call. Returns whether the limits have changed.
     pub(super) fn on_refused(&mut self, call: SentCall, retry_after: Duration, now: Instant) -> bool {
-        let retry_after = retry_after.min(LONGEST_RETRY_AFTER);
         if self.last_refusal.is_some_and(|last| now > last.at + last.retry_after + MAX_PROGRESS_TIMEOUT) {
             self.forget_timing();
         }
+        let earlier_retry_after = self.awaited_refusal().map_or(LONGEST_RETRY_AFTER, |last| last.retry_after);
+        let retry_after = retry_after.min(earlier_retry_after);
         let timeout = match self.phase {
-            Phase::Steady => self.timer.timeout(retry_after),
-            Phase::BackingOff { .. } => Duration::ZERO,
-            Phase::ProbingWindow { wait_to_match: Some(wait), .. } => wait.max(self.timer.usual_wait()),
-            Phase::ProbingWindow { .. } | Phase::ProbingSpacing { .. } => self.timer.usual_wait(),
+            ControlPhase::Steady => self.timer.timeout(retry_after),
+            ControlPhase::BackingOff { .. } => Duration::ZERO,
+            ControlPhase::ProbingWindow { wait_to_match: Some(wait), .. } => wait.max(self.timer.usual_wait()),
+            ControlPhase::ProbingWindow { .. } | ControlPhase::ProbingSpacing { .. } => self.timer.usual_wait(),
         };
         let has_timed_out = self.timer.on_refused(call.started_at, timeout, now);
         if has_timed_out {
             self.on_timeout(call.items, retry_after, now);
         }
-        self.last_refusal = Some(Refusal { at: now, items: call.items.min(self.limits.window), retry_after });
+        self.last_refusal = Some(LastRefusal { at: now, items: call.items.min(self.limits.window), retry_after });
         self.delay_retries(retry_after, now);
         has_timed_out
     }
@@ -219,6 +221,11 @@ impl CongestionControl {
         self.delay_retries(Duration::ZERO, now);
     }
 
+    /// The last refusal, unless a call was accepted since.
+    fn awaited_refusal(&self) -> Option<LastRefusal> {
+        self.last_refusal.filter(|_| self.timer.is_waiting())
+    }
+
     /// A spacing that one shard's `Retry-After` has made long does not apply after the refusal of another shard.
     fn delay_retries(&mut self, retry_after: Duration, now: Instant) {
         let spacing = self.limits.spacing.min(retry_after.max(LONGEST_OVERLOAD_PAUSE));
@@ -228,40 +235,40 @@ impl CongestionControl {
     /// Forgets the timing of an overload that has long been over. The window stays: a limit on the size would, too.
     fn forget_timing(&mut self) {
         match self.phase {
-            Phase::BackingOff { before } => self.limits.window = before.window,
-            Phase::ProbingWindow { confirmed, wait_to_match: None } => self.limits.window = confirmed,
-            Phase::ProbingWindow { .. } | Phase::ProbingSpacing { .. } | Phase::Steady => {}
+            ControlPhase::BackingOff { before } => self.limits.window = before.window,
+            ControlPhase::ProbingWindow { confirmed, wait_to_match: None } => self.limits.window = confirmed,
+            ControlPhase::ProbingWindow { .. } | ControlPhase::ProbingSpacing { .. } | ControlPhase::Steady => {}
         }
         self.limits.spacing = Duration::ZERO;
-        self.phase = Phase::Steady;
+        self.phase = ControlPhase::Steady;
         self.timer = ProgressTimer::default();
     }
 
     fn on_timeout(&mut self, refused_items: usize, retry_after: Duration, now: Instant) {
         match self.phase {
-            Phase::Steady => {
-                self.phase = Phase::BackingOff { before: self.limits };
+            ControlPhase::Steady => {
+                self.phase = ControlPhase::BackingOff { before: self.limits };
                 self.window_probes = ProbeSchedule::default();
                 self.tighten_limits(refused_items, retry_after);
             }
             // Not even one item is accepted, so the limits are not the cause. The sink may be down.
-            Phase::BackingOff { before } if self.limits.window == 1 => {
+            ControlPhase::BackingOff { before } if self.limits.window == 1 => {
                 self.limits = before;
-                self.phase = Phase::Steady;
+                self.phase = ControlPhase::Steady;
                 self.timer.tolerate(self.timer.waited(now));
             }
-            Phase::BackingOff { .. } => self.tighten_limits(refused_items, retry_after),
-            Phase::ProbingWindow { confirmed, .. } => {
+            ControlPhase::BackingOff { .. } => self.tighten_limits(refused_items, retry_after),
+            ControlPhase::ProbingWindow { confirmed, .. } => {
                 let failed = refused_items.clamp(confirmed, confirmed.saturating_mul(2));
                 self.failed_window = self.failed_window.min(failed);
                 self.limits.window = confirmed;
                 self.window_probes.back_off();
-                self.phase = Phase::Steady;
+                self.phase = ControlPhase::Steady;
                 self.timer.restart_wait(now);
             }
-            Phase::ProbingSpacing { confirmed } => {
+            ControlPhase::ProbingSpacing { confirmed } => {
                 self.fail_spacing_probe(confirmed);
-                self.phase = Phase::Steady;
+                self.phase = ControlPhase::Steady;
                 self.timer.restart_wait(now);
             }
         }
@@ -274,12 +281,12 @@ impl CongestionControl {
     }
 
     /// Ends a backoff. Small calls would waste a limit on the number of calls, so the old window is tried first.
-    fn probe_old_window(&mut self, old_window: usize) -> Phase {
+    fn probe_old_window(&mut self, old_window: usize) -> ControlPhase {
         let confirmed = self.limits.window;
         self.failed_window = 2 * confirmed;
         self.limits.window = old_window;
         self.spacing_probes = ProbeSchedule::default();
-        Phase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait().min(MAX_PROGRESS_TIMEOUT)) }
+        ControlPhase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait().min(MAX_PROGRESS_TIMEOUT)) }
     }
 
     fn confirm_window(&mut self, accepted_items: usize, wait_to_match: Option<Duration>) {
@@ -303,17 +310,17 @@ impl CongestionControl {
     }
 
     /// Relaxes the limit whose probe is due, if any.
-    fn next_probe(&mut self) -> Phase {
-        let Limits { window, spacing } = self.limits;
+    fn next_probe(&mut self) -> ControlPhase {
+        let RetryLimits { window, spacing } = self.limits;
         if self.is_spacing_probe_due() {
             let shorter = spacing * 3 / 4;
             self.limits.spacing = if shorter < FIRST_BATCH_PAUSE { Duration::ZERO } else { shorter };
-            Phase::ProbingSpacing { confirmed: spacing }
+            ControlPhase::ProbingSpacing { confirmed: spacing }
         } else if window < usize::MAX && self.window_probes.is_due() {
             self.limits.window = probed_window(window, self.failed_window);
-            Phase::ProbingWindow { confirmed: window, wait_to_match: None }
+            ControlPhase::ProbingWindow { confirmed: window, wait_to_match: None }
         } else {
-            Phase::Steady
+            ControlPhase::Steady
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::config::timing::{MAX_PROGRESS_TIMEOUT, MIN_PROGRESS_TIMEOUT};
 
 /// The time from a refusal to the next accepted call.
 #[derive(Clone, Copy, Debug)]
-struct Wait {
+struct ProgressWait {
     since: Instant,
     /// The start of the wait, or its last timeout.
     restarted_at: Instant,
@@ -15,7 +15,7 @@ struct Wait {
 /// Measures how long a step waits for an accepted call, and derives a timeout from that.
 #[derive(Debug, Default)]
 pub(super) struct ProgressTimer {
-    current: Option<Wait>,
+    current: Option<ProgressWait>,
     last_wait: Duration,
     /// The shorter one of the last two waits, so that a single outage does not count.
     usual_wait: Duration,
@@ -44,7 +44,7 @@ impl ProgressTimer {
 
     /// Records the refusal of a call. Returns whether the call has started after the `timeout`, which then runs again.
     pub(super) fn on_refused(&mut self, started_at: Instant, timeout: Duration, now: Instant) -> bool {
-        let wait = self.current.get_or_insert(Wait { since: now, restarted_at: now });
+        let wait = self.current.get_or_insert(ProgressWait { since: now, restarted_at: now });
         let has_timed_out = started_at > wait.restarted_at + timeout;
         if has_timed_out {
             wait.restarted_at = now;
@@ -62,7 +62,7 @@ impl ProgressTimer {
 
     /// Leaves the time until now out of the current wait, because a failed probe has caused it.
     pub(super) fn restart_wait(&mut self, now: Instant) {
-        self.current = Some(Wait { since: now, restarted_at: now });
+        self.current = Some(ProgressWait { since: now, restarted_at: now });
     }
 
     /// For how long no call has been accepted.

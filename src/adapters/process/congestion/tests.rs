@@ -68,8 +68,8 @@ fn a_long_retry_after_of_one_shard_delays_another_shard_by_the_longest_pause_at_
         control.on_refused(SentCall { items: 100, started_at: now }, Duration::from_secs(retry_after), now);
         control.retry_at().map(|at| (at - now).as_secs())
     };
-    let delays = [refuse(0, 60), refuse(61, 60), refuse(122, 60), refuse(183, 60), refuse(183, 0)];
-    assert_eq!(delays, [None, None, None, Some(60), Some(4)]);
+    let delays = [refuse(0, 60), refuse(61, 60), refuse(122, 60), refuse(183, 60), refuse(183, 0), refuse(243, 60)];
+    assert_eq!(delays, [None, None, None, Some(60), Some(4), Some(4)]);
 }
 
 // B13

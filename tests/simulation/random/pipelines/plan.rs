@@ -11,10 +11,11 @@ const MOST_PARTS: u64 = 30;
 const VERDICTS: [Verdict; 5] =
     [Verdict::Nack, Verdict::NackAfter, Verdict::Unavailable, Verdict::Drop, Verdict::Reject];
 
-const LIMITS: [Limit; 5] = [
+const LIMITS: [Limit; 6] = [
     Limit::Items { per_second: 4, burst: 2 },
     Limit::Items { per_second: 20, burst: 5 },
     Limit::WholeCalls { per_second: 10, burst: 2 },
+    Limit::RolledBack { per_second: 10, burst: 4 },
     Limit::Requests { per_second: 3, burst: 1 },
     Limit::Concurrent { calls: 2, millis: 100 },
 ];
