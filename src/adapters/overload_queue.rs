@@ -55,12 +55,12 @@ impl<I> OverloadQueue<I> {
         self.remove(key)
     }
 
-    /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none. All pauses
-    /// last at least until `not_before`.
+    /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none. `extend` may
+    /// move the end of a pause back, but must keep the order of the ends.
     pub(super) fn next(
         &mut self,
         now: Instant,
-        not_before: Option<Instant>,
+        extend: impl Fn(Instant) -> Instant,
         mut ends_early: impl FnMut(&mut I) -> bool,
     ) -> Option<I> {
         if self.recheck_at.is_some_and(|at| at <= now) {
@@ -73,17 +73,14 @@ impl<I> OverloadQueue<I> {
         if let Some(item) = self.woken.pop_front() {
             return Some(item);
         }
-        if not_before.is_some_and(|at| now < at) {
-            return None;
-        }
-        let key = *self.waiting.keys().next().filter(|(until, _)| *until <= now)?;
+        let key = *self.waiting.keys().next().filter(|(until, _)| extend(*until) <= now)?;
         self.remove(key)
     }
 
     /// When [`next`](Self::next) may have something.
-    pub(super) fn due_at(&self, not_before: Option<Instant>) -> Option<Instant> {
+    pub(super) fn due_at(&self, extend: impl Fn(Instant) -> Instant) -> Option<Instant> {
         let (own_end, _) = *self.waiting.keys().next()?;
-        let until = not_before.map_or(own_end, |at| at.max(own_end));
+        let until = extend(own_end);
         Some(self.recheck_at.map_or(until, |at| at.min(until)))
     }
 

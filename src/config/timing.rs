@@ -66,7 +66,7 @@ pub(crate) const FIRST_BATCH_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const LONGEST_OVERLOAD_PAUSE: Duration = Duration::from_secs(4);
 
 /// The bounds of the time without an accepted call after which a step of batches backs off. The timeout exceeds the
-/// upper bound only for a sink that usually takes that long, or asks for such a pause.
+/// upper bound only for a sink that repeatedly takes that long, or asks for such a pause.
 pub(crate) const MIN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const MAX_PROGRESS_TIMEOUT: Duration = Duration::from_mins(1);
 

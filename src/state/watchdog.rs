@@ -98,7 +98,8 @@ fn check_lag(context: &SubscriptionContext, shards: &[Arc<Shard>], trend: &mut L
         tracing::warn!(
             lag = ?trend.lag(), error,
             "the sink is overloaded, and the consumer keeps falling behind: the lag has grown for three minutes while \
-             records were refused. Raise the limit of the sink, or send it less. More calls or instances do not help"
+             records were refused. Raise the limit of the sink, or send it less. If the sink refuses only stray \
+             calls, allow more concurrent calls"
         );
     }
 }

@@ -1,6 +1,9 @@
 //! The items that an overloaded sink has refused in `handle` or `map_retrying`. Each keeps its slot and its key (B13).
 
-use std::task::{Context, Poll};
+use std::{
+    convert::identity,
+    task::{Context, Poll},
+};
 
 use tokio::time::{Duration, Instant};
 
@@ -104,14 +107,14 @@ impl<T> RefusedItems<T> {
             item.overload.take_turn(now);
             item.end_pause(work, call, now);
         }
-        while let Some(item) = self.queue.next(now, None, |item| item.waits_in_vain(now)) {
+        while let Some(item) = self.queue.next(now, identity, |item| item.waits_in_vain(now)) {
             item.end_pause(work, call, now);
         }
     }
 
     /// Waits until a pause may be over.
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.queue.due_at(None).map_or(Poll::Pending, |at| self.timer.poll(at, cx))
+        self.queue.due_at(identity).map_or(Poll::Pending, |at| self.timer.poll(at, cx))
     }
 
     /// Nacks all items of a step that has ended.

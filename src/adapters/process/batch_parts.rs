@@ -331,7 +331,14 @@ impl<T> BatchParts<T> {
         pause
     }
 
-    /// Notes that a success has ended that pause early.
+    /// Settles the last call now, and tells `capacity` of it unless the sink has refused items.
+    pub(super) fn record_acceptance(&mut self, capacity: &mut SinkCapacity, now: Instant) {
+        if self.settle_call().is_none() && !self.is_refused() {
+            self.take_overload_pause(capacity, now);
+        }
+    }
+
+    /// Notes that a success has ended the overload pause early.
     pub(super) fn take_turn(&mut self, now: Instant) {
         self.overload.take_turn(now);
     }

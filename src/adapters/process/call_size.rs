@@ -92,6 +92,14 @@ impl CallSize {
         matches!(self.next, NextCall::KnownFit(_) | NextCall::Halved(_))
     }
 
+    /// Records that the batch gets the place of a call that has just succeeded. A single item would waste that place,
+    /// and is not needed if fallbacks search for a size.
+    pub(super) fn on_turn(&mut self) {
+        if self.next == NextCall::Single && self.halved.is_some() {
+            self.next = NextCall::Large;
+        }
+    }
+
     /// Records that the sink has `accepted` at least one item of a call.
     pub(super) fn on_accepted(&mut self, accepted: usize, call: SentCall, capacity: &mut SinkCapacity, now: Instant) {
         let is_partial = accepted < call.items;

@@ -233,8 +233,7 @@ where
             self.retries.add(failed, pause);
         }
         if let Some(pause) = parts.take_overload_pause(&mut self.capacity, now) {
-            let until = self.capacity.control.retry_at().map_or(pause.until, |at| at.max(pause.until));
-            return paused(parts, until);
+            return paused(parts, self.capacity.control.retry_time(pause.until));
         }
         parts.filter_next_part(|rows| self.gate.admit(rows));
         if parts.is_searching()

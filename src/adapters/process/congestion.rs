@@ -10,8 +10,10 @@
 //! The window helps if the sink limits items or the size of a call. The spacing helps if refused calls count against
 //! the limit, so that the shards spoil each other's retries. The probes remove a limit that does not help.
 //!
-//! **A batch that was never refused ignores both limits.** So a shard that is always refused does not slow the other
-//! shards down, and the step is at full speed as soon as the sink is.
+//! **A batch that was never refused ignores both limits,** so the step is at full speed as soon as the sink is.
+//!
+//! **If the retry after a spacing is refused, all waiting batches follow it at once.** That costs nothing if refusals
+//! count, because the limit has just been used up. And a shard that is always refused holds up no other shard.
 
 use tokio::time::{Duration, Instant};
 
@@ -89,6 +91,7 @@ impl ProbeSchedule {
 #[derive(Clone, Copy, Debug)]
 struct LastRefusal {
     at: Instant,
+    /// The largest refused call of this overload, up to the window.
     items: usize,
     /// The shortest `Retry-After` since the last accepted call. A longer one concerns only the batch that got it.
     retry_after: Duration,
@@ -102,10 +105,13 @@ pub(super) struct CongestionControl {
     timer: ProgressTimer,
     window_probes: ProbeSchedule,
     spacing_probes: ProbeSchedule,
-    /// The smallest window that has timed out, until a call of that size is accepted.
+    /// The smallest call that has timed out, until a call of that size is accepted.
     failed_window: usize,
     last_refusal: Option<LastRefusal>,
+    /// The end of the current spacing.
     retry_at: Option<Instant>,
+    /// When the last retry that kept the spacing was refused. The batches that were waiting then follow it at once.
+    released_at: Option<Instant>,
 }
 
 impl CongestionControl {
@@ -119,6 +125,7 @@ impl CongestionControl {
             failed_window: usize::MAX,
             last_refusal: None,
             retry_at: None,
+            released_at: None,
         }
     }
 
@@ -132,14 +139,19 @@ impl CongestionControl {
         !self.limits.spacing.is_zero()
     }
 
-    /// The time before which no refused batch may end its pause.
-    pub(super) fn retry_at(&self) -> Option<Instant> {
-        self.retry_at
+    /// When a refused batch may retry, if its own pause ends at `pause_end`.
+    pub(super) fn retry_time(&self, pause_end: Instant) -> Instant {
+        if self.released_at.is_some_and(|at| pause_end <= at) {
+            return pause_end;
+        }
+        self.retry_at.map_or(pause_end, |at| at.max(pause_end))
     }
 
     /// Records that a refused batch has ended its pause, so that the next batch keeps the spacing.
     pub(super) fn on_retry(&mut self, now: Instant) {
+        let running_spacing = self.retry_at;
         self.delay_retries(Duration::ZERO, now);
+        self.retry_at = self.retry_at.max(running_spacing);
     }
 
     /// Lifts both limits, because the sink has accepted items together with a refusal or directly after it. Such a sink
@@ -153,32 +165,48 @@ impl CongestionControl {
     pub(super) fn on_accepted(&mut self, call: SentCall, now: Instant) {
         self.retry_at = None;
         let awaited_refusal = self.awaited_refusal();
-        // A smaller call than the refused one needs less time, so it does not show that the spacing is enough.
+        // The sink has accepted as much directly after a refusal, so the spacing is of no use.
+        if self.follows_refusal(call) && awaited_refusal.is_some_and(|refusal| call.items >= refusal.items) {
+            self.limits.spacing = Duration::ZERO;
+            if let ControlPhase::ProbingSpacing { .. } = self.phase {
+                self.phase = ControlPhase::Steady;
+            }
+        }
+        // A smaller call than the refused calls needs less time, so it does not show that the spacing is enough.
         if let (ControlPhase::ProbingSpacing { .. }, Some(refusal)) = (self.phase, awaited_refusal)
             && call.items < refusal.items
         {
             return;
         }
-        self.timer.on_accepted(now);
+        self.timer.on_accepted(call.started_at, now);
         self.window_probes.count_call();
         self.spacing_probes.count_call();
         if call.items > self.limits.window {
-            self.limits.window = call.items;
+            // A call that ignored the new limits, or was already running, shows that the backoff was needless.
+            if let ControlPhase::BackingOff { before } = self.phase {
+                self.limits = before;
+            }
+            self.limits.window = self.limits.window.max(call.items);
             self.phase = ControlPhase::Steady;
         }
         self.phase = match self.phase {
             ControlPhase::Steady => self.next_probe(),
             ControlPhase::BackingOff { before } => self.probe_old_window(before.window),
             ControlPhase::ProbingWindow { confirmed, wait_to_match } if call.items > confirmed => {
-                self.confirm_window(call.items, wait_to_match);
-                self.next_probe()
+                self.confirm_window(call.items, wait_to_match)
             }
             // The batches may never be large enough for this probe, so it gives way to a probe of the spacing.
             ControlPhase::ProbingWindow { confirmed, wait_to_match: None } if self.is_spacing_probe_due() => {
                 self.limits.window = confirmed;
                 self.next_probe()
             }
-            unconfirmed @ ControlPhase::ProbingWindow { .. } => unconfirmed,
+            unconfirmed @ ControlPhase::ProbingWindow { .. } => {
+                // No batch may ever be large enough to end this probe, and the spacing must not outlast the overload.
+                if awaited_refusal.is_none() {
+                    self.limits.spacing = shortened(self.limits.spacing);
+                }
+                unconfirmed
+            }
             ControlPhase::ProbingSpacing { confirmed } => {
                 // The batch's own backoff may have made the pause as long as the confirmed spacing.
                 if awaited_refusal.is_some_and(|refusal| call.started_at >= refusal.at + confirmed) {
@@ -196,19 +224,28 @@ impl CongestionControl {
         if self.last_refusal.is_some_and(|last| now > last.at + last.retry_after + MAX_PROGRESS_TIMEOUT) {
             self.forget_timing();
         }
-        let earlier_retry_after = self.awaited_refusal().map_or(LONGEST_RETRY_AFTER, |last| last.retry_after);
-        let retry_after = retry_after.min(earlier_retry_after);
+        let earlier = self.awaited_refusal();
+        let retry_after = retry_after.min(earlier.map_or(LONGEST_RETRY_AFTER, |last| last.retry_after));
+        let has_kept_spacing = earlier.is_some_and(|last| call.started_at >= last.at + self.spacing(last.retry_after));
+        if has_kept_spacing {
+            self.released_at = Some(now);
+        }
         let timeout = match self.phase {
             ControlPhase::Steady => self.timer.timeout(retry_after),
             ControlPhase::BackingOff { .. } => Duration::ZERO,
-            ControlPhase::ProbingWindow { wait_to_match: Some(wait), .. } => wait.max(self.timer.usual_wait()),
+            ControlPhase::ProbingWindow { wait_to_match: Some(wait), .. } => {
+                wait.min(MAX_PROGRESS_TIMEOUT).max(self.timer.usual_wait())
+            }
             ControlPhase::ProbingWindow { .. } | ControlPhase::ProbingSpacing { .. } => self.timer.usual_wait(),
         };
-        let has_timed_out = self.timer.on_refused(call.started_at, timeout, now);
+        self.timer.on_refused(now);
+        let is_fair_try = has_kept_spacing || !self.spaces_retries();
+        let has_timed_out = is_fair_try && self.timer.expires(call.started_at, timeout, now);
         if has_timed_out {
             self.on_timeout(call.items, retry_after, now);
         }
-        self.last_refusal = Some(LastRefusal { at: now, items: call.items.min(self.limits.window), retry_after });
+        let items = call.items.max(self.last_refusal.map_or(0, |last| last.items)).min(self.limits.window);
+        self.last_refusal = Some(LastRefusal { at: now, items, retry_after });
         self.delay_retries(retry_after, now);
         has_timed_out
     }
@@ -226,10 +263,18 @@ impl CongestionControl {
         self.last_refusal.filter(|_| self.timer.is_waiting())
     }
 
+    /// Whether a call has directly followed the refusal of a retry that kept the spacing.
+    fn follows_refusal(&self, call: SentCall) -> bool {
+        self.released_at.is_some_and(|at| (at..at + self.limits.spacing / 4).contains(&call.started_at))
+    }
+
     /// A spacing that one shard's `Retry-After` has made long does not apply after the refusal of another shard.
+    fn spacing(&self, retry_after: Duration) -> Duration {
+        self.limits.spacing.min(retry_after.max(LONGEST_OVERLOAD_PAUSE))
+    }
+
     fn delay_retries(&mut self, retry_after: Duration, now: Instant) {
-        let spacing = self.limits.spacing.min(retry_after.max(LONGEST_OVERLOAD_PAUSE));
-        self.retry_at = self.spaces_retries().then(|| now + spacing);
+        self.retry_at = self.spaces_retries().then(|| now + self.spacing(retry_after));
     }
 
     /// Forgets the timing of an overload that has long been over. The window stays: a limit on the size would, too.
@@ -242,12 +287,14 @@ impl CongestionControl {
         self.limits.spacing = Duration::ZERO;
         self.phase = ControlPhase::Steady;
         self.timer = ProgressTimer::default();
+        self.last_refusal = None;
     }
 
     fn on_timeout(&mut self, refused_items: usize, retry_after: Duration, now: Instant) {
         match self.phase {
             ControlPhase::Steady => {
                 self.phase = ControlPhase::BackingOff { before: self.limits };
+                self.failed_window = refused_items.min(self.limits.window);
                 self.window_probes = ProbeSchedule::default();
                 self.tighten_limits(refused_items, retry_after);
             }
@@ -283,21 +330,27 @@ impl CongestionControl {
     /// Ends a backoff. Small calls would waste a limit on the number of calls, so the old window is tried first.
     fn probe_old_window(&mut self, old_window: usize) -> ControlPhase {
         let confirmed = self.limits.window;
-        self.failed_window = 2 * confirmed;
         self.limits.window = old_window;
         self.spacing_probes = ProbeSchedule::default();
-        ControlPhase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait().min(MAX_PROGRESS_TIMEOUT)) }
+        ControlPhase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait()) }
     }
 
-    fn confirm_window(&mut self, accepted_items: usize, wait_to_match: Option<Duration>) {
-        if accepted_items < self.failed_window {
-            self.limits.window = accepted_items;
-            return;
+    /// Continues after a probe's call of `items` was accepted.
+    fn confirm_window(&mut self, items: usize, wait_to_match: Option<Duration>) -> ControlPhase {
+        if items >= self.failed_window {
+            // The size was not the cause of the last timeout, or the sink has raised its limit.
+            self.failed_window = usize::MAX;
+            self.window_probes = ProbeSchedule::default();
+            if let Some(wait) = wait_to_match {
+                self.timer.on_spurious_timeout(wait);
+            }
+        } else if wait_to_match.is_some() {
+            // The call was the rest of a batch, and says nothing about the old window.
+            return ControlPhase::ProbingWindow { confirmed: items, wait_to_match };
+        } else {
+            self.limits.window = items;
         }
-        // The size was not the cause of the last timeout, or the sink has raised its limit.
-        self.failed_window = usize::MAX;
-        self.window_probes = ProbeSchedule::default();
-        self.timer.tolerate(wait_to_match.unwrap_or_default());
+        self.next_probe()
     }
 
     fn fail_spacing_probe(&mut self, confirmed: Duration) {
@@ -313,8 +366,7 @@ impl CongestionControl {
     fn next_probe(&mut self) -> ControlPhase {
         let RetryLimits { window, spacing } = self.limits;
         if self.is_spacing_probe_due() {
-            let shorter = spacing * 3 / 4;
-            self.limits.spacing = if shorter < FIRST_BATCH_PAUSE { Duration::ZERO } else { shorter };
+            self.limits.spacing = shortened(spacing);
             ControlPhase::ProbingSpacing { confirmed: spacing }
         } else if window < usize::MAX && self.window_probes.is_due() {
             self.limits.window = probed_window(window, self.failed_window);
@@ -323,6 +375,12 @@ impl CongestionControl {
             ControlPhase::Steady
         }
     }
+}
+
+/// Three quarters of a spacing, or none once a batch's own pause is about as long.
+fn shortened(spacing: Duration) -> Duration {
+    let shorter = spacing * 3 / 4;
+    if shorter < FIRST_BATCH_PAUSE { Duration::ZERO } else { shorter }
 }
 
 /// The geometric mean of a `confirmed` and a `failed` window, but at least a quarter more than the confirmed window.

@@ -16,11 +16,15 @@ struct ProgressWait {
 #[derive(Debug, Default)]
 pub(super) struct ProgressTimer {
     current: Option<ProgressWait>,
+    /// How long the last accepted call took.
+    call_time: Duration,
     last_wait: Duration,
     /// The shorter one of the last two waits, so that a single outage does not count.
     usual_wait: Duration,
     /// A lower bound of the timeout, after a timeout that smaller calls would not have avoided.
     raised_timeout: Duration,
+    /// The wait of the last timeout that turned out to be spurious.
+    last_spurious_wait: Duration,
 }
 
 impl ProgressTimer {
@@ -42,17 +46,23 @@ impl ProgressTimer {
         MIN_PROGRESS_TIMEOUT.max(2 * self.usual_wait).max(3 * retry_after).max(self.raised_timeout)
     }
 
-    /// Records the refusal of a call. Returns whether the call has started after the `timeout`, which then runs again.
-    pub(super) fn on_refused(&mut self, started_at: Instant, timeout: Duration, now: Instant) -> bool {
-        let wait = self.current.get_or_insert(ProgressWait { since: now, restarted_at: now });
-        let has_timed_out = started_at > wait.restarted_at + timeout;
-        if has_timed_out {
-            wait.restarted_at = now;
-        }
-        has_timed_out
+    pub(super) fn on_refused(&mut self, now: Instant) {
+        self.current.get_or_insert(ProgressWait { since: now, restarted_at: now });
     }
 
-    pub(super) fn on_accepted(&mut self, now: Instant) {
+    /// Whether a refused call has started after the `timeout`, which then runs again. A timeout lasts at least two
+    /// calls, because a sink that limits concurrent calls refuses all others while a slow call succeeds.
+    pub(super) fn expires(&mut self, started_at: Instant, timeout: Duration, now: Instant) -> bool {
+        let Some(wait) = &mut self.current else { return false };
+        let has_expired = started_at > wait.restarted_at + timeout.max(2 * self.call_time);
+        if has_expired {
+            wait.restarted_at = now;
+        }
+        has_expired
+    }
+
+    pub(super) fn on_accepted(&mut self, started_at: Instant, now: Instant) {
+        self.call_time = now - started_at;
         if let Some(wait) = self.current.take() {
             let waited = now - wait.since;
             self.usual_wait = waited.min(self.last_wait);
@@ -72,7 +82,15 @@ impl ProgressTimer {
 
     /// Makes later timeouts tolerate a wait of this length. If several instances share a limit, long waits are chance.
     pub(super) fn tolerate(&mut self, wait: Duration) {
-        self.raised_timeout = self.raised_timeout.max(3 * wait).min(MAX_PROGRESS_TIMEOUT);
+        self.raised_timeout = self.raised_timeout.max(MAX_PROGRESS_TIMEOUT.min(3 * wait));
+    }
+
+    /// Records that the sink has accepted the old size of calls after a wait that had timed out. One such wait may have
+    /// been an outage. If it recurs, it is the period of a quota, and is tolerated however long it is.
+    pub(super) fn on_spurious_timeout(&mut self, wait: Duration) {
+        self.tolerate(wait);
+        self.raised_timeout = self.raised_timeout.max(2 * wait.min(self.last_spurious_wait));
+        self.last_spurious_wait = wait;
     }
 }
 
@@ -98,13 +116,35 @@ mod tests {
             let mut timer = ProgressTimer::default();
             let mut now = Instant::now();
             for wait in waits {
-                timer.on_refused(now, Duration::ZERO, now);
+                timer.on_refused(now);
                 now += Duration::from_secs(*wait);
-                timer.on_accepted(now);
+                timer.on_accepted(now, now);
             }
             timer.tolerate(Duration::from_secs(tolerated));
             assert_eq!(timer.timeout(Duration::from_secs(retry_after)).as_secs(), expected, "{row:?}");
         }
+    }
+
+    // B13
+    #[test]
+    fn a_long_wait_is_tolerated_once_it_has_recurred() {
+        let mut timer = ProgressTimer::default();
+        for (wait, expected) in [(600, 60), (300, 600), (5, 600)] {
+            timer.on_spurious_timeout(Duration::from_secs(wait));
+            assert_eq!(timer.timeout(Duration::ZERO).as_secs(), expected);
+        }
+    }
+
+    // B13
+    #[test]
+    fn a_timeout_lasts_at_least_two_calls() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let mut timer = ProgressTimer::default();
+        timer.on_accepted(at(0), at(10));
+        timer.on_refused(at(10));
+        assert!(!timer.expires(at(30), Duration::ZERO, at(30)));
+        assert!(timer.expires(at(31), Duration::ZERO, at(31)));
     }
 
     // B13
@@ -117,7 +157,8 @@ mod tests {
         for row @ (started, ended, expected) in
             [(0, 1, false), (2, 5, false), (4, 6, true), (5, 9, false), (9, 9, true)]
         {
-            assert_eq!(timer.on_refused(at(started), Duration::from_secs(2), at(ended)), expected, "{row:?}");
+            timer.on_refused(at(ended));
+            assert_eq!(timer.expires(at(started), Duration::from_secs(2), at(ended)), expected, "{row:?}");
         }
         assert_eq!(timer.waited(at(10)), Duration::from_secs(9));
     }

@@ -66,10 +66,46 @@ fn a_long_retry_after_of_one_shard_delays_another_shard_by_the_longest_pause_at_
     let mut refuse = |second, retry_after| {
         let now = start + Duration::from_secs(second);
         control.on_refused(SentCall { items: 100, started_at: now }, Duration::from_secs(retry_after), now);
-        control.retry_at().map(|at| (at - now).as_secs())
+        control.retry_at.map(|at| (at - now).as_secs())
     };
     let delays = [refuse(0, 60), refuse(61, 60), refuse(122, 60), refuse(183, 60), refuse(183, 0), refuse(243, 60)];
     assert_eq!(delays, [None, None, None, Some(60), Some(4), Some(4)]);
+}
+
+// B13
+#[test]
+fn waiting_batches_follow_a_refused_retry_and_their_success_ends_the_spacing() {
+    let start = Instant::now();
+    let at = |millis| start + Duration::from_millis(millis);
+    let call = |items, millis| SentCall { items, started_at: at(millis) };
+    for (follower_items, keeps_spacing) in [(25, false), (24, true)] {
+        let mut control = CongestionControl::new();
+        for (items, millis) in [(100, 0), (100, 1_100)] {
+            control.on_refused(call(items, millis), Duration::ZERO, at(millis));
+        }
+        assert_eq!(control.retry_time(at(1_200)), at(1_600));
+        control.on_refused(call(50, 1_600), Duration::ZERO, at(1_605));
+        assert_eq!([control.retry_time(at(1_200)), control.retry_time(at(1_700))], [at(1_200), at(2_255)]);
+        assert!(!control.on_refused(call(25, 1_606), Duration::ZERO, at(1_611)), "a follower causes no timeout");
+        control.on_accepted(call(follower_items, 1_606), at(1_646));
+        assert_eq!(control.spaces_retries(), keeps_spacing);
+    }
+}
+
+// B13
+#[test]
+fn the_spacing_ends_although_no_batch_is_large_enough_for_the_old_window() {
+    let start = Instant::now();
+    let at = |millis| start + Duration::from_millis(millis);
+    let mut control = CongestionControl::new();
+    for millis in [0, 1_100] {
+        control.on_refused(SentCall { items: 1, started_at: at(millis) }, Duration::ZERO, at(millis));
+    }
+    assert!(control.spaces_retries());
+    for millis in 1_600..1_610 {
+        control.on_accepted(SentCall { items: 1, started_at: at(millis) }, at(millis));
+    }
+    assert!(!control.spaces_retries());
 }
 
 // B13

@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     item::{Item, RecordId},
-    plan::{Plan, Setting, Step},
+    plan::{Plan, Setting, Step, Weather},
 };
 use crate::{TooOld, simulation::model::clock::Clock};
 
@@ -249,9 +249,11 @@ impl Oracle {
     }
 
     /// A record that is skipped for its age leaves no trace, so any record of that age may be one. The clock of a
-    /// process may be 5 % fast.
+    /// process may be 5 % fast, and is set by the service's clock only when a shard is opened.
     fn may_be_skipped(&self, put: u64) -> bool {
-        self.plan.source.too_old == Some(TooOld::Skip) && put + MAX_AGE * 100 / 105 <= self.clock.millis()
+        let now = self.clock.millis();
+        let max_drift = if self.plan.weather == Weather::Calm { 0 } else { now / 20 };
+        self.plan.source.too_old == Some(TooOld::Skip) && put + MAX_AGE <= now + max_drift
     }
 
     /// Keeps the first violation.

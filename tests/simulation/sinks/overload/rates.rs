@@ -1,19 +1,23 @@
 //! A backlog runs at the limit of its sink, in order, and with few calls in vain.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use kinesis_stream_seeds::sampled;
+use tokio::time::sleep;
 
-use super::{BUCKET, Program, Refuses, Service, backlog, one_attempt, readme};
+use super::{BUCKET, Program, Refuses, Service, TOO_MANY, backlog, one_attempt, readme};
 use crate::{
-    DeliveryStreamExt,
+    Batch, DeliveryStreamExt, HandlerError,
     simulation::{
         model::{
-            harness::{horizon, range},
+            harness::{horizon, range, seconds},
             limit::Limit,
         },
         pipelines::steps::{items, parts, split, to_end},
-        sinks::database::dead,
+        sinks::database::{dead, during},
     },
 };
 
@@ -134,6 +138,31 @@ async fn under_a_limit_of_concurrent_calls_no_shard_waits_for_the_backlog_of_ano
     let first_calls = ["a2", "b2"].map(|name| service.calls_for(name)[0]);
     assert!(first_calls.iter().all(|at| *at < 12_000), "{first_calls:?}");
     assert!(service.stored().len() == 3_000 && harness.millis() < 72_000, "{} ms", harness.millis());
+}
+
+// B13
+#[tokio::test(start_paused = true)]
+async fn after_an_overload_a_shard_does_not_queue_behind_shards_that_stay_refused() {
+    // What is refused, and when the sink has room for the shard `d` again.
+    let table: [(Refuses, u64); 3] = [
+        (|name, at| !name.starts_with('d') || at < 45_000, 45_000),
+        (|name, at| !name.starts_with('d') || at < 60_000, 60_000),
+        (|name, at| !name.starts_with('d') || at < 75_000, 75_000),
+    ];
+    for (refuses, recovered_at) in table {
+        let service = Service { retry_after: seconds(10), ..Service::refusing(refuses) };
+        let records = items(backlog(4, 400).instance("me").subscribe(readme()).await);
+        let write = async |batch: Arc<Batch<String>>| {
+            let statuses = service.send(batch.payloads().cloned().collect()).await;
+            let refusal = HandlerError::overloaded(TOO_MANY).retry_after(service.retry_after);
+            if statuses[0] == 200 { Ok(()) } else { Err(refusal) }
+        };
+        during(records.batches(100).unwrap().process(8, write), sleep(seconds(120))).await;
+        let log = service.log();
+        assert_eq!(log.stored.len(), 100);
+        let delay = log.stored.last().unwrap().1 - recovered_at;
+        assert!(delay < 22_000, "{delay} ms after {recovered_at} ms");
+    }
 }
 
 // B13, A9

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::{Program, Refuses, Service, TOO_MANY, backlog, readme};
 use crate::{
-    DeliveryStreamExt, Health, StatsHandle,
+    DeliveryStreamExt, HandlerError, Health, StatsHandle,
     simulation::{
         model::{
             harness::{CapturedLogs, horizon, range, seconds},
@@ -79,18 +79,18 @@ async fn a_record_that_is_refused_for_minutes_is_a_stall_with_its_reason() {
 // B13, L10
 #[tokio::test(start_paused = true)]
 async fn a_batch_that_waits_for_the_retries_of_other_batches_is_still_reported_as_refused() {
-    let service = Service { retry_after: seconds(20), ..Service::refusing(|_, _| true) };
+    let refuse = async |_| Err::<(), _>(HandlerError::overloaded(TOO_MANY).retry_after(seconds(40)));
     let subscription = backlog(4, 400).instance("me").subscribe(readme()).await;
     let stats = subscription.stats_handle();
     let watch = async {
-        sleep(seconds(123)).await;
-        for second in 123..300 {
+        sleep(seconds(130)).await;
+        for second in 130..400 {
             let health = stats.snapshot().health().to_string();
             assert!(health.contains("keeps refusing"), "{second} s: {health}");
             sleep(seconds(1)).await;
         }
     };
-    during(service.run(Program::Process, items(subscription)), watch).await;
+    during(items(subscription).batches(100).unwrap().process(8, refuse), watch).await;
 }
 
 // B13, L10

@@ -39,6 +39,7 @@ const PARTS_OF_CALLS: Limit = Limit::Items { per_second: 40, burst: 40 };
 const CALLS: Limit = Limit::Requests { per_second: 1, burst: 1 };
 const COUNTED_CALLS: Limit = Limit::CountedRequests { per_second: 1, burst: 1 };
 const ONE_CALL_AT_A_TIME: Limit = Limit::Concurrent { calls: 1, millis: 1_000 };
+const ONE_SLOW_CALL: Limit = Limit::Concurrent { calls: 1, millis: 5_000 };
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -235,11 +236,12 @@ async fn process_keeps_up_with_a_limit_on_items() {
 async fn process_keeps_up_with_a_limit_on_calls() {
     let (plain, counted) = (Scenario::new(CALLS), Scenario::new(COUNTED_CALLS));
     check(&[
-        ("calls", plain, [72, 76, 72]),
+        ("calls", plain, [72, 76, 67]),
         ("calls, Retry-After", plain.with_retry_after(), [85, 87, 89]),
         ("calls, counted", counted, [MIN_PERCENT; 3]),
         ("calls, counted, Retry-After", counted.with_retry_after(), [85, MIN_PERCENT, MIN_PERCENT]),
         ("concurrent calls", Scenario::new(ONE_CALL_AT_A_TIME), [96, 96, 91]),
+        ("slow concurrent calls, Retry-After", Scenario::new(ONE_SLOW_CALL).with_retry_after(), [85, 85, 85]),
     ])
     .await;
 }
@@ -265,7 +267,7 @@ async fn a_shard_that_is_always_refused_does_not_slow_the_other_shards_down() {
     check(&[
         ("items, a refused shard", items.with_refused_shard(Duration::ZERO), [95, 95, 95]),
         ("items, a shard with Retry-After 60", items.with_refused_shard(seconds(60)), [95, 95, 95]),
-        ("calls, a shard with Retry-After 60", Scenario::new(CALLS).with_refused_shard(seconds(60)), [73, 76, 72]),
+        ("calls, a shard with Retry-After 60", Scenario::new(CALLS).with_refused_shard(seconds(60)), [72, 76, 67]),
     ])
     .await;
 }

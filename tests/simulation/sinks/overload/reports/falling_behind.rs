@@ -102,14 +102,13 @@ async fn a_refused_database_sink_that_loses_ground_is_reported() {
     let (harness, table) = (Harness::new(&["a", "b"]), Transactions::default());
     let subscription = harness.instance("me").subscribe(table.resumes(readme())).await;
     let stats = subscription.stats_handle();
-    let insert = |_: &Item| {
-        // Rows are refused once ten for each second so far are stored.
-        if table.rows().len() as u128 * 100 < harness.millis() {
-            return Ok(());
-        }
-        Err(Failed { fault: Fault::Overloaded(seconds(0)), error: TOO_MANY.into() })
+    let service = Service::new(Limit::WholeCalls { per_second: 10, burst: 10 });
+    let insert = async |_: &mut _, rows: &[Item]| {
+        let statuses = service.send(rows.iter().map(|row| row.payload().clone()).collect()).await;
+        let refusal = Failed { fault: Fault::Overloaded(seconds(0)), error: TOO_MANY.into() };
+        if statuses[0] == 200 { Ok(()) } else { Err(refusal) }
     };
-    assert_reported(&harness, &stats, table.write(items(subscription), insert)).await;
+    assert_reported(&harness, &stats, table.sink.write(items(subscription), insert)).await;
 }
 
 // B13
