@@ -113,7 +113,6 @@ impl BatchOverload {
 
     /// Notes that a success has ended the pause early.
     pub(super) fn take_turn(&mut self, now: Instant) {
-        self.size.on_turn();
         if let Some(overload) = &mut self.overload {
             overload.take_turn(now);
         }

@@ -17,9 +17,10 @@ use super::congestion::{CongestionControl, MAX_GROWTH, SentCall};
 /// After so many large calls in a row that are refused whole, each further fallback is halved.
 const REFUSALS_BEFORE_HALVING: u32 = 3;
 
-/// A single item goes alone after every so many refusals. The items of this batch may be heavier than the items of
-/// other batches, whose success prevents a timeout.
+/// A single item goes alone after this many refusals, if this many calls of other batches were accepted meanwhile. The
+/// items of the refused batch may be heavier, and the success of the other batches prevents a timeout.
 const REFUSALS_FOR_EACH_SINGLE: u32 = 16;
+const ACCEPTED_CALLS_FOR_EACH_SINGLE: u64 = 8;
 
 /// A sink that sheds a share of each call would otherwise make the calls ever smaller.
 const SMALLEST_FITTED_CALL: usize = 16;
@@ -32,11 +33,12 @@ pub(super) struct SinkCapacity {
     known_fit: Option<usize>,
     /// A fallback has got through, so the sink limits items or their size, and not only the number of calls.
     has_accepted_fallback: bool,
+    accepted_calls: u64,
 }
 
 impl SinkCapacity {
     pub(super) fn new() -> Self {
-        Self { control: CongestionControl::new(), known_fit: None, has_accepted_fallback: false }
+        Self { control: CongestionControl::new(), known_fit: None, has_accepted_fallback: false, accepted_calls: 0 }
     }
 }
 
@@ -61,6 +63,8 @@ pub(super) struct CallSize {
     halved: Option<usize>,
     /// How many calls in a row were refused whole, apart from fallbacks.
     refusals: u32,
+    /// The step's `accepted_calls` at the first of these refusals, or at the last single item.
+    accepted_calls_before: u64,
     /// The sink has accepted part of an earlier call.
     has_accepted_part: bool,
     /// The last call that the sink has accepted was a [single](NextCall::Single) item.
@@ -73,6 +77,7 @@ impl CallSize {
         large: usize::MAX,
         halved: None,
         refusals: 0,
+        accepted_calls_before: 0,
         has_accepted_part: false,
         has_accepted_single: false,
     };
@@ -92,14 +97,6 @@ impl CallSize {
         matches!(self.next, NextCall::KnownFit(_) | NextCall::Halved(_))
     }
 
-    /// Records that the batch gets the place of a call that has just succeeded. A single item would waste that place,
-    /// and is not needed if fallbacks search for a size.
-    pub(super) fn on_turn(&mut self) {
-        if self.next == NextCall::Single && self.halved.is_some() {
-            self.next = NextCall::Large;
-        }
-    }
-
     /// Records that the sink has `accepted` at least one item of a call.
     pub(super) fn on_accepted(&mut self, accepted: usize, call: SentCall, capacity: &mut SinkCapacity, now: Instant) {
         let is_partial = accepted < call.items;
@@ -114,6 +111,7 @@ impl CallSize {
             _ => self.has_accepted_part = true,
         }
         capacity.known_fit = capacity.known_fit.max(Some(call.items));
+        capacity.accepted_calls += 1;
         capacity.has_accepted_fallback |= self.is_fallback();
         if is_partial || self.is_fallback() {
             capacity.control.lift_limits();
@@ -143,9 +141,14 @@ impl CallSize {
             capacity.control.on_fallback_refused(now);
         } else {
             has_new_limits = capacity.control.on_refused(call, retry_after, now);
+            if self.refusals == 0 {
+                self.accepted_calls_before = capacity.accepted_calls;
+            }
             self.refusals = self.refusals.saturating_add(1);
         }
-        self.next = if self.refusals.is_multiple_of(REFUSALS_FOR_EACH_SINGLE) {
+        let is_overtaken = capacity.accepted_calls - self.accepted_calls_before >= ACCEPTED_CALLS_FOR_EACH_SINGLE;
+        self.next = if is_overtaken && !self.is_fallback() && self.refusals.is_multiple_of(REFUSALS_FOR_EACH_SINGLE) {
+            self.accepted_calls_before = capacity.accepted_calls;
             NextCall::Single
         } else if retry_after.is_zero() {
             self.choose_fallback(call.items, capacity, was_spaced)
@@ -157,13 +160,15 @@ impl CallSize {
 
     /// What follows the refusal of a call with `refused` items: a fallback, or a large call after a pause.
     fn choose_fallback(&mut self, refused: usize, capacity: &SinkCapacity, was_spaced: bool) -> NextCall {
-        let halves = self.refusals >= REFUSALS_BEFORE_HALVING;
+        let is_halving = self.refusals >= REFUSALS_BEFORE_HALVING;
         // Halving after every refusal of the known fit would make the batches compete with ever smaller calls.
         let halves_known_fit = self.refusals > REFUSALS_BEFORE_HALVING && self.refusals.is_multiple_of(2);
         match (self.next, capacity.known_fit) {
             (NextCall::Halved(_), _) => return NextCall::Large,
             (NextCall::KnownFit(_), _) if !halves_known_fit => return NextCall::Large,
-            (NextCall::Whole | NextCall::Large, Some(fit)) if fit < refused && (halves || self.halved.is_none()) => {
+            (NextCall::Whole | NextCall::Large, Some(fit))
+                if fit < refused && (is_halving || self.halved.is_none()) =>
+            {
                 if capacity.has_accepted_fallback {
                     self.large = self.large.min(2 * fit);
                 }
@@ -172,7 +177,7 @@ impl CallSize {
             _ => {}
         }
         let mut halved = self.halved.unwrap_or(refused);
-        if halves {
+        if is_halving {
             halved = halved.min(refused).div_ceil(2);
         }
         if halved >= refused {
@@ -251,10 +256,15 @@ mod tests {
             for _ in 0..REFUSALS_FOR_EACH_SINGLE {
                 assert_eq!(size.items(&capacity).min(100), 100);
                 size.on_refused(SentCall { items: 100, started_at: now }, Duration::from_secs(1), &mut capacity, now);
+                capacity.accepted_calls += 1;
             }
             assert_eq!(size.items(&capacity), 1);
             size.on_accepted(1, SentCall { items: 1, started_at: now }, &mut capacity, now);
             assert_eq!(size.items(&capacity).min(100), expected_after_single);
+        }
+        for _ in 0..2 * REFUSALS_FOR_EACH_SINGLE {
+            size.on_refused(SentCall { items: 2, started_at: now }, Duration::from_secs(1), &mut capacity, now);
+            assert_eq!(size.items(&capacity), 2, "no other batch succeeds");
         }
     }
 }

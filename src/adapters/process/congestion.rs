@@ -107,6 +107,8 @@ pub(super) struct CongestionControl {
     spacing_probes: ProbeSchedule,
     /// The smallest call that has timed out, until a call of that size is accepted.
     failed_window: usize,
+    /// The spacing that has ended the last backoff.
+    backoff_spacing: Duration,
     last_refusal: Option<LastRefusal>,
     /// The end of the current spacing.
     retry_at: Option<Instant>,
@@ -123,6 +125,7 @@ impl CongestionControl {
             window_probes: ProbeSchedule::default(),
             spacing_probes: ProbeSchedule::default(),
             failed_window: usize::MAX,
+            backoff_spacing: Duration::ZERO,
             last_refusal: None,
             retry_at: None,
             released_at: None,
@@ -229,6 +232,10 @@ impl CongestionControl {
         let has_kept_spacing = earlier.is_some_and(|last| call.started_at >= last.at + self.spacing(last.retry_after));
         if has_kept_spacing {
             self.released_at = Some(now);
+            // A probe may have succeeded by luck. Limits at which only some retries succeed never time out.
+            if self.phase == ControlPhase::Steady && self.limits.spacing < self.backoff_spacing {
+                self.limits.spacing = (self.limits.spacing * 9 / 8).min(self.backoff_spacing);
+            }
         }
         let timeout = match self.phase {
             ControlPhase::Steady => self.timer.timeout(retry_after),
@@ -331,6 +338,7 @@ impl CongestionControl {
     fn probe_old_window(&mut self, old_window: usize) -> ControlPhase {
         let confirmed = self.limits.window;
         self.limits.window = old_window;
+        self.backoff_spacing = self.limits.spacing;
         self.spacing_probes = ProbeSchedule::default();
         ControlPhase::ProbingWindow { confirmed, wait_to_match: Some(self.timer.last_wait()) }
     }

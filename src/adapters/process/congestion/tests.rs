@@ -38,6 +38,7 @@ fn timeouts_tighten_the_limits_and_probes_relax_them() {
         ("the spacing is probed", after_settling("a650"), (25, 487)),
         ("the shorter spacing is enough", after_settling("a650 r0 a490"), (25, 365)),
         ("the shorter spacing times out", after_settling("a650 r0 r490 r490"), (25, 650)),
+        ("the shorter spacing fails later", after_settling("a650 r0 a490 r0 r370 r370 r490"), (25, 548)),
         ("only a longer pause has helped", after_settling("a650 r0 a700"), (25, 650)),
         ("the window is probed", after_settling("a650 r0 a700 r0 a650 r0 a650"), (35, 650)),
         ("the larger window times out", after_settling("a650 r0 a700 r0 a650 r0 a650 r0 r700"), (25, 650)),
