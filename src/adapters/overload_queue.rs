@@ -55,8 +55,8 @@ impl<I> OverloadQueue<I> {
         self.remove(key)
     }
 
-    /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none. `extend` may
-    /// move the end of a pause back, but must keep the order of the ends.
+    /// The next item whose pause is over, or for which `ends_early` holds. Call this until it returns none. `extend`
+    /// may move the end of a pause back, but must keep the order of the ends.
     pub(super) fn next(
         &mut self,
         now: Instant,
