@@ -13,7 +13,8 @@
 //! **A batch that was never refused ignores both limits,** so the step is at full speed as soon as the sink is.
 //!
 //! **If the retry after a spacing is refused, all waiting batches follow it at once.** That costs nothing if refusals
-//! count, because the limit has just been used up. And a shard that is always refused holds up no other shard.
+//! count, because the limit has just been used up. And no batch queues behind a shard that is always refused.
+//! The refusals of such a shard still count towards timeouts, so they can make a probe fail.
 
 use tokio::time::{Duration, Instant};
 
@@ -53,14 +54,14 @@ enum ControlPhase {
     BackingOff {
         before: RetryLimits,
     },
-    /// Tries a window above the `confirmed` one.
+    /// Tries a window above the `confirmed` window.
     ProbingWindow {
         confirmed: usize,
         /// Set if the probe tries the window from before a timeout: how long no call was accepted. The accepted call
         /// may have been due to the time and not to its size, so the old window gets the same time.
         wait_to_match: Option<Duration>,
     },
-    /// Tries a spacing below the `confirmed` one.
+    /// Tries a spacing below the `confirmed` spacing.
     ProbingSpacing {
         confirmed: Duration,
     },
@@ -97,7 +98,7 @@ struct LastRefusal {
     retry_after: Duration,
 }
 
-/// See the module.
+/// Limits the size and the spacing of the retries of one step.
 #[derive(Debug)]
 pub(super) struct CongestionControl {
     limits: RetryLimits,
@@ -284,7 +285,7 @@ impl CongestionControl {
         self.retry_at = self.spaces_retries().then(|| now + self.spacing(retry_after));
     }
 
-    /// Forgets the timing of an overload that has long been over. The window stays: a limit on the size would, too.
+    /// Forgets the timing of an overload that has long been over. The window stays, since a size limit does not end.
     fn forget_timing(&mut self) {
         match self.phase {
             ControlPhase::BackingOff { before } => self.limits.window = before.window,

@@ -67,7 +67,7 @@ impl Overload {
         OverloadPause { until, turn_at: self.turn_at.max(now + asked) }
     }
 
-    /// Tells the watchdog that the pause still lasts. A batch may have to wait for the retries of many other batches.
+    /// Tells the watchdog that the pause still lasts. The spacing of a step can keep a batch beyond its own pause.
     pub(crate) fn extend_pause(&self, now: Instant) {
         lock(&self.shard.state.context.watchdog.overloads).extend_pause(self.id, now);
     }

@@ -29,7 +29,7 @@ struct UnavailableRun {
     works_for_others: bool,
 }
 
-/// See the module.
+/// Tracks whether the `unavailable` answers of a subscription all concern one shard.
 #[derive(Debug, Default)]
 pub(crate) struct FailingShard(Option<UnavailableRun>);
 

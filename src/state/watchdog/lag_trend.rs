@@ -74,7 +74,7 @@ struct LagWindow {
     throttled: u32,
 }
 
-/// See the module.
+/// Follows the lag of one subscription, and decides whether it keeps growing amid refusals.
 #[derive(Debug, Default)]
 pub(crate) struct LagTrend {
     last_sample: LagSample,
