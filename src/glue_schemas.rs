@@ -32,8 +32,8 @@ use crate::{
 
 mod answers;
 
-/// How long after the start of a lookup its callers report an outage: before the usual timeout of a step, which would
-/// spend an attempt.
+/// How long after the start of a lookup, or of their own call, callers report an outage: before the usual timeout of a
+/// step, which would spend an attempt.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// When a lookup is cancelled. This exceeds [`PATIENCE`], or a slow registry would never deliver a schema.
@@ -69,7 +69,7 @@ pub struct GlueSchemas<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
     lookup: Box<LookupFn<T>>,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     state: Mutex<State<T>>,
 }
 
@@ -98,7 +98,7 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     {
         Self(Arc::new(Shared {
             lookup: Box::new(move |id| lookup(id).map_err(Into::into).boxed()),
-            room: Arc::new(Semaphore::new(MOST_LOOKUPS)),
+            permits: Arc::new(Semaphore::new(MOST_LOOKUPS)),
             state: Mutex::new(State { answers: Answers::new(), running: HashMap::new() }),
         }))
     }
@@ -116,6 +116,8 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     /// | fails, panics, or has run for 3 s | is [`unavailable`](HandlerError::unavailable): delivery pauses |
     /// | returns `None` | spends an attempt, as a plain error does |
     /// | rejects the schema | [rejects](HandlerError::reject) the record |
+    ///
+    /// At most 1,000 lookups run at a time. A call waits for at most 3 s, including any wait for its lookup to start.
     ///
     /// Keep the `timeout` of the step above 3 s, or a hung lookup spends attempts. If an earlier lookup of the id has
     /// failed, callers get that failure after the 3 s. `map_retrying` spends five attempts in about 3 s, so it soon
@@ -135,31 +137,46 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         answer.map_err(|failure| error_of(&failure, id))
     }
 
-    /// Joins the running lookup of this id, or starts one.
+    /// Joins the running lookup of this id, or starts one. Waits for at most [`PATIENCE`] in total.
     async fn wait_for_lookup(&self, id: SchemaVersionId) -> Answer<T> {
-        let room = Arc::clone(&self.0.room).acquire_owned().await;
-        let (mut receiver, deadline) = {
-            let mut state = lock(&self.0.state);
-            if let Some(answer) = state.answers.get(id, Instant::now) {
-                return answer;
+        let caller_deadline = Instant::now() + PATIENCE;
+        let mut permit = None;
+        // Only starting a lookup needs a permit. The state can change during that wait, so check it again.
+        let (mut receiver, lookup_deadline) = loop {
+            {
+                let mut state = lock(&self.0.state);
+                if let Some(answer) = state.answers.get(id, Instant::now) {
+                    return answer;
+                }
+                // A closed channel is left of a task whose runtime has shut down.
+                if let Some(running) = state.running.get(&id).filter(|(receiver, _)| receiver.has_changed().is_ok()) {
+                    break running.clone();
+                }
+                if let Some(permit) = permit.take() {
+                    let (sender, receiver) = watch::channel(None);
+                    let running = (receiver, Instant::now() + PATIENCE);
+                    state.running.insert(id, running.clone());
+                    tokio::spawn(self.clone().look_up(id, sender).map(|()| drop(permit)));
+                    break running;
+                }
             }
-            // A closed channel is left of a task whose runtime has shut down.
-            if let Some(running) = state.running.get(&id).filter(|(receiver, _)| receiver.has_changed().is_ok()) {
-                drop(room);
-                running.clone()
-            } else {
-                let (sender, receiver) = watch::channel(None);
-                let running = (receiver, Instant::now() + PATIENCE);
-                state.running.insert(id, running.clone());
-                tokio::spawn(self.clone().look_up(id, sender).map(|()| drop(room)));
-                running
+            match timeout_at(caller_deadline, Arc::clone(&self.0.permits).acquire_owned()).await {
+                Ok(acquired) => permit = Some(acquired),
+                Err(_elapsed) => return self.answer_after_timeout(id),
             }
         };
-        _ = timeout_at(deadline, receiver.changed()).await;
+        drop(permit);
+        _ = timeout_at(caller_deadline.min(lookup_deadline), receiver.changed()).await;
         let answer = receiver.borrow().clone();
+        answer.unwrap_or_else(|| self.answer_after_timeout(id))
+    }
+
+    /// The result for a caller whose deadline has passed. Another caller's lookup may have filled the cache meanwhile.
+    fn answer_after_timeout(&self, id: SchemaVersionId) -> Answer<T> {
+        let answers = &mut lock(&self.0.state).answers;
+        let cached = answers.get(id, Instant::now);
         // The failure of a slow lookup expires between two probes, so no caller might ever see it otherwise.
-        answer
-            .unwrap_or_else(|| Err(lock(&self.0.state).answers.last_failure(id).unwrap_or_else(|| no_answer(PATIENCE))))
+        cached.unwrap_or_else(|| Err(answers.last_failure(id).unwrap_or_else(|| no_answer(PATIENCE))))
     }
 
     async fn look_up(self, id: SchemaVersionId, callers: watch::Sender<Option<Answer<T>>>) {

@@ -7,7 +7,7 @@
 //! | `decompress`, `decompress_at_most` | `gzip`, `zstd` | bytes |
 //! | `cloudwatch_logs` | `cloudwatch-logs` | the events of a subscription filter |
 //! | `table_change` | `dynamodb-changes` | one change of a table |
-//! | `glue` | `glue` | the schema version and the body of a record of the Glue Schema Registry |
+//! | `glue`, `glue_at_most` | `glue` | the schema version and the body of a record of the Glue Schema Registry |
 //!
 //! Pass a decoder of many values to [`split_each`](crate::DeliveryStreamExt::split_each), and a decoder of one to
 //! [`decode_each`](crate::DeliveryStreamExt::decode_each). A payload decodes whole or not at all. `docs/payloads.md`
@@ -42,6 +42,6 @@ pub use self::dynamodb::dynamodb_change;
 pub use self::dynamodb::{ChangeKind, PlainChange, TableChange, table_change};
 pub use self::error::PayloadError;
 #[cfg(feature = "glue")]
-pub use self::glue_record::{GlueRecord, SchemaVersionId, glue};
+pub use self::glue_record::{GlueRecord, SchemaVersionId, glue, glue_at_most};
 #[cfg(feature = "json")]
 pub use self::json_text::{json, json_lines};

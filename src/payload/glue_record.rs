@@ -80,9 +80,32 @@ pub struct GlueRecord {
 /// # Errors
 ///
 /// [`PayloadError::Malformed`] if the header is missing, truncated or unknown, or a compressed body is damaged.
-/// [`PayloadError::TooLarge`] as soon as the body expands beyond [`DECOMPRESSION_LIMIT`]. To read such a body, pass
-/// `&payload[18..]` to [`decompress_at_most`](super::decompress_at_most).
+/// [`PayloadError::TooLarge`] as soon as the body expands beyond [`DECOMPRESSION_LIMIT`]. [`glue_at_most`] takes
+/// another limit.
 pub fn glue(payload: &Bytes) -> Result<GlueRecord, PayloadError> {
+    glue_at_most(payload, DECOMPRESSION_LIMIT)
+}
+
+/// Like [`glue`], with a limit of `limit` bytes for the decompressed body. The limit does not apply to a plain body.
+///
+/// The limit is for one record. To bound the memory of a consumer, call this function in the handler: 32 concurrent
+/// calls then hold at most 32 bodies. After `decode_each`, the records that wait for a call hold their bodies too, but
+/// count only with their compressed size.
+///
+/// ```
+/// use kinesis_stream::payload::{self, GlueRecord, PayloadError};
+///
+/// let id = "735680ff-09ea-4944-87a4-8a7346c6bcf9".parse()?;
+/// let compressed = GlueRecord::new(id, vec![0; 2_000]).encode_compressed();
+/// assert_eq!(payload::glue_at_most(&compressed, 2_000)?.body.len(), 2_000);
+/// assert!(matches!(payload::glue_at_most(&compressed, 1_999), Err(PayloadError::TooLarge { .. })));
+/// # anyhow::Ok(())
+/// ```
+///
+/// # Errors
+///
+/// This function fails as [`glue`] does, with `limit` in place of [`DECOMPRESSION_LIMIT`].
+pub fn glue_at_most(payload: &Bytes, limit: usize) -> Result<GlueRecord, PayloadError> {
     if let Some(first) = payload.first().filter(|first| **first != VERSION) {
         let advice = "does its producer use the registry's serializer?";
         return Err(malformed(format!("it begins with the byte {first}, but the header with {VERSION} ({advice})")));
@@ -92,7 +115,7 @@ pub fn glue(payload: &Bytes) -> Result<GlueRecord, PayloadError> {
     };
     let body = match compression {
         PLAIN => payload.slice(HEADER_BYTES..),
-        ZLIB => match zlib::decompress(body, DECOMPRESSION_LIMIT, DECOMPRESSION_LIMIT) {
+        ZLIB => match zlib::decompress(body, limit, limit) {
             Some(plain) => plain?.into(),
             None => return Err(malformed("the header announces zlib, but the body is truncated or corrupt")),
         },
@@ -109,6 +132,9 @@ impl GlueRecord {
 
     /// Splits a Protobuf body into its message index and its message, without copying. The index is the place of the
     /// message's type among all types of the schema, sorted by full name, so it can differ between versions.
+    ///
+    /// **Check the index before you decode the message,** because a message of another type can decode to wrong values
+    /// without an error. `docs/payloads.md` has a recipe.
     ///
     /// AWS's serializer writes an index, but the Kinesis Producer Library does not add one. The bytes do not show
     /// whether there is one, so call this only if your producer writes it.

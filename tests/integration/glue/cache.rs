@@ -135,3 +135,44 @@ async fn a_slow_lookup_tells_the_next_probe_that_the_id_is_unknown() {
         sleep(Duration::from_secs(10)).await;
     }
 }
+
+/// Starts as many lookups as may run at a time, for the ids 0 to 999.
+async fn start_a_thousand_lookups(schemas: &GlueSchemas<SchemaVersionId>) {
+    for number in 0..1_000 {
+        assert!(schemas.get(id(number)).now_or_never().is_none());
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_permit_counts_towards_the_three_seconds() {
+    // Lookups of 2 s free a permit before the caller's deadline. Lookups of 60 s do not.
+    for lookup_seconds in [60, 2] {
+        let (schemas, _) = cache(lookup_seconds, KNOWS_ALL);
+        start_a_thousand_lookups(&schemas).await;
+        let start = Instant::now();
+        let response = schemas.get(id(1_000)).await;
+        assert_eq!(start.elapsed(), Duration::from_secs(3), "lookups of {lookup_seconds} s");
+        assert!(response.unwrap_err().is_unavailable());
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(schemas.get(id(1_000)).await.is_ok(), lookup_seconds == 2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_joins_a_running_lookup_without_a_permit() {
+    let (schemas, lookups) = cache(2, KNOWS_ALL);
+    start_a_thousand_lookups(&schemas).await;
+    let start = Instant::now();
+    // These callers are first in the queue for permits, and take them all.
+    let queued = join_all((1_000..2_000).map(|number| tokio::spawn(get_owned(schemas.clone(), number))));
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(*schemas.get(id(0)).await.unwrap(), id(0));
+    assert_eq!(start.elapsed(), Duration::from_secs(2));
+    queued.await;
+    assert_eq!(lookups(), 2_000);
+}
+
+async fn get_owned(schemas: GlueSchemas<SchemaVersionId>, number: u32) {
+    _ = schemas.get(id(number)).await;
+}

@@ -69,6 +69,27 @@ fn a_body_beyond_the_limit_is_refused() {
 }
 
 #[test]
+fn a_custom_limit_applies_to_a_compressed_body_only() {
+    let record = GlueRecord::new(id(1), vec![0; 100_000]);
+    let compressed = record.encode_compressed();
+    for limit in [100_000, usize::MAX] {
+        assert_eq!(payload::glue_at_most(&compressed, limit).unwrap(), record);
+    }
+    for limit in [0, 99_999] {
+        let error = payload::glue_at_most(&compressed, limit).unwrap_err();
+        assert!(matches!(error, PayloadError::TooLarge { limit: reported, .. } if reported == limit), "{error}");
+        assert_eq!(payload::glue_at_most(&record.encode(), limit).unwrap(), record);
+    }
+}
+
+#[test]
+fn a_custom_limit_can_exceed_the_default() {
+    let mebibyte = GlueRecord::new(id(1), vec![0; 1 << 20]).encode_compressed();
+    let large = [&mebibyte[..], &mebibyte[18..].repeat(32)].concat();
+    assert_eq!(payload::glue_at_most(&large.into(), 33 << 20).unwrap().body.len(), 33 << 20);
+}
+
+#[test]
 fn a_message_index_is_an_unsigned_varint_of_32_bits() {
     let table: [(u32, &[u8]); 4] =
         [(0, b"\0m"), (127, b"\x7fm"), (300, b"\xac\x02m"), (u32::MAX, b"\xff\xff\xff\xff\x0fm")];
