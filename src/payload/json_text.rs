@@ -99,6 +99,9 @@ fn wrapped_json(text: &[u8]) -> Option<String> {
         let length = text.len() - body.len();
         begins_with_json(body).then(|| format!("the JSON is behind a binary header of {header} (skip {length} bytes)"))
     };
+    if let Some(body) = after_spring_json_headers(text) {
+        return behind("Spring Cloud Stream", body);
+    }
     match text {
         // The four bytes are the schema's id.
         [0, _, _, _, _, body @ ..] => behind("Confluent's Schema Registry", body),
@@ -110,11 +113,25 @@ fn wrapped_json(text: &[u8]) -> Option<String> {
     }
 }
 
-/// Skips one embedded header of Spring: a name and a value, each behind its length.
+/// Returns the body of Spring's newer framing: a JSON object of headers and the body, each behind its length.
+fn after_spring_json_headers(bytes: &[u8]) -> Option<&[u8]> {
+    let (headers, rest) = split_length_prefixed(bytes)?;
+    let (body, trailing) = split_length_prefixed(rest)?;
+    (trailing.is_empty() && headers.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(headers).is_ok())
+        .then_some(body)
+}
+
+/// Skips one header of Spring's older framing: a name and a value, each behind its length.
 fn after_spring_header(bytes: &[u8]) -> Option<&[u8]> {
     let (name_length, rest) = bytes.split_first()?;
-    let (value_length, rest) = rest.get(usize::from(*name_length)..)?.split_first_chunk()?;
-    rest.get(usize::try_from(u32::from_be_bytes(*value_length)).ok()?..)
+    let (_value, rest) = split_length_prefixed(rest.get(usize::from(*name_length)..)?)?;
+    Some(rest)
+}
+
+/// Splits off a field that follows its 4-byte big-endian length. Returns the field and the remaining bytes.
+fn split_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)
 }
 
 fn begins_with_json(text: &[u8]) -> bool {

@@ -185,6 +185,48 @@ fn json_names_what_the_payload_is_instead() {
     assert_refused(payload::json::<Value>("{} oops"), "as JSON: trailing characters");
 }
 
+/// Frames a body as Spring's `EmbeddedJsonHeadersMessageMapper` does.
+fn spring_frame(headers: &str, body: &str) -> Vec<u8> {
+    let prefixed = |part: &str| [&u32::try_from(part.len()).unwrap().to_be_bytes(), part.as_bytes()].concat();
+    [prefixed(headers), prefixed(body)].concat()
+}
+
+#[test]
+fn json_decoders_name_the_newer_framing_of_spring() {
+    // A length from 128 to 255 makes the frame invalid UTF-8. Shorter frames are valid UTF-8.
+    let padded = |length| json!({ "id": "x".repeat(length) }).to_string();
+    for headers in ["{}".to_owned(), padded(10), padded(150), padded(70_000)] {
+        for body in ["[1]".to_owned(), padded(150), "{}\n{}\n".to_owned()] {
+            let frame = spring_frame(&headers, &body);
+            let cause = format!("Spring Cloud Stream (skip {} bytes)", headers.len() + 8);
+            assert_refused(payload::json::<Value>(&frame), &cause);
+            assert_refused(payload::json_lines::<Value>(&frame), &cause);
+            assert_refused(payload::cloudwatch_logs(&frame), &cause);
+            assert_refused(payload::table_change(&frame), &cause);
+        }
+    }
+}
+
+#[test]
+fn json_does_not_name_spring_for_a_payload_that_only_resembles_its_framing() {
+    let body = json!({ "id": "x".repeat(150) }).to_string();
+    let frame = spring_frame("{}", &body);
+    let similar = [
+        frame[..frame.len() - 1].to_vec(),
+        [&frame[..], b"\n"].concat(),
+        spring_frame("", &body),
+        spring_frame("[]", &body),
+        spring_frame("{key}", &body),
+        spring_frame("{} {}", &body),
+        spring_frame("{}", &"x".repeat(150)),
+    ];
+    for bytes in similar {
+        assert_refused(payload::json::<Value>(&bytes), "binary, or text in a legacy encoding");
+    }
+    // The schema id ends with the byte of an opening brace.
+    assert_refused(payload::json::<Value>(b"\0\0\0\x02{{}"), "Confluent's Schema Registry");
+}
+
 #[tokio::test(start_paused = true)]
 async fn deliveries_and_batches_skip_a_byte_order_mark_and_name_the_cause() {
     let decoded = |text: &'static str| testing::delivery(text).build().0.json::<u8>();
