@@ -1,14 +1,16 @@
 //! `kinesis-stream keys`: which partition key makes a shard throttle.
 
+use std::fmt;
+
 use anyhow::Result;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use kinesis_stream::ShardId;
 use serde_json::json;
 use tokio::try_join;
 
-use self::{census::hash_key, scan::Scan};
+use self::{census::hash_key, load::Measure, scan::Scan};
 use crate::{
     access::Access,
     ending::Ending,
@@ -89,7 +91,7 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     let from = options.from.millis(now).unwrap_or_default().min(now);
     let until = options.until.millis(at_most).unwrap_or(at_most).min(at_most);
 
-    let bar = ProgressBar::no_length().with_style(ProgressStyle::with_template("{spinner} {human_pos} records read")?);
+    let bar = progress_bar()?;
     let scan = Scan { stream: &stream, clock, from, until, bar: &bar };
     let reports = stream::iter(&shards).map(async |shard| scan.count(shard).await.map(|it| it.report(options.top)));
     let reports = reports.buffer_unordered(AT_ONCE).try_collect::<Vec<_>>().await;
@@ -101,6 +103,17 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
         return Ok(reports.iter().try_for_each(output::json)?);
     }
     Ok(view::print(&reports, (from, until), !options.shard.is_empty())?)
+}
+
+/// A spinner with the number of records read, on stderr if that is a terminal.
+fn progress_bar() -> Result<ProgressBar> {
+    let records = |state: &ProgressState, text: &mut dyn fmt::Write| {
+        let _ = text.write_str(&view::words(state.pos(), Measure::Records));
+    };
+    let style = ProgressStyle::with_template("{spinner} {records} read")?.with_key("records", records);
+    let bar = ProgressBar::no_length().with_style(style);
+    output::register_progress_bar(&bar);
+    Ok(bar)
 }
 
 fn print_shards_of(keys: &[String], shards: &[Shard], json: bool) -> Result<()> {

@@ -56,8 +56,10 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
             output::line(&format!("{}: {error}", row.shard))?;
         }
     }
-    if !ended.is_empty() {
-        output::line(&format!("{} more were read to their end (--all shows them)", ended.len()))?;
+    match ended.len() {
+        0 => {}
+        1 => output::line("1 more was read to its end (--all shows it)")?,
+        count => output::line(&format!("{count} more were read to their end (--all shows them)"))?,
     }
     Ok(())
 }

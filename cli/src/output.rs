@@ -2,10 +2,12 @@
 
 use std::{
     io::{self, Write},
+    sync::OnceLock,
     time::{Duration, SystemTime},
 };
 
 use comfy_table::{Cell, CellAlignment, Color, Table, presets};
+use indicatif::{ProgressBar, WeakProgressBar};
 use jiff::{SignedDuration, Span, SpanRelativeTo, Timestamp, Unit};
 use kinesis_stream::Checkpoint;
 use serde::Serialize;
@@ -14,6 +16,9 @@ use crate::escape;
 
 /// What a cell without a value shows.
 const NOTHING: &str = "-";
+
+/// The progress bar that shares stderr with the notes. A command shows at most one.
+static PROGRESS_BAR: OnceLock<WeakProgressBar> = OnceLock::new();
 
 /// The heading of a column.
 #[derive(Clone, Copy, Debug)]
@@ -47,9 +52,22 @@ pub(crate) fn line(text: &str) -> io::Result<()> {
     writeln!(io::stdout().lock(), "{}", escape::line(text))
 }
 
-/// Prints a line on stderr, escaped. The work goes on if nobody reads that.
+/// Prints a line on stderr, escaped, and above the progress bar if one is shown. The work goes on if nobody reads that.
+///
+/// This locks the progress bar, so calling it inside [`ProgressBar::suspend`] deadlocks.
 pub(crate) fn note(text: &str) {
-    drop(writeln!(io::stderr().lock(), "{}", escape::line(text)));
+    let print = || drop(writeln!(io::stderr().lock(), "{}", escape::line(text)));
+    match PROGRESS_BAR.get().and_then(WeakProgressBar::upgrade) {
+        Some(bar) => bar.suspend(print),
+        None => print(),
+    }
+}
+
+/// Makes [`note`] erase this bar before each line and redraw it afterwards, so that no stale copy stays on the screen.
+pub(crate) fn register_progress_bar(bar: &ProgressBar) {
+    if !bar.is_hidden() {
+        PROGRESS_BAR.get_or_init(|| bar.downgrade());
+    }
 }
 
 /// Prints one JSON object on one line.

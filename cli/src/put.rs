@@ -170,8 +170,8 @@ pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result
     published?;
     reader.join().map_err(|_| anyhow!("the input was not read to its end"))??;
     if let rejected @ 1.. = tally.rejected.count {
-        let total = tally.published + rejected;
-        return Err(Ending::BadInput(format!("{rejected} of {total} records cannot be published")).into());
+        let total = output::count(tally.published + rejected, "record");
+        return Err(Ending::BadInput(format!("{rejected} of {total} cannot be published")).into());
     }
     Ok(printed?)
 }
@@ -182,7 +182,9 @@ fn progress_bar(size: Option<u64>) -> Result<ProgressBar> {
         Some(size) => (ProgressBar::new(size), "{wide_bar} {bytes} of {total_bytes} read, {msg}"),
         None => (ProgressBar::no_length(), "{spinner} {bytes} read, {msg}"),
     };
-    Ok(bar.with_style(ProgressStyle::with_template(template)?))
+    bar.set_style(ProgressStyle::with_template(template)?);
+    output::register_progress_bar(&bar);
+    Ok(bar)
 }
 
 /// The items, at most `rate` a second.
@@ -223,7 +225,7 @@ async fn publish(
                 ctrl_c.set(signal::ctrl_c());
                 stop.abort();
                 failure = Some(anyhow!("interrupted before the end of the input"));
-                bar.suspend(|| output::note("waiting for the records in flight; Ctrl-C again ends at once"));
+                output::note("waiting for the records in flight; Ctrl-C again ends at once");
                 continue;
             }
         };
@@ -233,7 +235,7 @@ async fn publish(
                 tally.bytes += bytes;
                 bar.set_message(format!("{} published", tally.published));
             }
-            Err(Failure::Rejected(problem)) => bar.suspend(|| tally.rejected.add(&format!("{origin}: {problem}"))),
+            Err(Failure::Rejected(problem)) => tally.rejected.add(&format!("{origin}: {problem}")),
             Err(Failure::Failed(cause)) => {
                 tally.failed += 1;
                 stop.abort();

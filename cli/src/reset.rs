@@ -120,11 +120,15 @@ fn print(changes: &[Change], record: Option<&Found>, applied: bool, json: bool) 
         output::line(&format!("The record arrived at {time} and has the partition key {key}."))?;
     }
     output::line("With remember_acks(), --apply discards the remembered acks, so those records come again.")?;
-    let count = changes.len();
-    output::line(&if applied {
-        format!("{count} checkpoints were changed. A consumer that runs continues there within seconds.")
+    Ok(output::line(&summary(changes.len(), applied))?)
+}
+
+fn summary(count: usize, applied: bool) -> String {
+    if applied {
+        let subject = if count == 1 { "1 checkpoint was".to_owned() } else { format!("{count} checkpoints were") };
+        format!("{subject} changed. A consumer that runs continues there within seconds.")
     } else {
-        format!("Nothing was changed. To change these {count} checkpoints, repeat the command with --apply.")
-    })?;
-    Ok(())
+        let object = if count == 1 { "this checkpoint".to_owned() } else { format!("these {count} checkpoints") };
+        format!("Nothing was changed. To change {object}, repeat the command with --apply.")
+    }
 }

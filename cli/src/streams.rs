@@ -74,7 +74,9 @@ pub(crate) async fn run(options: &Options, access: &Access, json: bool) -> Resul
     }
     let mut errors = rows.iter().filter_map(|row| row.summary.as_ref().err());
     if let Some(first) = errors.next() {
-        bail!("{} of {} streams are not described; {first}", errors.count() + 1, rows.len());
+        let failed = errors.count() + 1;
+        let verb = if failed == 1 { "is" } else { "are" };
+        bail!("{failed} of {} {verb} not described; {first}", output::count(rows.len() as u64, "stream"));
     }
     Ok(())
 }

@@ -151,7 +151,8 @@ pub(crate) async fn run(options: Options, access: &Access, json: bool) -> Result
     if from.place == Position::latest().place && (options.no_follow || io::stderr().is_terminal()) {
         let what = match options.limit {
             _ if options.no_follow => "this starts and stops at the newest record".to_owned(),
-            Some(limit) => format!("waiting for the next {}", output::count(limit as u64, "record")),
+            Some(1) => "waiting for the next record".to_owned(),
+            Some(limit) => format!("waiting for the next {limit} records"),
             None => "waiting for records".to_owned(),
         };
         output::note(&format!("note: {what}; for those that are stored, add --from horizon or --from 1h"));

@@ -41,8 +41,10 @@ pub(super) fn print(reports: &[Report], (from, until): (i64, i64), shows_all: bo
     let (shown, others) = busy.split_at(full.max(DETAILED).min(busy.len()));
     shown.iter().try_for_each(|(report, busiest)| print_shard(report, busiest))?;
     output::line("")?;
-    if !others.is_empty() {
-        output::line(&format!("--shard shows the keys of the other {}.", output::count(others.len() as u64, "shard")))?;
+    match others.len() {
+        0 => {}
+        1 => output::line("--shard shows the keys of the other shard.")?,
+        count => output::line(&format!("--shard shows the keys of the other {count} shards."))?,
     }
     output::line("Throttled writes are not in the stream, so the producers may have sent more.")
 }
@@ -60,7 +62,10 @@ fn print_shard(report: &Report, busiest: &Second) -> io::Result<()> {
     print_keys(report, &report.keys_by_bytes, Measure::Bytes)?;
     if report.aggregates > 0 {
         let aggregates = output::count(report.aggregates, "aggregate");
-        output::line(&format!("It has {aggregates}: each counts as one record, and may hold records of other keys."))?;
+        let subject = if report.aggregates == 1 { "it" } else { "each" };
+        output::line(&format!(
+            "It has {aggregates}: {subject} counts as one record, and may hold records of other keys."
+        ))?;
     }
     let state = if report.usage >= FULL { "It is at its limit." } else { "It is within its limits." };
     output::line(&match &report.split {
@@ -111,7 +116,7 @@ fn amount(amount: u64, measure: Measure) -> String {
 }
 
 /// The amount with its unit.
-fn words(number: u64, measure: Measure) -> String {
+pub(super) fn words(number: u64, measure: Measure) -> String {
     let unit = match measure {
         Measure::Records if number == 1 => " record",
         Measure::Records => " records",

@@ -53,10 +53,34 @@ struct Written {
     kinesis: Option<Box<Self>>,
 }
 
+/// An entry of the input of `put-records`. The AWS CLI accepts no other fields or spellings.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+struct RequestEntry {
+    data: String,
+    #[serde(rename = "PartitionKey")]
+    _partition_key: String,
+    #[serde(rename = "ExplicitHashKey")]
+    _explicit_hash_key: Option<String>,
+}
+
 /// Whether this JSON value is such a record with a key, or a list that begins with one.
 pub(super) fn has_records(json: &str) -> bool {
     let first = list(json).and_then(|records| records.first().copied()).map_or(json, RawValue::get);
     parse(first).is_ok_and(|record| record.key.is_some())
+}
+
+/// Whether the JSON value at `place` is input of `put-records` with plain text in `Data`, as version 1 of the AWS CLI
+/// takes it. Without Base64 to go by, the entries must be in a list and have exactly the fields of a request.
+pub(super) fn has_plain_text_records(json: &str, place: Place) -> bool {
+    let entries: Vec<&str> = match list(json) {
+        Some(entries) => entries.into_iter().map(RawValue::get).collect(),
+        None if matches!(place, Place::Element(_)) => vec![json],
+        None => return false,
+    };
+    // Serde also reads a struct from an array of its fields.
+    let parse_entry = |json: &str| serde_json::from_str::<RequestEntry>(json).ok().filter(|_| json.starts_with('{'));
+    entries.into_iter().map_while(parse_entry).any(|entry| decode(&entry.data).is_none())
 }
 
 /// Whether this JSON value is a list without records, as `get-records` often returns first.
@@ -105,11 +129,14 @@ fn parse(json: &str) -> Result<Stored, String> {
         written.partition_key = inner.partition_key.or(written.partition_key);
     }
     let data = written.data.ok_or("it has no Data, no kinesis.data and no list of Records; is --format aws right?")?;
-    // The program `base64` breaks long lines.
-    let data = data.replace(['\r', '\n'], "");
-    let data = base64::decode(data).map_err(|_| "Data is not Base64: encode it, for example with @base64 of jq")?;
+    let data = decode(&data).ok_or("Data is not Base64: encode it, for example with @base64 of jq")?;
     // The AWS CLI's skeleton of a request has an empty hash key.
     let hash_key = written.explicit_hash_key.filter(|text| !text.is_empty()).map(|text| text.parse());
     let hash_key = hash_key.transpose().map_err(|_| "ExplicitHashKey is not a 128-bit number")?;
     Ok(Stored { key: written.partition_key, hash_key, data })
+}
+
+/// Decodes Base64, ignoring the line breaks that the program `base64` inserts.
+fn decode(data: &str) -> Option<Vec<u8>> {
+    base64::decode(data.replace(['\r', '\n'], "")).ok()
 }

@@ -30,7 +30,10 @@ const HEAD: usize = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     Line(u64),
+    /// Among JSON values that follow each other.
     Value(u64),
+    /// Among the elements of the JSON array that is the whole input.
+    Element(u64),
     /// Among the elements of all lists of records, with `--format aws`.
     Record(u64),
 }
@@ -39,7 +42,7 @@ impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Line(number) => write!(f, "line {number}"),
-            Self::Value(number) => write!(f, "value {number}"),
+            Self::Value(number) | Self::Element(number) => write!(f, "value {number}"),
             Self::Record(number) => write!(f, "record {number}"),
         }
     }
@@ -128,7 +131,7 @@ fn clean(line: &[u8]) -> Result<Option<String>, String> {
 fn values(text: impl Read, is_array: bool, advice: &str, emit: &mut Emit<'_>) -> io::Result<()> {
     let room = Cell::new(LONGEST);
     let mut json = Deserializer::from_reader(Limited { text, room: &room });
-    let mut values = Values { emit, room: &room, count: 0, is_stopped: false };
+    let mut values = Values { emit, room: &room, is_array, count: 0, is_stopped: false };
     let read = if is_array {
         json.deserialize_seq(&mut values).and_then(|()| json.end())
     } else {
@@ -163,6 +166,7 @@ impl<R: Read> Read for Limited<'_, R> {
 struct Values<'a, 'b> {
     emit: &'a mut Emit<'b>,
     room: &'a Cell<u64>,
+    is_array: bool,
     count: u64,
     is_stopped: bool,
 }
@@ -171,7 +175,8 @@ impl Values<'_, '_> {
     fn pass(&mut self, value: &RawValue) -> Result<(), &'static str> {
         self.count += 1;
         self.room.set(LONGEST);
-        self.is_stopped = (self.emit)(Place::Value(self.count), Ok(on_one_line(value.get()))).is_break();
+        let place = if self.is_array { Place::Element(self.count) } else { Place::Value(self.count) };
+        self.is_stopped = (self.emit)(place, Ok(on_one_line(value.get()))).is_break();
         if self.is_stopped { Err("stopped") } else { Ok(()) }
     }
 }

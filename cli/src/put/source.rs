@@ -33,7 +33,9 @@ enum Format {
     Json,
     /// The output of `tail --json`
     Records,
-    /// The output of `aws kinesis get-records`, the input of `put-records`, or a Lambda event, with data in Base64
+    /// The output of `aws kinesis get-records`, the input of `put-records`, or a Lambda event. It expects data in
+    /// Base64, as version 2 of the AWS CLI does. Encode input for version 1 first: plain text is rejected, or decoded
+    /// if it happens to be valid Base64
     Aws,
     /// Each row becomes a JSON object, whose fields the header names
     Csv,
@@ -82,13 +84,18 @@ impl Source {
     }
 
     /// Names `--format aws`, once, if the first entry of an input has that format and no other was asked for.
-    fn note_aws(&self, entry: &str) {
-        if self.is_guessed() && !self.has_noted_aws.get() && aws::has_records(entry) {
+    fn note_aws(&self, entry: &str, place: Place) {
+        if !self.is_guessed() || self.has_noted_aws.get() {
+            return;
+        }
+        let is_plain_text = aws::has_plain_text_records(entry, place);
+        if is_plain_text || aws::has_records(entry) {
             self.has_noted_aws.set(true);
-            output::note(
+            let condition = if is_plain_text { ", once you have encoded each Data in Base64" } else { "" };
+            output::note(&format!(
                 "note: the input looks like JSON of the AWS CLI or Lambda, and is published as it is; --format aws \
-                 publishes the records in it, with their keys",
-            );
+                 publishes the records in it, with their keys{condition}"
+            ));
         }
     }
 
@@ -133,7 +140,7 @@ impl Source {
         entries::split(text, layout, &mut |place, text| {
             let entry = |text: String| {
                 if is_first && !aws::is_empty_page(&text) {
-                    self.note_aws(&text);
+                    self.note_aws(&text, place);
                     is_first = false;
                 }
                 let is_copy = *copies.get_or_insert_with(|| json_record::is_record(&text));

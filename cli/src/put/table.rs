@@ -169,7 +169,8 @@ impl Columns {
     fn entry(&mut self, row: &ByteRecord, quoted: &[bool]) -> Result<Entry, String> {
         let (values, columns) = (texts(row)?, self.names.len());
         if values.len() < columns || width(row) > columns {
-            return Err(format!("the header has {columns} fields, and this row {}", values.len()));
+            let fields = output::count(columns as u64, "field");
+            return Err(format!("the header has {fields}, and this row {}", values.len()));
         }
         if columns > 1
             && self.names.iter().zip(&values).all(|(name, value)| name == value.trim_start_matches('\u{feff}'))

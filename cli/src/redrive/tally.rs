@@ -124,7 +124,8 @@ impl LetterTally {
             names.push(format!("and {} more", self.consumers.len() - MOST_NAMED));
         }
         let (wanted, names) = (wanted.join(" or "), names.join(", "));
-        output::note(&format!("note: no letter is from {wanted}. These consumers have letters: {names}"));
+        let subject = if self.consumers.len() == 1 { "This consumer has" } else { "These consumers have" };
+        output::note(&format!("note: no letter is from {wanted}. {subject} letters: {names}"));
     }
 
     /// Fails if a run that publishes has left out what it was asked for.
@@ -160,7 +161,10 @@ impl LetterTally {
         output::print(table)?;
         if rows.len() > MOST_SHOWN {
             let letters = output::count(rows[MOST_SHOWN..].iter().map(|(_, it)| it.letters).sum(), "letter");
-            output::line(&format!("and {letters} with {} more reasons (--json shows them)", rows.len() - MOST_SHOWN))?;
+            output::line(&match rows.len() - MOST_SHOWN {
+                1 => format!("and {letters} with 1 more reason (--json shows it)"),
+                count => format!("and {letters} with {count} more reasons (--json shows them)"),
+            })?;
         }
         if self.not_selected > 0 {
             output::line(&format!("The filters leave out {}.", output::count(self.not_selected, "dead letter")))?;
@@ -186,7 +190,8 @@ impl LetterTally {
         self.rejects.finish();
         if self.other_records > 0 {
             let records = output::count(self.other_records, "record");
-            output::note(&format!("note: the stream has {records} other than dead letters; `tail` shows them"));
+            let pronoun = if self.other_records == 1 { "it" } else { "them" };
+            output::note(&format!("note: the stream has {records} other than dead letters; `tail` shows {pronoun}"));
         }
         if self.without_payload > 0 {
             let letters = output::count(self.without_payload, "dead letter");

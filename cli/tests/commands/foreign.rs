@@ -12,7 +12,7 @@ use super::{
 const TAIL: &str = "tail --from horizon --no-follow";
 
 /// The user records `a`, `b` and `c`, with the key `k` and the hash key `undefined`.
-fn old_aggregate() -> Vec<u8> {
+pub(crate) fn old_aggregate() -> Vec<u8> {
     let mut message = b"\x0a\x01k\x12\x09undefined".to_vec();
     for data in *b"abc" {
         message.extend([0x1a, 7, 0x08, 0, 0x10, 0, 0x1a, 1, data]);
@@ -59,6 +59,56 @@ async fn without_format_aws_the_json_is_published_as_it_is_and_similar_json_gets
     for similar in [r#"{"Records":[{"s3":1}]}"#, r#"{"data":"YQ=="}"#, r#"{"Data":"a b","PartitionKey":"k"}"#] {
         site.feed(STREAM, "put", similar.as_bytes()).await.done();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_input_of_put_records_with_plain_text_gets_the_note_and_is_published_as_it_is() {
+    let plain = json!({ "Data": "hello, world", "PartitionKey": "k" });
+    let with_hash_key = json!({ "Data": r#"{"id":1}"#, "ExplicitHashKey": "0", "PartitionKey": "k" });
+    let like_base64 = json!({ "Data": "test", "PartitionKey": "k" });
+    let request = json!({ "Records": [plain, with_hash_key], "StreamName": STREAM });
+    let mixed = json!({ "Records": [like_base64, plain] });
+    // The input, and the payloads.
+    let table = [
+        (request.to_string(), vec![&request]),
+        (format!("{request:#}"), vec![&request]),
+        (json!([plain, with_hash_key]).to_string(), vec![&plain, &with_hash_key]),
+        (format!("{:#}", json!([with_hash_key, plain])), vec![&with_hash_key, &plain]),
+        (mixed.to_string(), vec![&mixed]),
+    ];
+    let (site, mut expected) = (Site::new(1).await, Vec::new());
+    for (input, payloads) in table {
+        let note = site.feed(STREAM, "put --key k", input.as_bytes()).await.failed(0);
+        assert_eq!(note.matches("--format aws").count(), 1, "{input}: {note}");
+        assert!(note.ends_with("once you have encoded each Data in Base64\n"), "{input}: {note}");
+        expected.extend(payloads.iter().map(|payload| format!("k {payload}")));
+    }
+    assert_eq!(stored(&site).await, expected);
+    site.feed(STREAM, "put --format json", request.to_string().as_bytes()).await.done();
+    let encoded = site.feed(STREAM, "put", json!([like_base64]).to_string().as_bytes()).await.failed(0);
+    assert!(encoded.ends_with("with their keys\n"), "{encoded}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_text_in_json_that_only_resembles_the_input_of_put_records_gets_no_note() {
+    let site = Site::new(1).await;
+    let inputs = [
+        r#"{"Records":[{"Data":"a b"}]}"#,
+        r#"{"Records":[{"Data":{"a":1},"PartitionKey":"k"}]}"#,
+        r#"{"Records":[["a b","k",null]]}"#,
+        r#"{"records":[{"data":"a b","partitionKey":"k"}]}"#,
+        r#"[{"Data":"a b","PartitionKey":"k","RowKey":"1"}]"#,
+        "{\n\"Data\": \"a b\",\n\"PartitionKey\": \"k\"\n}",
+    ];
+    for input in inputs {
+        site.feed(STREAM, "put", input.as_bytes()).await.done();
+    }
+}
+
+#[tokio::test]
+async fn the_help_of_format_aws_names_the_base64_of_version_2() {
+    let help = run(words("put --help")).await.done().split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(help.contains("Base64, as version 2 of the AWS CLI"), "{help}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

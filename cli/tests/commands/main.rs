@@ -16,12 +16,15 @@ use tokio::{
     try_join,
 };
 
+mod counts;
 mod credentials;
 mod foreign;
 mod inputs;
 mod keys;
 mod outputs;
 mod postgres;
+#[cfg(target_os = "linux")]
+mod progress_bars;
 mod records;
 mod redrive;
 mod served;

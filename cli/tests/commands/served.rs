@@ -34,6 +34,12 @@ impl Served {
         Self { kinesis: Harness::at(&variables["KINESIS_STREAM_ENDPOINT"]), home, variables, _server: server }
     }
 
+    /// Sets an environment variable for all later commands.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn set_variable(&mut self, name: &str, value: &str) {
+        self.variables.insert(name.to_owned(), value.to_owned());
+    }
+
     fn in_shell(&self, mut command: Command) -> Command {
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).envs(&self.variables);
         command.current_dir(&self.home).kill_on_drop(true);

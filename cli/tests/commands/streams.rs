@@ -55,5 +55,5 @@ async fn streams_follows_pages_and_shows_the_others_if_one_is_denied() {
     site.kinesis.faults().on(Op::DescribeStreamSummary).saying(STREAM).fail(AwsError::ACCESS_DENIED);
     let listed = site.run("streams").await;
     assert!(listed.out.contains("orders   unknown") && listed.out.contains("returns  active"), "{listed:?}");
-    assert!(listed.failed(1).contains("1 of 2 streams are not described"));
+    assert!(listed.failed(1).contains("1 of 2 streams is not described"));
 }
