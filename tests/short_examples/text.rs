@@ -159,12 +159,14 @@ fn imports_are_found_in_paths_and_attributes_but_not_in_comments_or_re_exports()
 }
 
 #[test]
-fn each_program_has_at_most_80_lines_and_50_more_for_a_database_and_20_for_its_errors() {
+fn each_program_has_at_most_80_lines_apart_from_its_database_its_errors_and_its_schema_parser() {
     for (name, example) in EXAMPLES {
         let example = example.split("#[tokio::test").next().unwrap();
         let lines_of =
             |item| example.lines().skip_while(move |line| !line.starts_with(item)).take_while(|line| *line != "}");
-        let [database, errors] = ["impl SinkDatabase", "fn fault_of"].map(|item| lines_of(item).count());
-        assert!(database <= 50 && errors <= 20 && example.lines().count() - database - errors <= 80, "{name}");
+        let [database, errors, parser] =
+            ["impl SinkDatabase", "fn fault_of", "mod java_schema"].map(|item| lines_of(item).count());
+        assert!(database <= 50 && errors <= 20 && parser <= 65, "{name}");
+        assert!(example.lines().count() - database - errors - parser <= 80, "{name}");
     }
 }

@@ -83,12 +83,16 @@ public final class Serde {
                 .schemaDefinition(schema.get("SchemaDefinition").asText())).schemaVersionId();
     }
 
-    /** Returns a value as an Avro record, in Base64. The serializer registers the schema. */
+    /** Returns a value as an Avro record, in Base64. A missing field gets its default. The schema is registered. */
     private String write(JsonNode input) {
         Schema schema = new Schema.Parser().parse(input.get("schema").asText());
         GenericData.Record record = new GenericData.Record(schema);
         for (Schema.Field field : schema.getFields()) {
             JsonNode value = input.get("value").get(field.name());
+            if (value == null) {
+                record.put(field.name(), GenericData.get().getDefaultValue(field));
+                continue;
+            }
             switch (field.schema().getType()) {
                 case LONG -> record.put(field.name(), value.asLong());
                 case DOUBLE -> record.put(field.name(), value.asDouble());
