@@ -26,6 +26,7 @@ mod deliveries;
 mod ends;
 mod failures;
 mod full_shards;
+mod gateways;
 mod handles;
 mod hot_spots;
 #[cfg(feature = "metrics")]

@@ -3,24 +3,14 @@
 
 use std::time::Duration;
 
-use super::DELIVERY_TIMEOUT;
-
-/// A call that fails after this long has probably timed out.
-const SLOW: Duration = Duration::from_secs(5);
+use super::{
+    DELIVERY_TIMEOUT,
+    gateway_probe::GatewayProbe,
+    upload::{SLOW, Upload},
+};
 
 /// What even 64 kbit/s carry within the default timeout of a call.
 const SMALL: usize = 200 << 10;
-
-/// What an answered request shows of the line.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Upload {
-    pub(super) bytes: usize,
-    /// The bytes of other requests that were both sent and answered while this one was under way.
-    pub(super) beside: usize,
-    /// The bytes of later requests that are still under way.
-    pub(super) later: usize,
-    pub(super) took: Duration,
-}
 
 /// See the module.
 #[derive(Debug)]
@@ -30,13 +20,13 @@ pub(super) struct UploadWindow {
     target: Duration,
     /// No response has widened the window since the last timeout.
     is_narrowed: bool,
-    /// The last timeout was that of a gateway.
-    is_by_gateway: bool,
+    /// Set if the last timeout was that of a gateway.
+    gateway: Option<GatewayProbe>,
 }
 
 impl UploadWindow {
     pub(super) fn new() -> Self {
-        Self { window: usize::MAX, target: SLOW, is_narrowed: false, is_by_gateway: false }
+        Self { window: usize::MAX, target: SLOW, is_narrowed: false, gateway: None }
     }
 
     /// The most bytes that may be under way.
@@ -62,15 +52,22 @@ impl UploadWindow {
         self.window = if self.is_narrowed || has_few_calls { SMALL.clamp(under_way.div_ceil(16), half) } else { half };
         self.target = SLOW.max(took / 2);
         self.is_narrowed = true;
-        self.is_by_gateway = false;
+        self.gateway = None;
     }
 
     /// Notes that a gateway has timed a call out, while the bytes `beside` it got through. If few bytes are under way,
     /// or as many got through, the server behind the gateway is slow, and a narrow window would only add to the delay.
     pub(super) fn gateway_timed_out(&mut self, under_way: usize, beside: usize, took: Duration, timeout: Duration) {
         if took >= SLOW && under_way > SMALL.max(beside) {
+            let probe = match self.gateway.take() {
+                Some(mut probe) => {
+                    probe.on_timeout(took, self.is_narrowed);
+                    probe
+                }
+                None => GatewayProbe::new(took),
+            };
             self.unanswered(under_way, took, timeout);
-            self.is_by_gateway = true;
+            self.gateway = Some(probe);
         }
     }
 
@@ -78,17 +75,23 @@ impl UploadWindow {
     ///
     /// A small request is quick on any line. So amid a backlog it proves only its own rate, or room for one more of its
     /// size. Without a backlog nothing can prove a rate, and each quick response doubles the window.
-    pub(super) fn answered(&mut self, Upload { bytes, beside, later, took }: Upload, demand: usize) {
+    pub(super) fn answered(&mut self, upload: Upload, demand: usize) {
+        let Upload { bytes, beside, later, took } = upload;
         let at_its_rate = (bytes + beside) as u128 * self.target.as_millis() / took.as_millis().max(1);
         let mut proven = usize::try_from(at_its_rate).unwrap_or(usize::MAX);
+        let is_caught_up = self.has_room(demand);
         if took < SLOW {
             proven = proven.max(later + 2 * bytes);
-            if self.has_room(demand) {
+            if is_caught_up {
                 proven = proven.max(self.window.saturating_mul(2));
             }
-        } else if self.is_by_gateway {
-            // If the server is slow, no response is ever quick enough to prove a rate.
-            proven = proven.max(self.window.saturating_add(bytes / 4));
+        }
+        // If the server is slow, no response is ever quick enough to prove a rate.
+        if let Some(probe) = &mut self.gateway {
+            proven = proven.max(probe.on_response(upload, self.window));
+            if is_caught_up {
+                probe.on_caught_up();
+            }
         }
         if proven > self.window {
             self.window = proven;

@@ -1,11 +1,8 @@
 //! An uplink whose bandwidth the requests share equally.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use tokio::time::{Duration, Instant, sleep};
-
-/// The default of `call_timeout`.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 const TICK_MILLIS: usize = 20;
 
@@ -14,7 +11,6 @@ const TICK_MILLIS: usize = 20;
 pub(crate) struct Line {
     bytes_per_tick: AtomicUsize,
     requests: AtomicUsize,
-    has_gateway: AtomicBool,
 }
 
 impl Line {
@@ -22,17 +18,9 @@ impl Line {
         self.bytes_per_tick.store(kbit * TICK_MILLIS / 8, Relaxed);
     }
 
-    pub(super) fn add_gateway(&self) {
-        self.has_gateway.store(true, Relaxed);
-    }
-
-    pub(super) fn has_gateway(&self) -> bool {
-        self.has_gateway.load(Relaxed)
-    }
-
     /// Sends a request. Returns whether it has arrived before its timeout.
-    pub(super) async fn carry(&self, mut bytes: usize) -> bool {
-        let deadline = Instant::now() + CALL_TIMEOUT;
+    pub(super) async fn carry(&self, mut bytes: usize, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         self.requests.fetch_add(1, Relaxed);
         while bytes > 0 && Instant::now() < deadline {
             sleep(Duration::from_millis(TICK_MILLIS as u64)).await;

@@ -25,6 +25,9 @@ use crate::{
 /// How long a request takes.
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(20);
 
+/// The default of `call_timeout`.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The result of a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Outcome {
@@ -38,6 +41,10 @@ pub(crate) enum Outcome {
     Lost(FailureKind),
     /// The request never gets a response.
     Hangs,
+    /// The service stores all entries, and takes this long instead of its round trip.
+    StoredAfter(Duration),
+    /// A gateway answers 504 after this time, and the service stores nothing.
+    GatewayTimeout(Duration),
 }
 
 /// One request.
@@ -67,6 +74,7 @@ struct State {
     shards: Vec<ShardId>,
     lister: Option<Lister>,
     line: Option<Arc<Line>>,
+    gateway_timeout: Option<Duration>,
     /// What a description says. None if it is refused.
     ignores_keys: Option<bool>,
 }
@@ -96,6 +104,7 @@ impl PutService {
             shards: Vec::new(),
             lister: None,
             line: None,
+            gateway_timeout: None,
             ignores_keys: None,
         };
         Arc::new(Self { start: Instant::now(), shard_of: Box::new(shard_of), round_trip, state: Mutex::new(state) })
@@ -116,9 +125,9 @@ impl PutService {
         lock(&self.state).line.get_or_insert_default().set_kbit_per_second(kbit_per_second);
     }
 
-    /// From now on, a gateway answers the uploads that take too long for the line with 504.
-    pub(crate) fn add_gateway(&self) {
-        lock(&self.state).line.get_or_insert_default().add_gateway();
+    /// From now on, a gateway answers with 504 if the upload and the round trip together take longer than `timeout`.
+    pub(crate) fn add_gateway(&self, timeout: Duration) {
+        lock(&self.state).gateway_timeout = Some(timeout);
     }
 
     /// From now on, the stream can be described.
@@ -177,21 +186,29 @@ impl PutService {
             state.asked.push(PutCall { at: self.start.elapsed(), entries: entries.clone() });
             (state.plan)(k, &entries)
         };
+        let round_trip = match outcome {
+            Outcome::StoredAfter(time) | Outcome::GatewayTimeout(time) => time,
+            _ => self.round_trip,
+        };
         let line = lock(&self.state).line.clone();
+        let gateway_timeout = lock(&self.state).gateway_timeout;
+        let upload_timeout = gateway_timeout.map_or(CALL_TIMEOUT, |timeout| timeout.saturating_sub(round_trip));
         if let Some(line) = line
-            && !line.carry(entries.iter().map(|entry| entry.data.len()).sum()).await
+            && !line.carry(entries.iter().map(|entry| entry.data.len()).sum(), upload_timeout).await
         {
-            if line.has_gateway() {
-                return Err(failure(FailureKind::Unavailable).with_status(504));
+            if gateway_timeout.is_none() {
+                return Err(failure(FailureKind::Unreachable));
             }
-            return Err(failure(FailureKind::Unreachable));
+            sleep(round_trip).await;
+            return Err(failure(FailureKind::Unavailable).with_status(504));
         }
-        sleep(self.round_trip).await;
+        sleep(round_trip).await;
         let fails = match &outcome {
             Outcome::Refused(kind) => return Err(failure(*kind)),
             Outcome::Hangs => return pending().await,
             Outcome::Fails(fails) => fails.as_slice(),
-            Outcome::Stored | Outcome::Lost(_) => &[],
+            Outcome::GatewayTimeout(_) => return Err(failure(FailureKind::Unavailable).with_status(504)),
+            Outcome::Stored | Outcome::StoredAfter(_) | Outcome::Lost(_) => &[],
         };
         let results =
             entries.iter().enumerate().map(|(place, entry)| match fails.iter().find(|(failed, _)| *failed == place) {

@@ -91,7 +91,7 @@ async fn slow_responses_after_a_timeout_keep_half_the_rate_of_small_records() {
 async fn a_slow_line_stores_a_backlog_behind_a_gateway_that_times_out_first() {
     let service = PutService::kind();
     service.limit_line(1_000);
-    service.add_gateway();
+    service.add_gateway(seconds(30));
     forward(&service, to(), 4_000, 10_000).await.unwrap();
     assert_eq!(service.stored().len(), 4_000);
 }

@@ -1,0 +1,140 @@
+//! How fast the upload window grows after a gateway's timeout (P4). Pure.
+//!
+//! A 504 does not say whether the line is slow or the server was down. Neither does one slow response afterwards, but
+//! two responses do: on a slow line, more bytes take more time, and on a slow server they take the same time. So the
+//! probe keeps the response with the fewest bytes as its baseline, and extrapolates from the baseline to each larger
+//! upload.
+
+use std::time::Duration;
+
+use super::upload::{SLOW, Upload};
+
+/// A response, with all bytes that may have shared the line with its request.
+#[derive(Clone, Copy, Debug)]
+struct Baseline {
+    bytes: usize,
+    took: Duration,
+}
+
+/// Estimates from the responses how many bytes get through the gateway in time.
+#[derive(Debug)]
+pub(super) struct GatewayProbe {
+    /// The duration of the last call that the gateway has timed out.
+    timeout: Duration,
+    baseline: Option<Baseline>,
+    /// How often timeouts have narrowed the window since it last had room for all records. Timeouts in a row count
+    /// once.
+    narrowings: u32,
+}
+
+impl GatewayProbe {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { timeout, baseline: None, narrowings: 1 }
+    }
+
+    /// Records another timeout. `is_repeated` says that the window has not grown since the previous timeout.
+    pub(super) fn on_timeout(&mut self, took: Duration, is_repeated: bool) {
+        self.timeout = took;
+        // Single timeouts amid a backlog are normal on a slow line. Any other timeout may be an outage, after which the
+        // server's latency can differ.
+        if is_repeated || self.narrowings == 0 {
+            self.baseline = None;
+        }
+        if !is_repeated {
+            self.narrowings = self.narrowings.saturating_add(1);
+        }
+    }
+
+    /// Records that the window has room for all waiting records.
+    pub(super) fn on_caught_up(&mut self) {
+        self.narrowings = 0;
+    }
+
+    /// Records a response, and returns the window that it justifies. The result may be below the current `window`.
+    pub(super) fn on_response(&mut self, upload: Upload, window: usize) -> usize {
+        let carried = upload.bytes + upload.beside;
+        let load = carried + upload.later;
+        let baseline = match self.baseline {
+            Some(baseline) if baseline.bytes <= load => baseline,
+            _ => *self.baseline.insert(Baseline { bytes: load, took: upload.took }),
+        };
+        if carried < baseline.bytes + baseline.bytes / 3 {
+            // The sizes are too similar to compare. A quick response widens the window without the probe's help.
+            return if upload.took < SLOW { window } else { window.saturating_add(upload.bytes / 2) };
+        }
+        let extra_bytes = (carried - baseline.bytes) as u128;
+        let extra_millis = upload.took.saturating_sub(baseline.took).as_millis().max(1);
+        let growth = extra_bytes * self.headroom(upload.took).as_millis() / extra_millis;
+        let growth = usize::try_from(growth).unwrap_or(usize::MAX).min(self.max_growth(carried));
+        // Large records leave a part of the window unused. Small steps must add up until another record fits.
+        let stepped = window.saturating_add(growth.min(upload.bytes / 4));
+        load.saturating_add(growth).max(stepped)
+    }
+
+    /// The limit of one step. Varying latency can hide a slow line, and two timeouts take a sixteenfold step back.
+    /// They use up the delivery timeout of many records, so each further narrowing makes the steps smaller.
+    fn max_growth(&self, carried: usize) -> usize {
+        match self.narrowings {
+            0 | 1 => carried.saturating_mul(15),
+            2 => carried.saturating_mul(3),
+            _ => carried / 2,
+        }
+    }
+
+    /// How much longer the next calls may take: a quarter, but only half of the time that is left until the timeout.
+    fn headroom(&self, took: Duration) -> Duration {
+        if took < self.timeout {
+            (took / 4).min(self.timeout.saturating_sub(took) / 2)
+        } else {
+            // The call has outlasted the timeout, so that was not the gateway's limit for a call.
+            took / 4
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // P4
+    #[test]
+    fn the_window_grows_as_far_as_the_time_of_a_call_allows() {
+        // After 1,000 bytes in 6 s, behind a timeout of 10 s.
+        for (case, bytes, later, millis, expected) in [
+            ("too similar", 1_200, 0, 6_000, 1_800),
+            ("too similar and quick", 1_200, 0, 4_000, 1_200),
+            ("a slow server", 1_500, 0, 6_000, 24_000),
+            ("a slow server, and more calls", 1_500, 3_000, 6_000, 27_000),
+            ("a call beyond the timeout", 2_000, 0, 12_000, 2_500),
+            ("a slow line", 1_400, 0, 8_400, 1_533),
+            ("a slow line at the timeout", 1_600, 0, 9_600, 1_633),
+            ("a slow line and a slow server", 2_000, 0, 7_000, 3_500),
+        ] {
+            let mut probe = GatewayProbe::new(Duration::from_secs(10));
+            let first = Upload { bytes: 1_000, beside: 0, later: 0, took: Duration::from_secs(6) };
+            assert_eq!(probe.on_response(first, 1_000), 1_500);
+            let second = Upload { bytes, beside: 0, later, took: Duration::from_millis(millis) };
+            assert_eq!(probe.on_response(second, bytes + later), expected, "{case}");
+        }
+    }
+
+    // P4
+    #[test]
+    fn each_narrowing_limits_the_steps_until_the_backlog_is_gone() {
+        const TIMEOUT: Duration = Duration::from_secs(10);
+        let step = |probe: &mut GatewayProbe| {
+            let upload = |bytes| Upload { bytes, beside: 0, later: 0, took: Duration::from_secs(6) };
+            probe.on_response(upload(500), 500);
+            probe.on_response(upload(1_000), 1_000)
+        };
+        let mut probe = GatewayProbe::new(TIMEOUT);
+        for expected in [16_000, 4_000, 1_500, 1_500] {
+            probe.on_timeout(TIMEOUT, true);
+            assert_eq!(step(&mut probe), expected);
+            probe.on_timeout(TIMEOUT, false);
+        }
+        probe.on_caught_up();
+        probe.on_timeout(TIMEOUT, false);
+        assert_eq!(step(&mut probe), 16_000);
+    }
+}

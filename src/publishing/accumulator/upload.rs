@@ -1,0 +1,17 @@
+//! The size and the duration of an answered request, from which the upload window estimates the line.
+
+use std::time::Duration;
+
+/// A call that fails after this long has probably timed out.
+pub(super) const SLOW: Duration = Duration::from_secs(5);
+
+/// What an answered request shows of the line.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Upload {
+    pub(super) bytes: usize,
+    /// The bytes of other requests that were both sent and answered while this one was under way.
+    pub(super) beside: usize,
+    /// The bytes of later requests that are still under way.
+    pub(super) later: usize,
+    pub(super) took: Duration,
+}
