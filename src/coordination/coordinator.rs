@@ -231,6 +231,8 @@ impl Coordinator {
             Action::Seen(ready) => {
                 // The rows show what became of earlier takes, and this pass makes those again that are still needed.
                 self.opener.unconfirmed.resolve(ready.iter().filter_map(|(_, row)| row.as_ref()));
+                let without_row = ready.iter().filter(|(_, row)| row.is_none());
+                self.opener.shards_without_row = without_row.map(|(listed, _)| listed.id.clone()).collect();
                 let ids: BTreeSet<_> = ready.iter().map(|(listed, _)| &listed.id).collect();
                 self.shards.all().iter().filter(|shard| !ids.contains(&shard.id)).for_each(|shard| shard.not_ready());
                 for (listed, row) in ready {

@@ -20,6 +20,7 @@
 //! - `denial` and `rivalry`: the failures of a sink that need a person,
 //! - `watchdog_side`: the steps of the watchdog,
 //! - `store_side`: the steps of the coordinator, which opens and closes the shard, and of the renewer,
+//! - `write_failure`: since when the writes to the lease row have been failing,
 //! - `status_side`: statistics, the close report, and warnings,
 //! - `shards`: all shards of the subscription.
 //!
@@ -51,6 +52,7 @@ mod store_side;
 mod unresolved;
 mod view;
 mod watchdog_side;
+mod write_failure;
 
 pub(crate) use crate::state::shard::{
     blockage::{Blockage, ChunkFit, DeliveryProgress},

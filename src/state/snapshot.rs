@@ -7,8 +7,12 @@ use std::{
 
 use crate::{
     config::position_sink::PositionSink,
-    state::{context::SubscriptionContext, shard::Shards},
-    status::stats::{LeaseCounts, SinkFailure, SubscriptionStats},
+    error::work::Work,
+    state::{
+        context::SubscriptionContext,
+        shard::{Shard, Shards},
+    },
+    status::stats::{LeaseCounts, OngoingFailure, SinkFailure, SubscriptionStats},
     types::record::system_time,
 };
 
@@ -30,7 +34,6 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     let sink_failures = known.iter().filter_map(|shard| shard.sink_failure()).chain(of_breaker);
     let outage = context.breaker.outage();
     let intended = context.watchdog.intended_waits();
-    let denial = known.iter().filter_map(|shard| shard.denial()).max_by_key(|failure| failure.lasted);
     let [archive_bytes, max_archive_bytes] = match &context.settings.position_sink {
         PositionSink::Own(sink) => [&sink.memory.bytes, &sink.memory.bound].map(|bytes| bytes.load(Ordering::Relaxed)),
         PositionSink::None | PositionSink::User => [0; 2],
@@ -54,7 +57,7 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
             lost: gauges.lost.load(Ordering::Relaxed),
             given_up: gauges.given_up.load(Ordering::Relaxed),
         },
-        failing: context.failing().into_iter().chain(denial).collect(),
+        failing: failing_work(context, &known),
         errors: context.errors(),
         last_loss: context.last_loss(),
         delivered_until,
@@ -68,4 +71,20 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
         is_falling_behind: context.watchdog.is_falling_behind.load(Ordering::Relaxed),
         shards,
     }
+}
+
+/// One failure for each kind of work that fails.
+fn failing_work(context: &SubscriptionContext, shards: &[Arc<Shard>]) -> Vec<OngoingFailure> {
+    let mut failing = context.failing();
+    let gravity = |failure: &OngoingFailure| (failure.needs_person, failure.lasted);
+    if let Some(of_shard) = shards.iter().filter_map(|shard| shard.write_failure()).max_by_key(gravity) {
+        let is_write = |failure: &OngoingFailure| matches!(failure.error.interrupts(), Some((Work::WriteLeases, _)));
+        match failing.iter().position(is_write) {
+            Some(index) if gravity(&of_shard) > gravity(&failing[index]) => failing[index] = of_shard,
+            Some(_) => {}
+            None => failing.push(of_shard),
+        }
+    }
+    failing.extend(shards.iter().filter_map(|shard| shard.denial()).max_by_key(|failure| failure.lasted));
+    failing
 }

@@ -12,7 +12,11 @@
 //! all would stand idle for its time to live. The second take is either applied, or refused with the row that shows the
 //! first one. The instance releases the lease in both cases, and a write that is still on its way arrives too late.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    collections::BTreeSet,
+    mem,
+    sync::{Arc, atomic::Ordering},
+};
 
 use futures::{StreamExt, stream};
 use tokio::{
@@ -44,6 +48,7 @@ use crate::{
         context::SubscriptionContext,
         shard::{Exit, OpenCause, OpenedGeneration, Shard, ShardOpening, Shards},
     },
+    types::id::ShardId,
     util::clock::BothClocks,
 };
 
@@ -57,6 +62,10 @@ pub(super) struct Opener {
     shards: Arc<Shards>,
     opened: mpsc::UnboundedSender<Pages>,
     pub(super) unconfirmed: UnconfirmedTakes,
+    /// The shards whose last take has failed, and that this instance still tries to take.
+    failed_takes: BTreeSet<ShardId>,
+    /// The shards that are ready and have no row, as of this pass.
+    pub(super) shards_without_row: BTreeSet<ShardId>,
 }
 
 impl Opener {
@@ -65,7 +74,14 @@ impl Opener {
         shards: Arc<Shards>,
         opened: mpsc::UnboundedSender<Pages>,
     ) -> Self {
-        Self { context, shards, opened, unconfirmed: UnconfirmedTakes::default() }
+        Self {
+            context,
+            shards,
+            opened,
+            unconfirmed: UnconfirmedTakes::default(),
+            failed_takes: BTreeSet::new(),
+            shards_without_row: BTreeSet::new(),
+        }
     }
 
     /// Makes the steps. Those that have not begun when the subscription closes are left out.
@@ -80,9 +96,21 @@ impl Opener {
             outcome.map(|outcome| (step, outcome, sent_at))
         });
         let outcomes: Vec<_> = outcomes.buffer_unordered(CALLS_AT_ONCE).collect().await;
+        let failed_before = mem::take(&mut self.failed_takes);
         for (step, outcome, sent_at) in outcomes.iter().flatten() {
             if let (Some(take), StepOutcome::Unconfirmed(_)) = (&step.take, outcome) {
                 self.unconfirmed.push(SentTake { take: take.clone(), acks: step.acks.clone(), sent_at: *sent_at });
+                self.failed_takes.insert(step.shard.id.clone());
+            }
+        }
+        // Each pass repeats the takes that are still wanted. Only a shard without a row may wait for a listing first.
+        for id in failed_before {
+            if self.shards_without_row.contains(&id) {
+                self.failed_takes.insert(id);
+            } else if !self.failed_takes.contains(&id)
+                && let Some(shard) = self.shards.get(&id)
+            {
+                shard.clear_failed_takes();
             }
         }
         outcomes.into_iter().flatten().map(|(step, outcome, _)| (step, outcome)).collect()

@@ -22,7 +22,7 @@ use crate::{
         },
         shard::{
             counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries,
-            unresolved::UnresolvedRecords,
+            unresolved::UnresolvedRecords, write_failure::WriteFailure,
         },
         watchdog::{calls::CallCounts, watch::ShardWatch},
     },
@@ -68,6 +68,7 @@ pub(crate) struct Shard {
 #[derive(Debug)]
 pub(super) struct ShardInner {
     pub(super) term: Option<LeaseTerm>,
+    pub(super) write_failure: Option<WriteFailure>,
     /// Another instance that holds the shard, and its epoch.
     pub(super) elsewhere: Option<(Arc<str>, u64)>,
     pub(super) service: ServiceStatus,
@@ -160,6 +161,7 @@ impl Shard {
     pub(crate) fn new(context: Arc<SubscriptionContext>, id: ShardId) -> Self {
         let inner = ShardInner {
             term: None,
+            write_failure: None,
             elsewhere: None,
             service: ServiceStatus::default(),
             tracker: Tracker::new(),

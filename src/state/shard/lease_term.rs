@@ -408,7 +408,7 @@ impl LeaseTerm {
         let leaves = self.is_due_to_leave(tracker, now) && !awaits_note;
         // A checkpoint that cannot be written must not cost the lease. Conversely, a stored checkpoint renews the
         // lease.
-        if !leaves && self.retry.as_ref().is_some_and(|retry| retry.saves) && now >= self.renew_at {
+        if !leaves && self.is_retrying_save() && now >= self.renew_at {
             return Some(StoreOp::Renew);
         }
         if self.reading == Reading::EndStored {
@@ -568,6 +568,11 @@ impl LeaseTerm {
                 progress.error = Some(error.clone());
             });
         }
+    }
+
+    /// Whether the last call was a checkpoint write that failed.
+    pub(super) fn is_retrying_save(&self) -> bool {
+        self.retry.is_some_and(|retry| retry.saves)
     }
 
     /// Whether nothing more is read, and the stream has delivered all that was.

@@ -217,7 +217,9 @@ impl Shard {
     pub(crate) fn report_store(&self, action: &'static str, source: StoreError) {
         self.context.log_store_failure(Some(&self.id), action, &source);
         let (stream, shard) = (Arc::clone(&self.context.stream), Some(self.id.clone()));
-        self.report(KinesisError::Store { stream, shard, action, source });
+        let error = KinesisError::Store { stream, shard, action, source };
+        self.record_write_failure(&error);
+        self.report(error);
     }
 
     /// Yields an error about this shard.

@@ -11,7 +11,7 @@ use crate::{
         lease_term::{LeaseTerm, reading_state::Reading},
     },
     status::{
-        stats::{ShardState, ShardStats},
+        stats::{OngoingFailure, ShardState, ShardStats},
         warnings::{Cause, log_failure},
     },
     types::{
@@ -69,6 +69,11 @@ impl Shard {
             last_error: inner.counts.last_error.as_ref().map(|(error, at)| (error.clone(), now - *at)),
         });
         ShardStats { judgement: stats.judgement.map(|judgement| self.with_letter_failure(judgement)), ..stats }
+    }
+
+    /// The failing writes to the shard's lease row, if there are any.
+    pub(crate) fn write_failure(&self) -> Option<OngoingFailure> {
+        self.write(|inner| inner.write_failure.as_ref().map(|failure| failure.ongoing(Instant::now())))
     }
 
     /// Whether the shard counts for the watermarks of the subscription, and its [`Tracker::acked_until`]. A shard that

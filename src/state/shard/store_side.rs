@@ -5,7 +5,7 @@ use std::{mem, sync::Arc};
 use tokio::{sync::futures::Notified, time::Instant};
 
 use crate::{
-    error::service::StoreError,
+    error::{KinesisError, service::StoreError},
     kinesis::ListedShard,
     lease::{Held, Lease, QuietMark},
     position::{Checkpoint, marks::Move},
@@ -13,6 +13,7 @@ use crate::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
         lease_term::{LeaseTerm, remembered_acks::AfterDiscard, throughput::WeightMeter},
         store_op::{StoreOp, StoredProgress},
+        write_failure::WriteFailure,
     },
     util::{mutex::lock, watched::Watched},
 };
@@ -76,6 +77,7 @@ impl Shard {
             term.throughput = lease.weight.map(|weight| WeightMeter::new(weight, memory, totals, sent_at));
             inner.row_seen(lease);
             inner.term = Some(term);
+            inner.write_failure = None;
             inner.counts.checkpoint = lease.checkpoint.clone().map(|checkpoint| (checkpoint, sent_at));
         });
     }
@@ -128,6 +130,7 @@ impl Shard {
         self.write(|inner| {
             inner.begin_generation(Instant::now());
             (inner.term, inner.aside) = (None, None);
+            inner.write_failure = None;
         });
         self.drop_waiting();
         self.room.notify_waiters();
@@ -232,6 +235,10 @@ impl Shard {
             self.notice_suspension(inner, Instant::now());
             let Some(term) = inner.term.as_mut().filter(|term| term.held == op.held) else { return false };
             let is_current = op.generation == inner.tracker.generation();
+            // A renewal between two attempts at a checkpoint says nothing about checkpoints.
+            if op.store_op != StoreOp::Renew || !term.is_retrying_save() {
+                inner.write_failure = None;
+            }
             term.applied(&op.store_op, is_current, sent_at, &self.context.settings);
             inner.ended_here |= is_current && op.store_op.ends_shard();
             if let StoreOp::Save(checkpoint, upto) = &op.store_op {
@@ -264,6 +271,24 @@ impl Shard {
             term.failed(&op.store_op, error, now, self.context.settings.lease_ttl);
             true
         })
+    }
+
+    /// Records a failed write to the lease row for the statistics.
+    pub(super) fn record_write_failure(&self, error: &KinesisError) {
+        let Some((_, recovery)) = error.interrupts() else { return };
+        self.write(|inner| {
+            let failure = WriteFailure::new(inner.write_failure.as_ref(), error.clone(), recovery, Instant::now());
+            inner.write_failure = Some(failure);
+        });
+    }
+
+    /// Forgets the failed takes of a shard that this instance no longer tries to take.
+    pub(crate) fn clear_failed_takes(&self) {
+        self.write(|inner| {
+            if inner.term.is_none() {
+                inner.write_failure = None;
+            }
+        });
     }
 
     /// Whether the shard is still held under this lease.

@@ -4,6 +4,7 @@ use futures::StreamExt;
 use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use crate::{
+    Health, Stall,
     delivery::Delivery,
     error::{KinesisError, service::StoreError},
     simulation::model::{
@@ -186,5 +187,65 @@ async fn a_write_with_a_lost_response_is_safely_retried() {
         assert_eq!((taken.len(), errors), (3, 1), "{op:?}");
         assert!(subscription.close().await.is_clean());
         assert_eq!((harness.owner("a").await.as_str(), harness.checkpoint("a").await.as_str()), ("", "after a2"));
+    }
+}
+
+// L8
+#[tokio::test(start_paused = true)]
+async fn health_reports_the_failing_writes_of_one_shard_although_other_writes_succeed() {
+    for (op, action) in [
+        (TableOp::Checkpoint, "storing a checkpoint"),
+        (TableOp::Renew, "renewing the lease"),
+        (TableOp::Take, "taking the lease"),
+    ] {
+        let harness = Harness::new(&["a", "b"]);
+        let me = harness.instance("me");
+        harness.kinesis.put("a", 1);
+        let mut subscription = me.subscribe(horizon()).await;
+        let record = next(&mut subscription).await;
+        me.table.fail(Rule::on(op).of("a").always());
+        match op {
+            TableOp::Checkpoint => record.ack(),
+            TableOp::Take => harness.steal("a", "dead").await,
+            _ => {}
+        }
+        sleep(seconds(55)).await;
+        assert!(subscription.stats().health().is_ok(), "{action}");
+        sleep(seconds(35)).await;
+        for _ in 0..100 {
+            let stats = subscription.stats();
+            assert!(matches!(stats.health(), Health::Stalled(Stall::Failing { .. })), "{action}: {}", stats.health());
+            assert!(stats.health().to_string().contains(action), "{}", stats.health());
+            assert_eq!(stats.failing.len(), 1);
+            sleep(millis(130)).await;
+        }
+        me.table.script.heal();
+        sleep(seconds(10)).await;
+        assert!(subscription.stats().failing.is_empty(), "{action}");
+    }
+}
+
+// L8
+#[tokio::test(start_paused = true)]
+async fn a_failing_write_is_forgotten_once_another_instance_holds_the_shard() {
+    for op in [TableOp::Checkpoint, TableOp::Take] {
+        let harness = Harness::new(&["a", "b"]);
+        let me = harness.instance("me");
+        me.table.fail(Rule::on(op).of("a").always());
+        let subscription = me.subscribe(horizon()).await;
+        harness.kinesis.put("a", 1);
+        let stats = subscription.stats_handle();
+        tokio::spawn(subscription.for_each(async |item| item.map(Delivery::ack).unwrap_or_default()));
+        sleep(seconds(90)).await;
+        assert!(!stats.snapshot().health().is_ok(), "{op:?}");
+        if op == TableOp::Checkpoint {
+            harness.steal("a", "other").await;
+        } else {
+            let other = harness.instance("other").subscribe(horizon().max_leases(1)).await;
+            tokio::spawn(other.for_each(async |item| item.unwrap().ack()));
+        }
+        sleep(seconds(8)).await;
+        assert_eq!(harness.owner("a").await, "other", "{op:?}");
+        assert!(stats.snapshot().failing.is_empty(), "{op:?}");
     }
 }
