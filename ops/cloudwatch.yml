@@ -38,7 +38,9 @@ Parameters:
     Default: 900
     MinValue: 0
   MaxWorkLagSeconds:
-    Description: How old an unsettled record may be for 5 minutes. Add the max_wait of your batches or files.
+    Description: >-
+      How old an unsettled record may be for 5 minutes. Add your longest call, and the max_wait of your batches or
+      files.
     Type: Number
     Default: 300
     MinValue: 0
@@ -53,6 +55,13 @@ Parameters:
     Type: Number
     Default: 5
     MinValue: 2
+  MaxStarts:
+    Description: >-
+      How many instances of a service may start in 5 minutes. The alarm fires after four periods in a row with more
+      starts. Raise it if your deploys take that long. A very large number turns the alarm off.
+    Type: Number
+    Default: 2
+    MinValue: 0
   MaxGivenUp:
     Description: The records that may be given up in one minute.
     Type: Number
@@ -62,6 +71,11 @@ Parameters:
     Description: The records whose publishing may fail in one minute.
     Type: Number
     Default: 0
+    MinValue: 0
+  MaxPublishAgeSeconds:
+    Description: How old an unpublished record may be for 5 minutes. Add the linger of your sinks.
+    Type: Number
+    Default: 60
     MinValue: 0
 
 Conditions:
@@ -205,6 +219,30 @@ Resources:
       TreatMissingData: breaching
       AlarmActions: !If [Notifies, [!Ref TopicArn], !Ref AWS::NoValue]
 
+  # A record can kill each owner of its shard before the owner's next line, so that no line reports a lag. The new
+  # processes write their first lines while they wait for that lease to expire. Unlike a deploy, this does not end.
+  Restarts:
+    Type: AWS::CloudWatch::Alarm
+    Condition: IsService
+    Properties:
+      AlarmDescription: !Sub >-
+        Instances of ${ConsumerName} keep starting on ${StreamName}. First read why they exit. If a record crashes them,
+        "kinesis-stream leases" shows the shard whose checkpoint stands still. For a long deploy, raise MaxStarts.
+      Namespace: !Ref Namespace
+      MetricName: Starts
+      Dimensions:
+        - Name: stream
+          Value: !Ref StreamName
+        - Name: consumer
+          Value: !Ref ConsumerName
+      Statistic: Sum
+      ComparisonOperator: GreaterThanThreshold
+      Threshold: !Ref MaxStarts
+      Period: 300
+      EvaluationPeriods: 4
+      TreatMissingData: notBreaching
+      AlarmActions: !If [Notifies, [!Ref TopicArn], !Ref AWS::NoValue]
+
   PublishFailed:
     Type: AWS::CloudWatch::Alarm
     Properties:
@@ -223,6 +261,27 @@ Resources:
       Period: 60
       EvaluationPeriods: 15
       DatapointsToAlarm: 1
+      TreatMissingData: notBreaching
+      AlarmActions: !If [Notifies, [!Ref TopicArn], !Ref AWS::NoValue]
+
+  # Under a long delivery_timeout, records wait for hours before they count as failed.
+  PublishAge:
+    Type: AWS::CloudWatch::Alarm
+    Properties:
+      AlarmDescription: >-
+        Records have been waiting to be published for minutes. First read the warnings of the producer, which name an
+        outage or a full shard.
+      Namespace: !Ref Namespace
+      MetricName: PublishAge
+      Dimensions:
+        - Name: stream
+          Value: !If [PublishesElsewhere, !Ref PublishedStreamName, !Ref StreamName]
+      Statistic: Maximum
+      ComparisonOperator: GreaterThanThreshold
+      Threshold: !Ref MaxPublishAgeSeconds
+      Period: 60
+      EvaluationPeriods: 7
+      DatapointsToAlarm: 5
       TreatMissingData: notBreaching
       AlarmActions: !If [Notifies, [!Ref TopicArn], !Ref AWS::NoValue]
 
@@ -259,10 +318,11 @@ Resources:
               ]
             }},
             {"type": "metric", "width": 8, "height": 6, "properties": {
-              "title": "Failures a minute", "region": "${AWS::Region}", "stat": "Sum", "period": 60,
+              "title": "Failures and starts a minute", "region": "${AWS::Region}", "stat": "Sum", "period": 60,
               "metrics": [
                 ["${Namespace}", "Losses", "stream", "${StreamName}", "consumer", "${ConsumerName}"],
                 ["${Namespace}", "GivenUp", "stream", "${StreamName}", "consumer", "${ConsumerName}"],
+                ["${Namespace}", "Starts", "stream", "${StreamName}", "consumer", "${ConsumerName}"],
                 ["${Namespace}", "PublishFailed", "stream", "${Published}"]
               ]
             }},

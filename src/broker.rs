@@ -12,7 +12,7 @@ use tokio::select;
 use uuid::Uuid;
 
 #[cfg(feature = "cloudwatch-metrics")]
-use crate::cloudwatch::{CloudWatchMetrics, reporter::Reporter};
+use crate::cloudwatch::{CloudWatchMetrics, Reporter};
 #[cfg(feature = "object-store-aws")]
 use crate::{archive::s3, util::mutex::lock};
 use crate::{
@@ -261,8 +261,8 @@ impl KinesisBroker {
     /// Writes metrics of this broker's subscriptions and publishers as log lines for Amazon CloudWatch: see
     /// [`CloudWatchMetrics`]. Not set by default. Needs the feature `cloudwatch-metrics`.
     ///
-    /// The lines come from a task on the tokio runtime of the first `connect`. The publishers of all [clones](Self) use
-    /// the metrics of the first clone that connects, or makes a publisher, with this setting.
+    /// The lines come from a task on each tokio runtime that connects or subscribes. The publishers of all
+    /// [clones](Self) use the metrics of the first clone that connects, or makes a publisher, with this setting.
     #[cfg(feature = "cloudwatch-metrics")]
     pub fn cloudwatch_metrics(self, metrics: CloudWatchMetrics) -> Self {
         Self { reporter: Some(Reporter::new(metrics)), ..self }

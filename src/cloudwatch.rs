@@ -1,19 +1,36 @@
 //! Metrics as log lines in CloudWatch's embedded metric format (L11): feature `cloudwatch-metrics`.
 //!
-//! The [`reporter`] reads the statistics, [`tallies`] makes a [`line`](mod@line) of them, and [`output`] writes it.
+//! The [`reporter`] starts a [`collector`] on each runtime. The collector passes snapshots to a [`subscription_tally`]
+//! and a [`publish_tally`], which make a [`line`](mod@line) when the [`schedule`] says so. [`output`] writes the lines.
 
-use std::{io, sync::Arc, sync::LazyLock};
+use std::{
+    io,
+    sync::{Arc, LazyLock},
+};
 
 use self::output::Output;
-use crate::{error::KinesisError, util::cut::cut};
+use crate::{error::KinesisError, status::health::HealthLimits, util::cut::cut};
 
+mod collector;
 mod line;
 mod output;
-pub(crate) mod reporter;
-mod tallies;
+mod publish_tally;
+mod reporter;
+mod schedule;
+mod subscription_tally;
+mod writer_thread;
+
+pub(crate) use self::{collector::WatchedSender, publish_tally::SenderStats, reporter::Reporter};
+
+/// An output, or the reason why its threads could not be started.
+type StartedOutput = Result<Arc<Output>, io::ErrorKind>;
 
 /// All brokers share standard output, so that the exit waits only once if it is blocked.
-static STDOUT: LazyLock<Arc<Result<Output, io::ErrorKind>>> = LazyLock::new(|| Arc::new(Output::start(io::stdout())));
+static STDOUT: LazyLock<StartedOutput> = LazyLock::new(|| start_output(io::stdout()));
+
+fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
+    Output::start(writer).map(Arc::new).map_err(|error| error.kind())
+}
 
 /// Metrics for Amazon CloudWatch, as log lines in its embedded metric format. Pass this to
 /// [`KinesisBroker::cloudwatch_metrics`](crate::KinesisBroker::cloudwatch_metrics). Needs the feature
@@ -26,18 +43,19 @@ static STDOUT: LazyLock<Arc<Result<Output, io::ErrorKind>>> = LazyLock::new(|| A
 /// ```
 ///
 /// A subscription writes a line within 5 s of its start, then one a minute, and one at its end. Its dimensions are
-/// `stream` and `consumer`, as the program names them. CloudWatch expects printable ASCII in those. The members
-/// `health` and `owner` are text for log queries, and make no metric.
+/// `stream` and `consumer`, as the program names them. CloudWatch accepts only printable ASCII in a dimension, so
+/// `subscribe` warns of any other name. The members `health` and `owner` are text for log queries, and make no metric.
 ///
 /// | metric | value |
 /// |---|---|
 /// | `Lag` | The largest [`behind`](crate::ShardStats::behind) of the held shards in seconds, if one is known. |
 /// | `WorkLag` | The largest [`work_lag`](crate::ShardStats::work_lag) in seconds, if one is known. |
-/// | `Stalled` | 1 if the [health](crate::SubscriptionStats::health) is stalled or denied, or a lease was given up because reads failed. |
+/// | `Stalled` | 1 if the [health](Self::health_limits) is stalled or denied, or a lease was given up because reads failed. |
 /// | `Leases` | The shards that this instance holds. |
 /// | `Losses` | Errors of the class [`Loss`](crate::ErrorClass::Loss) since the previous line. |
 /// | `GivenUp` | Records [spent](crate::ShardStats::spent) since the previous line. |
 /// | `Acked` | Deliveries acknowledged since the previous line. |
+/// | `Starts` | 1 in the first line of a subscription, and 0 in its later lines. |
 ///
 /// The lags include paused shards. The last line has the lags and the stall of the second before the close.
 ///
@@ -55,7 +73,8 @@ static STDOUT: LazyLock<Arc<Result<Output, io::ErrorKind>>> = LazyLock::new(|| A
 #[must_use]
 pub struct CloudWatchMetrics {
     namespace: Arc<str>,
-    output: Arc<Result<Output, io::ErrorKind>>,
+    output: StartedOutput,
+    health_limits: HealthLimits,
 }
 
 impl CloudWatchMetrics {
@@ -64,26 +83,45 @@ impl CloudWatchMetrics {
     /// A namespace has 1 to 255 ASCII letters, digits, spaces and `.-_/#:`. If it is blank, begins with `:` or `AWS/`,
     /// or has other characters, [`connect`](crate::KinesisBroker::connect) returns [`KinesisError::Invalid`].
     pub fn new(namespace: impl Into<Arc<str>>) -> Self {
-        Self { namespace: namespace.into(), output: Arc::clone(&STDOUT) }
+        Self { namespace: namespace.into(), output: STDOUT.clone(), health_limits: HealthLimits::default() }
+    }
+
+    /// The limits by which the metric `Stalled` and the member `health` judge each subscription, as
+    /// [`health_within`](crate::SubscriptionStats::health_within) does. The default is [`HealthLimits::default`].
+    ///
+    /// For a handler whose calls take up to 15 minutes, also raise `MaxWorkLagSeconds` in the alarms:
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use kinesis_stream::{CloudWatchMetrics, HealthLimits};
+    ///
+    /// let limits = HealthLimits::default().unsettled(Duration::from_secs(20 * 60));
+    /// let metrics = CloudWatchMetrics::new("Quakes").health_limits(limits);
+    /// ```
+    pub fn health_limits(self, limits: HealthLimits) -> Self {
+        Self { health_limits: limits, ..self }
     }
 
     /// Writes to `writer` instead of standard output. Each line is one `write_all` and a `flush`, on a thread outside
     /// of the runtime.
     ///
-    /// While the writer blocks, up to 4,096 lines are kept. A line whose write fails is lost. Either is logged
-    /// once, until a write succeeds in time again.
+    /// While the writer blocks or fails, up to 4,096 lines are kept. The problem is logged once, until a write succeeds
+    /// in time again. A line whose `write_all` has failed is repeated with its original timestamp, before the next line
+    /// or at the exit. The write after a failure begins with a line feed, which ends any torn line.
     ///
     /// ```
     /// let metrics = kinesis_stream::CloudWatchMetrics::new("Quakes").writer(std::io::stderr());
     /// ```
     pub fn writer(self, writer: impl io::Write + Send + 'static) -> Self {
-        Self { output: Arc::new(Output::start(writer)), ..self }
+        Self { output: start_output(writer), ..self }
     }
 
-    fn check(&self) -> Result<(), KinesisError> {
+    /// Checks the settings, and returns the output.
+    fn checked_output(&self) -> Result<Arc<Output>, KinesisError> {
         let rule = "a namespace has 1 to 255 ASCII letters, digits, spaces and .-_/#: and begins with no : or AWS/";
-        let problem = match &*self.output {
-            Ok(_) if line::is_namespace(&self.namespace) => return Ok(()),
+        let problem = match &self.output {
+            Ok(output) if line::is_namespace(&self.namespace) => return Ok(Arc::clone(output)),
             Ok(_) => format!("{rule}; given: {:?}", cut(&self.namespace)),
             Err(kind) => format!("no thread can be started for the output: {kind}"),
         };

@@ -43,7 +43,7 @@ pub(crate) struct Connection {
     pub(crate) sinks: Sinks,
     /// The metrics of the publishers, from the first broker that has any.
     #[cfg(feature = "cloudwatch-metrics")]
-    pub(crate) reporter: OnceLock<Arc<crate::cloudwatch::reporter::Reporter>>,
+    pub(crate) reporter: OnceLock<Arc<crate::cloudwatch::Reporter>>,
     /// The settings of the broker that has opened the connection.
     pub(crate) opened_with: OnceLock<ConnectionSettings>,
     /// The warnings that were logged, by stream and topic.

@@ -4,40 +4,66 @@
 
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use crate::util::cut::cut_at;
 
 /// A dimension has at most 1,024 characters, and a pipe keeps a write whole only up to 4 KiB.
-const LONGEST_TEXT: usize = 1_000;
+const MAX_TEXT_BYTES: usize = 1_000;
 
-/// The members of a line, each with its name. A time without a value is left out.
-pub(super) struct Line<'a> {
-    pub(super) dimensions: &'a [(&'a str, &'a str)],
-    pub(super) counts: &'a [(&'a str, u64)],
-    pub(super) times: &'a [(&'a str, Option<Duration>)],
-    pub(super) texts: &'a [(&'a str, &'a str)],
+/// A builder for a line.
+#[derive(Default)]
+pub(super) struct Line {
+    members: Map<String, Value>,
+    /// The names of the members that are dimensions.
+    dimensions: Vec<&'static str>,
+    /// The name and the unit of each member that is a metric.
+    metrics: Vec<Value>,
 }
 
-impl Line<'_> {
+impl Line {
+    pub(super) fn dimension(mut self, name: &'static str, value: &str) -> Self {
+        self.dimensions.push(name);
+        self.text(name, value)
+    }
+
+    pub(super) fn count(self, name: &str, count: u64) -> Self {
+        self.metric(name, "Count", count.into())
+    }
+
+    /// Adds a metric in seconds, unless the time is unknown.
+    pub(super) fn seconds(self, name: &str, time: Option<Duration>) -> Self {
+        match time {
+            Some(time) => self.metric(name, "Seconds", time.as_secs_f64().into()),
+            None => self,
+        }
+    }
+
+    /// Adds a member that log queries can read, and that makes no metric.
+    pub(super) fn text(mut self, name: &str, text: &str) -> Self {
+        self.members.insert(name.to_owned(), cut_at(text, MAX_TEXT_BYTES).into());
+        self
+    }
+
+    fn metric(mut self, name: &str, unit: &str, value: Value) -> Self {
+        self.metrics.push(json!({ "Name": name, "Unit": unit }));
+        self.members.insert(name.to_owned(), value);
+        self
+    }
+
     /// The JSON object and its line feed.
-    pub(super) fn encode(&self, namespace: &str, unix_millis: i64) -> String {
-        let mut event = json!({});
-        let mut metrics = Vec::new();
-        let counts = self.counts.iter().map(|&(name, count)| (name, "Count", json!(count)));
-        let times = self.times.iter().filter_map(|&(name, time)| Some((name, "Seconds", json!(time?.as_secs_f64()))));
-        for (name, unit, value) in counts.chain(times) {
-            metrics.push(json!({ "Name": name, "Unit": unit }));
-            event[name] = value;
-        }
-        for &(name, text) in self.dimensions.iter().chain(self.texts) {
-            event[name] = cut_at(text, LONGEST_TEXT).into();
-        }
-        let dimensions: Vec<_> = self.dimensions.iter().map(|(name, _)| name).collect();
-        let directive = json!({ "Namespace": namespace, "Dimensions": [dimensions], "Metrics": metrics });
+    pub(super) fn encode(self, namespace: &str, unix_millis: i64) -> String {
+        let directive = json!({ "Namespace": namespace, "Dimensions": [self.dimensions], "Metrics": self.metrics });
+        let mut event = Value::Object(self.members);
         event["_aws"] = json!({ "Timestamp": unix_millis, "CloudWatchMetrics": [directive] });
         format!("{event}\n")
     }
+}
+
+/// Whether CloudWatch accepts this value for a dimension.
+pub(super) fn is_dimension_value(value: &str) -> bool {
+    let is_printable = |letter: char| letter.is_ascii_graphic() || letter == ' ';
+    value.chars().all(is_printable) && !value.trim().is_empty()
 }
 
 /// Whether CloudWatch accepts this namespace for custom metrics.
@@ -66,12 +92,12 @@ mod tests {
     #[test]
     fn texts_stay_strings_on_one_line_and_unknown_values_are_left_out() {
         let name = "a\",\"Losses\":1}\n\\\u{1b}";
-        let line = Line {
-            dimensions: &[("consumer", name)],
-            counts: &[("Acked", 3)],
-            times: &[("Lag", None), ("WorkLag", Some(Duration::from_millis(1_500)))],
-            texts: &[("health", &"ä".repeat(1_000_000))],
-        };
+        let line = Line::default()
+            .dimension("consumer", name)
+            .count("Acked", 3)
+            .seconds("Lag", None)
+            .seconds("WorkLag", Some(Duration::from_millis(1_500)))
+            .text("health", &"ä".repeat(1_000_000));
         let text = line.encode("Quakes", 7);
         assert_eq!(text.find(char::is_control), Some(text.len() - 1));
         let metrics = json!([{ "Name": "Acked", "Unit": "Count" }, { "Name": "WorkLag", "Unit": "Seconds" }]);

@@ -1,73 +1,188 @@
-//! Writes lines on a thread. The runtime's blocking pool would not do, because the exit waits for it without a limit.
+//! Writes lines on threads of its own. The runtime's blocking pool would not do, because the exit waits for that pool
+//! without a limit.
+//!
+//! [`Output`] queues jobs for a [`Worker`] thread, which passes each write on to the [`WriterThread`]. The worker stays
+//! free to report a blocked write. No task may do that: the log often goes to the same output, and would block the
+//! runtime.
 
-use std::{io, sync::Mutex, sync::mpsc, thread, time::Duration};
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{Arc, Condvar, Mutex, mpsc},
+    thread,
+    time::{Duration, Instant},
+};
 
 use tracing::{Dispatch, dispatcher};
 
+use super::writer_thread::{WriteOutcome, WriterThread};
 use crate::util::mutex::lock;
 
-pub(super) const FLUSH_LIMIT: Duration = Duration::from_millis(800);
-/// A write that takes this long is reported. The time is below `FLUSH_LIMIT`, so that the report precedes the exit.
+/// How long a flush waits for the queued lines.
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// A write that takes this long is reported. The time is below `FLUSH_TIMEOUT`, so that the report precedes the exit.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
+
+/// How many lines may wait for a blocked writer, and how many failed lines are kept for a retry.
 const MAX_QUEUED: usize = 4_096;
 
-/// The queue of the thread, which ends once this is dropped.
+/// The queue of a writer. Its threads end once it is dropped and they have finished the queued jobs.
 #[derive(Debug)]
 pub(super) struct Output {
-    /// Each job has a line, the log for its failure, and a sender that is dropped after the write.
-    jobs: mpsc::SyncSender<(String, Dispatch, mpsc::Sender<()>)>,
-    /// The receiver for the newest line, and the one that a flush has last waited for.
-    newest: Mutex<Option<mpsc::Receiver<()>>>,
-    awaited: Mutex<Option<mpsc::Receiver<()>>>,
+    jobs: mpsc::SyncSender<Job>,
+    progress: Arc<SharedProgress>,
+}
+
+/// Makes the worker retry the failed lines, and then write the new line if there is any.
+struct Job {
+    line: Option<String>,
+    /// The caller's `tracing` subscriber, which may not be the global subscriber.
+    log: Dispatch,
+}
+
+#[derive(Debug, Default)]
+struct SharedProgress {
+    state: Mutex<Progress>,
+    job_finished: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    queued_jobs: u64,
+    finished_jobs: u64,
+    last_flush: Option<Flush>,
+}
+
+/// A wait until the worker has finished a number of jobs.
+#[derive(Clone, Copy, Debug)]
+struct Flush {
+    jobs: u64,
+    deadline: Instant,
 }
 
 impl Output {
-    pub(super) fn start(mut writer: impl io::Write + Send + 'static) -> Result<Self, io::ErrorKind> {
-        let (jobs, queue) = mpsc::sync_channel::<(String, _, _)>(MAX_QUEUED);
-        let thread = thread::Builder::new().name("kinesis-metrics".into()).spawn(move || {
-            let mut is_failing = false;
-            for (line, log, _done) in queue {
-                is_failing = !dispatcher::with_default(&log, || write(&mut writer, &line, is_failing));
-            }
-        });
-        thread.map_err(|error| error.kind())?;
-        Ok(Self { jobs, newest: Mutex::default(), awaited: Mutex::default() })
+    /// Starts the threads for `writer`.
+    pub(super) fn start(writer: impl io::Write + Send + 'static) -> io::Result<Self> {
+        let (jobs, queue) = mpsc::sync_channel(MAX_QUEUED);
+        let progress = Arc::default();
+        let worker = Worker {
+            writer: WriterThread::start(writer)?,
+            progress: Arc::clone(&progress),
+            failed_lines: VecDeque::new(),
+            may_end_in_fragment: false,
+            needs_flush: false,
+            has_warned: false,
+        };
+        thread::Builder::new().name("kinesis-metrics".into()).spawn(move || worker.run(queue))?;
+        Ok(Self { jobs, progress })
     }
 
-    /// Queues a line if there is room, and never waits for the writer.
+    /// Queues a line, or drops it if the queue is full. Never waits for the writer.
     pub(super) fn send(&self, line: String) {
-        let (done, receiver) = mpsc::channel();
-        let mut newest = lock(&self.newest);
-        if self.jobs.try_send((line, dispatcher::get_default(Dispatch::clone), done)).is_ok() {
-            *newest = Some(receiver);
-        }
+        self.queue(&mut lock(&self.progress.state), Some(line));
     }
 
-    /// Blocks until all lines are written, for at most `FLUSH_LIMIT`.
+    /// Retries the failed lines, and blocks until all queued jobs are finished, for at most `FLUSH_TIMEOUT`.
+    #[expect(clippy::disallowed_methods, reason = "the wait blocks a thread, so tokio's clock does not apply")]
     pub(super) fn flush(&self) {
-        let mut awaited = lock(&self.awaited);
-        // While the line of an earlier flush is still unwritten, another wait would only add to the delay of the exit.
-        if awaited.as_ref().is_none_or(|line| line.try_recv() != Err(mpsc::TryRecvError::Empty)) {
-            *awaited = lock(&self.newest).take();
-            _ = awaited.as_ref().map(|line| line.recv_timeout(FLUSH_LIMIT));
+        let mut progress = lock(&self.progress.state);
+        self.queue(&mut progress, None);
+        let jobs = progress.queued_jobs;
+        // Flushes behind a blocked writer share a deadline, or each flush would add to the delay of the exit.
+        let deadline = match progress.last_flush {
+            Some(earlier) if progress.finished_jobs < earlier.jobs => earlier.deadline,
+            _ => {
+                let deadline = Instant::now() + FLUSH_TIMEOUT;
+                progress.last_flush = Some(Flush { jobs, deadline });
+                deadline
+            }
+        };
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let is_pending = |progress: &mut Progress| progress.finished_jobs < jobs;
+        drop(self.progress.job_finished.wait_timeout_while(progress, timeout, is_pending));
+    }
+
+    fn queue(&self, progress: &mut Progress, line: Option<String>) {
+        let job = Job { line, log: dispatcher::get_default(Dispatch::clone) };
+        if self.jobs.try_send(job).is_ok() {
+            progress.queued_jobs += 1;
         }
     }
 }
 
-/// Returns whether the line was written in time. A second thread writes, so that this one can report a blocked write.
-/// No task may do that: the log often goes to the same output, and would block the runtime.
-fn write(writer: &mut (impl io::Write + Send), line: &str, is_reported: bool) -> bool {
-    let (done, outcome) = mpsc::channel();
-    let write = move || done.send(writer.write_all(line.as_bytes()).and_then(|()| writer.flush()));
-    thread::scope(|scope| {
-        let writing = thread::Builder::new().spawn_scoped(scope, write);
-        let outcome = outcome.recv_timeout(BLOCKED_AFTER);
-        let outcome = outcome.unwrap_or_else(|_| Err(io::Error::other("the output is blocked, or has panicked")));
-        if !is_reported && let Err(error) = &outcome {
+/// Runs the jobs, keeps the lines whose writes have failed, and warns of a failing output.
+struct Worker {
+    writer: WriterThread,
+    progress: Arc<SharedProgress>,
+    failed_lines: VecDeque<String>,
+    /// The last write has failed, and may have left a part of its line in the output.
+    may_end_in_fragment: bool,
+    /// The last flush of the writer has failed, so its buffer may still hold lines.
+    needs_flush: bool,
+    /// A warning was logged, and no write has succeeded in time since.
+    has_warned: bool,
+}
+
+impl Worker {
+    fn run(mut self, queue: mpsc::Receiver<Job>) {
+        for job in queue {
+            dispatcher::with_default(&job.log, || self.run_job(job.line));
+            lock(&self.progress.state).finished_jobs += 1;
+            self.progress.job_finished.notify_all();
+        }
+    }
+
+    fn run_job(&mut self, line: Option<String>) {
+        // The retries stop at the first failure. That line goes to the back, so that a line which the writer always
+        // refuses does not hold up the other lines.
+        while let Some(failed_line) = self.failed_lines.pop_front() {
+            if !self.write_or_keep(failed_line) {
+                break;
+            }
+        }
+        if let Some(line) = line {
+            self.write_or_keep(line);
+        } else if self.needs_flush {
+            self.write("");
+        }
+    }
+
+    /// Writes a line, or keeps it for a retry. Returns whether the writer has accepted the line.
+    fn write_or_keep(&mut self, line: String) -> bool {
+        // The line feed ends the fragment, which would otherwise corrupt this line too.
+        let is_accepted = if self.may_end_in_fragment { self.write(&format!("\n{line}")) } else { self.write(&line) };
+        if !is_accepted {
+            if self.failed_lines.len() == MAX_QUEUED {
+                self.failed_lines.pop_front();
+            }
+            self.failed_lines.push_back(line);
+        }
+        is_accepted
+    }
+
+    /// Writes and flushes `text`, however long that takes. Returns whether the writer has accepted the text.
+    fn write(&mut self, text: &str) -> bool {
+        self.writer.begin(text);
+        let early_outcome = self.writer.outcome_within(BLOCKED_AFTER);
+        match &early_outcome {
+            Some(WriteOutcome::Flushed) => self.has_warned = false,
+            Some(WriteOutcome::NotFlushed(error) | WriteOutcome::NotWritten(error)) => self.warn(error),
+            None => self.warn(&io::Error::other("the output is blocked")),
+        }
+        let outcome = early_outcome.unwrap_or_else(|| self.writer.outcome());
+        let is_accepted = !matches!(outcome, WriteOutcome::NotWritten(_));
+        self.may_end_in_fragment = !is_accepted;
+        if is_accepted {
+            self.needs_flush = matches!(outcome, WriteOutcome::NotFlushed(_));
+        }
+        is_accepted
+    }
+
+    fn warn(&mut self, error: &io::Error) {
+        if !self.has_warned {
+            self.has_warned = true;
             tracing::warn!(%error, "CloudWatch metrics are not written: check what reads their output");
         }
-        // Joining keeps a panic of the writer from ending this thread.
-        _ = writing.map(thread::ScopedJoinHandle::join);
-        outcome.is_ok()
-    })
+    }
 }

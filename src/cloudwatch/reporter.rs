@@ -1,61 +1,112 @@
-//! The task that reads the statistics of a broker and its clones once a second.
+//! The metrics of a broker and its clones. Each runtime that uses them gets a [`Collector`], and a task that runs the
+//! collector once a second. So the end of a runtime ends only the lines of that runtime.
 //!
 //! A delivery or a record of a sink costs nothing more. Each call of `publish` or `publish_all` registers as a sender.
 
-use std::{fmt, sync::Arc, sync::Mutex, sync::Once};
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
 
-use tokio::{task::spawn_blocking, time};
+use tokio::{
+    runtime::{self, Handle},
+    task::spawn_blocking,
+    time::{Instant, interval_at, timeout},
+};
 
-use super::tallies::{Occasion, PublishTally, Reading, SubscriptionTally};
-use super::{CloudWatchMetrics, line::Line, output::FLUSH_LIMIT, output::Output};
-use crate::{error::KinesisError, status::stats::SubscriptionStats, util::mutex::lock};
+use super::{
+    CloudWatchMetrics,
+    collector::{Collector, SubscriptionSnapshot, WatchedSender},
+    line,
+    output::FLUSH_TIMEOUT,
+    publish_tally::SenderSnapshot,
+    schedule::ReportTrigger,
+};
+use crate::{
+    error::KinesisError,
+    util::{cut::cut, mutex::lock},
+};
 
-const TICK: time::Duration = time::Duration::from_secs(1);
+const TICK: Duration = Duration::from_secs(1);
 
-type Snapshot = Box<dyn Fn() -> SubscriptionStats + Send>;
-
+/// Starts a collector on each runtime, and assigns subscriptions and senders to the collectors.
 pub(crate) struct Reporter {
     metrics: CloudWatchMetrics,
-    subscriptions: Mutex<Vec<(Snapshot, SubscriptionTally)>>,
-    publishing: Mutex<PublishTally>,
-    started: Once,
+    /// The collectors whose tasks are alive.
+    collectors: Mutex<HashMap<runtime::Id, Arc<Collector>>>,
 }
 
 impl Reporter {
     pub(crate) fn new(metrics: CloudWatchMetrics) -> Arc<Self> {
-        Arc::new(Self { metrics, subscriptions: Mutex::default(), publishing: Mutex::default(), started: Once::new() })
+        Arc::new(Self { metrics, collectors: Mutex::default() })
     }
 
-    /// Checks the settings, and starts the task unless a clone of the broker has.
+    /// Checks the settings, and starts the task of the current runtime unless it runs already.
     pub(crate) fn start(self: &Arc<Self>) -> Result<(), KinesisError> {
-        self.metrics.check()?;
-        self.started.call_once(|| drop(tokio::spawn(Task(Arc::clone(self)).run())));
-        Ok(())
+        self.local_collector().map(drop)
     }
 
-    pub(crate) fn watch_subscription(&self, snapshot: Snapshot) {
-        lock(&self.subscriptions).push((snapshot, SubscriptionTally::default()));
+    /// Reports a subscription of the current runtime until it ends.
+    pub(crate) fn watch_subscription(self: &Arc<Self>, snapshot: SubscriptionSnapshot) {
+        let stats = snapshot();
+        if !line::is_dimension_value(&stats.consumer) {
+            tracing::warn!(
+                stream = %stats.stream, consumer = ?cut(&stats.consumer),
+                "CloudWatch makes no metrics for this consumer: its name is a dimension, which must be printable ASCII \
+                 and not blank. A renamed consumer has no checkpoints, so give it a start position"
+            );
+        }
+        // `connect` has checked the settings.
+        if let Ok(collector) = self.local_collector() {
+            collector.watch_subscription(snapshot, self.metrics.health_limits);
+        }
     }
 
-    pub(crate) fn watch_sender(self: &Arc<Self>, stream: &Arc<str>, reading: Reading) -> WatchedSender {
-        let key = lock(&self.publishing).senders.insert((Arc::clone(stream), reading, 0));
-        WatchedSender { reporter: Arc::clone(self), key, stored: 0 }
+    /// Reports a sender until the returned guard is dropped. None if the settings are invalid, which `connect` reports.
+    pub(crate) fn watch_sender(self: &Arc<Self>, stream: &Arc<str>, snapshot: SenderSnapshot) -> Option<WatchedSender> {
+        let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
+        let collectors = lock(&self.collectors);
+        // A runtime that only publishes uses the collector of another runtime. A program that builds a runtime for each
+        // call would otherwise write a line for each call.
+        let running = runtime.and_then(|id| collectors.get(&id)).or_else(|| collectors.values().next()).cloned();
+        drop(collectors);
+        let collector = match (running, runtime) {
+            (Some(collector), _) => collector,
+            (None, Some(_)) => self.local_collector().ok()?,
+            (None, None) => return None,
+        };
+        Some(collector.watch_sender(Arc::clone(stream), snapshot))
     }
 
     /// Writes the lines of publishing and of the subscriptions that have ended, and waits for them.
     pub(crate) async fn shutdown(self: Arc<Self>) {
-        self.report(Occasion::Shutdown);
-        // The timeout applies if the blocking pool is full.
-        _ = time::timeout(FLUSH_LIMIT, spawn_blocking(move || self.metrics.output.iter().for_each(Output::flush)))
-            .await;
+        let collectors: Vec<_> = lock(&self.collectors).values().cloned().collect();
+        for collector in collectors {
+            collector.report(ReportTrigger::Shutdown);
+        }
+        if let Ok(output) = self.metrics.output.clone() {
+            // The timeout applies if the blocking pool is full.
+            _ = timeout(FLUSH_TIMEOUT, spawn_blocking(move || output.flush())).await;
+        }
     }
 
-    fn report(&self, occasion: Occasion) {
-        let Ok(output) = &*self.metrics.output else { return };
-        let now = crate::util::clock::wall_millis(time::Instant::now());
-        let write = |line: Line<'_>| output.send(line.encode(&self.metrics.namespace, now));
-        lock(&self.subscriptions).retain_mut(|(snapshot, tally)| tally.note(snapshot(), occasion, write));
-        lock(&self.publishing).note(occasion, write);
+    /// The collector of the current runtime. The first call on a runtime starts its task.
+    fn local_collector(self: &Arc<Self>) -> Result<Arc<Collector>, KinesisError> {
+        let output = self.metrics.checked_output()?;
+        let runtime = Handle::current().id();
+        let mut collectors = lock(&self.collectors);
+        if let Some(collector) = collectors.get(&runtime) {
+            return Ok(Arc::clone(collector));
+        }
+        let collector = Arc::new(Collector::new(Arc::clone(&self.metrics.namespace), output));
+        collectors.insert(runtime, Arc::clone(&collector));
+        // A runtime that is shutting down drops the task at once, and the task's destructor takes the lock.
+        drop(collectors);
+        let task = CollectorTask { collector: Arc::clone(&collector), reporter: Arc::downgrade(self), runtime };
+        tokio::spawn(task.run());
+        Ok(collector)
     }
 }
 
@@ -65,39 +116,37 @@ impl fmt::Debug for Reporter {
     }
 }
 
-/// Keeps a sender in the lines until it is dropped.
-pub(crate) struct WatchedSender {
-    reporter: Arc<Reporter>,
-    key: usize,
-    /// The records that were stored although the reading still has them in flight.
-    pub(crate) stored: u64,
-}
-
-impl Drop for WatchedSender {
-    fn drop(&mut self) {
-        lock(&self.reporter.publishing).end(self.key, self.stored);
-    }
-}
-
 /// When `main` returns, the runtime drops its tasks and polls none again. So the destructor writes the last lines.
-struct Task(Arc<Reporter>);
+struct CollectorTask {
+    collector: Arc<Collector>,
+    reporter: Weak<Reporter>,
+    runtime: runtime::Id,
+}
 
-impl Task {
+impl CollectorTask {
     async fn run(self) {
         // Missed ticks are made up for, so a busy runtime does not stretch the minutes.
-        let mut ticks = time::interval_at(time::Instant::now() + TICK, TICK);
-        // A subscription can outlive its broker and its connection.
-        while Arc::strong_count(&self.0) > 1 || !lock(&self.0.subscriptions).is_empty() {
+        let mut ticks = interval_at(Instant::now() + TICK, TICK);
+        while self.is_needed() {
             ticks.tick().await;
-            self.0.report(Occasion::Tick);
+            self.collector.report(ReportTrigger::Tick);
         }
+        // The destructor blocks until the last lines are written.
         spawn_blocking(move || drop(self));
+    }
+
+    /// Whether the reporter or a sender still holds the collector, or a subscription has outlived its broker.
+    fn is_needed(&self) -> bool {
+        Arc::strong_count(&self.collector) > 1 || self.collector.has_subscriptions()
     }
 }
 
-impl Drop for Task {
+impl Drop for CollectorTask {
     fn drop(&mut self) {
-        self.0.report(Occasion::Exit);
-        self.0.metrics.output.iter().for_each(Output::flush);
+        if let Some(reporter) = self.reporter.upgrade() {
+            lock(&reporter.collectors).remove(&self.runtime);
+        }
+        self.collector.report(ReportTrigger::Exit);
+        self.collector.flush();
     }
 }

@@ -40,13 +40,13 @@ pub(super) fn run(shared: Arc<SinkShared>) -> impl Future<Output = ()> + Send + 
     let span = tracing::error_span!("publish", stream = %shared.stream);
     let meter = PublishMeter::new(&shared.stream);
     #[cfg(feature = "cloudwatch-metrics")]
-    let watched = shared.connection.reporter.get().map(|reporter| {
+    let watched = shared.connection.reporter.get().and_then(|reporter| {
         let sink = Arc::clone(&shared);
-        let reading = move || {
+        let snapshot = move || {
             let stats = sink.stats();
-            (stats.failed, stats.in_flight, stats.oldest)
+            crate::cloudwatch::SenderStats { failed: stats.failed, in_flight: stats.in_flight, oldest: stats.oldest }
         };
-        reporter.watch_sender(&shared.stream, Box::new(reading))
+        reporter.watch_sender(&shared.stream, Box::new(snapshot))
     });
     let mut sender = Sender {
         shared,
@@ -62,7 +62,7 @@ struct Sender {
     shared: Arc<SinkShared>,
     meter: PublishMeter,
     #[cfg(feature = "cloudwatch-metrics")]
-    _watched: Option<crate::cloudwatch::reporter::WatchedSender>,
+    _watched: Option<crate::cloudwatch::WatchedSender>,
 }
 
 impl Sender {

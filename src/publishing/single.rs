@@ -45,9 +45,11 @@ pub(super) async fn publish(
     accumulator.accept(PendingRecord::new(prepared, Route::default(), ()), Instant::now());
     let sending = SingleRecord { meter: PublishMeter::new(&stream), accumulator, bytes, previous };
     #[cfg(feature = "cloudwatch-metrics")]
-    let watched = connection.reporter.get().map(|reporter| {
+    let watched = connection.reporter.get().and_then(|reporter| {
         let accepted = Instant::now();
-        reporter.watch_sender(&stream, Box::new(move || (0, 1, Some(accepted.elapsed()))))
+        let snapshot =
+            move || crate::cloudwatch::SenderStats { failed: 0, in_flight: 1, oldest: Some(accepted.elapsed()) };
+        reporter.watch_sender(&stream, Box::new(snapshot))
     });
     let published = sending.send(connection, &*service, &stream).instrument(span).await?;
     #[cfg(feature = "cloudwatch-metrics")]

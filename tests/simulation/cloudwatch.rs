@@ -18,9 +18,12 @@ use crate::{
 };
 
 mod alarms;
+mod crash_loops;
 mod fleet;
 mod lines;
 mod outputs;
+mod producers;
+mod runtimes;
 
 /// A writer that calls a function for each write.
 struct Writes<F>(F);

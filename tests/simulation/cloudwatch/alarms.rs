@@ -12,7 +12,9 @@ impl Stack {
         let yaml: serde_norway::Value = serde_norway::from_str(include_str!("../../../ops/cloudwatch.yml")).unwrap();
         let mut template = serde_json::to_value(yaml).unwrap();
         for (name, value) in [("StreamName", "s"), ("ConsumerName", "test")].iter().chain(parameters) {
-            template["Parameters"].get_mut(name).unwrap()["Default"] = json!(value);
+            let parameter = template["Parameters"].get_mut(name).unwrap();
+            let is_number = parameter["Type"] == "Number";
+            parameter["Default"] = if is_number { value.parse().unwrap() } else { json!(value) };
         }
         Self(template)
     }

@@ -10,11 +10,13 @@ use tokio::time::sleep;
 
 use super::{alarms::Stack, connect, lines_of, second, sum};
 use crate::{
-    CloudWatchMetrics, ConnectedKinesisBroker, DeliveryStreamExt, FailureKind, HandlerError, KinesisStream, Outgoing,
+    CloudWatchMetrics, ConnectedKinesisBroker, DeliveryStreamExt, FailureKind, HandlerError, HealthLimits,
+    KinesisStream, Outgoing,
     simulation::model::{
         harness::{Harness, Instance, horizon, millis, seconds},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
+        scripted_table::TableOp,
     },
     util::mutex::lock,
 };
@@ -27,6 +29,8 @@ enum Sink {
     FailsOnce,
     RejectsOnce,
     Slow,
+    /// A call takes 15 minutes.
+    LongOnce,
     Down,
 }
 
@@ -84,12 +88,13 @@ impl Fleet {
 
 async fn write(sink: &Mutex<Sink>, handled: &AtomicU64) -> anyhow::Result<()> {
     let state = *lock(sink);
-    if matches!(state, Sink::FailsOnce | Sink::RejectsOnce) {
+    if matches!(state, Sink::FailsOnce | Sink::RejectsOnce | Sink::LongOnce) {
         *lock(sink) = Sink::Works;
     }
     match state {
         Sink::Works => sleep(millis(50)).await,
         Sink::Slow => sleep(seconds(20)).await,
+        Sink::LongOnce => sleep(seconds(900)).await,
         Sink::FailsOnce => anyhow::bail!("reset"),
         Sink::RejectsOnce => return Err(HandlerError::reject("malformed").into()),
         Sink::Down => return Err(HandlerError::unavailable("the \"pager\" is down").into()),
@@ -357,4 +362,62 @@ fn a_short_outage_that_two_minutes_see_fires_no_alarm() {
     stalled.dedup();
     assert_eq!(stalled, [3, 4]);
     assert_eq!(outcome.fired(&[]), NONE);
+}
+
+// L11
+#[test]
+fn checkpoints_that_fail_while_renewals_succeed_fire_the_stall() {
+    let outcome = play(async |fleet| {
+        fleet.members[1].instance.table.fail(Rule::on(TableOp::Checkpoint).always());
+        fleet.run(6).await;
+    });
+    assert_eq!(outcome.fired(&[]), ["Stalled"]);
+    let stalled = outcome.lines.iter().find(|line| line["Stalled"] == 1).unwrap();
+    assert!(stalled["health"].as_str().unwrap().contains("storing a checkpoint"), "{stalled}");
+}
+
+// L11
+#[test]
+fn a_long_call_fires_no_alarm_if_the_limits_allow_it() {
+    for (minutes, expected) in [(5, &["Stalled"][..]), (20, &[])] {
+        let outcome = play(async |fleet| {
+            fleet.stop().await;
+            let limits = HealthLimits::default().unsettled(seconds(minutes * 60));
+            fleet.metrics = fleet.metrics.clone().health_limits(limits);
+            fleet.join(stream(), Sink::LongOnce).await;
+            fleet.run(20).await;
+        });
+        assert_eq!(outcome.fired(&[("MaxWorkLagSeconds", "1200")]), expected, "{minutes} min");
+    }
+}
+
+// L11
+#[test]
+fn no_alarm_fires_for_a_rolling_deploy_with_twelve_starts_in_twelve_minutes() {
+    let outcome = play(async |fleet| {
+        fleet.run(8).await;
+        for _ in 0..12 {
+            fleet.join(stream(), Sink::Works).await;
+            fleet.run(1).await;
+            fleet.members.remove(0).broker.shutdown().await;
+        }
+        fleet.run(4).await;
+    });
+    assert_eq!(outcome.fired(&[]), NONE);
+    assert_eq!(sum(&outcome.lines, "Starts"), 15);
+}
+
+// L11
+#[test]
+fn frequent_runs_fire_the_restarts_unless_they_are_a_job() {
+    let outcome = play(async |fleet| {
+        for _ in 0..30 {
+            fleet.stop().await;
+            fleet.run(1).await;
+            fleet.join(stream(), Sink::Works).await;
+            sleep(seconds(8)).await;
+        }
+    });
+    assert_eq!(outcome.fired(&[("AlarmIfGone", "false")]), NONE);
+    assert_eq!(outcome.fired(&[]), ["Restarts"]);
 }

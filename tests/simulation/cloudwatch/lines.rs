@@ -7,7 +7,7 @@ use super::{connect, lines_of, second, sum};
 use crate::{
     CloudWatchMetrics, ErrorClass, FailureKind, KinesisBroker, KinesisError, Outgoing,
     simulation::model::{
-        harness::{Harness, error, horizon, next, seconds},
+        harness::{CapturedLogs, Harness, error, horizon, next, seconds},
         put_service::{Outcome, PutService},
         script::{Fault, Rule},
     },
@@ -119,4 +119,17 @@ async fn a_reserved_namespace_is_invalid_at_connect() {
     let error = broker.connect().await.unwrap_err();
     assert!(matches!(error, KinesisError::Invalid { .. }), "{error}");
     assert!(error.to_string().contains("\"AWS/Kinesis\""), "{error}");
+}
+
+// L11
+#[test]
+fn subscribe_warns_of_a_consumer_name_that_cloudwatch_refuses() {
+    for (name, warnings) in [("pager", 0), ("a b/c", 0), ("größe", 1), ("a\tb", 1), ("  ", 1)] {
+        let logs = CapturedLogs::new();
+        lines_of(async |metrics| {
+            let broker = connect(&Harness::new(&["a"]).instance("one"), &metrics).await;
+            let _subscription = broker.subscribe(horizon().consumer(name)).await.unwrap();
+            assert_eq!(logs.with("printable ASCII").len(), warnings, "{name:?}");
+        });
+    }
 }

@@ -1,10 +1,11 @@
 //! Outputs that are slow, blocked or closed.
 
-use std::{io, sync::mpsc};
+use std::{collections::BTreeSet, io, sync::mpsc};
 
+use serde_json::Value;
 use tokio::{runtime::Builder, time::sleep};
 
-use super::{connect, metrics, paused};
+use super::{Writes, connect, metrics, paused, sum};
 use crate::{
     CloudWatchMetrics,
     simulation::model::harness::{CapturedLogs, Harness, block_until, compute_for, horizon, next, seconds},
@@ -45,12 +46,12 @@ fn an_output_that_is_closed_or_panics_is_reported_once_and_tried_for_each_line()
     for panics in [false, true] {
         let logs = CapturedLogs::new();
         let (sender, writes) = mpsc::channel();
-        consume(metrics(move |_| {
-            sender.send(()).unwrap();
+        consume(metrics(move |bytes| {
+            sender.send(bytes.trim_ascii().to_vec()).unwrap();
             assert!(!panics, "a writer that panics");
             Err(io::ErrorKind::BrokenPipe.into())
         }));
-        assert_eq!(writes.iter().count(), 6);
+        assert_eq!(writes.iter().collect::<BTreeSet<_>>().len(), 6);
         assert_eq!(logs.with(REPORT).len(), 1);
     }
 }
@@ -78,5 +79,61 @@ fn a_shutdown_and_the_end_of_either_runtime_wait_for_the_last_line() {
             }
             assert!(writes.try_iter().any(|line| line.contains("ended")), "{shuts_down}");
         }
+    }
+}
+
+/// The valid lines in an output that accepts only `accepted(number of the write, bytes)` bytes of a write.
+fn valid_lines(mut accepted: impl FnMut(usize, &[u8]) -> usize + Send + 'static) -> Vec<Value> {
+    let (sender, writes) = mpsc::channel();
+    let mut number = 0;
+    consume(metrics(move |bytes| {
+        let count = accepted(number, bytes);
+        number += 1;
+        sender.send(bytes[..count].to_vec()).unwrap();
+        if count == bytes.len() { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+    }));
+    let output = String::from_utf8(writes.iter().flatten().collect()).unwrap();
+    output.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+}
+
+// L11
+#[test]
+fn writes_that_fail_or_are_torn_lose_no_line() {
+    // The sixth write is the last line, so only the exit can repeat it.
+    for failing in [1..2, 1..5, 5..6] {
+        for torn_at in [0, 20] {
+            let range = failing.clone();
+            let lines = valid_lines(move |number, bytes| if range.contains(&number) { torn_at } else { bytes.len() });
+            assert_eq!((lines.len(), sum(&lines, "Acked")), (6, 5), "{failing:?}, torn at {torn_at}");
+        }
+    }
+}
+
+// L11
+#[test]
+fn a_line_that_the_output_always_refuses_holds_up_no_other_line() {
+    let mut refused = None;
+    let lines = valid_lines(move |number, bytes| {
+        let is_refused = refused.get_or_insert_with(|| bytes.trim_ascii().to_vec()) == bytes.trim_ascii();
+        if is_refused || number == 2 { 0 } else { bytes.len() }
+    });
+    assert_eq!(lines.len(), 5);
+}
+
+// L11
+#[test]
+fn a_buffered_writer_whose_flush_fails_gets_each_line_once() {
+    for failing in [1..3, 5..6] {
+        let (sender, writes) = mpsc::channel();
+        let mut number = 0;
+        let output = Writes(move |bytes: &[u8]| {
+            number += 1;
+            if failing.contains(&(number - 1)) {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            sender.send(String::from_utf8(bytes.to_vec()).unwrap()).map_err(io::Error::other)
+        });
+        consume(CloudWatchMetrics::new("Quakes").writer(io::BufWriter::new(output)));
+        assert_eq!(writes.iter().collect::<String>().lines().count(), 6);
     }
 }

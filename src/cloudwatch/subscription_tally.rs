@@ -1,0 +1,96 @@
+//! Turns the snapshots of a subscription into lines.
+
+use super::{
+    line::Line,
+    schedule::{LineSchedule, ReportTrigger},
+};
+use crate::status::{
+    growth::{ShardGrowth, is_held},
+    health::{Health, HealthLimits},
+    stats::{SubscriptionState, SubscriptionStats},
+};
+
+/// The counts of a subscription since its previous line.
+pub(super) struct SubscriptionTally {
+    health_limits: HealthLimits,
+    schedule: LineSchedule,
+    /// The acks and the spent records since the previous line.
+    growth: ShardGrowth<2>,
+    /// The subscription's totals at the previous line. None before the first line.
+    reported: Option<Totals>,
+    /// The last snapshot before the close. A close clears the lags and the stall, which would hide a restart loop.
+    last_running: Option<SubscriptionStats>,
+    has_ended: bool,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Totals {
+    losses: u64,
+    leases_given_up: u64,
+}
+
+impl SubscriptionTally {
+    pub(super) fn new(health_limits: HealthLimits) -> Self {
+        Self {
+            health_limits,
+            schedule: LineSchedule::default(),
+            growth: ShardGrowth::default(),
+            reported: None,
+            last_running: None,
+            has_ended: false,
+        }
+    }
+
+    /// Whether the last line has been returned.
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
+    /// Counts a snapshot, and returns a line if one is due.
+    pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<Line> {
+        self.growth.add(&stats, |shard| [shard.acked, shard.spent]);
+        self.has_ended = trigger == ReportTrigger::Exit || stats.state == SubscriptionState::Ended;
+        let is_due = self.has_ended || (trigger == ReportTrigger::Tick && self.schedule.tick());
+        let line = is_due.then(|| self.take_line(&stats));
+        if stats.state == SubscriptionState::Running {
+            self.last_running = Some(stats);
+        }
+        line
+    }
+
+    /// Makes a line, and begins to count for the next line.
+    fn take_line(&mut self, stats: &SubscriptionStats) -> Line {
+        let totals = Totals { losses: stats.errors.loss, leases_given_up: stats.leases.given_up };
+        let is_first = self.reported.is_none();
+        let previous = self.reported.replace(totals).unwrap_or_default();
+        let [acked, spent] = self.growth.take();
+
+        let running = match &self.last_running {
+            Some(last_running) if stats.state != SubscriptionState::Running => last_running,
+            _ => stats,
+        };
+        let mut health = running.health_within(&self.health_limits);
+        let is_stalled = matches!(health, Health::Stalled(_) | Health::Denied { .. });
+        if self.has_ended && !is_stalled {
+            health = Health::Ended;
+        }
+        // A shard that nobody can read moves between the instances, and may stall none of them at the time of a line.
+        let cannot_read = totals.leases_given_up > previous.leases_given_up;
+        let held: Vec<_> = running.shards.iter().filter(|shard| is_held(shard, &stats.owner)).collect();
+        let leases = if self.has_ended { 0 } else { held.len() as u64 };
+
+        Line::default()
+            .dimension("stream", &stats.stream)
+            .dimension("consumer", &stats.consumer)
+            .count("Stalled", u64::from(is_stalled || cannot_read))
+            .count("Leases", leases)
+            .count("Losses", totals.losses - previous.losses)
+            .count("GivenUp", spent)
+            .count("Acked", acked)
+            .count("Starts", u64::from(is_first))
+            .seconds("Lag", held.iter().filter_map(|shard| shard.behind).max())
+            .seconds("WorkLag", held.iter().filter_map(|shard| shard.work_lag).max())
+            .text("health", &health.to_string())
+            .text("owner", &stats.owner)
+    }
+}

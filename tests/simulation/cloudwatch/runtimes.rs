@@ -1,0 +1,73 @@
+//! Clones of a broker on several runtimes.
+
+use std::{io, sync::mpsc};
+
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::{metrics, paused, sum};
+use crate::{
+    CloudWatchMetrics, FailureKind, KinesisBroker, Outgoing,
+    simulation::model::{
+        harness::{Harness, horizon, next, seconds},
+        put_service::{Outcome, PutService},
+    },
+};
+
+fn lines_of_runtimes(main: impl FnOnce(CloudWatchMetrics)) -> Vec<Value> {
+    let (sender, writes) = mpsc::channel();
+    main(metrics(move |bytes| sender.send(serde_json::from_slice(bytes).unwrap()).map_err(io::Error::other)));
+    writes.into_iter().collect()
+}
+
+/// What has become of the first runtime when the second runtime subscribes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum FirstRuntime {
+    HasEnded,
+    EndsMeanwhile,
+    IsIdle,
+}
+
+// L11
+#[test]
+fn a_subscription_on_a_second_runtime_writes_all_its_lines() {
+    for connects_again in [true, false] {
+        for state in [FirstRuntime::HasEnded, FirstRuntime::EndsMeanwhile, FirstRuntime::IsIdle] {
+            let lines = lines_of_runtimes(|metrics| {
+                let (first, second) = (paused(), paused());
+                let harness = second.block_on(async { Harness::new(&["a"]) });
+                let instance = second.block_on(async { harness.instance("one") });
+                let broker = KinesisBroker::on(instance.service).cloudwatch_metrics(metrics);
+                let mut connected = first.block_on(Box::pin(broker.clone().connect())).unwrap();
+                let first = Some(first).take_if(|_| state != FirstRuntime::HasEnded);
+                if connects_again {
+                    connected = second.block_on(Box::pin(broker.connect())).unwrap();
+                }
+                let mut subscription = second.block_on(Box::pin(connected.subscribe(horizon()))).unwrap();
+                let _first = { first }.take_if(|_| state == FirstRuntime::IsIdle);
+                second.block_on(Box::pin(async {
+                    harness.kinesis.put("a", 1);
+                    next(&mut subscription).await.ack();
+                    sleep(seconds(70)).await;
+                }));
+                drop(second);
+            });
+            let health: Vec<_> = lines.iter().map(|line| &line["health"]).collect();
+            assert_eq!(health, ["ok", "ok", "ended"], "{state:?}, {connects_again}");
+            assert_eq!(sum(&lines, "Acked"), 1);
+        }
+    }
+}
+
+// L11
+#[test]
+fn a_publisher_that_outlives_the_runtime_of_its_broker_counts_its_failures() {
+    let lines = lines_of_runtimes(|metrics| {
+        let broker = paused().block_on(Box::pin(async {
+            let service = PutService::new(|_, _| Outcome::Refused(FailureKind::Denied));
+            KinesisBroker::on(service).cloudwatch_metrics(metrics).connect().await.unwrap()
+        }));
+        paused().block_on(Box::pin(broker.publisher().publish("s", Outgoing::new("k", "quake")))).unwrap_err();
+    });
+    assert_eq!(sum(&lines, "PublishFailed"), 1);
+}
