@@ -1,4 +1,4 @@
-//! Writes lines on threads of its own. The runtime's blocking pool would not do, because the exit waits for that pool
+//! Writes lines on dedicated threads. The runtime's blocking pool would not do, because the exit waits for that pool
 //! without a limit.
 //!
 //! [`Output`] queues jobs for a [`Worker`] thread, which passes each write on to the [`WriterThread`]. The worker stays
