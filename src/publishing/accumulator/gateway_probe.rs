@@ -22,6 +22,8 @@ pub(super) struct GatewayProbe {
     /// The duration of the last call that the gateway has timed out.
     timeout: Duration,
     baseline: Option<Baseline>,
+    /// The load of the last request that got through.
+    last_load: usize,
     /// How often timeouts have narrowed the window since it last had room for all records. Timeouts in a row count
     /// once.
     narrowings: u32,
@@ -29,7 +31,16 @@ pub(super) struct GatewayProbe {
 
 impl GatewayProbe {
     pub(super) fn new(timeout: Duration) -> Self {
-        Self { timeout, baseline: None, narrowings: 1 }
+        Self { timeout, baseline: None, last_load: 0, narrowings: 1 }
+    }
+
+    /// Whether records have been waiting for the window ever since the last timeout.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.narrowings > 0
+    }
+
+    pub(super) fn last_load(&self) -> usize {
+        self.last_load
     }
 
     /// Records another timeout. `is_repeated` says that the window has not grown since the previous timeout.
@@ -53,14 +64,15 @@ impl GatewayProbe {
     /// Records a response, and returns the window that it justifies. The result may be below the current `window`.
     pub(super) fn on_response(&mut self, upload: Upload, window: usize) -> usize {
         let carried = upload.bytes + upload.beside;
-        let load = carried + upload.later;
+        let load = upload.load;
+        self.last_load = load;
         let baseline = match self.baseline {
             Some(baseline) if baseline.bytes <= load => baseline,
             _ => *self.baseline.insert(Baseline { bytes: load, took: upload.took }),
         };
         if carried < baseline.bytes + baseline.bytes / 3 {
-            // The sizes are too similar to compare. A quick response widens the window without the probe's help.
-            return if upload.took < SLOW { window } else { window.saturating_add(upload.bytes / 2) };
+            // The sizes are too similar to compare.
+            return window.saturating_add(self.blind_growth(upload));
         }
         let extra_bytes = (carried - baseline.bytes) as u128;
         let extra_millis = upload.took.saturating_sub(baseline.took).as_millis().max(1);
@@ -71,8 +83,20 @@ impl GatewayProbe {
         load.saturating_add(growth).max(stepped)
     }
 
-    /// The limit of one step. Varying latency can hide a slow line, and two timeouts take a sixteenfold step back.
-    /// They use up the delivery timeout of many records, so each further narrowing makes the steps smaller.
+    /// The step that makes the next request large enough for a comparison.
+    fn blind_growth(&self, upload: Upload) -> usize {
+        if upload.took < SLOW {
+            // A quick response widens the window without the probe's help.
+            0
+        } else if self.narrowings <= 1 {
+            upload.bytes / 2
+        } else {
+            upload.bytes / 4
+        }
+    }
+
+    /// The limit of one step. Varying latency can hide a slow line, and each step that is too large wastes the time of a
+    /// timeout. So each further narrowing makes the steps smaller.
     fn max_growth(&self, carried: usize) -> usize {
         match self.narrowings {
             0 | 1 => carried.saturating_mul(15),
@@ -111,9 +135,9 @@ mod tests {
             ("a slow line and a slow server", 2_000, 0, 7_000, 3_500),
         ] {
             let mut probe = GatewayProbe::new(Duration::from_secs(10));
-            let first = Upload { bytes: 1_000, beside: 0, later: 0, took: Duration::from_secs(6) };
+            let first = Upload { bytes: 1_000, beside: 0, later: 0, load: 1_000, took: Duration::from_secs(6) };
             assert_eq!(probe.on_response(first, 1_000), 1_500);
-            let second = Upload { bytes, beside: 0, later, took: Duration::from_millis(millis) };
+            let second = Upload { bytes, beside: 0, later, load: bytes + later, took: Duration::from_millis(millis) };
             assert_eq!(probe.on_response(second, bytes + later), expected, "{case}");
         }
     }
@@ -123,7 +147,7 @@ mod tests {
     fn each_narrowing_limits_the_steps_until_the_backlog_is_gone() {
         const TIMEOUT: Duration = Duration::from_secs(10);
         let step = |probe: &mut GatewayProbe| {
-            let upload = |bytes| Upload { bytes, beside: 0, later: 0, took: Duration::from_secs(6) };
+            let upload = |bytes| Upload { bytes, beside: 0, later: 0, load: bytes, took: Duration::from_secs(6) };
             probe.on_response(upload(500), 500);
             probe.on_response(upload(1_000), 1_000)
         };

@@ -40,6 +40,11 @@ impl UploadWindow {
         bytes < self.window - self.window / 8
     }
 
+    /// Whether the window has grown since a gateway's timeout, and still limits a backlog.
+    pub(super) fn is_probing(&self) -> bool {
+        !self.is_narrowed && self.gateway.as_ref().is_some_and(GatewayProbe::has_backlog)
+    }
+
     /// Notes a call without a response, with these bytes under way. One timeout may be stray, and halves the window.
     /// A record has the time for only a few within its `timeout`, so the next ones shrink a large window faster.
     pub(super) fn unanswered(&mut self, under_way: usize, took: Duration, timeout: Duration) {
@@ -59,6 +64,7 @@ impl UploadWindow {
     /// or as many got through, the server behind the gateway is slow, and a narrow window would only add to the delay.
     pub(super) fn gateway_timed_out(&mut self, under_way: usize, beside: usize, took: Duration, timeout: Duration) {
         if took >= SLOW && under_way > SMALL.max(beside) {
+            let was_probing = self.is_probing();
             let probe = match self.gateway.take() {
                 Some(mut probe) => {
                     probe.on_timeout(took, self.is_narrowed);
@@ -67,6 +73,10 @@ impl UploadWindow {
                 None => GatewayProbe::new(took),
             };
             self.unanswered(under_way, took, timeout);
+            if was_probing {
+                // Half of a large step would time out too.
+                self.window = self.window.min(probe.last_load().max(SMALL));
+            }
             self.gateway = Some(probe);
         }
     }
@@ -76,7 +86,7 @@ impl UploadWindow {
     /// A small request is quick on any line. So amid a backlog it proves only its own rate, or room for one more of its
     /// size. Without a backlog nothing can prove a rate, and each quick response doubles the window.
     pub(super) fn answered(&mut self, upload: Upload, demand: usize) {
-        let Upload { bytes, beside, later, took } = upload;
+        let Upload { bytes, beside, later, took, .. } = upload;
         let at_its_rate = (bytes + beside) as u128 * self.target.as_millis() / took.as_millis().max(1);
         let mut proven = usize::try_from(at_its_rate).unwrap_or(usize::MAX);
         let is_caught_up = self.has_room(demand);
@@ -128,7 +138,7 @@ mod tests {
             line.unanswered(under_way << 10, TIMEOUT, DELIVERY_TIMEOUT);
             assert_eq!(line.window(), window << 10);
         }
-        line.answered(Upload { bytes: 1, beside: 0, later: 0, took: Duration::ZERO }, 0);
+        line.answered(Upload { bytes: 1, beside: 0, later: 0, load: 1, took: Duration::ZERO }, 0);
         line.unanswered(32_000 << 10, TIMEOUT, DELIVERY_TIMEOUT);
         assert_eq!(line.window(), 16_000 << 10);
     }
@@ -157,7 +167,8 @@ mod tests {
         ] {
             let mut line = UploadWindow::new();
             line.unanswered(2_000, TIMEOUT, DELIVERY_TIMEOUT);
-            let upload = Upload { bytes, beside, later, took: Duration::from_secs(seconds) };
+            let upload =
+                Upload { bytes, beside, later, load: bytes + beside + later, took: Duration::from_secs(seconds) };
             line.answered(upload, demand);
             assert_eq!(line.window(), window, "{upload:?}");
         }

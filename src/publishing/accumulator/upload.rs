@@ -13,5 +13,7 @@ pub(super) struct Upload {
     pub(super) beside: usize,
     /// The bytes of later requests that are still under way.
     pub(super) later: usize,
+    /// The most bytes that are known to have shared the line during this request, with its own bytes.
+    pub(super) load: usize,
     pub(super) took: Duration,
 }

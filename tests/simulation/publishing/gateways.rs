@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Duration, Instant, sleep, timeout};
 
-use super::{sink, to};
+use super::{LONG, sink, to};
 use crate::{
     Outgoing,
     simulation::model::{
@@ -115,10 +115,34 @@ async fn a_slow_line_behind_a_gateway_is_not_mistaken_for_a_slow_server() {
 
 // P4
 #[tokio::test(start_paused = true)]
-async fn latency_that_hides_a_slow_line_costs_no_record() {
-    let service = PutService::new(|call, _| Outcome::StoredAfter(varied(seconds(6), 20, call)));
-    service.limit_line(3_000);
+async fn steps_that_are_too_large_for_a_slow_line_cost_no_record() {
+    // Varying latency hides the slow line, and large records make each step large.
+    for row @ (timeout, kbit, latency, percent, records, bytes) in [
+        (10, 3_000, 6_000, 20, 4_000, 10_000),
+        (29, 300, 10_000, 80, 1_000, 10_000),
+        (29, 300, 10_000, 50, 1_000, 10_000),
+        (29, 500, 100, 0, 40, 400_000),
+        (29, 300, 100, 0, 50, 250_000),
+    ] {
+        let service = PutService::new(move |call, _| Outcome::StoredAfter(varied(millis(latency), percent, call)));
+        service.limit_line(kbit);
+        service.add_gateway(seconds(timeout));
+        let load = Load { records, bytes, interval: Duration::ZERO, delivery_timeout: seconds(120) };
+        assert_eq!(publish(&service, load).await.failed, 0, "{row:?}");
+    }
+}
+
+// P4
+#[tokio::test(start_paused = true)]
+async fn a_record_that_never_gets_through_the_gateway_fails_and_the_others_are_stored() {
+    let service = PutService::kind();
+    service.limit_line(200);
     service.add_gateway(seconds(10));
-    let load = Load { records: 4_000, bytes: 10_000, interval: Duration::ZERO, delivery_timeout: seconds(120) };
-    assert_eq!(publish(&service, load).await.failed, 0);
+    let sink = sink(&service, to());
+    let publish_one = |number: usize| {
+        let bytes = if number == 300 { 900_000 } else { 10_000 };
+        sink.publish(Outgoing::new(number.to_string(), vec![b'x'; bytes]))
+    };
+    let results = timeout(LONG, join_all((0..301).map(publish_one))).await.unwrap();
+    assert_eq!(results.iter().position(Result::is_err), Some(300));
 }
