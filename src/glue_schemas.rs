@@ -58,9 +58,10 @@ type LookupFn<T> = dyn Fn(SchemaVersionId) -> BoxFuture<'static, Result<Option<T
 ///
 /// async fn consume(records: Subscription) -> Result<(), KinesisError> {
 ///     let schemas = GlueSchemas::new(get_schema_version);
-///     let handled = records.decode_each(payload::glue).handle(32, async move |record| {
-///         let schema = schemas.get(record.payload().schema_version_id).await?;
-///         store(&schema, &record.payload().body).await
+///     let handled = records.handle(32, async move |delivery| {
+///         let record = payload::glue_at_most(delivery.payload(), 4 << 20).map_err(HandlerError::reject)?;
+///         let schema = schemas.get(record.schema_version_id).await?;
+///         store(&schema, &record.body).await
 ///     });
 ///     handled.await.map(drop)
 /// }
