@@ -219,8 +219,8 @@ Resources:
       TreatMissingData: breaching
       AlarmActions: !If [Notifies, [!Ref TopicArn], !Ref AWS::NoValue]
 
-  # A record can kill each owner of its shard before the owner's next line, so that no line reports a lag. The new
-  # processes write their first lines while they wait for that lease to expire. Unlike a deploy, this does not end.
+  # A record can kill each owner of its shard before any line reports the lag. But each new process writes a line before
+  # it reads. Unlike the starts of a deploy, these starts do not end.
   Restarts:
     Type: AWS::CloudWatch::Alarm
     Condition: IsService

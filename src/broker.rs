@@ -261,7 +261,7 @@ impl KinesisBroker {
     /// Writes metrics of this broker's subscriptions and publishers as log lines for Amazon CloudWatch: see
     /// [`CloudWatchMetrics`]. Not set by default. Needs the feature `cloudwatch-metrics`.
     ///
-    /// The lines come from a task on each tokio runtime that connects or subscribes. The publishers of all
+    /// The lines come from a task on each tokio runtime that connects, subscribes or publishes. The publishers of all
     /// [clones](Self) use the metrics of the first clone that connects, or makes a publisher, with this setting.
     #[cfg(feature = "cloudwatch-metrics")]
     pub fn cloudwatch_metrics(self, metrics: CloudWatchMetrics) -> Self {

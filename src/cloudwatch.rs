@@ -42,8 +42,8 @@ fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
 /// let broker = KinesisBroker::new().consumer("pager").cloudwatch_metrics(CloudWatchMetrics::new("Quakes"));
 /// ```
 ///
-/// A subscription writes a line within 5 s of its start, then one a minute, and one at its end. Its dimensions are
-/// `stream` and `consumer`, as the program names them. CloudWatch accepts only printable ASCII in a dimension, so
+/// A subscription writes a line at its start, another within 5 s, then one a minute, and one at its end. Its dimensions
+/// are `stream` and `consumer`, as the program names them. CloudWatch accepts only printable ASCII in a dimension, so
 /// `subscribe` warns of any other name. The members `health` and `owner` are text for log queries, and make no metric.
 ///
 /// | metric | value |
@@ -107,8 +107,9 @@ impl CloudWatchMetrics {
     /// of the runtime.
     ///
     /// While the writer blocks or fails, up to 4,096 lines are kept. The problem is logged once, until a write succeeds
-    /// in time again. A line whose `write_all` has failed is repeated with its original timestamp, before the next line
-    /// or at the exit. The write after a failure begins with a line feed, which ends any torn line.
+    /// in time again. A line whose `write_all` has failed is repeated with its original timestamp, once a minute and at
+    /// the exit. The write after a failure begins with a line feed, which ends any torn line. A torn line that lacked
+    /// only its line feed is then counted twice.
     ///
     /// ```
     /// let metrics = kinesis_stream::CloudWatchMetrics::new("Quakes").writer(std::io::stderr());

@@ -37,9 +37,15 @@ impl Collector {
         Self { namespace, output, subscriptions: Mutex::default(), publishing: Mutex::default() }
     }
 
-    /// Reports a subscription until it ends.
+    /// Reports a subscription from now until it ends.
     pub(super) fn watch_subscription(&self, snapshot: SubscriptionSnapshot, limits: HealthLimits) {
-        lock(&self.subscriptions).push(WatchedSubscription { snapshot, tally: SubscriptionTally::new(limits) });
+        let mut tally = SubscriptionTally::new(limits);
+        if let Some(line) = tally.record(snapshot(), ReportTrigger::Start) {
+            self.send(line);
+        }
+        if !tally.has_ended() {
+            lock(&self.subscriptions).push(WatchedSubscription { snapshot, tally });
+        }
     }
 
     pub(super) fn has_subscriptions(&self) -> bool {
@@ -54,18 +60,25 @@ impl Collector {
 
     /// Takes the snapshots, and queues the lines that are due.
     pub(super) fn report(&self, trigger: ReportTrigger) {
-        let unix_millis = wall_millis(Instant::now());
-        let send = |line: Line| self.output.send(line.encode(&self.namespace, unix_millis));
         lock(&self.subscriptions).retain_mut(|subscription| {
             let stats = (subscription.snapshot)();
             if let Some(line) = subscription.tally.record(stats, trigger) {
-                send(line);
+                self.send(line);
             }
             !subscription.tally.has_ended()
         });
         for line in lock(&self.publishing).take_lines(trigger) {
-            send(line);
+            self.send(line);
         }
+    }
+
+    fn send(&self, line: Line) {
+        self.output.send(line.encode(&self.namespace, wall_millis(Instant::now())));
+    }
+
+    /// Makes the output repeat the lines whose writes have failed.
+    pub(super) fn retry_failed_lines(&self) {
+        self.output.retry_failed_lines();
     }
 
     /// Blocks until the queued lines are written, or the flush times out.

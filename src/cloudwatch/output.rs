@@ -51,7 +51,20 @@ struct SharedProgress {
 struct Progress {
     queued_jobs: u64,
     finished_jobs: u64,
+    /// The worker holds lines, or the writer holds buffered lines, that a retry could write.
+    needs_retry: bool,
     last_flush: Option<Flush>,
+}
+
+impl Progress {
+    /// The flushes of one exit share a deadline if the writer blocks or fails. Otherwise each would add to the delay.
+    fn flush_deadline(&self, now: Instant) -> Instant {
+        match self.last_flush {
+            Some(earlier) if self.finished_jobs < earlier.jobs => earlier.deadline,
+            Some(earlier) if self.needs_retry && now < earlier.deadline => earlier.deadline,
+            _ => now + FLUSH_TIMEOUT,
+        }
+    }
 }
 
 /// A wait until the worker has finished a number of jobs.
@@ -83,22 +96,24 @@ impl Output {
         self.queue(&mut lock(&self.progress.state), Some(line));
     }
 
+    /// Queues a retry of the failed lines, if there are any. Never waits for the writer.
+    pub(super) fn retry_failed_lines(&self) {
+        let mut progress = lock(&self.progress.state);
+        if progress.needs_retry {
+            self.queue(&mut progress, None);
+        }
+    }
+
     /// Retries the failed lines, and blocks until all queued jobs are finished, for at most `FLUSH_TIMEOUT`.
     #[expect(clippy::disallowed_methods, reason = "the wait blocks a thread, so tokio's clock does not apply")]
     pub(super) fn flush(&self) {
         let mut progress = lock(&self.progress.state);
+        let now = Instant::now();
+        let deadline = progress.flush_deadline(now);
         self.queue(&mut progress, None);
         let jobs = progress.queued_jobs;
-        // Flushes behind a blocked writer share a deadline, or each flush would add to the delay of the exit.
-        let deadline = match progress.last_flush {
-            Some(earlier) if progress.finished_jobs < earlier.jobs => earlier.deadline,
-            _ => {
-                let deadline = Instant::now() + FLUSH_TIMEOUT;
-                progress.last_flush = Some(Flush { jobs, deadline });
-                deadline
-            }
-        };
-        let timeout = deadline.saturating_duration_since(Instant::now());
+        progress.last_flush = Some(Flush { jobs, deadline });
+        let timeout = deadline.saturating_duration_since(now);
         let is_pending = |progress: &mut Progress| progress.finished_jobs < jobs;
         drop(self.progress.job_finished.wait_timeout_while(progress, timeout, is_pending));
     }
@@ -128,7 +143,9 @@ impl Worker {
     fn run(mut self, queue: mpsc::Receiver<Job>) {
         for job in queue {
             dispatcher::with_default(&job.log, || self.run_job(job.line));
-            lock(&self.progress.state).finished_jobs += 1;
+            let mut progress = lock(&self.progress.state);
+            progress.finished_jobs += 1;
+            progress.needs_retry = self.needs_flush || !self.failed_lines.is_empty();
             self.progress.job_finished.notify_all();
         }
     }
@@ -183,6 +200,28 @@ impl Worker {
         if !self.has_warned {
             self.has_warned = true;
             tracing::warn!(%error, "CloudWatch metrics are not written: check what reads their output");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // L11
+    #[test]
+    fn a_flush_shares_the_deadline_of_an_earlier_flush_that_has_not_written_everything() {
+        let start = tokio::time::Instant::now().into_std();
+        let at = |millis| start + Duration::from_millis(millis);
+        for (case, finished_jobs, needs_retry, now, deadline) in [
+            ("written", 1, false, 700, 1_500),
+            ("blocked", 0, false, 5_000, 800),
+            ("failed slowly", 1, true, 700, 800),
+            ("failed long ago", 1, true, 5_000, 5_800),
+        ] {
+            let last_flush = Some(Flush { jobs: 1, deadline: at(800) });
+            let progress = Progress { queued_jobs: 1, finished_jobs, needs_retry, last_flush };
+            assert_eq!(progress.flush_deadline(at(now)), at(deadline), "{case}");
         }
     }
 }

@@ -22,7 +22,7 @@ use super::{
     line,
     output::FLUSH_TIMEOUT,
     publish_tally::SenderSnapshot,
-    schedule::ReportTrigger,
+    schedule::{LineSchedule, ReportTrigger},
 };
 use crate::{
     error::KinesisError,
@@ -64,19 +64,11 @@ impl Reporter {
         }
     }
 
-    /// Reports a sender until the returned guard is dropped. None if the settings are invalid, which `connect` reports.
+    /// Reports a sender of the current runtime until the returned guard is dropped. None outside of a runtime, or if the
+    /// settings are invalid, which `connect` reports.
     pub(crate) fn watch_sender(self: &Arc<Self>, stream: &Arc<str>, snapshot: SenderSnapshot) -> Option<WatchedSender> {
-        let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
-        let collectors = lock(&self.collectors);
-        // A runtime that only publishes uses the collector of another runtime. A program that builds a runtime for each
-        // call would otherwise write a line for each call.
-        let running = runtime.and_then(|id| collectors.get(&id)).or_else(|| collectors.values().next()).cloned();
-        drop(collectors);
-        let collector = match (running, runtime) {
-            (Some(collector), _) => collector,
-            (None, Some(_)) => self.local_collector().ok()?,
-            (None, None) => return None,
-        };
+        Handle::try_current().ok()?;
+        let collector = self.local_collector().ok()?;
         Some(collector.watch_sender(Arc::clone(stream), snapshot))
     }
 
@@ -127,8 +119,13 @@ impl CollectorTask {
     async fn run(self) {
         // Missed ticks are made up for, so a busy runtime does not stretch the minutes.
         let mut ticks = interval_at(Instant::now() + TICK, TICK);
+        // A program that seldom publishes may not write another line for hours.
+        let mut retries = LineSchedule::default();
         while self.is_needed() {
             ticks.tick().await;
+            if retries.tick() {
+                self.collector.retry_failed_lines();
+            }
             self.collector.report(ReportTrigger::Tick);
         }
         // The destructor blocks until the last lines are written.

@@ -2,12 +2,14 @@
 
 const TICKS_PER_LINE: u64 = 60;
 
-/// The first line waits for the first reads, without which the lag is unknown.
+/// The first periodic line waits for the first reads, without which the lag is unknown.
 const FIRST_LINE_TICK: u64 = 5;
 
 /// Why the statistics are read.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum ReportTrigger {
+    /// A subscription starts. Its first record may kill the process before the next tick.
+    Start,
     /// A second has passed.
     Tick,
     /// A broker shuts down.

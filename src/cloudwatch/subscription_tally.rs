@@ -50,8 +50,12 @@ impl SubscriptionTally {
     pub(super) fn record(&mut self, stats: SubscriptionStats, trigger: ReportTrigger) -> Option<Line> {
         self.growth.add(&stats, |shard| [shard.acked, shard.spent]);
         self.has_ended = trigger == ReportTrigger::Exit || stats.state == SubscriptionState::Ended;
-        let is_due = self.has_ended || (trigger == ReportTrigger::Tick && self.schedule.tick());
-        let line = is_due.then(|| self.take_line(&stats));
+        let is_due = match trigger {
+            ReportTrigger::Start => true,
+            ReportTrigger::Tick => self.schedule.tick(),
+            ReportTrigger::Shutdown | ReportTrigger::Exit => false,
+        };
+        let line = (is_due || self.has_ended).then(|| self.take_line(&stats));
         if stats.state == SubscriptionState::Running {
             self.last_running = Some(stats);
         }

@@ -25,7 +25,7 @@ fn a_subscription_that_outlives_its_broker_writes_at_its_start_each_minute_and_a
     });
     let seen: Vec<_> =
         lines.iter().map(|line| format!("{} {} {}", second(line), line["Leases"], line["Lag"])).collect();
-    assert_eq!(seen, ["5 2 0.0", "65 2 0.0", "125 2 0.0", "151 0 0.0"]);
+    assert_eq!(seen, ["0 0 null", "5 2 0.0", "65 2 0.0", "125 2 0.0", "151 0 0.0"]);
 }
 
 async fn with_checkpoint() -> Harness {
@@ -61,9 +61,9 @@ fn the_loss_that_ends_main_is_in_the_last_line() {
         let mut subscription = broker.subscribe(horizon()).await.unwrap();
         assert_eq!(error(&mut subscription).await.class(), ErrorClass::Loss);
     });
-    assert_eq!(lines.len(), 1);
-    assert_eq!(lines[0]["Losses"], 1);
-    assert_eq!(lines[0]["health"], "ended");
+    assert_eq!(lines.len(), 2);
+    assert_eq!(lines[1]["Losses"], 1);
+    assert_eq!(lines[1]["health"], "ended");
 }
 
 // L11
@@ -108,7 +108,8 @@ fn clones_write_each_subscription_once() {
             sleep(seconds(50)).await;
         }
     });
-    assert_eq!(lines.iter().map(|line| line["consumer"].as_str().unwrap()).collect::<String>(), "xxyy");
+    // The second subscription starts before the tick that finds the end of the first.
+    assert_eq!(lines.iter().map(|line| line["consumer"].as_str().unwrap()).collect::<String>(), "xxyxyy");
     assert_eq!(sum(&lines, "Acked"), 2);
 }
 

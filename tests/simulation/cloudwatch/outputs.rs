@@ -1,19 +1,22 @@
 //! Outputs that are slow, blocked or closed.
 
-use std::{collections::BTreeSet, io, sync::mpsc};
+use std::{collections::BTreeSet, io, mem, sync::mpsc};
 
 use serde_json::Value;
 use tokio::{runtime::Builder, time::sleep};
 
 use super::{Writes, connect, metrics, paused, sum};
 use crate::{
-    CloudWatchMetrics,
-    simulation::model::harness::{CapturedLogs, Harness, block_until, compute_for, horizon, next, seconds},
+    CloudWatchMetrics, FailureKind, KinesisBroker, Outgoing,
+    simulation::model::{
+        harness::{CapturedLogs, Harness, block_until, compute_for, horizon, millis, next, seconds},
+        put_service::{Outcome, PutService},
+    },
 };
 
 const REPORT: &str = "CloudWatch metrics are not written";
 
-/// Commits a record a minute under one lease, and so makes six lines.
+/// Commits a record a minute under one lease, and so makes seven lines.
 fn consume(metrics: CloudWatchMetrics) {
     paused().block_on(Box::pin(async move {
         let harness = Harness::new(&["a"]);
@@ -37,7 +40,7 @@ fn a_blocked_output_holds_up_nothing_is_reported_and_gets_its_lines_later() {
     consume(metrics(move |_| sender.send(()).map_err(io::Error::other)));
     block_until(|| !logs.with(REPORT).is_empty());
     assert_eq!(logs.with(REPORT).len(), 1);
-    assert_eq!(writes.iter().count(), 6);
+    assert_eq!(writes.iter().count(), 7);
 }
 
 // L11
@@ -51,7 +54,7 @@ fn an_output_that_is_closed_or_panics_is_reported_once_and_tried_for_each_line()
             assert!(!panics, "a writer that panics");
             Err(io::ErrorKind::BrokenPipe.into())
         }));
-        assert_eq!(writes.iter().collect::<BTreeSet<_>>().len(), 6);
+        assert_eq!(writes.iter().collect::<BTreeSet<_>>().len(), 7);
         assert_eq!(logs.with(REPORT).len(), 1);
     }
 }
@@ -99,12 +102,12 @@ fn valid_lines(mut accepted: impl FnMut(usize, &[u8]) -> usize + Send + 'static)
 // L11
 #[test]
 fn writes_that_fail_or_are_torn_lose_no_line() {
-    // The sixth write is the last line, so only the exit can repeat it.
-    for failing in [1..2, 1..5, 5..6] {
+    // The seventh write is the last line, so only the exit can repeat it.
+    for failing in [2..3, 2..6, 6..7] {
         for torn_at in [0, 20] {
             let range = failing.clone();
             let lines = valid_lines(move |number, bytes| if range.contains(&number) { torn_at } else { bytes.len() });
-            assert_eq!((lines.len(), sum(&lines, "Acked")), (6, 5), "{failing:?}, torn at {torn_at}");
+            assert_eq!((lines.len(), sum(&lines, "Acked")), (7, 5), "{failing:?}, torn at {torn_at}");
         }
     }
 }
@@ -117,13 +120,13 @@ fn a_line_that_the_output_always_refuses_holds_up_no_other_line() {
         let is_refused = refused.get_or_insert_with(|| bytes.trim_ascii().to_vec()) == bytes.trim_ascii();
         if is_refused || number == 2 { 0 } else { bytes.len() }
     });
-    assert_eq!(lines.len(), 5);
+    assert_eq!(lines.len(), 6);
 }
 
 // L11
 #[test]
 fn a_buffered_writer_whose_flush_fails_gets_each_line_once() {
-    for failing in [1..3, 5..6] {
+    for failing in [1..3, 6..7] {
         let (sender, writes) = mpsc::channel();
         let mut number = 0;
         let output = Writes(move |bytes: &[u8]| {
@@ -134,6 +137,37 @@ fn a_buffered_writer_whose_flush_fails_gets_each_line_once() {
             sender.send(String::from_utf8(bytes.to_vec()).unwrap()).map_err(io::Error::other)
         });
         consume(CloudWatchMetrics::new("Quakes").writer(io::BufWriter::new(output)));
-        assert_eq!(writes.iter().collect::<String>().lines().count(), 6);
+        assert_eq!(writes.iter().collect::<String>().lines().count(), 7);
     }
+}
+
+// L11
+#[test]
+fn a_failed_line_is_repeated_although_no_other_line_follows() {
+    let (sender, writes) = mpsc::channel();
+    let mut is_first = true;
+    let metrics = metrics(move |bytes| {
+        if mem::take(&mut is_first) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        sender.send(serde_json::from_slice::<Value>(bytes).unwrap()).map_err(io::Error::other)
+    });
+    let logs = CapturedLogs::new();
+    paused().block_on(Box::pin(async {
+        let service = PutService::new(|_, _| Outcome::Refused(FailureKind::Denied));
+        let broker = KinesisBroker::on(service).cloudwatch_metrics(metrics).connect().await.unwrap();
+        broker.publisher().publish("s", Outgoing::new("k", "quake")).await.unwrap_err();
+        sleep(seconds(10)).await;
+        block_until(|| !logs.with(REPORT).is_empty());
+        // The warning comes shortly before the output is marked as failing, so one minute may not suffice.
+        let mut repeated = None;
+        for _ in 0..100 {
+            sleep(seconds(60)).await;
+            repeated = writes.recv_timeout(millis(100)).ok();
+            if repeated.is_some() {
+                break;
+            }
+        }
+        assert_eq!(repeated.unwrap()["PublishFailed"], 1);
+    }));
 }

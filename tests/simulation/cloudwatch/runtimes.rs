@@ -2,6 +2,7 @@
 
 use std::{io, sync::mpsc};
 
+use futures::SinkExt;
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -53,7 +54,7 @@ fn a_subscription_on_a_second_runtime_writes_all_its_lines() {
                 drop(second);
             });
             let health: Vec<_> = lines.iter().map(|line| &line["health"]).collect();
-            assert_eq!(health, ["ok", "ok", "ended"], "{state:?}, {connects_again}");
+            assert_eq!(health, ["ok", "ok", "ok", "ended"], "{state:?}, {connects_again}");
             assert_eq!(sum(&lines, "Acked"), 1);
         }
     }
@@ -70,4 +71,22 @@ fn a_publisher_that_outlives_the_runtime_of_its_broker_counts_its_failures() {
         paused().block_on(Box::pin(broker.publisher().publish("s", Outgoing::new("k", "quake")))).unwrap_err();
     });
     assert_eq!(sum(&lines, "PublishFailed"), 1);
+}
+
+// L11
+#[test]
+fn a_sink_on_a_second_runtime_writes_its_lines_whatever_becomes_of_the_first_runtime() {
+    for state in [FirstRuntime::EndsMeanwhile, FirstRuntime::IsIdle] {
+        let lines = lines_of_runtimes(|metrics| {
+            let (first, second) = (paused(), paused());
+            let broker = KinesisBroker::on(PutService::kind()).cloudwatch_metrics(metrics);
+            let broker = first.block_on(Box::pin(broker.connect())).unwrap();
+            let mut sink = second.block_on(async { broker.publisher().sink("s") }).unwrap();
+            second.block_on(sink.feed(Outgoing::new("k", "quake"))).unwrap();
+            let _first = Some(first).take_if(|_| state == FirstRuntime::IsIdle);
+            second.block_on(async { sleep(seconds(130)).await });
+            drop(second);
+        });
+        assert_eq!((lines.len(), sum(&lines, "PublishFailed")), (4, 0), "{state:?}");
+    }
 }
