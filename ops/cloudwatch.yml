@@ -219,8 +219,8 @@ Resources:
       TreatMissingData: breaching
       AlarmActions: !If [Notifies, [!Ref TopicArn], !Ref AWS::NoValue]
 
-  # A record can kill each owner of its shard before any line reports the lag. But each new process writes a line before
-  # it reads. Unlike the starts of a deploy, these starts do not end.
+  # A record can kill each owner of its shard before any line reports the lag. But each new process writes a line at its
+  # start. Unlike the starts of a deploy, these starts do not end.
   Restarts:
     Type: AWS::CloudWatch::Alarm
     Condition: IsService

@@ -64,8 +64,8 @@ impl Reporter {
         }
     }
 
-    /// Reports a sender of the current runtime until the returned guard is dropped. None outside of a runtime, or if the
-    /// settings are invalid, which `connect` reports.
+    /// Reports a sender of the current runtime until the returned guard is dropped. None outside of a runtime, or if
+    /// the settings are invalid, which `connect` reports.
     pub(crate) fn watch_sender(self: &Arc<Self>, stream: &Arc<str>, snapshot: SenderSnapshot) -> Option<WatchedSender> {
         Handle::try_current().ok()?;
         let collector = self.local_collector().ok()?;

@@ -95,8 +95,8 @@ impl GatewayProbe {
         }
     }
 
-    /// The limit of one step. Varying latency can hide a slow line, and each step that is too large wastes the time of a
-    /// timeout. So each further narrowing makes the steps smaller.
+    /// The limit of one step. Varying latency can hide a slow line, and each step that is too large wastes the time of
+    /// a timeout. So each further narrowing makes the steps smaller.
     fn max_growth(&self, carried: usize) -> usize {
         match self.narrowings {
             0 | 1 => carried.saturating_mul(15),

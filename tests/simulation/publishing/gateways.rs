@@ -146,3 +146,20 @@ async fn a_record_that_never_gets_through_the_gateway_fails_and_the_others_are_s
     let results = timeout(LONG, join_all((0..301).map(publish_one))).await.unwrap();
     assert_eq!(results.iter().position(Result::is_err), Some(300));
 }
+
+// P4
+#[tokio::test(start_paused = true)]
+async fn an_outage_that_interrupts_the_recovery_is_reported_within_the_timeout() {
+    for failure_after in [seconds(4), seconds(10)] {
+        let start = Instant::now();
+        let service = PutService::new(move |_, _| match start.elapsed().as_secs() {
+            0..40 => Outcome::GatewayTimeout(seconds(10)),
+            40..52 => Outcome::StoredAfter(seconds(6)),
+            _ => Outcome::GatewayTimeout(failure_after),
+        });
+        let load = Load { records: 4_000, bytes: 10_000, interval: Duration::ZERO, delivery_timeout: seconds(120) };
+        let results = publish(&service, load).await;
+        // The last record is stored within a minute, and one call after that does not count.
+        assert!(results.failed > 0 && results.end <= seconds(60 + 120 + 2 * 10), "{failure_after:?}: {results:?}");
+    }
+}
