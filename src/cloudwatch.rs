@@ -107,9 +107,9 @@ impl CloudWatchMetrics {
     /// of the runtime.
     ///
     /// While the writer blocks or fails, up to 4,096 lines are kept. The problem is logged once, until a write succeeds
-    /// in time again. A line whose `write_all` has failed is repeated with its original timestamp, once a minute and at
-    /// the exit. The write after a failure begins with a line feed, which ends any torn line. A torn line that lacked
-    /// only its line feed is then counted twice.
+    /// in time again. A line whose `write_all` has failed is repeated with its original timestamp: before the next
+    /// line, at least once a minute, and at the exit. The write after a failure begins with a line feed, which ends any
+    /// torn line. A torn line that lacked only its line feed is then counted twice.
     ///
     /// ```
     /// let metrics = kinesis_stream::CloudWatchMetrics::new("Quakes").writer(std::io::stderr());

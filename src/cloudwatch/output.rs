@@ -1,9 +1,9 @@
 //! Writes lines on dedicated threads. The runtime's blocking pool would not do, because the exit waits for that pool
 //! without a limit.
 //!
-//! [`Output`] queues jobs for a [`Worker`] thread, which passes each write on to the [`WriterThread`]. The worker stays
-//! free to report a blocked write. No task may do that: the log often goes to the same output, and would block the
-//! runtime.
+//! [`Output`] queues jobs for an [`OutputWorker`] thread, which passes each write on to the [`WriterThread`]. The
+//! worker stays free to report a blocked write. No task may do that: the log often goes to the same output, and would
+//! block the runtime.
 
 use std::{
     collections::VecDeque,
@@ -15,7 +15,7 @@ use std::{
 
 use tracing::{Dispatch, dispatcher};
 
-use super::writer_thread::{WriteOutcome, WriterThread};
+use super::writer_thread::{WriterOutcome, WriterThread};
 use crate::util::mutex::lock;
 
 /// How long a flush waits for the queued lines.
@@ -43,20 +43,20 @@ struct Job {
 
 #[derive(Debug, Default)]
 struct SharedProgress {
-    state: Mutex<Progress>,
+    state: Mutex<OutputProgress>,
     job_finished: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Progress {
+struct OutputProgress {
     queued_jobs: u64,
     finished_jobs: u64,
     /// The worker holds lines, or the writer holds buffered lines, that a retry could write.
     needs_retry: bool,
-    last_flush: Option<Flush>,
+    last_flush: Option<FlushWait>,
 }
 
-impl Progress {
+impl OutputProgress {
     /// The flushes of one exit share a deadline if the writer blocks or fails. Otherwise each would add to the delay.
     fn flush_deadline(&self, now: Instant) -> Instant {
         match self.last_flush {
@@ -69,7 +69,7 @@ impl Progress {
 
 /// A wait until the worker has finished a number of jobs.
 #[derive(Clone, Copy, Debug)]
-struct Flush {
+struct FlushWait {
     jobs: u64,
     deadline: Instant,
 }
@@ -79,7 +79,7 @@ impl Output {
     pub(super) fn start(writer: impl io::Write + Send + 'static) -> io::Result<Self> {
         let (jobs, queue) = mpsc::sync_channel(MAX_QUEUED);
         let progress = Arc::default();
-        let worker = Worker {
+        let worker = OutputWorker {
             writer: WriterThread::start(writer)?,
             progress: Arc::clone(&progress),
             failed_lines: VecDeque::new(),
@@ -112,13 +112,13 @@ impl Output {
         let deadline = progress.flush_deadline(now);
         self.queue(&mut progress, None);
         let jobs = progress.queued_jobs;
-        progress.last_flush = Some(Flush { jobs, deadline });
+        progress.last_flush = Some(FlushWait { jobs, deadline });
         let timeout = deadline.saturating_duration_since(now);
-        let is_pending = |progress: &mut Progress| progress.finished_jobs < jobs;
+        let is_pending = |progress: &mut OutputProgress| progress.finished_jobs < jobs;
         drop(self.progress.job_finished.wait_timeout_while(progress, timeout, is_pending));
     }
 
-    fn queue(&self, progress: &mut Progress, line: Option<String>) {
+    fn queue(&self, progress: &mut OutputProgress, line: Option<String>) {
         let job = Job { line, log: dispatcher::get_default(Dispatch::clone) };
         if self.jobs.try_send(job).is_ok() {
             progress.queued_jobs += 1;
@@ -127,7 +127,7 @@ impl Output {
 }
 
 /// Runs the jobs, keeps the lines whose writes have failed, and warns of a failing output.
-struct Worker {
+struct OutputWorker {
     writer: WriterThread,
     progress: Arc<SharedProgress>,
     failed_lines: VecDeque<String>,
@@ -139,7 +139,7 @@ struct Worker {
     has_warned: bool,
 }
 
-impl Worker {
+impl OutputWorker {
     fn run(mut self, queue: mpsc::Receiver<Job>) {
         for job in queue {
             dispatcher::with_default(&job.log, || self.run_job(job.line));
@@ -183,15 +183,15 @@ impl Worker {
         self.writer.begin(text);
         let early_outcome = self.writer.outcome_within(BLOCKED_AFTER);
         match &early_outcome {
-            Some(WriteOutcome::Flushed) => self.has_warned = false,
-            Some(WriteOutcome::NotFlushed(error) | WriteOutcome::NotWritten(error)) => self.warn(error),
+            Some(WriterOutcome::Flushed) => self.has_warned = false,
+            Some(WriterOutcome::NotFlushed(error) | WriterOutcome::NotWritten(error)) => self.warn(error),
             None => self.warn(&io::Error::other("the output is blocked")),
         }
         let outcome = early_outcome.unwrap_or_else(|| self.writer.outcome());
-        let is_accepted = !matches!(outcome, WriteOutcome::NotWritten(_));
+        let is_accepted = !matches!(outcome, WriterOutcome::NotWritten(_));
         self.may_end_in_fragment = !is_accepted;
         if is_accepted {
-            self.needs_flush = matches!(outcome, WriteOutcome::NotFlushed(_));
+            self.needs_flush = matches!(outcome, WriterOutcome::NotFlushed(_));
         }
         is_accepted
     }
@@ -219,8 +219,8 @@ mod tests {
             ("failed slowly", 1, true, 700, 800),
             ("failed long ago", 1, true, 5_000, 5_800),
         ] {
-            let last_flush = Some(Flush { jobs: 1, deadline: at(800) });
-            let progress = Progress { queued_jobs: 1, finished_jobs, needs_retry, last_flush };
+            let last_flush = Some(FlushWait { jobs: 1, deadline: at(800) });
+            let progress = OutputProgress { queued_jobs: 1, finished_jobs, needs_retry, last_flush };
             assert_eq!(progress.flush_deadline(at(now)), at(deadline), "{case}");
         }
     }

@@ -25,7 +25,7 @@ pub(super) type SenderSnapshot = Box<dyn Fn() -> SenderStats + Send>;
 #[derive(Clone, Copy)]
 pub(super) struct SenderKey(usize);
 
-struct Sender {
+struct TalliedSender {
     stream: Arc<str>,
     snapshot: SenderSnapshot,
     /// The failed records that earlier lines have counted.
@@ -43,13 +43,13 @@ struct StreamTotals {
 #[derive(Default)]
 pub(super) struct PublishTally {
     schedule: LineSchedule,
-    senders: Slab<Sender>,
+    senders: Slab<TalliedSender>,
     streams: BTreeMap<Arc<str>, StreamTotals>,
 }
 
 impl PublishTally {
     pub(super) fn add_sender(&mut self, stream: Arc<str>, snapshot: SenderSnapshot) -> SenderKey {
-        SenderKey(self.senders.insert(Sender { stream, snapshot, reported_failures: 0 }))
+        SenderKey(self.senders.insert(TalliedSender { stream, snapshot, reported_failures: 0 }))
     }
 
     /// Removes a sender. Its records in flight count as failed, except the `stored` records, which succeeded.

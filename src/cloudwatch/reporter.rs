@@ -119,7 +119,7 @@ impl CollectorTask {
     async fn run(self) {
         // Missed ticks are made up for, so a busy runtime does not stretch the minutes.
         let mut ticks = interval_at(Instant::now() + TICK, TICK);
-        // A program that seldom publishes may not write another line for hours.
+        // Failed lines need their own schedule, because a program that seldom publishes may write no line for hours.
         let mut retries = LineSchedule::default();
         while self.is_needed() {
             ticks.tick().await;

@@ -17,14 +17,14 @@ pub(super) struct SubscriptionTally {
     /// The acks and the spent records since the previous line.
     growth: ShardGrowth<2>,
     /// The subscription's totals at the previous line. None before the first line.
-    reported: Option<Totals>,
+    reported: Option<EventTotals>,
     /// The last snapshot before the close. A close clears the lags and the stall, which would hide a restart loop.
     last_running: Option<SubscriptionStats>,
     has_ended: bool,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Totals {
+struct EventTotals {
     losses: u64,
     leases_given_up: u64,
 }
@@ -64,7 +64,7 @@ impl SubscriptionTally {
 
     /// Makes a line, and begins to count for the next line.
     fn take_line(&mut self, stats: &SubscriptionStats) -> Line {
-        let totals = Totals { losses: stats.errors.loss, leases_given_up: stats.leases.given_up };
+        let totals = EventTotals { losses: stats.errors.loss, leases_given_up: stats.leases.given_up };
         let is_first = self.reported.is_none();
         let previous = self.reported.replace(totals).unwrap_or_default();
         let [acked, spent] = self.growth.take();

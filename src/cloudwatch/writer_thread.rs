@@ -9,7 +9,7 @@ use std::{
 };
 
 /// The result of one `write_all` and its `flush`.
-pub(super) enum WriteOutcome {
+pub(super) enum WriterOutcome {
     Flushed,
     /// The writer has accepted the text, and keeps it for its next flush. A second write would duplicate the text.
     NotFlushed(io::Error),
@@ -20,7 +20,7 @@ pub(super) enum WriteOutcome {
 /// A handle to the thread, which ends once the handle is dropped. One write is in progress at a time.
 pub(super) struct WriterThread {
     texts: mpsc::Sender<String>,
-    outcomes: mpsc::Receiver<WriteOutcome>,
+    outcomes: mpsc::Receiver<WriterOutcome>,
 }
 
 impl WriterThread {
@@ -42,23 +42,23 @@ impl WriterThread {
     }
 
     /// Waits for the write in progress, for at most `timeout`.
-    pub(super) fn outcome_within(&self, timeout: Duration) -> Option<WriteOutcome> {
+    pub(super) fn outcome_within(&self, timeout: Duration) -> Option<WriterOutcome> {
         self.outcomes.recv_timeout(timeout).ok()
     }
 
     /// Waits for the write in progress, without a limit.
-    pub(super) fn outcome(&self) -> WriteOutcome {
-        self.outcomes.recv().unwrap_or_else(|error| WriteOutcome::NotWritten(io::Error::other(error)))
+    pub(super) fn outcome(&self) -> WriterOutcome {
+        self.outcomes.recv().unwrap_or_else(|error| WriterOutcome::NotWritten(io::Error::other(error)))
     }
 }
 
-fn write_and_flush(writer: &mut impl io::Write, text: &str) -> WriteOutcome {
+fn write_and_flush(writer: &mut impl io::Write, text: &str) -> WriterOutcome {
     if let Err(error) = catch_panic(|| writer.write_all(text.as_bytes())) {
-        return WriteOutcome::NotWritten(error);
+        return WriterOutcome::NotWritten(error);
     }
     match catch_panic(|| writer.flush()) {
-        Ok(()) => WriteOutcome::Flushed,
-        Err(error) => WriteOutcome::NotFlushed(error),
+        Ok(()) => WriterOutcome::Flushed,
+        Err(error) => WriterOutcome::NotFlushed(error),
     }
 }
 

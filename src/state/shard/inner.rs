@@ -22,7 +22,7 @@ use crate::{
         },
         shard::{
             counts::ShardCounts, lease_term::LeaseTerm, rivalry::Rivalry, set_retries::SetRetries,
-            unresolved::UnresolvedRecords, write_failure::WriteFailure,
+            unresolved::UnresolvedRecords, write_failure::LeaseWriteFailure,
         },
         watchdog::{calls::CallCounts, watch::ShardWatch},
     },
@@ -68,7 +68,7 @@ pub(crate) struct Shard {
 #[derive(Debug)]
 pub(super) struct ShardInner {
     pub(super) term: Option<LeaseTerm>,
-    pub(super) write_failure: Option<WriteFailure>,
+    pub(super) write_failure: Option<LeaseWriteFailure>,
     /// Another instance that holds the shard, and its epoch.
     pub(super) elsewhere: Option<(Arc<str>, u64)>,
     pub(super) service: ServiceStatus,

@@ -13,7 +13,7 @@ use crate::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
         lease_term::{LeaseTerm, remembered_acks::AfterDiscard, throughput::WeightMeter},
         store_op::{StoreOp, StoredProgress},
-        write_failure::WriteFailure,
+        write_failure::LeaseWriteFailure,
     },
     util::{mutex::lock, watched::Watched},
 };
@@ -277,7 +277,7 @@ impl Shard {
     pub(super) fn record_write_failure(&self, error: &KinesisError) {
         let Some((_, recovery)) = error.interrupts() else { return };
         self.write(|inner| {
-            let failure = WriteFailure::new(inner.write_failure.as_ref(), error.clone(), recovery, Instant::now());
+            let failure = LeaseWriteFailure::new(inner.write_failure.as_ref(), error.clone(), recovery, Instant::now());
             inner.write_failure = Some(failure);
         });
     }

@@ -13,13 +13,13 @@ use crate::{
 
 /// A take, a checkpoint, a renewal or a release has failed, and no write has made up for it since.
 #[derive(Debug)]
-pub(super) struct WriteFailure {
+pub(super) struct LeaseWriteFailure {
     since: Instant,
     last_error: KinesisError,
     needs_person: bool,
 }
 
-impl WriteFailure {
+impl LeaseWriteFailure {
     /// The failure after `error`, which continues the `earlier` failure if there is any.
     pub(super) fn new(earlier: Option<&Self>, error: KinesisError, recovery: Recovery, now: Instant) -> Self {
         Self {
