@@ -17,6 +17,9 @@ use futures::task::AtomicWaker;
 use crate::config::position_sink::SinkMemory;
 
 /// The memory of one `write`. Only its task changes it.
+///
+/// The fields are atomic only to make the future `Send`. With a single task, `Relaxed` suffices, a load and a store
+/// need not be one operation, and `poll_room` need not check again after it registers its waker.
 #[derive(Debug)]
 pub(super) struct Memory {
     bound: usize,

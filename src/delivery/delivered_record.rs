@@ -424,7 +424,8 @@ pub(super) struct SplitRecord {
     pub(super) whole: DeliveredRecord,
     /// The bytes of the record that each part stands for.
     pub(super) share: usize,
-    /// A part has reached the sink.
+    /// A part has reached the sink. `Relaxed` suffices: only `drop` reads the flag, and the `Arc` orders the stores
+    /// of all parts before that.
     is_written: AtomicBool,
     pub(super) verdicts: Mutex<PartVerdicts>,
 }

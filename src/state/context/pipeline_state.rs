@@ -20,6 +20,9 @@ pub(crate) struct PipelineState {
     /// The polls of parallel calls that are under way, which nothing can cancel.
     pub(crate) parallel_polls: TaskTracker,
     /// How many holders of records keep a bounded read open.
+    ///
+    /// A holder decrements the count with `Release` and the stream loads it with `Acquire`. So a stream that reads zero
+    /// also sees every record that the holders nacked.
     pub(crate) pending_work: AtomicUsize,
     /// The last lease that was taken ends with the process.
     pub(crate) leases_in_memory: AtomicBool,

@@ -8,6 +8,8 @@ use std::sync::{
 };
 
 /// What the steps of one subscription have announced.
+///
+/// The counters are `Relaxed` because each is read on its own: they publish no other data and guard no wake-up.
 #[derive(Debug, Default)]
 pub(crate) struct InputEnd {
     steps: AtomicUsize,

@@ -76,6 +76,9 @@ pub(crate) struct OutcomeWatch(Arc<WatchInner>);
 #[derive(Debug, Default)]
 struct WatchInner {
     /// Whether `ended` has entries. Every poll checks this flag, so it is outside the lock.
+    ///
+    /// A stale `false` loses no wake-up, provided that the owner registers its waker before it calls `take`: either the
+    /// owner then sees the flag, or the writer sees the waker.
     has_ended: AtomicBool,
     ended: Mutex<Vec<Arc<TrackedOutcome>>>,
     waker: AtomicWaker,

@@ -93,6 +93,9 @@ impl Redelivery {
 pub(crate) struct Events {
     /// Something changed since the stream last looked. The stream checks it for every record, so it is outside the
     /// lock.
+    ///
+    /// A stale `false` loses no wake-up. The stream checks the flag again after `register`, which synchronizes with
+    /// `wake`: either the stream sees the flag, or the writer sees the waker.
     news: AtomicBool,
     waker: AtomicWaker,
     contents: Mutex<EventQueue>,

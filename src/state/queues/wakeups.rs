@@ -21,6 +21,8 @@ pub(crate) struct Wakeups {
     renewer: Notify,
     list: Notify,
     pass: Notify,
+    // `Relaxed` suffices for both flags. They publish no other data, and `list` orders a store before the listing that
+    // it triggers: `notify_one` synchronizes with the waiter even if a notification is already stored.
     check_stream: AtomicBool,
     shard_ended: AtomicBool,
 }

@@ -58,6 +58,8 @@ pub(crate) struct Shard {
     pub(crate) backpressure: AtomicUsize,
     pub(crate) calls: CallCounts,
     /// How many of the parts of the shard's records were nacked.
+    ///
+    /// The count is raised with `Release` after the verdict is recorded, so a step that sees it finds the verdict.
     pub(super) failed_parts: AtomicUsize,
     inner: Mutex<ShardInner>,
     /// Notified whenever a record may become deliverable, and when the lease was renewed or is over.
