@@ -3,7 +3,7 @@
 //! even between processes.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     io::{self, BufRead, BufReader, PipeReader, PipeWriter, Write},
     process::Stdio,
@@ -73,6 +73,29 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// How many leases of each shard a worker has held, which it shows by a further write after its take.
+    ///
+    /// The epoch of a row can be higher. On a busy machine, the table may apply a take after the worker's call has
+    /// timed out. The worker never learns of that lease, and takes the shard again.
+    pub(crate) fn leases_held(&self) -> BTreeMap<String, usize> {
+        let mut takers = BTreeMap::new();
+        let mut held = BTreeSet::new();
+        for entry in &self.entries {
+            let Some(row) = entry.row() else { continue };
+            let lease = (entry.text("shard"), row.epoch);
+            let writer = entry.text("owner");
+            if takers.get(&lease) == Some(&writer) {
+                held.insert(lease);
+            }
+            takers.entry(lease).or_insert(writer);
+        }
+        let mut counts = BTreeMap::new();
+        for (shard, _) in held {
+            *counts.entry(shard.to_owned()).or_default() += 1;
+        }
+        counts
+    }
+
     /// The last message of a worker before it ended.
     pub(crate) fn last_message(&self, owner: &str) -> Option<&Entry> {
         let words = ["closed", "error"];
@@ -176,9 +199,15 @@ impl Recorder {
     }
 }
 
-/// One write to the pipe: the system keeps writes of up to 4 KiB atomic.
+/// One write to the pipe. Linux keeps writes of up to 4 KiB atomic, and macOS writes of up to 512 bytes.
 fn enter(mut writer: &PipeWriter, line: &Value) {
     writer.write_all(format!("{line}\n").as_bytes()).unwrap();
+}
+
+/// The attributes of a DynamoDB item that the tests read. With all attributes, a line can exceed 512 bytes.
+fn checked_attributes(item: &Value) -> Value {
+    let names = ["checkpoint", "epoch", "leaseCounter", "leaseOwner", "openAtSequenceNumber", "wantedBy", "weight"];
+    names.into_iter().filter_map(|name| Some((name, item.get(name)?.clone()))).collect()
 }
 
 /// A write as a line. `owner` is the process that wrote, whatever owner id it uses.
@@ -194,7 +223,7 @@ fn line(written: &Written) -> Value {
         "if_epoch": values[":if_epoch"]["N"].as_str().and_then(|epoch| epoch.parse::<u64>().ok()),
     });
     match &written.outcome {
-        Ok(row) => line["row"] = row.clone(),
+        Ok(item) => line["row"] = checked_attributes(item),
         Err(refusal) => line["why"] = refusal["__type"].clone(),
     }
     line

@@ -87,8 +87,8 @@ async fn a_second_worker_gets_four_of_eight_shards_and_then_no_shard_moves() {
         before.iter().all(|(shard, row)| history.rows[shard].counter >= row.counter + 10).then_some(())
     };
     fleet.recorder.find("renewals", renewed).await;
-    let epochs = |history: &History| history.rows.values().map(|row| row.epoch).sum::<u64>();
-    assert_eq!(epochs(&fleet.recorder.history()), 8 + 4);
+    let leases = fleet.recorder.history().leases_held();
+    assert_eq!(leases.values().sum::<usize>(), 8 + 4, "{leases:?}");
     share(&fleet, &[&first, &second], &[4, 4]).await;
 }
 
@@ -97,7 +97,7 @@ async fn a_second_worker_gets_four_of_eight_shards_and_then_no_shard_moves() {
 async fn one_of_two_workers_with_the_same_owner_id_ends_with_an_error_that_says_so_and_the_other_continues() {
     let mut fleet = Fleet::new("twins", 4).await;
     fleet.join_as("w1", "twin");
-    share(&fleet, &["twin"], &[4]).await;
+    fleet.recorder.find("four leases", |history| (history.leases_held().len() == 4).then_some(())).await;
     fleet.join_as("w2", "twin");
     let error = fleet.recorder.event("error", "twin").await;
     assert!(error.text("error").contains("another live process uses the owner id twin"), "{}", error.line);
@@ -105,8 +105,8 @@ async fn one_of_two_workers_with_the_same_owner_id_ends_with_an_error_that_says_
     fleet.source.put_steadily(20, 10, Duration::from_millis(10)).await;
     fleet.settled().await;
     assert_eq!(fleet.crew.process("w2").unwrap().ended().unwrap(), None);
-    let history = fleet.recorder.history();
-    assert!(history.rows.values().all(|row| row.epoch == 2), "every shard has moved once: {:?}", history.rows);
+    let leases = fleet.recorder.history().leases_held();
+    assert!(leases.values().eq(&[2; 4]), "every shard has moved once: {leases:?}");
 }
 
 // A3, E3
@@ -116,7 +116,7 @@ async fn settlements_of_a_worker_that_was_stopped_past_its_ttl_change_nothing() 
     fleet.work = Duration::from_secs(1);
     let first = fleet.joined().await;
     fleet.source.put("key").await;
-    fleet.recorder.event("begun", &first).await;
+    let first_epoch = fleet.recorder.event("begun", &first).await.epoch();
     fleet.signal(&first, Signal::Stop);
     fleet.work = Duration::ZERO;
     let second = fleet.joined().await;
@@ -124,14 +124,15 @@ async fn settlements_of_a_worker_that_was_stopped_past_its_ttl_change_nothing() 
     fleet.settled().await;
     let row = |history: &History| history.rows.values().next().cloned().unwrap();
     let before = row(&fleet.recorder.history());
-    assert_eq!((before.owner.as_ref(), before.epoch), (Some(&second), 2));
+    assert_eq!(before.owner.as_ref(), Some(&second));
     fleet.signal(&first, Signal::Continue);
     let settled = fleet.recorder.event("settled", &first).await;
-    assert_eq!((settled.text("commit"), settled.epoch()), ("superseded", 1));
+    assert_eq!((settled.text("commit"), settled.epoch()), ("superseded", first_epoch));
     let after = row(&fleet.recorder.history());
     assert_eq!((after.owner, after.epoch, after.place), (before.owner, before.epoch, before.place));
     let verdict = verdict(&fleet).await;
     assert_eq!((verdict.begun, verdict.again), (3, 1), "only the unstored record was redelivered");
+    assert_eq!(verdict.takeovers.len(), 1, "{:?}", verdict.takeovers);
 }
 
 // A4

@@ -1,9 +1,13 @@
-//! The checker finds what it must find: each history here has one violation.
+//! The checker finds what it must find, in histories that are scripted.
 
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::{checker::check, history::Entry, source::Puts};
+use crate::{
+    checker::check,
+    history::{Entry, History},
+    source::Puts,
+};
 
 const SHARD: &str = "shard";
 
@@ -80,4 +84,20 @@ fn the_checker_names_the_violation_in_a_faulty_history() {
     }
     let overtaken = "takes a 1, begun a 1 1, begun a 1 0, done a 1 0, done a 1 1, saves a 1 1";
     assert_eq!(fault(overtaken), "Reordered: 1, first `key 0`");
+}
+
+#[test]
+fn a_lease_counts_as_held_only_if_its_worker_writes_again_after_the_take() {
+    let table = [
+        ("takes a 1", 0),
+        ("takes a 1, saves a 1 0, saves a 1 1", 1),
+        ("takes a 1, takes a 2, saves a 2 0", 1),
+        ("takes a 1, saves b 1 0, takes a 2, saves a 2 1", 1),
+        ("takes a 1, saves a 1 0, takes a 2, saves a 2 1", 2),
+        ("takes a 1, saves a 1 0, takes b 2, saves b 2 1", 2),
+    ];
+    for (script, expected) in table {
+        let history = History { entries: history(script), ..History::default() };
+        assert_eq!(history.leases_held().values().sum::<usize>(), expected, "{script}");
+    }
 }
