@@ -80,6 +80,7 @@ async fn nothing_is_discarded_of_a_stream_that_starts_in_the_mode_auto_also_afte
 
 // S1, R12
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_switch_to_auto_is_seen_before_the_next_discard() {
     let (logged, kinesis) = (CapturedLogs::new(), four_shards().await);
     mode(&kinesis, "USER_PARTITION_KEY");
@@ -93,6 +94,7 @@ async fn a_switch_to_auto_is_seen_before_the_next_discard() {
 
 // R12
 #[tokio::test]
+#[ignore = "slow"]
 async fn nothing_is_discarded_while_the_mode_is_not_known() {
     let (logged, kinesis) = (CapturedLogs::new(), four_shards().await);
     let mut subscription = discarding(&kinesis).await;

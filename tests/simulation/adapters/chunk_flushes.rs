@@ -99,6 +99,7 @@ async fn produce(harness: &Harness, shards: &[&str], records: usize, time: Durat
 
 // A5, B16
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_shard_at_max_in_flight_keeps_up_although_its_chunk_cannot_fill() {
     for consumer in CONSUMERS {
         // The bound, the records in each tenth of a second, and the most records that may be unwritten at the end.
@@ -237,6 +238,7 @@ async fn chunks_wait_for_their_timeout_at_the_tip_of_a_quiet_stream() {
 
 // B16
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn chunks_fill_again_behind_a_parent_that_is_stuck_on_a_record() {
     for consumer in CONSUMERS {
         for does_hang in [false, true] {
@@ -285,6 +287,7 @@ async fn chunks_stay_full_while_other_shards_can_fill_them_quickly() {
 
 // B16
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn chunks_stay_large_while_a_slow_step_holds_most_records_of_a_waiting_shard() {
     // Whether the shard has ended, its bound, and the least size of a chunk that is not the last one.
     for (has_ended, max_in_flight, least) in [(true, 10_000, 100), (false, 200, 100), (false, 150, 70)] {

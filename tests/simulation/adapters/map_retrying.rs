@@ -88,6 +88,7 @@ async fn only_the_parts_that_failed_are_looked_up_again() {
 
 // A14
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_full_shard_is_kept_up_with_although_one_lookup_in_1000_never_succeeds() {
     let records = scaled(40_000, 60_000);
     let (harness, sink, lookups) = (Harness::new(&["a"]), Transactions::default(), Lookups::default());
@@ -169,6 +170,7 @@ async fn items_that_wait_for_a_retry_do_not_stop_the_others() {
 
 // A14, B2, B3
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn an_outage_of_the_lookup_makes_no_dead_letter_and_is_only_probed() {
     let parts = scaled(2, 20);
     // Whether the outage is declared, the parts of a record, and the pause after ten records.

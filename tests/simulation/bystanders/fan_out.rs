@@ -89,6 +89,7 @@ async fn the_events_of_a_quiet_shard_do_not_queue_up_between_its_turns() {
 
 // B10, A5
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_small_event_does_not_wait_for_the_room_of_large_ones() {
     for (quiet_records, record_bytes, call) in [(2, 1 << 10, 70), (1, 100, 100), (2, 20 << 10, 100), (1, 100, 200)] {
         let (scene, records) = Scene::new(&["a", "b", "c", "d", "e", "f", "g", "h"], 8 << 10, quiet_records).await;

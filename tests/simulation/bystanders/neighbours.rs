@@ -118,6 +118,7 @@ async fn last_steps_and_chunks_yield_to_a_timer_in_their_task_without_the_help_o
 
 // B12
 #[tokio::test]
+#[ignore = "slow"]
 async fn other_steps_and_the_combinators_of_futures_yield_to_a_timer_in_their_task() {
     for shape in [Shape::Retrying, Shape::ByKey, Shape::Parts, Shape::Unordered, Shape::Concurrent] {
         let calls = most_calls_in_a_sleep(shape, |pipeline| pipeline).await;

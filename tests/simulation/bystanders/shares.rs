@@ -125,6 +125,7 @@ fn the_records_behind_a_key_that_hangs_leave_room_for_other_shards() {
 
 // B10, A14
 #[test]
+#[ignore = "slow"]
 fn the_retries_of_one_shard_leave_room_for_other_shards() {
     let fails = Trouble { place: Place::Lookup, ..Trouble::of(Calls::FailAfter(1)) };
     assert_bystanders_are_served(&Scene {

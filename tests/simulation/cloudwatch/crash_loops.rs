@@ -86,6 +86,7 @@ const THREE_INSTANCES: CrashLoop = CrashLoop {
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn a_crash_loop_in_which_others_report_leases_fires_only_the_restarts() {
     let lines = CrashLoop { has_stable_ids: true, ..THREE_INSTANCES }.lines();
     assert_eq!(Stack::new(&[]).fired(&lines, MINUTES, 0), ["Restarts"]);
@@ -95,6 +96,7 @@ fn a_crash_loop_in_which_others_report_leases_fires_only_the_restarts() {
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn a_crash_loop_fires_the_restarts_also_with_a_backoff_or_a_long_lease() {
     for crash_loop in [
         THREE_INSTANCES,

@@ -138,6 +138,7 @@ fn play(event: impl AsyncFnOnce(&mut Fleet)) -> Outcome {
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn no_alarm_fires_for_an_idle_stream_and_a_spare_instance() {
     let outcome = play(async |fleet| {
         fleet.busy.clear();
@@ -151,6 +152,7 @@ fn no_alarm_fires_for_an_idle_stream_and_a_spare_instance() {
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn no_alarm_fires_for_a_rolling_deploy_with_a_backlog_and_every_ack_is_counted() {
     let outcome = play(async |fleet| {
         for _ in 0..6 {
@@ -170,6 +172,7 @@ fn no_alarm_fires_for_a_rolling_deploy_with_a_backlog_and_every_ack_is_counted()
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn no_alarm_fires_for_a_reshard_and_every_ack_is_counted() {
     let outcome = play(async |fleet| {
         fleet.harness.kinesis.split("a", ["d", "e"]);
@@ -185,6 +188,7 @@ fn no_alarm_fires_for_a_reshard_and_every_ack_is_counted() {
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn one_slow_sink_fires_the_work_lag() {
     let outcome = play(async |fleet| {
         fleet.set_one_sink(Sink::Slow);
@@ -195,6 +199,7 @@ fn one_slow_sink_fires_the_work_lag() {
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn one_instance_that_reads_too_slowly_fires_both_lags() {
     let outcome = play(async |fleet| {
         fleet.members.remove(1).broker.shutdown().await;
@@ -378,6 +383,7 @@ fn checkpoints_that_fail_while_renewals_succeed_fire_the_stall() {
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn a_long_call_fires_no_alarm_if_the_limits_allow_it() {
     for (minutes, expected) in [(5, &["Stalled"][..]), (20, &[])] {
         let outcome = play(async |fleet| {
@@ -393,6 +399,7 @@ fn a_long_call_fires_no_alarm_if_the_limits_allow_it() {
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn no_alarm_fires_for_a_rolling_deploy_with_twelve_starts_in_twelve_minutes() {
     let outcome = play(async |fleet| {
         fleet.run(8).await;

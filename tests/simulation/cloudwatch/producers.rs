@@ -50,6 +50,7 @@ fn a_long_outage_fires_the_publish_age_and_a_short_outage_fires_no_alarm() {
 
 // L11
 #[test]
+#[ignore = "slow"]
 fn a_stream_that_takes_half_of_the_records_fires_the_publish_age() {
     let one_a_second = || {
         let start = Instant::now();

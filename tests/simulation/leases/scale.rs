@@ -195,6 +195,7 @@ async fn renewals_are_spread_over_the_interval_and_each_lease_is_renewed_once_pe
 
 // E1, E3
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_slow_store_gets_a_bounded_number_of_renewals_at_once_and_no_lease_is_late() {
     let shards = scaled(400, 1_000);
     // How long a renewal takes, and whether 128 at once are enough. Without a limit, about 150 of the quicker

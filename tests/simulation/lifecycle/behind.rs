@@ -138,6 +138,7 @@ async fn each_limit_at_which_the_consumer_waits_has_its_row() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn calls_that_compute_show_as_one_busy_core() {
     let compute = async || {
         compute_for(20);

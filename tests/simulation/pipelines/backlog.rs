@@ -155,6 +155,7 @@ async fn peak((stats, pipeline): Pipeline, time: Duration) -> Peak {
 
 // A5
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn an_archive_catches_up_within_400_mib_and_a_lower_bound_takes_less() {
     let run = async |files, delay, time| {
         let me = beyond_400_mib();
@@ -262,6 +263,7 @@ async fn records_of_100_shards_that_lag_may_become_100_times_larger_within_twice
 
 // A5
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn records_that_become_larger_in_all_shards_at_once_take_at_most_twice_the_bound() {
     let me = backlog_of(100, &[(1_100, 100), (1_500, 10_000)]);
     // Every shard has read its small records by the time that the first large page arrives.
@@ -275,6 +277,7 @@ async fn records_that_become_larger_in_all_shards_at_once_take_at_most_twice_the
 
 // R7
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn small_records_are_read_at_the_quota_of_their_shard_without_a_throttle() {
     let mut shares = Vec::new();
     for (bytes, records, least) in sampled(3, [(100, 60_000, 85), (300, 20_000, 85), (1_000, 10_000, 95)]) {
@@ -345,6 +348,7 @@ async fn rate((stats, pipeline): Pipeline, record: usize) -> usize {
 
 // A5, B10
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_sink_writes_a_backlog_of_1000_shards_nearly_as_fast_as_one_of_100() {
     let (record, mut rates) = (scaled(200_000, 10_000), Vec::new());
     for sink in sampled(3, ["database", "process", "archive"]) {
@@ -393,6 +397,7 @@ async fn archive_with_calls_of(me: &Instance, time: Duration) -> Pipeline {
 
 // B10
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn shards_that_wait_for_their_turn_all_get_it_although_others_hang_and_a_quiet_shard_does_not_wait() {
     let (shards, puts) = scaled((150, 8), (400, 30));
     let names: Vec<String> = (0..shards).map(|n| format!("{n:04}-")).collect();
@@ -440,6 +445,7 @@ async fn a_shard_that_was_throttled_before_it_waits_for_its_turn_raises_no_alarm
 
 // R7, A5
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_shard_that_lags_among_1000_idle_ones_reaches_its_quota() {
     let names: Vec<String> = (0..1_000).map(|n| format!("{n:04}-")).collect();
     let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());

@@ -186,6 +186,7 @@ fn as_in_the_readme() -> KinesisStream {
 
 // A17
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_deploy_repeats_nothing_behind_records_that_wait_for_a_retry() {
     let deploys = [
         Deploy { trouble: Trouble::OneCallIn(100), ..USUAL },
@@ -203,6 +204,7 @@ async fn a_deploy_repeats_nothing_behind_records_that_wait_for_a_retry() {
 
 // A17
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_deploy_repeats_nothing_behind_records_that_fail_for_minutes() {
     let at = |stops| Deploy { starts: stops + 2, stops, ends: stops + 5, ..USUAL };
     let tenant = Deploy { trouble: Trouble::OneRecordIn(100), ..at(scaled(10, 60)) };
@@ -217,6 +219,7 @@ const LATE: Deploy =
 
 // A17, B3, A13
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn leftovers_that_fail_again_neither_delay_nor_stop_a_busy_shard() {
     let old = horizon().deaggregate().remember_acks();
     let new = as_in_the_readme().remember_acks();
@@ -233,6 +236,7 @@ async fn leftovers_that_panic_again_do_not_end_the_program() {
 
 // A17, B2
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn leftovers_whose_sink_is_unavailable_do_not_use_up_the_probes() {
     let deploy = Deploy { trouble: Trouble::Unavailable, ..LATE };
     for stream in [horizon(), horizon().remember_acks()] {

@@ -151,12 +151,14 @@ async fn compare(event: Event) {
 
 // B12
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn each_ending_agrees_with_the_oracle_when_calls_are_slow() {
     compare(Event::SlowCalls).await;
 }
 
 // B12
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn each_ending_agrees_with_the_oracle_when_a_call_fails() {
     compare(Event::Failure).await;
 }

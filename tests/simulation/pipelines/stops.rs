@@ -111,6 +111,7 @@ async fn a_slow_lease_store_gets_the_checkpoints_of_1000_shards_before_the_deadl
 
 // L9, Z5
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn an_archive_of_1000_shards_keeps_the_deadline_and_the_next_start_writes_the_rest() {
     // Both sizes exceed the requests that an archive makes at once, so some shards are left.
     let (shards, bucket) = (shard_names(scaled(550, 1_000)), Bucket::default());

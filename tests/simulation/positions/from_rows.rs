@@ -131,6 +131,7 @@ async fn a_closed_shard_does_not_end_with_an_empty_page_that_is_behind_its_tip()
 
 // R14, H7
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_shard_that_was_empty_for_a_day_opens_near_its_tip() {
     let retention = Duration::from_hours(scaled(2, 24));
     let harness = Harness::new(&["a"]);

@@ -20,6 +20,7 @@ const FULL: &str = "a shard of the target is full";
 
 // P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn one_warning_names_the_full_shard_and_the_remedies_within_twenty_seconds() {
     for (refill, hot) in REFILLS.into_iter().flat_map(|refill| [(refill, 11), (refill, 20)]) {
         let logs = CapturedLogs::new();

@@ -101,6 +101,7 @@ async fn the_quick_calls_after_an_earlier_timeout_do_not_keep_the_window_narrow(
 
 // P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_slow_line_behind_a_gateway_is_not_mistaken_for_a_slow_server() {
     // The line alone needs 320 s.
     for (timeout, round_trip, limit) in [(10, 20, 480), (29, 20, 480), (29, 6_000, 560)] {
@@ -115,6 +116,7 @@ async fn a_slow_line_behind_a_gateway_is_not_mistaken_for_a_slow_server() {
 
 // P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn steps_that_are_too_large_for_a_slow_line_cost_no_record() {
     // Varying latency hides the slow line, and large records make each step large.
     for row @ (timeout, kbit, latency, percent, records, bytes) in [

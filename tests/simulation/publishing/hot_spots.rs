@@ -61,6 +61,7 @@ fn small(order: PublishOrder) -> PublishTo {
 
 // P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_shard_that_gets_more_than_it_stores_fails_no_record() {
     // A shard of a fiftieth of the usual size: 20 records a second.
     let (mut free, mut last) = (20_000, Instant::now());

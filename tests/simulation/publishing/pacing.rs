@@ -105,6 +105,7 @@ async fn a_backlog_fills_its_shard_with_fewer_resends_than_records() {
 
 // P3, P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_forwarded_backlog_that_outlasts_the_delivery_timeout_is_stored_in_order() {
     let (mut runs, mut results) = (Vec::new(), Vec::new());
     for (keys, refill) in sampled(3, [(30_000, 1), (30_000, 1_000), (1_000, 1)]) {

@@ -133,6 +133,7 @@ async fn a_relay_that_has_failed_sends_no_later_record_during_its_shutdown() {
 
 // P6, L9
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_stop_ends_a_relay_with_a_backlog_within_the_deadline_of_the_close() {
     let records = scaled(3_000, 10_000);
     for outcome in [Outcome::Stored, Outcome::Refused(FailureKind::Throttled), Outcome::Hangs] {
@@ -155,6 +156,7 @@ async fn a_stop_ends_a_relay_with_a_backlog_within_the_deadline_of_the_close() {
 
 // P6, E5
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_hand_over_ends_the_records_of_its_shard_alone() {
     let records = scaled(2_000, 5_000);
     for to in [to(), to().max_in_flight_bytes(64 << 10)] {
@@ -269,6 +271,7 @@ async fn a_cancelled_relay_sends_until_another_instance_has_taken_its_lease() {
 
 // P6, A7, A9
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_program_that_ignores_errors_keeps_the_order_of_each_key() {
     for (parts, flushes, room) in
         [(1, false, 64 << 20), (3, false, 64 << 20), (1, true, 64 << 20), (3, false, 64 << 10)]

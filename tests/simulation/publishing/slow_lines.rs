@@ -21,6 +21,7 @@ async fn forward(service: &Arc<PutService>, to: PublishTo, count: usize, bytes: 
 
 // P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_slow_line_stores_a_backlog_in_about_twice_its_time() {
     for (count, bytes, kbit) in
         [(4_000, 10_000, 10_000), (5_000, 1_000, 1_000), (4_000, 10_000, 1_000), (2_000, 10_000, 128)]

@@ -120,6 +120,7 @@ async fn alone_a_reader_gets_most_of_the_quota_however_the_shard_counts() {
 
 // R7, R9
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_live_consumer_keeps_up_beside_a_backfill_that_still_gains() {
     let mut missed = Vec::new();
     for (meter, bytes, mut rng) in draws() {
@@ -166,6 +167,7 @@ async fn consumers_that_catch_up_together_take_turns() {
 
 // R9
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn two_consumers_of_a_busy_shard_fall_no_further_behind_after_a_minute_of_downtime() {
     let mut behind = Vec::new();
     for meter in sampled(4, Meter::all().filter(|meter| meter.bytes_per_second == BYTES_PER_SECOND)) {

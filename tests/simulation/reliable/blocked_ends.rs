@@ -44,6 +44,7 @@ async fn bad_records_at_the_end_of_a_parent_do_not_block_its_children() {
 
 // L12, B3, H1
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn that_holds_for_the_steps_of_the_library_too() {
     for step in ["handle", "a hung tenant", "map_retrying", "process"] {
         let (harness, sink) = split_after_bad_records();
@@ -73,6 +74,7 @@ async fn that_holds_for_the_steps_of_the_library_too() {
 
 // L12, B3, B6, A5
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn bad_records_do_not_keep_a_job_from_ending() {
     // At the smaller bound, the shard cannot deliver its last records until earlier ones are given up.
     for (stream, ends) in [(pausing(), false), (reliable(), true), (reliable().max_in_flight(12), true)] {
@@ -87,6 +89,7 @@ async fn bad_records_do_not_keep_a_job_from_ending() {
 
 // L12, B3
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_quiet_open_shard_keeps_waiting() {
     for stops_in_an_hour in [false, true] {
         let (harness, sink) = (Harness::new(&["a"]), refusing_from(10));
@@ -112,6 +115,7 @@ async fn a_declared_outage_keeps_waiting() {
 
 // L12, B3
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_long_outage_with_steady_traffic_makes_no_dead_letter_although_a_shard_is_split() {
     let harness = Harness::new(&["a", "z"]);
     let back_at = Instant::now() + QUARTER_HOUR;

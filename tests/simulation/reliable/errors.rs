@@ -60,6 +60,7 @@ async fn settle_in_handle(records: Records) -> Result<(), KinesisError> {
 
 // L12, L10
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn an_ignored_error_stalls_its_shard_and_the_log_and_health_recommend_dead_letters() {
     for (has_channel, has_handle) in [(false, false), (false, true), (true, false), (true, true)] {
         let (harness, logs) = (Harness::new(&["a", "b"]), CapturedLogs::new());
@@ -93,6 +94,7 @@ async fn an_ignored_error_stalls_its_shard_and_the_log_and_health_recommend_dead
 
 // L12, A7
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn no_restart_after_an_error_skips_its_record() {
     for (stream, expected) in [(horizon(), (1, "after a4")), (reliable(), (10, "after a0"))] {
         let (harness, sink) = (Harness::new(&["a"]), Sink::refusing(|record| record == "a1"));

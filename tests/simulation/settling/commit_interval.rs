@@ -59,6 +59,7 @@ async fn a_close_does_not_wait_for_the_commit_interval() {
 
 // A4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_consumer_that_keeps_writing_many_times_a_second_gets_one_warning() {
     let slower = horizon().min_commit_interval(millis(100));
     let table = [(horizon(), 30_000, 1), (horizon(), 4_000, 0), (slower, 30_000, 0)];

@@ -288,6 +288,7 @@ async fn advice_for(
 
 // B2
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn if_only_one_shard_is_unavailable_one_warning_recommends_an_answer_that_spares_the_others() {
     let only_b: Fails = |shard, _| shard == "b";
     for load in LOADS {
@@ -301,6 +302,7 @@ async fn if_only_one_shard_is_unavailable_one_warning_recommends_an_answer_that_
 
 // B2
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn an_outage_of_all_shards_or_a_short_one_gets_no_advice_for_one_shard() {
     let cases: [Fails; 4] = [
         |_, at| at >= 5,

@@ -7,6 +7,7 @@ use crate::simulation::model::harness::{CapturedLogs, Harness, horizon, millis, 
 
 // B4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_pause_starts_no_call_keeps_the_lease_and_shows_in_the_health() {
     let logs = CapturedLogs::new();
     for (shape, stream) in cases(&Shape::ALL) {

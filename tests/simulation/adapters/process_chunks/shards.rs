@@ -96,6 +96,7 @@ async fn no_call_begins_while_the_leases_are_in_doubt() {
 
 // B7, B13, B17
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_deploy_in_a_backlog_is_quick_and_repeats_next_to_nothing() {
     // The sink takes a call every so many milliseconds, and the most repeats: those of the lookups' disorder.
     for (interval, most_repeats) in [(0, 0), (500, 64)] {

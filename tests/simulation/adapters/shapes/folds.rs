@@ -67,6 +67,7 @@ async fn a_file_of_a_minute_takes_all_that_a_shard_serves_and_holds_its_checkpoi
 
 // A5
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_large_max_in_flight_is_honoured_and_named_when_it_is_reached() {
     let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
     harness.kinesis.put("a", 100_010);

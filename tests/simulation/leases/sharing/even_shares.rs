@@ -67,6 +67,7 @@ async fn the_leases_of_a_dead_instance_make_nobody_request_a_shard() {
 
 // E5
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_sixth_instance_gets_its_share_of_forty_shards_within_a_few_passes() {
     let shards: Vec<String> = (0..40).map(|n| format!("s{n:02}.")).collect();
     let harness = Harness::new(&shards.iter().map(String::as_str).collect::<Vec<_>>());

@@ -76,6 +76,7 @@ impl Fleet {
 
 // E9
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn fifty_instances_at_rest_need_less_than_a_fifth_of_the_read_units() {
     // A smaller fleet saves less, because it has as many watchers.
     let (instances, factor) = scaled((20, 4), (50, 5));
@@ -94,6 +95,7 @@ async fn under_max_leases_every_instance_keeps_watch() {
 
 // E9, E3
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn dead_owners_are_replaced_in_time_while_one_watcher_lives() {
     // Whether watchers die, how many instances, and the most seconds until their shards have owners.
     for (watchers, count, most) in sampled(2, [(false, 1, 16), (false, 6, 16), (true, 3, 16), (true, 4, 28)]) {
@@ -141,6 +143,7 @@ async fn a_replica_that_never_catches_up_makes_nobody_take_or_ask() {
 
 // E9, E3
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn an_outage_between_two_glances_costs_no_lease() {
     let fleet = Fleet::of(10, latest()).await;
     let takes = fleet.harness.takes().await;

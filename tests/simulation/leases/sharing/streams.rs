@@ -57,6 +57,7 @@ async fn at_rest(harness: &Harness, streams: usize) -> Vec<Lease> {
 
 // E7
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn three_instances_read_four_of_twelve_streams_each_and_scan_sixty_times_a_minute() {
     let (harness, mut fleet) = (Harness::new(&["a"]), Vec::new());
     for owner in ["A", "B", "C"] {

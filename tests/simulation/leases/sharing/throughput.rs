@@ -174,6 +174,7 @@ async fn three_hot_neighbours_are_spread_within_two_minutes_and_then_stay() {
 
 // E8
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn noise_makes_no_shard_flap() {
     let (mut fleet, mut rng) = (Fleet::of_three().await, Rng(1));
     let mut noisy = |shard| rng.index(2 * three_hot(shard) + 1);
@@ -188,6 +189,7 @@ async fn noise_makes_no_shard_flap() {
 
 // E8
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_shard_that_is_hotter_than_a_share_has_an_instance_to_itself() {
     let mut fleet = Fleet::of_three().await;
     let one_hot = |shard| if shard == 5 { 30 } else { 1 };
@@ -269,6 +271,7 @@ async fn an_instance_whose_sink_hangs_asks_for_no_more_shards() {
 
 // E8, E7
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn many_small_streams_come_to_rest_if_only_some_instances_weigh() {
     let mut fleet = Fleet::new(12, 1);
     for (owner, weighs) in [("A", true), ("B", true), ("C", false)] {

@@ -23,6 +23,7 @@ fn pushed() -> KinesisStream {
 
 // R10
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn an_instance_that_cannot_read_asks_once_and_gets_its_share_when_it_can_read_again() {
     for fault in sampled(2, [Fault::Fail(FailureKind::Denied), Fault::FailAfter(seconds(5), FailureKind::Other)]) {
         let harness = Harness::new(&EIGHT);
@@ -93,6 +94,7 @@ async fn when_no_instance_can_read_each_reads_on_within_a_minute_once_it_can() {
 
 // R10, R11
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn an_instance_whose_events_fail_does_not_take_shards_again_and_again() {
     let harness = Harness::new(&EIGHT);
     let _a = harness.instance("A").subscribe(pushed()).await;

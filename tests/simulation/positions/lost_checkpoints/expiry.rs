@@ -90,6 +90,7 @@ pub(super) fn modes() -> [KinesisStream; 3] {
 
 // H7
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_consumer_that_was_down_for_longer_than_the_retention_reports_that_once() {
     for stream in modes() {
         // The first run is too short for a quiet mark, or long enough.

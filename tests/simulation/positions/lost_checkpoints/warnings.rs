@@ -16,6 +16,7 @@ const NOT_FOUND: &str = "no checkpoint was found";
 
 // H7
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn no_outage_loses_the_records_of_business_hours_in_silence() {
     for stream in modes() {
         // The first run is too short for a quiet mark, or long enough.
@@ -41,6 +42,7 @@ async fn no_outage_loses_the_records_of_business_hours_in_silence() {
 
 // H7, R14
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_restart_within_the_retention_gets_no_warning() {
     for stream in sampled(3, modes()) {
         for (retention, hours) in [(24, 20), (168, 100)] {

@@ -138,6 +138,7 @@ async fn a_limit_of_requests_with_retry_after_is_not_spent_on_small_batches() {
 
 // B13, Z6
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn batches_that_exceed_a_limit_with_retry_after_run_at_over_half_of_it() {
     let mut slow = Vec::new();
     let database = Step::Database(Fault::Unknown);

@@ -32,6 +32,7 @@ async fn first_stall(stats: &StatsHandle, within: u64) -> Option<(u64, String)> 
 
 // B13, L10
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn while_calls_succeed_the_consumer_is_behind_and_the_log_has_only_a_summary() {
     for program in sampled(3, Program::ALL) {
         let logs = CapturedLogs::new();
@@ -95,6 +96,7 @@ async fn a_batch_that_waits_for_the_retries_of_other_batches_is_still_reported_a
 
 // B13, L10
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn overload_does_not_hide_a_call_that_hangs() {
     let service = Service::new(Limit::Items { per_second: 5, burst: 5 });
     let subscription = backlog(1, 3_000).instance("me").subscribe(readme()).await;

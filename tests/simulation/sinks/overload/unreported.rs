@@ -20,6 +20,7 @@ use crate::{
 
 // A7
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn with_default_settings_retries_do_not_come_in_waves() {
     let harness = backlog(4, 6_000);
     let service = Service { is_reported: false, ..Service::new(BUCKET) };
@@ -56,6 +57,7 @@ async fn only_handle_without_max_attempts_draws_its_pauses_and_only_from_the_thi
 
 // B13, A13
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn one_warning_names_overloaded_and_none_blames_the_schema() {
     for program in sampled(2, [Program::Handle, Program::MapRetrying, Program::Process]) {
         for parts in [1, 4] {

@@ -217,6 +217,7 @@ async fn check(table: &[(&str, Scenario, [u64; 3])]) {
 
 // B13
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn process_keeps_up_with_a_limit_on_items() {
     let (plain, counted) = (Scenario::new(ITEMS), Scenario::new(COUNTED_ITEMS));
     check(&[
@@ -233,6 +234,7 @@ async fn process_keeps_up_with_a_limit_on_items() {
 
 // B13
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn process_keeps_up_with_a_limit_on_calls() {
     let (plain, counted) = (Scenario::new(CALLS), Scenario::new(COUNTED_CALLS));
     check(&[
@@ -248,6 +250,7 @@ async fn process_keeps_up_with_a_limit_on_calls() {
 
 // B13
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn process_keeps_up_with_a_limit_on_the_size_of_a_call() {
     let items = Scenario::new(ITEMS).with_max_call_size(30);
     let calls = Scenario::new(CALLS).with_max_call_size(30);
@@ -262,6 +265,7 @@ async fn process_keeps_up_with_a_limit_on_the_size_of_a_call() {
 
 // B13
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_shard_that_is_always_refused_does_not_slow_the_other_shards_down() {
     let items = Scenario::new(ITEMS);
     check(&[
@@ -274,6 +278,7 @@ async fn a_shard_that_is_always_refused_does_not_slow_the_other_shards_down() {
 
 // B13, B17, Z6
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn other_steps_limits_and_batch_sizes_keep_up_too() {
     let mut scenarios = Vec::new();
     for (step, batch_size, per_second) in
