@@ -50,6 +50,7 @@ jobs:
           - { steps: glue, cache: tests }
           - { steps: kcl, cache: tests }
           - { steps: ops outage trial, cache: tests }
+          - steps: arm macos windows
     steps:
       - uses: actions/checkout@v7
         with:
@@ -67,6 +68,20 @@ jobs:
           path: ~/.cache/kinesis-stream-ci
           key: tools-${{ matrix.steps }}-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('.ci/steps', '.ci/with-*') }}
       - run: .ci/run ${{ matrix.steps }}
+
+  arm:
+    name: tests on Arm
+    # Unlike QEMU, this runner has Arm's weaker memory ordering.
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v7
+      - name: Rust
+        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: .ci/run tests
 
   check:
     name: check on ${{ matrix.os }}
