@@ -53,7 +53,8 @@ impl Entry {
 
     /// Whether this shows a stall of the machine: this process slept too long, or a call on the table timed out.
     pub(crate) fn is_stall(&self) -> bool {
-        self.event() == "stall" || self.event() == "error" && self.text("error").contains("no answer within")
+        let is_timeout = ["no answer within", "not read within"].iter().any(|text| self.text("error").contains(text));
+        self.event() == "stall" || self.event() == "error" && is_timeout
     }
 
     /// The written row, if this is an applied write.

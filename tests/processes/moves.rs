@@ -41,7 +41,10 @@ async fn share(fleet: &Fleet, owners: &[&str], shares: &[usize]) {
 /// Two workers hold two shards each, and one of them ends while records are put. Returns the verdict.
 async fn one_ends(signal: Signal) -> Verdict {
     let mut fleet = Fleet::new("goes", 4).await;
-    let (first, second) = (fleet.joined().await, fleet.joined().await);
+    let first = fleet.joined().await;
+    // A worker is also ready if its takes have timed out. The second worker would then find free shards.
+    share(&fleet, &[&first], &[4]).await;
+    let second = fleet.joined().await;
     share(&fleet, &[&first, &second], &[2, 2]).await;
     let source = Arc::clone(&fleet.source);
     let producer = tokio::spawn(async move { source.put_steadily(200, 10, Duration::from_millis(10)).await });
@@ -99,7 +102,10 @@ async fn one_of_two_workers_with_the_same_owner_id_ends_with_an_error_that_says_
     fleet.join_as("w1", "twin");
     fleet.recorder.find("four leases", |history| (history.leases_held().len() == 4).then_some(())).await;
     fleet.join_as("w2", "twin");
-    let error = fleet.recorder.event("error", "twin").await;
+    let failure = |history: &History| {
+        history.entries.iter().find(|entry| entry.is("error", "twin") && !entry.is_stall()).cloned()
+    };
+    let error = fleet.recorder.find("an error other than a timeout", failure).await;
     assert!(error.text("error").contains("another live process uses the owner id twin"), "{}", error.line);
     assert_eq!(fleet.end("w1").await.code(), Some(1));
     fleet.source.put_steadily(20, 10, Duration::from_millis(10)).await;
@@ -140,6 +146,7 @@ async fn settlements_of_a_worker_that_was_stopped_past_its_ttl_change_nothing() 
 async fn two_workers_settle_each_of_three_hundred_records_once_if_the_second_joins_half_way() {
     let mut fleet = Fleet::new("half-way", 4).await;
     let first = fleet.joined().await;
+    share(&fleet, &[&first], &[4]).await;
     let source = Arc::clone(&fleet.source);
     let producer = tokio::spawn(async move { source.put_steadily(300, 10, Duration::from_millis(15)).await });
     let half = |history: &History| {
