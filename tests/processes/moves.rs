@@ -111,7 +111,12 @@ async fn one_of_two_workers_with_the_same_owner_id_ends_with_an_error_that_says_
     fleet.source.put_steadily(20, 10, Duration::from_millis(10)).await;
     fleet.settled().await;
     assert_eq!(fleet.crew.process("w2").unwrap().ended().unwrap(), None);
-    let leases = fleet.recorder.history().leases_held();
+    // On a shard without records, the second worker's lease counts only after its first renewal.
+    let renewed = |history: &History| {
+        let leases = history.leases_held();
+        leases.values().all(|count| *count >= 2).then_some(leases)
+    };
+    let leases = fleet.recorder.find("a write of the second worker to each shard", renewed).await;
     assert!(leases.values().eq(&[2; 4]), "every shard has moved once: {leases:?}");
 }
 
@@ -131,6 +136,7 @@ async fn settlements_of_a_worker_that_was_stopped_past_its_ttl_change_nothing() 
     let row = |history: &History| history.rows.values().next().cloned().unwrap();
     let before = row(&fleet.recorder.history());
     assert_eq!(before.owner.as_ref(), Some(&second));
+    assert!(before.epoch > first_epoch, "{before:?}");
     fleet.signal(&first, Signal::Continue);
     let settled = fleet.recorder.event("settled", &first).await;
     assert_eq!((settled.text("commit"), settled.epoch()), ("superseded", first_epoch));

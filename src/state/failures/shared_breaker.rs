@@ -32,8 +32,8 @@ use crate::{
 pub(crate) struct SharedBreaker {
     /// Copies of what the breaker says, which change only under its lock.
     ///
-    /// `Relaxed` suffices. A stale copy can only be read concurrently with a failure, and it has the same effect as if
-    /// the ack or the start of the call had come just before that failure.
+    /// `Relaxed` suffices. A stale copy can only be read concurrently with a change of the breaker. It has the same
+    /// effect as if the ack or the start of the call had come just before that change.
     awaits_success: AtomicBool,
     clock: AtomicU64,
     breaker: Mutex<Breaker>,
